@@ -1,10 +1,10 @@
 //! State that outlives a worker: sealed values, the saved view, tasks and open files.
 
-pub mod attempts;
 pub mod handles;
 pub mod reader_journal;
 pub mod registry;
 pub mod reload_history;
+pub mod resend_counts;
 pub mod service_reads;
 pub mod state_file;
 pub mod state_memfd;

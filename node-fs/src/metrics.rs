@@ -12,7 +12,7 @@ use keyhole_wire::tls::LiveTls;
 
 use crate::cluster::agent::AgentStatus;
 use crate::serve::audit::OpenCounts;
-use crate::serve::view_updater::standing;
+use crate::serve::view_updater::task_outcome;
 use crate::serve::waiting::WaitingRequests;
 use crate::tasks::control::TaskControl;
 
@@ -74,7 +74,7 @@ impl WorkerReport {
         let view = updater.published_view().view();
         let [mut running, mut pending, mut rejected] = [0.0; 3];
         for task in updater.tasks().values() {
-            match standing(&view, task.id) {
+            match task_outcome(&view, task.id) {
                 Some(Ok(())) => running += 1.0,
                 Some(Err(_)) => rejected += 1.0,
                 None => pending += 1.0,

@@ -42,7 +42,7 @@ use crate::serve::audit::{self, Audit, AuditError};
 use crate::serve::caller::CallerResolver;
 use crate::serve::containers::VolumeUsers;
 use crate::serve::fuse::SecretsFilesystem;
-use crate::serve::health::Surveyor;
+use crate::serve::health::HealthMonitor;
 use crate::serve::mounter::{Mounter, MounterCommand};
 use crate::serve::waiting::WaitingRequests;
 use crate::tasks::control::{NodeFacts, TaskControl};
@@ -174,7 +174,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         containers.clone(),
         mounter.clone(),
         meter.clone(),
-        inherited.attempts,
+        inherited.resend_counts,
         waiting.clone(),
         tracking.on_open(audit.clone(), callers),
     );
@@ -184,7 +184,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         .map_err(failed("start the sweeper"))?;
     view.updater.start().map_err(failed("start the view updater"))?;
 
-    let (surveyor, health) = Surveyor::new(tracking.health_sources(root.clone(), &config));
+    let (health_monitor, health) =
+        HealthMonitor::new(tracking.health_sources(root.clone(), &config));
     let (agent, agent_handle) = agent::agent(
         membership.clone(),
         config.hostname(),
@@ -194,8 +195,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         health,
         &audit,
     );
-    start_health_monitor(surveyor, agent_handle.clone())?;
-    runtime.spawn(audit.reads().keep_saved());
+    start_health_monitor(health_monitor, agent_handle.clone())?;
+    runtime.spawn(audit.reads().save_on_change());
     if let Some(paths) = config.kubernetes.clone() {
         let identity = store.path().to_owned();
         runtime.spawn(kubernetes::rejoin_when_due(
@@ -211,7 +212,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         agent_handle.managers(),
         agent_handle.ca(),
     );
-    let knocker = (!session.resends()).then(|| mounter.clone());
+    let pinger = (!session.resends()).then(|| mounter.clone());
     let reloads = tracking.reloader(root.clone(), agent_handle.clone());
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
@@ -226,11 +227,11 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let ends = FinalWork {
         audit,
         readers: tracking.readers,
-        trials: tracking.trials,
+        crash_watcher: tracking.crash_watcher,
         node: membership.node,
         meter: meter.clone(),
         waiting: waiting.clone(),
-        mounter: knocker,
+        mounter: pinger,
     };
     let facts = NodeFacts { membership, mount: config.mount.clone(), worker_starts };
     let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
@@ -243,8 +244,11 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     Ok(session.run()?)
 }
 
-fn start_health_monitor(surveyor: Surveyor, agent: AgentHandle) -> Result<(), WorkerError> {
-    surveyor
+fn start_health_monitor(
+    health_monitor: HealthMonitor,
+    agent: AgentHandle,
+) -> Result<(), WorkerError> {
+    health_monitor
         .start(Arc::new(move |task| agent.set_restarting(&task.service, Some(task.clone()))))
         .map_err(failed("start the thread for health reports"))
 }
@@ -271,7 +275,7 @@ fn start_audit(
     membership: &Membership,
     turn: Turn,
 ) -> Result<Audit, AuditError> {
-    let node = audit::AuditWriter {
+    let node = audit::AuditedNode {
         cluster: membership.cluster.to_string(),
         id: membership.node.to_string(),
     };

@@ -31,8 +31,8 @@ use self::unknown_services::UnknownServices;
 use crate::cluster::join::Membership;
 use crate::memory::registry::Task;
 use crate::serve::audit::{Audit, DailyReads};
-use crate::serve::health::HealthReports;
-use crate::serve::readers::ReaderBook;
+use crate::serve::health::HealthHandle;
+use crate::serve::readers::ReaderTracker;
 use crate::serve::view_updater::{AssignmentChange, UpdaterGone, UpdaterHandle};
 
 /// Why the node has no stream of assignments now.
@@ -166,16 +166,17 @@ impl AgentHandle {
     }
 
     /// Sets which task of a service is being restarted for a new version, if any. The next new task
-    /// with the same [cgroup](crate::memory::registry::TaskKind::home) is its successor.
+    /// with the same [cgroup](crate::memory::registry::TaskKind::workload_cgroup) is its successor.
     pub fn set_restarting(&self, service: &str, task: Option<Task>) {
         // Sending fails only while this worker ends. The successor then gets the current version.
-        let _ending = self.requests.send(Request::Restarting { service: service.to_owned(), task });
+        let _shutting_down =
+            self.requests.send(Request::Restarting { service: service.to_owned(), task });
     }
 
     /// Gives the agent the newest token of a pod. The claim of a pod waits until it has one.
     pub fn set_token(&self, task: TaskId, token: PodToken) {
         // Sending fails only while this worker ends. The kubelet gives the next worker a token, too.
-        let _ending = self.requests.send(Request::Token { task, token });
+        let _shutting_down = self.requests.send(Request::Token { task, token });
     }
 
     /// Claims a task that has its files already, as soon as a manager is in reach. If the managers
@@ -183,7 +184,7 @@ impl AgentHandle {
     pub fn claim_later(&self, task: Task) {
         // Sending fails only during shutdown. The next worker claims the task if it is missing from
         // the assignment.
-        let _ending = self.requests.send(Request::Claim { task, reply: None });
+        let _shutting_down = self.requests.send(Request::Claim { task, reply: None });
     }
 
     /// Tells the managers that a task has ended. Returns at once. The agent repeats the call until
@@ -192,7 +193,7 @@ impl AgentHandle {
         // Sending fails only while this worker ends. The next worker sends the manager a list of
         // the node's live tasks. The ended task is not in that list, so the manager ends this task
         // too.
-        let _ending = self.requests.send(Request::End { task, reason: reason.to_owned() });
+        let _shutting_down = self.requests.send(Request::End { task, reason: reason.to_owned() });
     }
 
     /// Whether the agent has a stream now, and if not, why.
@@ -205,7 +206,7 @@ impl AgentHandle {
     pub async fn audit_known(&self, line: ChainHead) {
         if self.status().manager.is_some() {
             let mut known = self.audit_known.clone();
-            let _ending = known.wait_for(|known| *known == line).await;
+            let _shutting_down = known.wait_for(|known| *known == line).await;
         }
     }
 
@@ -225,8 +226,8 @@ impl AgentHandle {
 pub struct Agent {
     membership: Membership,
     updater: UpdaterHandle,
-    readers: ReaderBook,
-    health: HealthReports,
+    readers: ReaderTracker,
+    health: HealthHandle,
     unknown_services: UnknownServices,
     /// The managers' addresses from the node's settings.
     configured: Vec<String>,
@@ -264,8 +265,8 @@ pub fn agent(
     hostname: String,
     run: u64,
     updater: UpdaterHandle,
-    readers: ReaderBook,
-    health: HealthReports,
+    readers: ReaderTracker,
+    health: HealthHandle,
     audit: &Audit,
 ) -> (Agent, AgentHandle) {
     let (requests, receiver) = mpsc::unbounded_channel();
@@ -294,7 +295,7 @@ pub fn agent(
         suspected: false,
         hearing: SilenceLimits::default(),
         task_calls,
-        audited: audit.last_line(),
+        audited: audit.head(),
         reads: audit.reads(),
         audit_known,
         held: None,
@@ -343,7 +344,7 @@ impl Agent {
             if error.is_removal() {
                 self.status.send_modify(|status| status.is_removed = true);
                 // A removed node must not show secrets any longer.
-                self.updater.removed("this node was removed from the cluster".to_owned());
+                self.updater.revoke_all("this node was removed from the cluster".to_owned());
             }
             if served {
                 backoff.reset();

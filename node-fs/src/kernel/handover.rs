@@ -17,7 +17,7 @@
 //! descriptor, which the supervisor keeps open, their callers would wait for ever.
 //!
 //! Invariant: no caller waits for a dead worker. From Linux 6.9 on, a request is lost only if the
-//! supervisor dies. If a request kills workers, [`ResendCounts`](crate::memory::attempts) and the supervisor's
+//! supervisor dies. If a request kills workers, [`ResendCounts`](crate::memory::resend_counts) and the supervisor's
 //! pauses limit the damage.
 
 use std::fs::File;

@@ -117,7 +117,7 @@ impl MountPoint {
 
 /// The [`MountPoint::id`] of the directory for which a node created this mount. Version 0.1.0 had
 /// another number here, without a dot.
-pub(crate) fn place_of(entry: &MountEntry) -> Option<&str> {
+pub(crate) fn mount_point_id(entry: &MountEntry) -> Option<&str> {
     entry.source.to_str()?.splitn(3, '-').nth(2).filter(|id| id.contains('.'))
 }
 
@@ -455,7 +455,7 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
     };
     let elsewhere = |entry: &MountEntry| here(entry) && entry.mount_point != path;
     let own = mountinfo::read()?;
-    if own.iter().any(|entry| here(entry) && place_of(entry).is_some()) {
+    if own.iter().any(|entry| here(entry) && mount_point_id(entry).is_some()) {
         return Ok(false);
     }
     let root = mountinfo::top_mount_at(&own, Path::new("/"));
@@ -498,7 +498,7 @@ pub(crate) fn covers_another(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
     let is_other = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
             && entry.minor != own.minor
-            && (entry.mount_point == path || place_of(entry) == place_of(&own))
+            && (entry.mount_point == path || mount_point_id(entry) == mount_point_id(&own))
     };
     let others = mountinfo::other_namespaces();
     let others = others.iter().flat_map(|other| &other.mounts);

@@ -61,7 +61,7 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
 /// Another mount namespace on this machine, such as that of a container.
 #[derive(Debug)]
 pub struct MountNamespace {
-    /// The number of the namespace, as [`number_of`] returns it.
+    /// The number of the namespace, as [`namespace_id`] returns it.
     pub number: u64,
     /// A process in the namespace.
     pub process: u32,
@@ -70,19 +70,19 @@ pub struct MountNamespace {
 }
 
 /// The inode number of a process's mount namespace. `None` if the process has exited.
-pub fn number_of(process: impl std::fmt::Display) -> Option<u64> {
+pub fn namespace_id(process: impl std::fmt::Display) -> Option<u64> {
     std::fs::metadata(format!("/proc/{process}/ns/mnt")).map(|file| file.ino()).ok()
 }
 
 /// All mount namespaces except that of this process. A namespace without a process is left out.
 pub fn other_namespaces() -> Vec<MountNamespace> {
-    let mut seen: BTreeSet<u64> = number_of("self").into_iter().collect();
+    let mut seen: BTreeSet<u64> = namespace_id("self").into_iter().collect();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = entry.file_name();
         let Some(text) = name.to_str() else { continue };
         let Ok(process) = text.parse() else { continue };
-        if let Some(number) = number_of(text).filter(|number| seen.insert(*number)) {
+        if let Some(number) = namespace_id(text).filter(|number| seen.insert(*number)) {
             let table = std::fs::read(entry.path().join("mountinfo")).unwrap_or_default();
             found.push(MountNamespace { number, process, mounts: parse(&table) });
         }

@@ -116,7 +116,7 @@ pub fn all() -> io::Result<Vec<u32>> {
 }
 
 /// The pids of a process in the node's pid namespace, and in each one below it.
-pub fn numbers(pid: u32) -> io::Result<Vec<u32>> {
+pub fn namespace_pids(pid: u32) -> io::Result<Vec<u32>> {
     let status = read_text(pid, "status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
     Ok(line.split_whitespace().filter_map(|number| number.parse().ok()).collect())
@@ -149,7 +149,7 @@ impl ProcessStat {
     }
 
     /// `None` if the process has exited.
-    pub fn of_living(pid: u32) -> io::Result<Option<Self>> {
+    pub fn read_if_alive(pid: u32) -> io::Result<Option<Self>> {
         match Self::read(pid) {
             Ok(stat) => Ok((!stat.is_dead).then_some(stat)),
             Err(error) if is_gone(&error) => Ok(None),

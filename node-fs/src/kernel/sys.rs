@@ -165,17 +165,17 @@ pub fn inherit_fd(number: RawFd) -> io::Result<OwnedFd> {
 /// Numbers in a memfd, mapped into this process. They outlive the process, as long as somebody holds
 /// the memfd.
 #[derive(Debug)]
-pub struct SharedNumbers {
+pub struct SharedAtomics {
     start: NonNull<AtomicU64>,
     length: usize,
 }
 
 // SAFETY: the memory holds only atomic numbers, and stays mapped while this value lives.
-unsafe impl Send for SharedNumbers {}
+unsafe impl Send for SharedAtomics {}
 // SAFETY: as above.
-unsafe impl Sync for SharedNumbers {}
+unsafe impl Sync for SharedAtomics {}
 
-impl SharedNumbers {
+impl SharedAtomics {
     /// Makes a memfd with `length` numbers, all 0.
     pub fn create(name: &str, length: usize) -> io::Result<OwnedFd> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -185,7 +185,7 @@ impl SharedNumbers {
         Ok(memfd)
     }
 
-    /// Maps the numbers of a memfd from [`SharedNumbers::create`]. If there are fewer than `length`,
+    /// Maps the numbers of a memfd from [`SharedAtomics::create`]. If there are fewer than `length`,
     /// adds zeros.
     pub fn map(memfd: impl AsFd, length: usize) -> io::Result<Self> {
         // A mapping of a file that gets shorter would raise SIGBUS.
@@ -214,7 +214,7 @@ impl SharedNumbers {
     }
 }
 
-impl Deref for SharedNumbers {
+impl Deref for SharedAtomics {
     type Target = [AtomicU64];
 
     fn deref(&self) -> &[AtomicU64] {
@@ -223,7 +223,7 @@ impl Deref for SharedNumbers {
     }
 }
 
-impl Drop for SharedNumbers {
+impl Drop for SharedAtomics {
     fn drop(&mut self) {
         let size = self.length * size_of::<AtomicU64>();
         // SAFETY: the range is exactly the mapping made in `map`; no reference outlives `self`.
@@ -315,13 +315,13 @@ mod tests {
     #[test]
     fn shared_numbers_are_found_again_and_only_in_a_memfd_that_cannot_shrink() {
         use std::sync::atomic::Ordering::Relaxed;
-        let memfd = SharedNumbers::create("test", 1000).unwrap();
-        SharedNumbers::map(&memfd, 0).unwrap()[999].store(7, Relaxed);
-        let again = SharedNumbers::map(&memfd, 0).unwrap();
+        let memfd = SharedAtomics::create("test", 1000).unwrap();
+        SharedAtomics::map(&memfd, 0).unwrap()[999].store(7, Relaxed);
+        let again = SharedAtomics::map(&memfd, 0).unwrap();
         assert_eq!((again.len(), again[0].load(Relaxed), again[999].load(Relaxed)), (1000, 0, 7));
-        assert_eq!(SharedNumbers::map(&memfd, 5000).unwrap().len(), 5000);
+        assert_eq!(SharedAtomics::map(&memfd, 5000).unwrap().len(), 5000);
         let other = rustix::fs::memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
-        assert!(SharedNumbers::map(other, 0).is_err());
+        assert!(SharedAtomics::map(other, 0).is_err());
     }
 
     #[test]

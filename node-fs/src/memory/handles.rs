@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use keyhole_view::Ino;
 use parking_lot::Mutex;
 
-use crate::kernel::sys::SharedNumbers;
+use crate::kernel::sys::SharedAtomics;
 
 /// The table doubles when it is full.
 const INITIAL_ENTRIES: usize = 256;
@@ -31,7 +31,7 @@ pub struct HandleCounts {
 #[derive(Debug)]
 struct Table {
     memfd: OwnedFd,
-    shared: SharedNumbers,
+    shared: SharedAtomics,
     entries: HashMap<Ino, Entry>,
     free: Vec<usize>,
     /// The number of entries that were ever used.
@@ -47,12 +47,12 @@ struct Entry {
 impl HandleCounts {
     /// Makes a memfd with an empty table.
     pub fn create() -> io::Result<OwnedFd> {
-        SharedNumbers::create("keyhole-handles", 2 * INITIAL_ENTRIES)
+        SharedAtomics::create("keyhole-handles", 2 * INITIAL_ENTRIES)
     }
 
     /// Loads the table that an earlier worker left in the memfd.
     pub fn load(memfd: OwnedFd) -> io::Result<Self> {
-        let shared = SharedNumbers::map(&memfd, 0)?;
+        let shared = SharedAtomics::map(&memfd, 0)?;
         let mut table = Table { memfd, shared, entries: HashMap::new(), free: Vec::new(), used: 0 };
         while let (ino @ 1.., count) = (table.get(2 * table.used), table.get(2 * table.used + 1)) {
             let index = table.used;
@@ -116,7 +116,7 @@ impl Table {
             None => {
                 if 2 * self.used >= self.shared.len() {
                     self.shared =
-                        SharedNumbers::map(&self.memfd, 4 * self.used.max(INITIAL_ENTRIES))?;
+                        SharedAtomics::map(&self.memfd, 4 * self.used.max(INITIAL_ENTRIES))?;
                 }
                 self.used += 1;
                 self.used - 1

@@ -14,8 +14,8 @@ use keyhole_view::readers::{Readers, ReadersChange};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::registry::OLD_FILE;
-use super::state_file::{StateContent, StateFile, Stored, from_whole};
+use super::registry::LEGACY_FILE;
+use super::state_file::{StateContent, StateFile, Stored, decode_exact};
 
 /// The encoding has no field names, so raise this with each change of the types in [`Readers`].
 const FORMAT: u32 = 1;
@@ -24,7 +24,7 @@ const MIN_GROWTH: u64 = 1 << 20;
 
 /// Identifies one worker of one run of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerNumber {
+pub struct WorkerId {
     /// When the run began.
     pub run: u64,
     /// How many workers the run has had, with this one.
@@ -44,7 +44,7 @@ impl StateContent for SavedReaders {
     const FORMAT: u32 = FORMAT;
 
     fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
-        from_whole(bytes)
+        decode_exact(bytes)
     }
 }
 
@@ -53,7 +53,7 @@ impl StateContent for SavedReaders {
 pub struct JournaledReaders {
     table: Readers,
     memory: File,
-    worker: WorkerNumber,
+    worker: WorkerId,
     /// Where the next change goes. `None` after a failed write, which leaves the memory empty.
     end: Option<u64>,
     rewrite_at: u64,
@@ -61,10 +61,10 @@ pub struct JournaledReaders {
 
 impl JournaledReaders {
     /// The table that the previous worker has left in `memory`. `None` if there is none to trust.
-    pub fn of_previous_worker(memory: &File, worker: WorkerNumber) -> Option<Readers> {
+    pub fn replay(memory: &File, worker: WorkerId) -> Option<Readers> {
         let mut bytes = vec![0; usize::try_from(memory.metadata().ok()?.len()).ok()?];
         memory.read_exact_at(&mut bytes, 0).ok()?;
-        let ((format, writer), rest): ((u32, WorkerNumber), _) =
+        let ((format, writer), rest): ((u32, WorkerId), _) =
             postcard::take_from_bytes(&bytes).ok()?;
         // A worker that dies while it starts may not be counted.
         if format != FORMAT || writer.run != worker.run || writer.starts + 1 < worker.starts {
@@ -81,7 +81,7 @@ impl JournaledReaders {
 
     /// The table that this node has left when it stopped. `None` if there is none to trust. Call this
     /// before the tasks are restored.
-    pub fn of_previous_run(data_dir: &Path, node: &str) -> Option<Readers> {
+    pub fn take_persisted(data_dir: &Path, node: &str) -> Option<Readers> {
         let file = StateFile::<SavedReaders>::new(data_dir);
         let saved = file.load();
         file.remove().ok()?;
@@ -89,7 +89,7 @@ impl JournaledReaders {
         (saved.stamp == stamp(data_dir, node, &saved.table).ok()?).then_some(saved.table)
     }
 
-    pub fn new(table: Readers, memory: File, worker: WorkerNumber) -> Self {
+    pub fn new(table: Readers, memory: File, worker: WorkerId) -> Self {
         let mut readers = Self { table, memory, worker, end: None, rewrite_at: 0 };
         readers.rewrite();
         readers
@@ -119,7 +119,7 @@ impl JournaledReaders {
     }
 
     /// Saves the table for the node's next start. Call this after the legacy task list was written.
-    pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
+    pub fn persist(&self, data_dir: &Path, node: &str) -> io::Result<()> {
         let stamp = stamp(data_dir, node, &self.table)?;
         StateFile::new(data_dir).save(&SavedReaders { stamp, table: self.table.clone() })
     }
@@ -154,7 +154,7 @@ impl JournaledReaders {
 /// nothing of the table, but it removes or rewrites that list.
 fn stamp(data_dir: &Path, node: &str, table: &Readers) -> io::Result<[u8; 32]> {
     let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
-    let list = std::fs::metadata(data_dir.join(OLD_FILE))?;
+    let list = std::fs::metadata(data_dir.join(LEGACY_FILE))?;
     let context = format!("{FORMAT} {node} {}.{}\n", list.mtime(), list.mtime_nsec());
     Ok(Sha256::new_with_prefix(context).chain_update(table).finalize().into())
 }
@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    const FIRST: WorkerNumber = WorkerNumber { run: 7, starts: 1 };
+    const FIRST: WorkerId = WorkerId { run: 7, starts: 1 };
 
     fn journal() -> JournaledReaders {
         let mut readers =
@@ -178,10 +178,10 @@ mod tests {
     #[test]
     fn only_the_very_next_worker_trusts_the_journal() {
         let readers = journal();
-        let found = |worker| JournaledReaders::of_previous_worker(&readers.memory, worker);
-        assert_eq!(found(WorkerNumber { starts: 2, ..FIRST }).as_ref(), Some(readers.table()));
-        assert_eq!(found(WorkerNumber { starts: 3, ..FIRST }), None);
-        assert_eq!(found(WorkerNumber { run: 8, starts: 2 }), None);
+        let found = |worker| JournaledReaders::replay(&readers.memory, worker);
+        assert_eq!(found(WorkerId { starts: 2, ..FIRST }).as_ref(), Some(readers.table()));
+        assert_eq!(found(WorkerId { starts: 3, ..FIRST }), None);
+        assert_eq!(found(WorkerId { run: 8, starts: 2 }), None);
     }
 
     #[test]
@@ -189,15 +189,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let readers = journal();
-        let found = |node| JournaledReaders::of_previous_run(folder, node);
-        std::fs::write(folder.join(OLD_FILE), "").unwrap();
-        readers.leave(folder, "one").unwrap();
+        let found = |node| JournaledReaders::take_persisted(folder, node);
+        std::fs::write(folder.join(LEGACY_FILE), "").unwrap();
+        readers.persist(folder, "one").unwrap();
         assert_eq!(found("one").as_ref(), Some(readers.table()));
         assert_eq!(found("one"), None);
-        readers.leave(folder, "one").unwrap();
+        readers.persist(folder, "one").unwrap();
         assert_eq!(found("two"), None, "it has joined again");
-        readers.leave(folder, "one").unwrap();
-        File::open(folder.join(OLD_FILE)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        readers.persist(folder, "one").unwrap();
+        File::open(folder.join(LEGACY_FILE)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         assert_eq!(found("one"), None, "an older program has run");
     }
 }

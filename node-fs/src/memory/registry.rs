@@ -25,7 +25,7 @@ use crate::kernel::shortage::explain;
 /// The folder with the files of the tasks.
 const FOLDER: &str = "tasks";
 /// The file in which earlier versions stored all tasks.
-pub(super) const OLD_FILE: &str = "tasks.json";
+pub(super) const LEGACY_FILE: &str = "tasks.json";
 const FORMAT: u32 = 1;
 
 /// Why the list of tasks could not be read or changed.
@@ -90,7 +90,7 @@ pub struct RegisteredCgroup {
 impl TaskKind {
     /// The cgroup of the unit or container, which stays the same after a restart. Unknown for a
     /// volume.
-    pub fn home(&self) -> Option<&Path> {
+    pub fn workload_cgroup(&self) -> Option<&Path> {
         match self {
             Self::Cgroup(cgroup) if cgroup.own => cgroup.path.parent(),
             Self::Cgroup(cgroup) => Some(&cgroup.path),
@@ -262,7 +262,7 @@ impl TaskRegistry {
             stored.extend(load(path)?);
         }
         let listed = match files.first() {
-            Some(path) if path.ends_with(OLD_FILE) => load(path)?.map(|legacy| legacy.ids()),
+            Some(path) if path.ends_with(LEGACY_FILE) => load(path)?.map(|legacy| legacy.ids()),
             _ => None,
         };
         for mut stored in stored {
@@ -311,7 +311,7 @@ impl TaskRegistry {
     pub fn resume(folder: &Path, boot: String, tasks: impl IntoIterator<Item = Task>) -> Self {
         let mut registry = Self::empty(folder, boot);
         // The file is only for an older program. If it stays, the next start would trust it.
-        let _missing = std::fs::remove_file(folder.join(OLD_FILE));
+        let _missing = std::fs::remove_file(folder.join(LEGACY_FILE));
         for task in tasks {
             registry.insert(task);
         }
@@ -353,7 +353,7 @@ impl TaskRegistry {
     }
 
     /// Notes the id of a task's service. Returns whether it was new.
-    pub fn identify(&mut self, id: TaskId, service: ServiceId) -> bool {
+    pub fn set_service_id(&mut self, id: TaskId, service: ServiceId) -> bool {
         let Some(task) = self.tasks.get(&id).filter(|task| task.service_id.is_none()) else {
             return false;
         };
@@ -437,7 +437,7 @@ impl TaskRegistry {
 /// Writes the list of tasks also in the way in which `3df7d90` reads it. Call this when the node ends, so
 /// that the tasks keep their files if the operator goes back to that release. The next start removes
 /// the file.
-pub fn leave_old_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
+pub fn write_legacy_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
     let tasks = tasks
         .values()
         .filter(|task| task.cgroup().is_some())
@@ -445,12 +445,12 @@ pub fn leave_old_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryEr
         .collect();
     let stored =
         TaskFile { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
-    write(&folder.join(OLD_FILE), stored)
+    write(&folder.join(LEGACY_FILE), stored)
 }
 
 /// The files with tasks in a data folder, with the old file first.
 fn files(folder: &Path) -> Result<Vec<PathBuf>, RegistryError> {
-    let old = folder.join(OLD_FILE);
+    let old = folder.join(LEGACY_FILE);
     let mut files = Vec::new();
     if old.exists() {
         files.push(old);

@@ -100,7 +100,7 @@ impl ReloadHistory {
     }
 
     /// Records that the task's program was notified of its current files.
-    pub fn note(&self, task: &AssignedTask, reload: LastReload) {
+    pub fn record(&self, task: &AssignedTask, reload: LastReload) {
         let mut entries = self.entries.lock();
         let entry = entries.entry(task.id).or_default();
         entry.files.extend(files(task));
@@ -110,7 +110,7 @@ impl ReloadHistory {
     }
 
     /// Notes that a task is not restarted for these files. Without a reason, it needs no restart.
-    pub fn note_left(&self, task: &AssignedTask, reason: Option<&str>) {
+    pub fn record_skipped(&self, task: &AssignedTask, reason: Option<&str>) {
         let entry =
             Entry { files: files(task).collect(), last: None, left: reason.map(str::to_owned) };
         self.write(task.id, &entry);
@@ -118,7 +118,7 @@ impl ReloadHistory {
     }
 
     /// Why a task was not restarted.
-    pub fn why_left(&self, task: TaskId) -> Option<String> {
+    pub fn skip_reason(&self, task: TaskId) -> Option<String> {
         self.entries.lock().get(&task)?.left.clone()
     }
 
@@ -226,7 +226,7 @@ mod tests {
         let pending: Vec<u64> =
             open().pending(&next).iter().map(|value| value.version.get()).collect();
         assert_eq!(pending, [2]);
-        open().note(&next, reload);
+        open().record(&next, reload);
         assert!(!open().is_outdated(&next));
         assert_eq!(open().last(next.id), Some(reload));
         assert!(!open().is_outdated(&task(&[])), "a task on a drained node has no files");

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::state_file::{StateContent, StateFile, Stored, from_whole};
+use super::state_file::{StateContent, StateFile, Stored, decode_exact};
 use crate::kernel::clock::now;
 
 /// Changes within this time are written together.
@@ -45,7 +45,7 @@ impl StateContent for SavedServiceReads {
     const FORMAT: u32 = 2;
 
     fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
-        let (1_u32, reads) = from_whole(bytes)? else { return None };
+        let (1_u32, reads) = decode_exact(bytes)? else { return None };
         Some(Self { reads, lost_at: None })
     }
 }
@@ -90,7 +90,7 @@ impl ServiceReads {
     }
 
     /// Notes a read. Another read of the same version changes nothing.
-    pub fn note(&self, secret: SecretId, service: String, read: ServiceRead) {
+    pub fn record(&self, secret: SecretId, service: String, read: ServiceRead) {
         let table = &mut self.table.lock().reads;
         let key = (secret, service);
         if let Some(last) = table.get(&key)
@@ -115,7 +115,7 @@ impl ServiceReads {
     }
 
     /// Saves the table soon after each change.
-    pub async fn keep_saved(self: Arc<Self>) {
+    pub async fn save_on_change(self: Arc<Self>) {
         loop {
             self.changed.notified().await;
             tokio::time::sleep(SAVE_DELAY).await;
@@ -161,7 +161,7 @@ mod tests {
             (secret, "a", 2, 4),
             (other, "a", 9, 5),
         ] {
-            reads.note(secret, service.to_owned(), read(version, at));
+            reads.record(secret, service.to_owned(), read(version, at));
         }
         reads.save();
         let expected = [("a".to_owned(), read(2, 3)), ("b".to_owned(), read(1, 2))];

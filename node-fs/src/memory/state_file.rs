@@ -91,11 +91,11 @@ pub fn decode<T: StateContent>(bytes: &[u8]) -> Option<T> {
     if u32::from_le_bytes(*format) != T::FORMAT || Sha256::digest(body)[..] != *checksum {
         return None;
     }
-    from_whole(body)
+    decode_exact(body)
 }
 
 /// Decodes postcard, and rejects trailing bytes.
-pub(crate) fn from_whole<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(value)
 }

@@ -52,7 +52,7 @@ pub enum StateError {
     #[error(transparent)]
     Sealed(#[from] StateSealError),
     #[error("the state that the last worker left is not valid: {reason}")]
-    Senseless { reason: String },
+    Invalid { reason: String },
 }
 
 fn failed(doing: &'static str) -> impl Fn(io::Error) -> StateError {
@@ -121,13 +121,13 @@ fn record_aad(number: u64) -> Aad {
 
 /// A task's part needs no number. The record has the authentication tag of the part. So no other
 /// part is accepted in its place.
-fn part_aad() -> Aad {
+fn chunk_aad() -> Aad {
     Aad::new().text("keyhole node state part")
 }
 
 /// A sealed part of the saved state, as it was written.
 #[derive(Debug)]
-struct Part {
+struct Chunk {
     /// Keeps the extent allocated.
     _held: HeldBytes,
     /// The number of the first state that has this part.
@@ -141,7 +141,7 @@ struct Part {
 struct Group {
     tasks: BTreeMap<TaskId, TaskState>,
     /// `None` if it has to be written.
-    part: Option<Part>,
+    chunk: Option<Chunk>,
 }
 
 /// The group of a task: one of 256. So the record is short, and a change of one task writes little, even
@@ -170,7 +170,7 @@ pub struct StateMemory {
     /// that of the header.
     current: Vec<HeldBytes>,
     /// Parts that the current state still uses, but the next one does not.
-    replaced: Vec<Part>,
+    replaced: Vec<Chunk>,
     /// The tasks that this worker has saved.
     groups: BTreeMap<u8, Group>,
 }
@@ -180,12 +180,12 @@ impl StateMemory {
     /// read, the second result says why. The next saved state then replaces the old state.
     pub fn open(file: File, key: MappedKey) -> Result<(Self, LoadedState), StateError> {
         let seal = StateSeal::new(key);
-        let (number, places, found) = match load(&file, &seal) {
-            Ok(Some((number, places, state))) => (number, places, Ok(Some(state))),
+        let (number, extents, found) = match load(&file, &seal) {
+            Ok(Some((number, extents, state))) => (number, extents, Ok(Some(state))),
             Ok(None) => (0, Vec::new(), Ok(None)),
             Err(error) => (0, Vec::new(), Err(error)),
         };
-        let in_use = [HEADER].into_iter().chain(places).enumerate();
+        let in_use = [HEADER].into_iter().chain(extents).enumerate();
         let duplicate = file.try_clone().map_err(failed("open"))?;
         let (memory, held) = ValueMemory::open(duplicate, in_use).map_err(failed("open"))?;
         let current = held.into_values().collect();
@@ -209,7 +209,7 @@ impl StateMemory {
     }
 
     /// Saves the state for the next worker. `changed` has the new state of each task that may have
-    /// changed, or `None` if the task is gone. `rest` has everything that belongs to no task. `place`
+    /// changed, or `None` if the task is gone. `rest` has everything that belongs to no task. `extent`
     /// says where a value is stored.
     ///
     /// After an error, all tasks in `changed` have to be given again.
@@ -217,16 +217,16 @@ impl StateMemory {
         &mut self,
         rest: &SavedState,
         changed: BTreeMap<TaskId, Option<TaskState>>,
-        place: impl Fn(&ShownValue) -> Option<Extent>,
+        extent: impl Fn(&ShownValue) -> Option<Extent>,
     ) -> Result<(), StateError> {
         let ids: Vec<TaskId> = changed.keys().copied().collect();
-        let written = self.write(rest, changed, place);
-        let saved = written.and_then(|written| self.make_current(written));
+        let written = self.write(rest, changed, extent);
+        let saved = written.and_then(|written| self.commit(written));
         if saved.is_err() {
             // A part also says where the tasks' values are, and they may be in other places later. So
             // these parts have to be written again.
             for id in ids {
-                self.replace_part(group_of(id));
+                self.invalidate_chunk(group_of(id));
             }
         }
         // Clear what is not needed any more: the previous state, or the unfinished new state after
@@ -240,7 +240,7 @@ impl StateMemory {
         &mut self,
         rest: &SavedState,
         changed: BTreeMap<TaskId, Option<TaskState>>,
-        place: impl Fn(&ShownValue) -> Option<Extent>,
+        extent: impl Fn(&ShownValue) -> Option<Extent>,
     ) -> Result<WrittenState, StateError> {
         for (id, task) in changed {
             let group = self.groups.entry(group_of(id)).or_default();
@@ -251,51 +251,51 @@ impl StateMemory {
                 Some(task) => group.tasks.insert(id, task),
                 None => group.tasks.remove(&id),
             };
-            self.replace_part(group_of(id));
+            self.invalidate_chunk(group_of(id));
         }
         self.groups.retain(|_, group| !group.tasks.is_empty());
         let mut written = Vec::new();
-        for (name, group) in self.groups.iter().filter(|(_, group)| group.part.is_none()) {
+        for (name, group) in self.groups.iter().filter(|(_, group)| group.chunk.is_none()) {
             let tasks: Vec<_> =
-                group.tasks.values().map(|task| task.state(&place).encode()).collect();
+                group.tasks.values().map(|task| task.state(&extent).encode()).collect();
             written.push((*name, self.write_chunk(tasks.concat())?));
         }
-        for (name, part) in written {
-            self.groups.entry(name).or_default().part = Some(part);
+        for (name, chunk) in written {
+            self.groups.entry(name).or_default().chunk = Some(chunk);
         }
         let mut record = rest.encode();
-        for part in self.groups.values().filter_map(|group| group.part.as_ref()) {
-            record.extend(&part.entry);
+        for chunk in self.groups.values().filter_map(|group| group.chunk.as_ref()) {
+            record.extend(&chunk.entry);
         }
         let number = self.number + 1;
         let seal = self.seal.seal(&record_aad(number), &mut record)?;
-        let record = self.memory.keep(&[&record]).map_err(failed("write"))?;
-        Ok(WrittenState { header: Header { number, record: record.place(), seal }, record })
+        let record = self.memory.store(&[&record]).map_err(failed("write"))?;
+        Ok(WrittenState { header: Header { number, record: record.extent(), seal }, record })
     }
 
     /// Seals and writes a part.
-    fn write_chunk(&self, mut bytes: Vec<u8>) -> Result<Part, StateError> {
-        let seal = self.seal.seal(&part_aad(), &mut bytes)?;
-        let held = self.memory.keep(&[&bytes]).map_err(failed("write"))?;
-        let parts = vec![record::sealed_part(held.place(), &seal)];
+    fn write_chunk(&self, mut bytes: Vec<u8>) -> Result<Chunk, StateError> {
+        let seal = self.seal.seal(&chunk_aad(), &mut bytes)?;
+        let held = self.memory.store(&[&bytes]).map_err(failed("write"))?;
+        let parts = vec![record::sealed_chunk(held.extent(), &seal)];
         let entry = v1::NodeState { parts, ..v1::NodeState::default() }.encode_to_vec();
-        Ok(Part { _held: held, since: self.number + 1, entry })
+        Ok(Chunk { _held: held, since: self.number + 1, entry })
     }
 
     /// Marks this group's chunk for rewriting. If the current state uses the old chunk, its extent
     /// stays allocated until the next commit.
-    fn replace_part(&mut self, group: u8) {
-        let part = self.groups.get_mut(&group).and_then(|group| group.part.take());
-        if let Some(part) = part
-            && part.since <= self.number
+    fn invalidate_chunk(&mut self, group: u8) {
+        let chunk = self.groups.get_mut(&group).and_then(|group| group.chunk.take());
+        if let Some(chunk) = chunk
+            && chunk.since <= self.number
         {
-            self.replaced.push(part);
+            self.replaced.push(chunk);
         }
     }
 
     /// Commits a written state. This is a single write of the header within one page, so it cannot
     /// be torn.
-    fn make_current(&mut self, written: WrittenState) -> Result<(), StateError> {
+    fn commit(&mut self, written: WrittenState) -> Result<(), StateError> {
         let WrittenState { header, record } = written;
         self.file.write_all_at(&header.encode(), HEADER.offset).map_err(failed("write"))?;
         self.number = header.number;
@@ -323,29 +323,27 @@ fn load(
     let mut bytes = [0; HEADER_LEN];
     file.read_exact_at(&mut bytes, HEADER.offset).map_err(failed("read"))?;
     let Some(header) = Header::decode(&bytes)? else { return Ok(None) };
-    let open = |place: Extent, aad: &Aad, sealed: &RecordSeal| {
-        if place.offset.checked_add(place.length).is_none_or(|end| end > length) {
-            return Err(StateError::Senseless {
-                reason: "a part is outside the memory".to_owned(),
-            });
+    let open = |extent: Extent, aad: &Aad, sealed: &RecordSeal| {
+        if extent.offset.checked_add(extent.length).is_none_or(|end| end > length) {
+            return Err(StateError::Invalid { reason: "a part is outside the memory".to_owned() });
         }
-        let too_long = |_| StateError::Senseless { reason: "a part is too long".to_owned() };
-        let mut bytes = vec![0; usize::try_from(place.length).map_err(too_long)?];
-        file.read_exact_at(&mut bytes, place.offset).map_err(failed("read"))?;
+        let too_long = |_| StateError::Invalid { reason: "a part is too long".to_owned() };
+        let mut bytes = vec![0; usize::try_from(extent.length).map_err(too_long)?];
+        file.read_exact_at(&mut bytes, extent.offset).map_err(failed("read"))?;
         seal.open(sealed, aad, &mut bytes)?;
         Ok(bytes)
     };
     let invalid =
-        |reason: &dyn std::fmt::Display| StateError::Senseless { reason: reason.to_string() };
+        |reason: &dyn std::fmt::Display| StateError::Invalid { reason: reason.to_string() };
     let record = open(header.record, &record_aad(header.number), &header.seal)?;
     let mut state = v1::NodeState::decode(record.as_slice()).map_err(|e| invalid(&e))?;
-    let mut places = vec![header.record];
-    while let Some(part) = state.parts.pop() {
-        let (place, sealed) = record::place_and_seal(&part).map_err(|e| invalid(&e))?;
+    let mut extents = vec![header.record];
+    while let Some(chunk) = state.parts.pop() {
+        let (extent, sealed) = record::extent_and_seal(&chunk).map_err(|e| invalid(&e))?;
         // Each part is an encoded `NodeState` message too, and may name further parts. Protobuf can merge
         // such a message into `state`.
-        state.merge(open(place, &part_aad(), &sealed)?.as_slice()).map_err(|e| invalid(&e))?;
-        places.push(place);
+        state.merge(open(extent, &chunk_aad(), &sealed)?.as_slice()).map_err(|e| invalid(&e))?;
+        extents.push(extent);
     }
     let mut state = SavedState::try_from(state).map_err(|e| invalid(&e))?;
     // The parts come in any order.
@@ -353,7 +351,7 @@ fn load(
     state.registered.sort_by_key(|task| task.id);
     state.record.files.sort_by_key(|(file, _)| file.task);
     state.record.sets.sort_by_key(|set| set.task);
-    Ok(Some((header.number, places, state)))
+    Ok(Some((header.number, extents, state)))
 }
 
 #[cfg(test)]

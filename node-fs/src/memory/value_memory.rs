@@ -58,12 +58,12 @@ pub struct HeldBytes(Arc<Allocation>);
 #[derive(Debug)]
 struct Allocation {
     memory: Arc<ValueMemory>,
-    place: Extent,
+    extent: Extent,
 }
 
 impl Drop for Allocation {
     fn drop(&mut self) {
-        self.memory.space.lock().dropped.push(self.place);
+        self.memory.space.lock().dropped.push(self.extent);
     }
 }
 
@@ -78,14 +78,14 @@ impl PartialEq for HeldBytes {
 impl Eq for HeldBytes {}
 
 impl HeldBytes {
-    pub fn place(&self) -> Extent {
-        self.0.place
+    pub fn extent(&self) -> Extent {
+        self.0.extent
     }
 
     /// Reads the bytes into `buffers`, in order.
     pub fn read(&self, buffers: &mut [&mut [u8]]) -> io::Result<()> {
-        let Allocation { memory, place } = &*self.0;
-        let mut at = place.offset;
+        let Allocation { memory, extent } = &*self.0;
+        let mut at = extent.offset;
         for buffer in buffers {
             memory.file.read_exact_at(buffer, at)?;
             at += buffer.len() as u64;
@@ -102,30 +102,30 @@ impl ValueMemory {
         in_use: impl IntoIterator<Item = (K, Extent)>,
     ) -> io::Result<(Arc<Self>, BTreeMap<K, HeldBytes>)> {
         let in_use: BTreeMap<K, Extent> = in_use.into_iter().collect();
-        let places: BTreeSet<Extent> = in_use.values().copied().collect();
+        let extents: BTreeSet<Extent> = in_use.values().copied().collect();
         let mut space = Space::default();
-        for place in places {
-            space.add_free(space.end, place.offset);
-            space.end = space.end.max(place.end());
+        for extent in extents {
+            space.add_free(space.end, extent.offset);
+            space.end = space.end.max(extent.end());
         }
         file.set_len(space.end)?;
         for (offset, length) in &space.free {
             clear(&file, *offset, *length)?;
         }
         let memory = Arc::new(Self { file, space: Mutex::new(space) });
-        let hold = |place| HeldBytes(Arc::new(Allocation { memory: memory.clone(), place }));
-        let held = in_use.into_iter().map(|(key, place)| (key, hold(place))).collect();
+        let hold = |extent| HeldBytes(Arc::new(Allocation { memory: memory.clone(), extent }));
+        let held = in_use.into_iter().map(|(key, extent)| (key, hold(extent))).collect();
         Ok((memory, held))
     }
 
     /// Stores the concatenation of `buffers`.
-    pub fn keep(self: &Arc<Self>, buffers: &[&[u8]]) -> io::Result<HeldBytes> {
+    pub fn store(self: &Arc<Self>, buffers: &[&[u8]]) -> io::Result<HeldBytes> {
         let length = buffers.iter().map(|buffer| buffer.len() as u64).sum::<u64>();
         let offset = self.space.lock().allocate(length.next_multiple_of(ALIGNMENT));
         // If writing fails, `held` is dropped. This gives the place back.
         let held = HeldBytes(Arc::new(Allocation {
             memory: self.clone(),
-            place: Extent { offset, length },
+            extent: Extent { offset, length },
         }));
         let mut at = offset;
         for buffer in buffers {
@@ -150,8 +150,8 @@ impl ValueMemory {
     /// first.
     pub fn reclaim(&self, dropped: Vec<Extent>) -> io::Result<()> {
         let mut space = self.space.lock();
-        for place in &dropped {
-            space.deallocate(place.offset, place.end() - place.offset);
+        for extent in &dropped {
+            space.deallocate(extent.offset, extent.end() - extent.offset);
         }
         // Keep the lock until the end. Nobody may take a place while it is being cleared.
         if let Some((offset, length)) = space.free_at(space.end)
@@ -164,7 +164,7 @@ impl ValueMemory {
         // Clear whole free ranges, not single places. Only whole pages can be given back to the
         // kernel.
         let ranges: BTreeMap<u64, u64> =
-            dropped.iter().filter_map(|place| space.free_at(place.offset)).collect();
+            dropped.iter().filter_map(|extent| space.free_at(extent.offset)).collect();
         ranges.into_iter().try_for_each(|(offset, length)| clear(&self.file, offset, length))
     }
 
@@ -251,7 +251,7 @@ mod tests {
     }
 
     fn read(held: &HeldBytes) -> Vec<u8> {
-        let length = usize::try_from(held.place().length).unwrap();
+        let length = usize::try_from(held.extent().length).unwrap();
         let mut head = vec![0; 2];
         let mut body = vec![0; length - 2];
         held.read(&mut [&mut head, &mut body]).unwrap();
@@ -270,14 +270,14 @@ mod tests {
         for n in 0..2000_u32 {
             seed = seed.wrapping_mul(1_103_515_245).wrapping_add(12345);
             let body = bytes(n);
-            held.insert(n, memory.keep(&[&body[..1], &body[1..]]).unwrap());
+            held.insert(n, memory.store(&[&body[..1], &body[1..]]).unwrap());
             let oldest = held.keys().next().copied();
             if seed & 0x3_0000 != 0 && held.len() > 20 {
                 held.remove(&((seed >> 8) % n)).or_else(|| held.remove(&oldest?));
             }
             if n % 37 == 0 {
                 let dropped = memory.take_dropped();
-                in_use = held.iter().map(|(n, held)| (*n, held.place())).collect();
+                in_use = held.iter().map(|(n, held)| (*n, held.extent())).collect();
                 memory.reclaim(dropped).unwrap();
             }
             if n % 101 == 0 {
@@ -296,31 +296,31 @@ mod tests {
     #[test]
     fn reclaimed_extents_are_reused_and_their_pages_released() {
         let (file, memory) = fresh();
-        let keep = || memory.keep(&[&[7; 100_000]]).unwrap();
+        let keep = || memory.store(&[&[7; 100_000]]).unwrap();
         let first: Vec<HeldBytes> = (0..10).map(|_| keep()).collect();
         drop(first);
         assert!(memory.has_dropped());
-        assert!(keep().place().offset >= 1_000_000, "a state may name the others");
+        assert!(keep().extent().offset >= 1_000_000, "a state may name the others");
         let dropped = memory.take_dropped();
         memory.put_back(dropped);
         let dropped = memory.take_dropped();
         memory.reclaim(dropped).unwrap();
         assert!(file.metadata().unwrap().blocks() * 512 < 8192, "pages are given back");
-        let all = memory.keep(&[&[7; 1_000_000]]).unwrap();
-        assert_eq!(all.place().offset, 0, "neighbours are joined");
+        let all = memory.store(&[&[7; 1_000_000]]).unwrap();
+        assert_eq!(all.extent().offset, 0, "neighbours are joined");
     }
 
     #[test]
     fn the_next_worker_keeps_saved_extents_and_clears_the_rest() {
         let (file, memory) = fresh();
-        let [a, b, c] = [1_u8, 2, 3].map(|n| memory.keep(&[&[n; 5001]]).unwrap());
-        let in_use = [('a', a.place()), ('c', c.place())];
+        let [a, b, c] = [1_u8, 2, 3].map(|n| memory.store(&[&[n; 5001]]).unwrap());
+        let in_use = [('a', a.extent()), ('c', c.extent())];
         let (next, found) = ValueMemory::open(file.try_clone().unwrap(), in_use).unwrap();
         assert_eq!(read(&found[&'a']), [1; 5001]);
         assert_eq!(read(&found[&'c']), [3; 5001]);
         let mut gone = [9; 5001];
-        file.read_exact_at(&mut gone, b.place().offset).unwrap();
+        file.read_exact_at(&mut gone, b.extent().offset).unwrap();
         assert_eq!(gone, [0; 5001]);
-        assert_eq!(next.keep(&[&[4; 5001]]).unwrap().place(), b.place());
+        assert_eq!(next.store(&[&[4; 5001]]).unwrap().extent(), b.extent());
     }
 }

@@ -55,8 +55,8 @@ pub struct SealedInMemory(HeldBytes);
 
 impl SealedInMemory {
     /// The place of the value, for the saved state.
-    pub fn place(&self) -> Extent {
-        self.0.place()
+    pub fn extent(&self) -> Extent {
+        self.0.extent()
     }
 }
 
@@ -79,7 +79,7 @@ pub struct OpenValue {
 impl OpenValue {
     /// The bytes of the value from `offset` on, but at most `size` bytes. If `offset` is not inside
     /// the value, the result is empty.
-    pub fn part(&self, offset: u64, size: u32) -> &[u8] {
+    pub fn slice(&self, offset: u64, size: u32) -> &[u8] {
         let value = self.slot.get(..self.length).unwrap_or_default();
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(value.len());
         let end = start.saturating_add(size as usize).min(value.len());
@@ -128,9 +128,9 @@ impl SealedValues {
     }
 
     /// The place of each value, for the saved state.
-    pub fn places(&self) -> Vec<(ShownValue, Extent)> {
+    pub fn extents(&self) -> Vec<(ShownValue, Extent)> {
         let all = self.sealed.read();
-        all.iter().map(|(shown, sealed)| (*shown, sealed.place())).collect()
+        all.iter().map(|(shown, sealed)| (*shown, sealed.extent())).collect()
     }
 
     /// The memory that contains the values.
@@ -151,7 +151,7 @@ impl SealedValues {
         let key = &shown.key;
         let sealed = self.get(shown).ok_or(ValuesError::Missing { key: *key })?;
         let not_authentic = || ValuesError::NotAuthentic { key: *key };
-        let length = usize::try_from(sealed.place().length).unwrap_or(usize::MAX);
+        let length = usize::try_from(sealed.extent().length).unwrap_or(usize::MAX);
         let length = length.checked_sub(HEAD_LEN).ok_or_else(not_authentic)?;
         let mut slot = self.pool.take();
         slot.used(length);
@@ -182,7 +182,7 @@ impl SealedValues {
             .seal(&nonce, aad(&key).as_bytes(), value.as_mut_slice())
             // Encryption fails only for more than 64 GiB.
             .map_err(|_| ValuesError::TooLarge { key, length })?;
-        Ok(SealedInMemory(self.memory.keep(&[&nonce, &tag, value.as_slice()])?))
+        Ok(SealedInMemory(self.memory.store(&[&nonce, &tag, value.as_slice()])?))
     }
 
     /// Makes a new cipher for each use. A cipher contains secret round keys, which are wiped only
@@ -240,10 +240,10 @@ mod tests {
         let values = Run::new().worker(Vec::new());
         values.insert(key(1, 1), secret(b"correct horse")).unwrap();
         let open = values.open(&key(1, 1)).unwrap();
-        assert_eq!(open.part(0, 4096), b"correct horse");
-        assert_eq!(open.part(8, 3), b"hor");
-        assert_eq!(open.part(13, 1), b"");
-        assert_eq!(open.part(u64::MAX, u32::MAX), b"");
+        assert_eq!(open.slice(0, 4096), b"correct horse");
+        assert_eq!(open.slice(8, 3), b"hor");
+        assert_eq!(open.slice(13, 1), b"");
+        assert_eq!(open.slice(u64::MAX, u32::MAX), b"");
     }
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
         let values = Run::new().worker(Vec::new());
         values.insert(key(1, 1), secret(&vec![7; MAX_SECRET_BYTES])).unwrap();
         let open = values.open(&key(1, 1)).unwrap();
-        assert_eq!(open.part(0, u32::MAX), vec![7; MAX_SECRET_BYTES]);
+        assert_eq!(open.slice(0, u32::MAX), vec![7; MAX_SECRET_BYTES]);
         let refused = values.insert(key(1, 2), secret(&vec![7; MAX_SECRET_BYTES + 1]));
         assert!(matches!(refused, Err(ValuesError::TooLarge { .. })));
     }
@@ -262,13 +262,13 @@ mod tests {
         let values = run.worker(Vec::new());
         values.insert(key(1, 1), secret(b"s3cret")).unwrap();
         assert!(!run.bytes().windows(6).any(|window| window == b"s3cret"));
-        let places = values.places();
+        let extents = values.extents();
 
-        let next = run.worker(places.clone());
-        assert_eq!(next.open(&key(1, 1)).unwrap().part(0, 99), b"s3cret");
+        let next = run.worker(extents.clone());
+        assert_eq!(next.open(&key(1, 1)).unwrap().slice(0, 99), b"s3cret");
 
         let other = Run(SecretFd::create().unwrap(), run.1);
-        let other = other.worker(places);
+        let other = other.worker(extents);
         assert!(matches!(other.open(&key(1, 1)), Err(ValuesError::NotAuthentic { .. })));
     }
 
@@ -277,20 +277,20 @@ mod tests {
         let run = Run::new();
         let values = run.worker(Vec::new());
         values.insert(key(1, 1), secret(b"s3cret")).unwrap();
-        let place = values.places()[0].1;
+        let extent = values.extents()[0].1;
         for elsewhere in [key(2, 1), key(1, 2)] {
-            let values = run.worker(vec![(elsewhere, place)]);
+            let values = run.worker(vec![(elsewhere, extent)]);
             assert!(matches!(values.open(&elsewhere), Err(ValuesError::NotAuthentic { .. })));
         }
         let bytes = run.bytes();
-        for at in 0..place.length {
-            let byte = bytes[(place.offset + at) as usize];
-            run.1.write_all_at(&[byte ^ 1], place.offset + at).unwrap();
+        for at in 0..extent.length {
+            let byte = bytes[(extent.offset + at) as usize];
+            run.1.write_all_at(&[byte ^ 1], extent.offset + at).unwrap();
             assert!(values.open(&key(1, 1)).is_err(), "byte {at}");
-            run.1.write_all_at(&[byte], place.offset + at).unwrap();
+            run.1.write_all_at(&[byte], extent.offset + at).unwrap();
         }
-        assert_eq!(values.open(&key(1, 1)).unwrap().part(0, 99), b"s3cret");
-        let cut = Extent { length: HEAD_LEN as u64 - 1, ..place };
+        assert_eq!(values.open(&key(1, 1)).unwrap().slice(0, 99), b"s3cret");
+        let cut = Extent { length: HEAD_LEN as u64 - 1, ..extent };
         let values = run.worker(vec![(key(1, 1), cut)]);
         assert!(matches!(values.open(&key(1, 1)), Err(ValuesError::NotAuthentic { .. })));
     }
@@ -300,7 +300,7 @@ mod tests {
         let run = Run::new();
         let values = run.worker(Vec::new());
         let nonce = || {
-            let at = values.places()[0].1.offset as usize;
+            let at = values.extents()[0].1.offset as usize;
             run.bytes()[at..at + NONCE_LEN].to_vec()
         };
         values.insert(key(1, 1), secret(b"same")).unwrap();

@@ -17,8 +17,8 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::sys;
-use crate::memory::attempts::ResendCounts;
 use crate::memory::handles::HandleCounts;
+use crate::memory::resend_counts::ResendCounts;
 use crate::process::report::Reporter;
 
 /// The format of the manifest. This number goes up when a field changes its meaning. The worker
@@ -35,7 +35,7 @@ pub(super) const MOUNT: &str = "mount";
 /// A memfd with the bytes of the `FUSE_INIT` request.
 pub(super) const INIT: &str = "init";
 /// A memfd with the counts of resent requests.
-pub(super) const ATTEMPTS: &str = "attempts";
+pub(super) const RESEND_COUNTS: &str = "attempts";
 /// A memfd with the counts of open handles.
 pub(super) const HANDLES: &str = "handles";
 /// A memfd for the worker's sealed state.
@@ -169,7 +169,7 @@ pub struct WorkerInheritance {
     /// The kernel's `FUSE_INIT` request, for [`adopt`](crate::kernel::handover::adopt).
     pub init: Vec<u8>,
     /// The counts of resent requests.
-    pub attempts: ResendCounts,
+    pub resend_counts: ResendCounts,
     /// The counts of open handles.
     pub handles: HandleCounts,
     /// The memory for the sealed state. This memory outlives the worker. It is empty in the node's
@@ -234,7 +234,7 @@ impl WorkerInheritance {
             device: take(&[DEVICE])?,
             mount: take(&[MOUNT])?,
             init: read_whole(take(&[INIT])?).map_err(unusable(INIT))?,
-            attempts: ResendCounts::from(take(&[ATTEMPTS])?),
+            resend_counts: ResendCounts::from(take(&[RESEND_COUNTS])?),
             handles: HandleCounts::load(take(&[HANDLES])?).map_err(unusable(HANDLES))?,
             state: File::from(take(&[STATE])?),
             values: File::from(take(&[VALUES])?),

@@ -262,7 +262,7 @@ impl Supervisor {
             (inheritance::DEVICE, connection.device.as_fd()),
             (inheritance::MOUNT, connection.shared_mount.as_fd()),
             (inheritance::INIT, connection.init.as_fd()),
-            (inheritance::ATTEMPTS, connection.attempts.as_fd()),
+            (inheritance::RESEND_COUNTS, connection.resend_counts.as_fd()),
             (inheritance::HANDLES, connection.handles.as_fd()),
             (inheritance::REPORT, report),
             (inheritance::LIFE, inherited_fds.life.as_fd()),

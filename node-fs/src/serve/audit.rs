@@ -51,7 +51,7 @@ pub struct AuditError {
 
 /// The node that writes the audit.
 #[derive(Debug, Clone)]
-pub struct AuditWriter {
+pub struct AuditedNode {
     pub cluster: String,
     pub id: String,
 }
@@ -159,7 +159,7 @@ struct RemovedLines {
 }
 
 impl<'a> FileStart<'a> {
-    fn new(node: &'a AuditWriter, before: &ChainHead) -> Self {
+    fn new(node: &'a AuditedNode, before: &ChainHead) -> Self {
         Self {
             at: now_rfc3339(),
             event: "file",
@@ -192,7 +192,7 @@ fn now_rfc3339() -> String {
 pub struct Audit {
     queue: SyncSender<Command>,
     counts: Arc<OpenCounts>,
-    last_line: watch::Receiver<ChainHead>,
+    head: watch::Receiver<ChainHead>,
     reads: Arc<DailyReads>,
 }
 
@@ -209,7 +209,7 @@ pub struct OpenCounts {
 
 impl Audit {
     /// Opens the log in the data folder, and starts the thread that writes the log.
-    pub fn start(data_dir: &Path, node: AuditWriter) -> Result<Self, AuditError> {
+    pub fn start(data_dir: &Path, node: AuditedNode) -> Result<Self, AuditError> {
         let folder = data_dir.join("audit");
         let log = AuditLog::open(&folder, &node).map_err(failed(&folder))?;
         Self::write_to(folder, node, Some(log))
@@ -218,7 +218,7 @@ impl Audit {
     /// Like [`Audit::start`], but starts even if the log cannot be opened. Processes may already be
     /// waiting for this worker, so the worker must not fail here. Until the log can be opened,
     /// lines are dropped and counted.
-    pub fn resume(data_dir: &Path, node: AuditWriter) -> Result<Self, AuditError> {
+    pub fn resume(data_dir: &Path, node: AuditedNode) -> Result<Self, AuditError> {
         Self::start(data_dir, node.clone()).or_else(|error| {
             tracing::error!(%error, "opens of files are not audited");
             Self::write_to(data_dir.join("audit"), node, None)
@@ -227,11 +227,11 @@ impl Audit {
 
     fn write_to(
         folder: PathBuf,
-        node: AuditWriter,
+        node: AuditedNode,
         log: Option<AuditLog>,
     ) -> Result<Self, AuditError> {
         let (queue, commands) = sync_channel(QUEUE_CAPACITY);
-        let (report, last_line) = watch::channel(ChainHead::default());
+        let (report, head) = watch::channel(ChainHead::default());
         let counts = Arc::new(OpenCounts::default());
         let reads = Arc::new(DailyReads::open(folder.parent().unwrap_or(&folder)));
         let failed = failed(&folder);
@@ -240,16 +240,16 @@ impl Audit {
             .name("audit".to_owned())
             .spawn(move || writer.run(&commands))
             .map_err(failed)?;
-        Ok(Self { queue, counts, last_line, reads })
+        Ok(Self { queue, counts, head, reads })
     }
 
     /// The head to report to a manager. It is updated at startup, every hour, and by
     /// [`Self::report`].
-    pub fn last_line(&self) -> watch::Receiver<ChainHead> {
-        self.last_line.clone()
+    pub fn head(&self) -> watch::Receiver<ChainHead> {
+        self.head.clone()
     }
 
-    /// Updates [`Self::last_line`] and returns its new value. `None` if the disk or the queue is
+    /// Updates [`Self::head`] and returns its new value. `None` if the disk or the queue is
     /// full.
     pub async fn report(&self) -> Option<ChainHead> {
         let (reply, last) = oneshot::channel();
@@ -274,7 +274,7 @@ impl Audit {
             Some(_) => &self.counts.refused,
         };
         outcome.fetch_add(1, Ordering::Relaxed);
-        self.reads.note(&open);
+        self.reads.record(&open);
         if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) =
             self.queue.try_send(Command::Write(open))
         {
@@ -290,7 +290,7 @@ fn failed(folder: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
 
 struct Writer {
     folder: PathBuf,
-    node: AuditWriter,
+    node: AuditedNode,
     /// `None` until the log could be opened.
     log: Option<AuditLog>,
     counts: Arc<OpenCounts>,

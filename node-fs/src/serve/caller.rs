@@ -34,7 +34,7 @@ use crate::kernel::shortage::{is_shortage, ok_unless_shortage};
 use crate::kernel::sys;
 
 pub use keyhole_view::readers::{Process, ProcessId};
-pub use process::{process_now, program_of};
+pub use process::{inspect_process, program_of};
 
 /// How many descriptors are cached for threads, and how many for cgroups. Each cache uses at most a
 /// quarter of the open-file limit.
@@ -195,7 +195,7 @@ impl CallerResolver {
             cache.threads.get(&tid).and_then(|file| sys::pidfd_info(file).ok()).map(|info| info.pid)
         };
         let pid = pid.map_or_else(|| process::process_of_thread(tid), Ok).ok()?;
-        let process = Arc::new(process_now(pid).ok()?);
+        let process = Arc::new(inspect_process(pid).ok()?);
         self.cache.lock().processes.insert(
             tid,
             CachedProcess { process: process.clone(), read_at: now, seen_at: Cell::new(now) },

@@ -42,7 +42,12 @@ struct KnownContainers {
 
 impl VolumeUsers {
     pub fn new(callers: Arc<CallerResolver>, cgroups: Arc<CgroupRoot>) -> Self {
-        Self { callers, cgroups, namespace: mountinfo::number_of("self"), seen: Mutex::default() }
+        Self {
+            callers,
+            cgroups,
+            namespace: mountinfo::namespace_id("self"),
+            seen: Mutex::default(),
+        }
     }
 
     /// Identifies callers outside volumes.
@@ -61,7 +66,7 @@ impl VolumeUsers {
     ) -> io::Result<Option<Arc<str>>> {
         let Some(cgroup) = self.callers.cgroup_of(thread)? else { return Ok(None) };
         let Some(namespace) =
-            mountinfo::number_of(thread).filter(|other| Some(*other) != self.namespace)
+            mountinfo::namespace_id(thread).filter(|other| Some(*other) != self.namespace)
         else {
             return Ok(None);
         };
@@ -92,7 +97,7 @@ impl VolumeUsers {
     }
 
     /// The cgroup of the container that last opened a file of this volume for the first time.
-    pub fn of(&self, volume: TaskId) -> Option<Arc<str>> {
+    pub fn last_container(&self, volume: TaskId) -> Option<Arc<str>> {
         self.seen.lock().last.get(&volume).cloned()
     }
 

@@ -73,7 +73,7 @@ pub struct Exit {
 
 /// The watched processes of all tasks, and their recent exits.
 #[derive(Debug)]
-pub struct Exits {
+pub struct ExitLog {
     cgroups: Arc<CgroupRoot>,
     updater: UpdaterHandle,
     runtime: Handle,
@@ -92,7 +92,7 @@ struct Table {
     lost_at: Option<Timestamp>,
 }
 
-impl Exits {
+impl ExitLog {
     /// The processes are watched on `runtime`.
     pub fn new(cgroups: Arc<CgroupRoot>, updater: UpdaterHandle, runtime: Handle) -> Arc<Self> {
         Arc::new(Self {
@@ -106,7 +106,7 @@ impl Exits {
     }
 
     /// Records that a task receives a version now.
-    pub fn note_receipt(&self, task: TaskId) {
+    pub fn record_receipt(&self, task: TaskId) {
         let receipt = Receipt { revision: self.revision(), at: now() };
         self.table.lock().receipts.insert(task, receipt);
         self.changed.notify_one();
@@ -154,7 +154,7 @@ impl Exits {
     }
 
     /// Records that the node is stopping these processes, in every task that they belong to.
-    pub fn note_order(&self, processes: &[ProcessId]) {
+    pub fn mark_restart_ordered(&self, processes: &[ProcessId]) {
         for (run, _) in self.table.lock().watched.values_mut() {
             run.is_ordered |= processes.contains(&run.process);
         }

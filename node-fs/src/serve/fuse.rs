@@ -27,13 +27,13 @@ use keyhole_view::{
 };
 
 use crate::kernel::processes::read_text;
-use crate::memory::attempts::{ResendCounts, ResendVerdict};
+use crate::memory::resend_counts::{ResendCounts, ResendVerdict};
 use crate::process::meter::RequestMeter;
 use crate::serve::answers::{attributes, errno, file_type};
 use crate::serve::containers::VolumeUsers;
 use crate::serve::mounter::Mounter;
 use crate::serve::published_view::PublishedView;
-use crate::serve::second_looks::SecondLooks;
+use crate::serve::stale_opens::StaleOpens;
 use crate::serve::waiting::{HeldRequest, WaitingRequests};
 
 /// An open of a file, for the audit.
@@ -64,8 +64,8 @@ pub struct SecretsFilesystem {
     containers: Arc<VolumeUsers>,
     mounter: Arc<Mounter>,
     meter: Arc<RequestMeter>,
-    attempts: ResendCounts,
-    second_looks: SecondLooks,
+    resend_counts: ResendCounts,
+    stale_opens: StaleOpens,
     waiting: Arc<WaitingRequests>,
     on_open: OnOpen,
 }
@@ -78,18 +78,18 @@ impl SecretsFilesystem {
         containers: Arc<VolumeUsers>,
         mounter: Arc<Mounter>,
         meter: Arc<RequestMeter>,
-        attempts: ResendCounts,
+        resend_counts: ResendCounts,
         waiting: Arc<WaitingRequests>,
         on_open: OnOpen,
     ) -> Self {
-        let second_looks = SecondLooks::default();
+        let stale_opens = StaleOpens::default();
         Self {
             published_view,
             containers,
             mounter,
             meter,
-            attempts,
-            second_looks,
+            resend_counts,
+            stale_opens,
             waiting,
             on_open,
         }
@@ -101,7 +101,7 @@ impl SecretsFilesystem {
         request: &Request,
         handler: impl FnOnce() -> Result<T, Errno>,
     ) -> Result<T, Errno> {
-        match self.attempts.judge(request.unique().0) {
+        match self.resend_counts.check(request.unique().0) {
             ResendVerdict::Serve => handler(),
             ResendVerdict::GiveUp => Err(Errno::EIO),
         }
@@ -137,7 +137,9 @@ impl SecretsFilesystem {
 
     /// The task for whose files this caller has to wait before it enters or lists a directory.
     fn awaited_task(&self, request: &Request, directory: Ino) -> Result<Option<TaskId>, Errno> {
-        if !self.published_view.view().has_to_wait(directory) || self.mounter.is(request.pid()) {
+        if !self.published_view.view().has_to_wait(directory)
+            || self.mounter.is_caller(request.pid())
+        {
             return Ok(None);
         }
         let (task, _) = self.reader(request, directory)?;
@@ -156,7 +158,7 @@ impl SecretsFilesystem {
         name: &OsStr,
     ) -> Result<LookupEntry, Errno> {
         let name = name.as_bytes();
-        let is_mounter = self.mounter.is(request.pid());
+        let is_mounter = self.mounter.is_caller(request.pid());
         let caller = if is_mounter { None } else { self.caller(request)? };
         let lookup = || {
             let view = self.published_view.view();
@@ -197,7 +199,7 @@ impl SecretsFilesystem {
             Some(None) => return false,
             from => from.flatten(),
         };
-        self.mounter.is(request.pid())
+        self.mounter.is_caller(request.pid())
             && to.to_str().is_some_and(|to| self.mounter.may_rename(Ino(parent.0), from, to))
     }
 
@@ -213,7 +215,7 @@ impl SecretsFilesystem {
             };
             let file = match (view.open(caller, ino, flags.0), view.file(ino)) {
                 (Ok(_), Some((_, FileState::Retired)))
-                    if self.second_looks.is_due(request.pid()) =>
+                    if self.stale_opens.must_retry(request.pid()) =>
                 {
                     return Err(errno(Denial::Stale));
                 }
@@ -232,7 +234,7 @@ impl SecretsFilesystem {
                     "cannot open a file: the value of its secret is missing");
                 return Err(Errno::EIO);
             }
-            self.second_looks.end(request.pid());
+            self.stale_opens.clear(request.pid());
             report_open(file, None);
             Ok(())
         })
@@ -325,7 +327,7 @@ impl Filesystem for SecretsFilesystem {
         match found {
             Ok(Ok(attr)) => reply.attr(&attr.ttl, &attributes(&attr)),
             Ok(Err(task)) => {
-                self.attempts.forget(request.unique().0);
+                self.resend_counts.forget(request.unique().0);
                 self.waiting.hold(HeldRequest { task, ino, tid: request.pid(), reply });
             }
             Err(errno) => reply.error(errno),
@@ -368,7 +370,7 @@ impl Filesystem for SecretsFilesystem {
             })
         });
         match value {
-            Ok(value) => reply.data(value.part(offset, size)),
+            Ok(value) => reply.data(value.slice(offset, size)),
             Err(errno) => reply.error(errno),
         }
     }

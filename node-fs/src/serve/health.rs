@@ -21,15 +21,15 @@ use keyhole_view::readers::ProcessId;
 use prost::Message;
 use tokio::sync::watch;
 
-use self::orders::Orders;
+use self::orders::RestartOrders;
 pub use self::orders::SetRestarting;
 use self::platforms::Platforms;
-use self::replicas::{HealthHistory, Search};
+use self::replicas::{HealthHistory, ReplicaSearch};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
+use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::exits::Receipt;
-use crate::serve::readers::ReaderBook;
-use crate::serve::trials::Trials;
+use crate::serve::readers::ReaderTracker;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// A manager waits 800 ms. If a survey takes longer than this, the reply carries the previous one.
@@ -48,41 +48,41 @@ struct Survey {
     report: v1::HealthReport,
 }
 
-/// Answers the managers' health polls. Clones share one [`Surveyor`].
+/// Answers the managers' health polls. Clones share one [`HealthMonitor`].
 #[derive(Debug, Clone)]
-pub struct HealthReports {
+pub struct HealthHandle {
     requests: Sender<Vec<v1::HealthQuestion>>,
     surveys: watch::Receiver<Surveys>,
 }
 
 /// Queries systemd and the container engines, on its own thread.
 #[derive(Debug)]
-pub struct Surveyor {
+pub struct HealthMonitor {
     requests: Receiver<Vec<v1::HealthQuestion>>,
     surveys: watch::Sender<Surveys>,
-    sources: Sources,
+    sources: HealthSources,
 }
 
 /// What a survey reads.
 #[derive(Debug, Clone)]
-pub struct Sources {
+pub struct HealthSources {
     pub cgroups: Arc<CgroupRoot>,
     /// The tasks and their files.
     pub updater: UpdaterHandle,
     /// Who has read what.
-    pub readers: ReaderBook,
+    pub readers: ReaderTracker,
     /// Which programs have exited.
-    pub trials: Arc<Trials>,
+    pub crash_watcher: Arc<CrashWatcher>,
     /// The socket of the volume plugin, by which the node recognises its Docker engines.
     pub plugin: Option<PathBuf>,
 }
 
-impl HealthReports {
+impl HealthHandle {
     /// The reports that are ready in time. The manager asks again for the others.
     pub async fn answer(mut self, requests: Vec<v1::HealthQuestion>) -> Vec<v1::HealthReport> {
         let asked = Instant::now();
         let asked_at = now().0;
-        let _ending = self.requests.send(requests.clone());
+        let _shutting_down = self.requests.send(requests.clone());
         let is_fresh = |surveys: &Surveys| {
             requests.iter().all(|request| {
                 matching_survey(surveys, request).is_some_and(|survey| survey.began >= asked)
@@ -108,12 +108,12 @@ fn matching_survey<'a>(surveys: &'a Surveys, request: &v1::HealthQuestion) -> Op
     })
 }
 
-impl Surveyor {
+impl HealthMonitor {
     /// Nothing is answered before [`Self::start`].
-    pub fn new(sources: Sources) -> (Self, HealthReports) {
+    pub fn new(sources: HealthSources) -> (Self, HealthHandle) {
         let (sender, requests) = channel();
         let (surveys, receiver) = watch::channel(Surveys::new());
-        (Self { requests, surveys, sources }, HealthReports { requests: sender, surveys: receiver })
+        (Self { requests, surveys, sources }, HealthHandle { requests: sender, surveys: receiver })
     }
 
     pub fn start(self, set_restarting: SetRestarting) -> io::Result<()> {
@@ -124,7 +124,7 @@ impl Surveyor {
     }
 
     fn run(self, set_restarting: SetRestarting) {
-        let mut orders = Orders::new(set_restarting);
+        let mut orders = RestartOrders::new(set_restarting);
         let mut history = HealthHistory::default();
         while let Ok(mut pending) = self.requests.recv() {
             pending.extend(self.requests.try_iter().flatten());
@@ -139,7 +139,7 @@ impl Surveyor {
     fn survey(
         &self,
         requests: &BTreeMap<String, v1::HealthQuestion>,
-        orders: &mut Orders,
+        orders: &mut RestartOrders,
         history: &mut HealthHistory,
     ) {
         let began = Instant::now();
@@ -148,9 +148,11 @@ impl Surveyor {
         orders.collect_outcomes();
         history.forget_old();
         let mut platforms = Platforms::new(sources.plugin.clone());
-        let mut all_replicas = Search::new(sources, &mut platforms, history).replicas(requests);
+        let mut all_replicas =
+            ReplicaSearch::new(sources, &mut platforms, history).replicas(requests);
         // In this order, so that a process that exits meanwhile is in at least one of the lists.
-        let mut all_exits = sources.trials.exits.recent(|service| requests.contains_key(service));
+        let mut all_exits =
+            sources.crash_watcher.exits.recent(|service| requests.contains_key(service));
         for (service, request) in requests {
             let replicas = all_replicas.remove(service).unwrap_or_default();
             let mut exits: Vec<_> =
@@ -160,11 +162,11 @@ impl Surveyor {
                 asked_at: 0,
                 observed_at,
                 exits: exits::report(&mut exits, &replicas, &mut platforms),
-                failed_orders: orders.follow(request, &replicas, &exits, &mut platforms, sources),
+                failed_orders: orders.execute(request, &replicas, &exits, &mut platforms, sources),
                 replicas: replicas.into_iter().map(|replica| replica.report).collect(),
             };
             for exit in &exits {
-                sources.trials.exits.update(exit);
+                sources.crash_watcher.exits.update(exit);
             }
             self.surveys.send_modify(|surveys| {
                 surveys.retain(|_, survey| survey.began.elapsed() < REPORT_LIFETIME);
@@ -182,7 +184,7 @@ fn run_key(process: ProcessId) -> String {
 fn run_report(
     task: TaskId,
     process: ProcessId,
-    status: &platforms::Status,
+    status: &platforms::RunStatus,
     started_at: Timestamp,
     receipt: Receipt,
 ) -> v1::RunReport {

@@ -50,9 +50,9 @@ struct VolumeSearch {
 }
 
 impl MemberSearch {
-    pub fn of(&mut self, task: &Task) -> TaskMembers {
+    pub fn members(&mut self, task: &Task) -> TaskMembers {
         if let Some(cgroup) = task.cgroup() {
-            return TaskMembers::of_cgroup(&cgroup.path);
+            return TaskMembers::in_cgroup(&cgroup.path);
         }
         self.volumes.get_or_insert_with(search_volumes).members(task)
     }
@@ -70,7 +70,8 @@ impl MemberSearch {
             let mut any_exited = false;
             for (pid, stat) in &new {
                 inspect(stat.id(*pid))?;
-                any_exited |= task.volume().is_some() && ProcessStat::of_living(*pid)?.is_none();
+                any_exited |=
+                    task.volume().is_some() && ProcessStat::read_if_alive(*pid)?.is_none();
             }
             // Searching for a volume's members is too slow to repeat without a reason.
             if task.volume().is_some() && !any_exited {
@@ -79,7 +80,7 @@ impl MemberSearch {
             if task.volume().is_some() {
                 self.volumes = None;
             }
-            let rescan = self.of(task);
+            let rescan = self.members(task);
             new = rescan.processes;
             new.retain(|pid, _| !members.processes.contains_key(pid));
             if new.is_empty() && rescan.is_complete {
@@ -94,7 +95,7 @@ impl MemberSearch {
 
 impl TaskMembers {
     /// The processes in a cgroup and below it.
-    pub fn of_cgroup(cgroup: &Path) -> Self {
+    pub fn in_cgroup(cgroup: &Path) -> Self {
         Self::search(|| processes_below(cgroup), |_| Ok(true))
     }
 
@@ -124,7 +125,7 @@ impl TaskMembers {
                 if self.processes.contains_key(&pid) || exited.contains(&pid) {
                     continue;
                 }
-                if let Some(stat) = ProcessStat::of_living(pid)?
+                if let Some(stat) = ProcessStat::read_if_alive(pid)?
                     && inspect(pid)?
                 {
                     self.processes.insert(pid, stat);
@@ -145,7 +146,7 @@ impl TaskMembers {
             if self.processes.contains_key(&process.pid) {
                 continue;
             }
-            match ProcessStat::of_living(process.pid) {
+            match ProcessStat::read_if_alive(process.pid) {
                 Ok(Some(stat)) if stat.start == process.start => {
                     self.processes.insert(process.pid, stat);
                 }
@@ -156,7 +157,7 @@ impl TaskMembers {
     }
 
     /// The processes whose parents are not in the task.
-    pub fn tops(&self) -> impl Iterator<Item = (u32, &ProcessStat)> {
+    pub fn roots(&self) -> impl Iterator<Item = (u32, &ProcessStat)> {
         self.processes
             .iter()
             .map(|(pid, stat)| (*pid, stat))
@@ -178,18 +179,18 @@ impl TaskMembers {
         };
         // The first process of a container adopts its orphans, but not into its own session.
         let may_be_orphan = parent.session != stat.session
-            && processes::numbers(stat.parent).map_or(true, |pids| pids.last() == Some(&1));
+            && processes::namespace_pids(stat.parent).map_or(true, |pids| pids.last() == Some(&1));
         Lineage { parent: Some(parent.id(stat.parent)), may_be_orphan }
     }
 
     /// An orphan stays in its pid namespace. So a process in a container whose parent is outside was put
     /// there from outside, as by `docker exec`.
     fn is_started_by_engine(&self, pid: u32, stat: &ProcessStat) -> bool {
-        let own = processes::numbers(pid).unwrap_or_default();
+        let own = processes::namespace_pids(pid).unwrap_or_default();
         // In a cgroup task, the first process of a namespace may come from `unshare --fork`.
         own.len() > 1
             && (self.is_volume || own.last() != Some(&1))
-            && processes::numbers(stat.parent).is_ok_and(|parents| parents.len() < own.len())
+            && processes::namespace_pids(stat.parent).is_ok_and(|parents| parents.len() < own.len())
     }
 }
 
@@ -228,16 +229,16 @@ impl VolumeSearch {
 }
 
 fn search_volumes() -> VolumeSearch {
-    let own = mountinfo::number_of("self");
+    let own = mountinfo::namespace_id("self");
     let mut namespace_volumes: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
     let mut holders: BTreeMap<TaskId, Vec<u32>> = BTreeMap::new();
     let mut pods = BTreeMap::new();
     let machine = TaskMembers::search(processes::all, |pid| {
         // A process that has just exited has no namespace, and one that the node may not inspect
         // has no volume either.
-        let Some(namespace) = mountinfo::number_of(pid).filter(|number| Some(*number) != own)
+        let Some(namespace) = mountinfo::namespace_id(pid).filter(|number| Some(*number) != own)
         else {
-            return Ok(ProcessStat::of_living(pid)?.is_some());
+            return Ok(ProcessStat::read_if_alive(pid)?.is_some());
         };
         if let Entry::Vacant(entry) = namespace_volumes.entry(namespace) {
             match volumes_of(pid) {

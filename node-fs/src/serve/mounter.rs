@@ -12,7 +12,7 @@
 //!   look up.
 //! - After a rotation, it renames the new file from a hidden name to that of the old file. The kernel
 //!   then knows the new file, and tells inotify. The renames are done before a manager hears that
-//!   the rotation has arrived. Without them, [`second_looks`](super::second_looks) still keeps a
+//!   the rotation has arrived. Without them, [`stale_opens`](super::stale_opens) still keeps a
 //!   task from opening the old file.
 //! - It replaces the dead mounts of earlier nodes, which it knows by their source.
 //! - It looks up the directory of an ended task, so that the kernel forgets all names in it.
@@ -57,7 +57,7 @@ pub type MounterCommand = Box<dyn Fn() -> Command + Send + Sync>;
 
 /// A request to the mounter, which replies with one [`Outcome`] for each operation in it.
 #[derive(Debug, Serialize, Deserialize)]
-enum Order {
+enum Request {
     /// Mounts the task directory with this name over the node's mount, in the mount namespace of
     /// this process.
     Mount { directory: String, pid: u32 },
@@ -175,7 +175,7 @@ impl Mounter {
 
     /// Mounts a task's own directory over the node's mount, in the mount namespace of a process.
     pub fn mount(&self, task: TaskId, pid: u32) -> io::Result<()> {
-        self.send_one(&Order::Mount { directory: directory_name(task), pid })
+        self.send_one(&Request::Mount { directory: directory_name(task), pid })
     }
 
     /// Whether containers may still have the mount that an earlier node had at this path.
@@ -191,17 +191,17 @@ impl Mounter {
             .values()
             .map(|task| (directory_name(task.id), task.volume().map(Path::to_owned)))
             .collect();
-        self.send_one(&Order::Repair { tasks, cgroups, has_files })
+        self.send_one(&Request::Repair { tasks, cgroups, has_files })
     }
 
     /// Removes the mounts of nodes from a path, and then the empty directory.
     pub fn withdraw(&self, at: PathBuf) -> io::Result<()> {
-        self.send_one(&Order::Withdraw { at })
+        self.send_one(&Request::Withdraw { at })
     }
 
     /// Mounts the directory of a volume at its path, where the container engine finds it.
     pub fn publish(&self, task: TaskId, at: PathBuf) -> io::Result<()> {
-        self.send_one(&Order::Publish { directory: directory_name(task), at })
+        self.send_one(&Request::Publish { directory: directory_name(task), at })
     }
 
     /// Makes the kernel forget the names in the directory of an ended task. Otherwise the kernel and this
@@ -209,16 +209,16 @@ impl Mounter {
     pub(crate) fn forget(&self, task: TaskId) {
         let directory = directory_name(task);
         self.forgetting.lock().insert(directory.clone());
-        if let Err(error) = self.send_one(&Order::Forget { directory: directory.clone() }) {
+        if let Err(error) = self.send_one(&Request::Forget { directory: directory.clone() }) {
             tracing::warn!(%task, %error, "the files of an ended task stay in the kernel's memory");
         }
         self.forgetting.lock().remove(&directory);
     }
 
     /// Sends a no-op request to the filesystem, and waits for the reply.
-    pub(crate) fn knock(&self) -> io::Result<()> {
+    pub(crate) fn ping(&self) -> io::Result<()> {
         // There is no such directory.
-        self.send_one(&Order::Forget { directory: HIDDEN.to_owned() })
+        self.send_one(&Request::Forget { directory: HIDDEN.to_owned() })
     }
 
     /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's path.
@@ -231,7 +231,7 @@ impl Mounter {
         }
         for pid in holders(task) {
             let directory = directory_name(task.id);
-            if let Err(error) = self.send_one(&Order::Unmount { directory, pid }) {
+            if let Err(error) = self.send_one(&Request::Unmount { directory, pid }) {
                 tracing::warn!(task = %task.id, %error, "cannot unmount the task's directory");
             }
         }
@@ -239,7 +239,7 @@ impl Mounter {
 
     /// Changes names in task directories, so that the kernel knows the new files and notifies
     /// watchers. If this fails, the tasks still get the new files, through
-    /// [`SecondLooks`](crate::serve::second_looks::SecondLooks).
+    /// [`StaleOpens`](crate::serve::stale_opens::StaleOpens).
     pub(crate) fn rename(&self, moves: Vec<NameMove>) {
         // A file may get the name of a directory, which has to go first.
         let (gone, new): (Vec<NameMove>, Vec<NameMove>) =
@@ -254,7 +254,7 @@ impl Mounter {
     fn rename_all(&self, moves: Vec<NameMove>) {
         let batch = Arc::new(Batch::new(moves));
         self.renaming.store(Some(batch.clone()));
-        let outcomes = self.send(&Order::Rename(batch.renames()));
+        let outcomes = self.send(&Request::Rename(batch.renames()));
         self.renaming.store(None);
         match outcomes {
             Ok(outcomes) => {
@@ -268,7 +268,7 @@ impl Mounter {
         }
     }
 
-    fn send_one(&self, request: &Order) -> io::Result<()> {
+    fn send_one(&self, request: &Request) -> io::Result<()> {
         match self.send(request)?.into_iter().next() {
             Some(None) => Ok(()),
             Some(Some(error)) => Err(io::Error::other(error)),
@@ -276,7 +276,7 @@ impl Mounter {
         }
     }
 
-    fn send(&self, request: &Order) -> io::Result<Vec<Outcome>> {
+    fn send(&self, request: &Request) -> io::Result<Vec<Outcome>> {
         let mut running = self.running.lock();
         if let Some(mut mounter) = running.take() {
             match mounter.round_trip(request) {
@@ -326,7 +326,7 @@ impl Mounter {
     }
 
     /// Whether a request to the filesystem comes from the mounter.
-    pub(crate) fn is(&self, tid: u32) -> bool {
+    pub(crate) fn is_caller(&self, tid: u32) -> bool {
         tid != 0 && tid == self.pid.load(Ordering::Relaxed)
     }
 
@@ -382,7 +382,7 @@ impl std::fmt::Debug for Mounter {
 }
 
 impl MounterProcess {
-    fn round_trip(&mut self, request: &Order) -> io::Result<Vec<Outcome>> {
+    fn round_trip(&mut self, request: &Request) -> io::Result<Vec<Outcome>> {
         let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
         self.socket.get_mut().write_all(&line)?;

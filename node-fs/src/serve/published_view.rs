@@ -28,22 +28,22 @@ use crate::serve::mounter::Mounter;
 pub struct PublishedView {
     view: ArcSwap<View>,
     /// Locked while a thread builds a new view. Holds the assignment behind the last view, if any.
-    making: Mutex<Option<AssignedValues>>,
+    publishing: Mutex<Option<AssignedValues>>,
     handles: HandleCounts,
     values: SealedValues,
     kernel: OnceLock<Kernel>,
-    sweep_wanted: OnceLock<SyncSender<()>>,
+    sweep_requests: OnceLock<SyncSender<()>>,
     /// Changes from before [`PublishedView::connect`], of which the kernel still has to be
     /// notified.
-    untold: Mutex<ViewChanges>,
+    unnotified: Mutex<ViewChanges>,
     /// Values that are retained although no task has them now.
-    kept: Mutex<Kept>,
+    retained: Mutex<Retained>,
     /// The live tasks that are volumes.
     volumes: Mutex<VolumeTasks>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Retained {
     values: BTreeSet<ShownValue>,
     /// Values that were kept until the last change.
     dropped: BTreeSet<ShownValue>,
@@ -61,13 +61,13 @@ impl PublishedView {
     pub fn new(view: View, handles: HandleCounts, values: SealedValues) -> Arc<Self> {
         Arc::new(Self {
             view: ArcSwap::from_pointee(view),
-            making: Mutex::default(),
+            publishing: Mutex::default(),
             handles,
             values,
             kernel: OnceLock::new(),
-            sweep_wanted: OnceLock::new(),
-            untold: Mutex::default(),
-            kept: Mutex::default(),
+            sweep_requests: OnceLock::new(),
+            unnotified: Mutex::default(),
+            retained: Mutex::default(),
             volumes: Mutex::default(),
         })
     }
@@ -81,7 +81,7 @@ impl PublishedView {
         // to wait until the session runs.
         let _first = sender.try_send(());
         let kernel = Kernel { notifier, mounter };
-        if self.kernel.set(kernel).is_err() || self.sweep_wanted.set(sender).is_err() {
+        if self.kernel.set(kernel).is_err() || self.sweep_requests.set(sender).is_err() {
             return Err(io::Error::other("the published view is already connected to the kernel"));
         }
         let published_view = Arc::downgrade(self);
@@ -99,7 +99,7 @@ impl PublishedView {
 
     /// The assignment from which the current view was made. `None` before the first one.
     pub(crate) fn assignment(&self) -> Option<Arc<Assignment>> {
-        self.making.lock().as_ref().map(|last| Arc::clone(last.assignment()))
+        self.publishing.lock().as_ref().map(|last| Arc::clone(last.assignment()))
     }
 
     /// The values of the files. To publish an assignment, insert its values first. Only the thread
@@ -109,17 +109,17 @@ impl PublishedView {
     }
 
     /// Sets the values to retain although no task has them, from the next view on.
-    pub(crate) fn keep(&self, values: BTreeSet<ShownValue>) {
-        let mut kept = self.kept.lock();
-        let before = std::mem::replace(&mut kept.values, values);
-        let dropped: Vec<_> = before.difference(&kept.values).copied().collect();
-        kept.dropped.extend(dropped);
+    pub(crate) fn set_retained(&self, values: BTreeSet<ShownValue>) {
+        let mut retained = self.retained.lock();
+        let before = std::mem::replace(&mut retained.values, values);
+        let dropped: Vec<_> = before.difference(&retained.values).copied().collect();
+        retained.dropped.extend(dropped);
     }
 
     /// Removes those of `values` that nobody needs any more.
     fn forget(&self, assigned: &AssignedValues, values: &BTreeSet<ShownValue>) {
         let unread = self.view().without_readers(assigned, values);
-        self.values.remove(&unread.difference(&self.kept.lock().values).copied().collect());
+        self.values.remove(&unread.difference(&self.retained.lock().values).copied().collect());
     }
 
     /// Sets which tasks are volumes, for the next view.
@@ -154,11 +154,11 @@ impl PublishedView {
         now: Timestamp,
         changed: Selection<&BTreeSet<TaskId>>,
     ) -> ViewChanges {
-        let mut last = self.making.lock();
+        let mut last = self.publishing.lock();
         let incarnation = assignment.revision.incarnation;
         // At the end, this set has all values that may be unused after this change.
         let mut touched = self.view().past_values();
-        touched.extend(std::mem::take(&mut self.kept.lock().dropped));
+        touched.extend(std::mem::take(&mut self.retained.lock().dropped));
         for (key, value) in values {
             let shown = ShownValue { incarnation, key };
             self.values.insert_sealed(shown, value);
@@ -173,7 +173,7 @@ impl PublishedView {
             }
             (None, _) | (_, Selection::All) => {
                 *last = Some(AssignedValues::of(Arc::clone(&assignment)));
-                touched.extend(self.values.places().into_iter().map(|(shown, _)| shown));
+                touched.extend(self.values.extents().into_iter().map(|(shown, _)| shown));
                 view.next(&assignment, live, now, held)
             }
         };
@@ -183,7 +183,7 @@ impl PublishedView {
         }
         // The new view already refuses revoked files. So the kernel can now drop its cached data,
         // and unused values can be removed.
-        self.tell_kernel(&changes);
+        self.notify_kernel(&changes);
         if let Some(last) = &*last {
             self.forget(last, &touched);
         }
@@ -191,11 +191,11 @@ impl PublishedView {
     }
 
     fn sweep(&self) {
-        let last = self.making.lock();
-        let untold = std::mem::take(&mut *self.untold.lock());
-        self.tell_kernel(&untold);
+        let last = self.publishing.lock();
+        let unnotified = std::mem::take(&mut *self.unnotified.lock());
+        self.notify_kernel(&unnotified);
         let Some((before, changes)) = self.sweep_in_place() else { return };
-        self.tell_kernel(&changes);
+        self.notify_kernel(&changes);
         if let Some(last) = &*last {
             self.forget(last, &before.past_values());
         }
@@ -216,9 +216,9 @@ impl PublishedView {
     /// Do not use FUSE_NOTIFY_INVAL_ENTRY to drop names. It waits for all lookups in the directory.
     /// If this worker is killed meanwhile, it cannot exit before they are answered, and nobody
     /// answers them before it has exited.
-    fn tell_kernel(&self, changes: &ViewChanges) {
+    fn notify_kernel(&self, changes: &ViewChanges) {
         let Some(kernel) = self.kernel.get() else {
-            return merge(&mut self.untold.lock(), changes.clone());
+            return merge(&mut self.unnotified.lock(), changes.clone());
         };
         // Offset 0 means all pages and the attributes. A negative offset means only the attributes.
         let pages = changes.revoked.iter().map(|ino| (ino, 0));
@@ -254,7 +254,7 @@ impl PublishedView {
     /// Waits for the current change, and blocks further ones until the guard is dropped. No thread
     /// then waits in the kernel for this worker's own reply, so the process can exit.
     pub(crate) fn pause(&self) -> impl Drop {
-        self.making.lock()
+        self.publishing.lock()
     }
 
     /// Whether the kernel refers to no inode yet, because the filesystem was just mounted.
@@ -262,8 +262,8 @@ impl PublishedView {
         self.handles.is_empty()
     }
 
-    fn want_sweep(&self) {
-        if let Some(wanted) = self.sweep_wanted.get() {
+    fn request_sweep(&self) {
+        if let Some(wanted) = self.sweep_requests.get() {
             // If the channel is full, a sweep is already requested and will see this change too.
             let _already_wanted = wanted.try_send(());
         }
@@ -290,7 +290,7 @@ impl PublishedView {
     /// if nothing else needs it.
     pub(crate) fn release(&self, ino: Ino, count: u64) {
         if self.handles.remove(ino, count) && self.is_past(ino) {
-            self.want_sweep();
+            self.request_sweep();
         }
     }
 

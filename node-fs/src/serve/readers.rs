@@ -7,7 +7,7 @@ mod answer;
 mod dead;
 mod open;
 mod version_use;
-mod workloads;
+mod workload_names;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,15 +21,15 @@ use keyhole_view::readers::{HeldValue, Process, ProcessCensus, Read, ReadersChan
 use parking_lot::Mutex;
 
 pub use self::version_use::VersionUse;
-pub use self::workloads::Workloads;
+pub use self::workload_names::WorkloadNames;
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
 use crate::memory::reader_journal::JournaledReaders;
 use crate::memory::registry::{LiveTasks, Task};
 use crate::memory::reload_history::ReloadHistory;
 use crate::memory::service_reads::{ServiceRead, ServiceReads};
+use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::members::{MemberSearch, TaskMembers};
-use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// How often exited processes and ended tasks are pruned.
@@ -37,27 +37,27 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The readers of all secrets on this node. Clones share one table.
 #[derive(Debug, Clone)]
-pub struct ReaderBook {
+pub struct ReaderTracker {
     readers: Arc<Mutex<JournaledReaders>>,
     opens: Arc<Mutex<RecentOpens>>,
-    programs: Arc<ReloadHistory>,
-    trials: Arc<Trials>,
-    services: Arc<ServiceReads>,
-    workloads: Arc<Workloads>,
+    reload_history: Arc<ReloadHistory>,
+    crash_watcher: Arc<CrashWatcher>,
+    service_reads: Arc<ServiceReads>,
+    workload_names: Arc<WorkloadNames>,
     mount: PathBuf,
     /// The tasks that may still have files of an earlier mount.
     older_than_mount: Arc<Mutex<BTreeSet<TaskId>>>,
 }
 
-impl ReaderBook {
-    /// `programs` has the versions that programs were notified of, and `trials` whether they
+impl ReaderTracker {
+    /// `reload_history` has the versions that programs were notified of, and `crash_watcher` whether they
     /// survived.
     pub fn new(
         readers: JournaledReaders,
-        programs: Arc<ReloadHistory>,
-        trials: Arc<Trials>,
-        services: Arc<ServiceReads>,
-        workloads: Workloads,
+        reload_history: Arc<ReloadHistory>,
+        crash_watcher: Arc<CrashWatcher>,
+        service_reads: Arc<ServiceReads>,
+        workload_names: WorkloadNames,
         mount: PathBuf,
         older_than_mount: BTreeSet<TaskId>,
     ) -> Self {
@@ -65,10 +65,10 @@ impl ReaderBook {
         Self {
             readers: Arc::new(Mutex::new(readers)),
             opens: Arc::default(),
-            programs,
-            trials,
-            services,
-            workloads: Arc::new(workloads),
+            reload_history,
+            crash_watcher,
+            service_reads,
+            workload_names: Arc::new(workload_names),
             mount,
             older_than_mount,
         }
@@ -76,7 +76,7 @@ impl ReaderBook {
 
     /// Records an open, while its process still waits for the reply. `container` is the process's
     /// cgroup, if the file is in a volume.
-    pub fn note(
+    pub fn record_open(
         &self,
         file: &ShownFile,
         process: Option<&Process>,
@@ -94,30 +94,30 @@ impl ReaderBook {
             return;
         }
         if readers.table().is_first(&read) {
-            self.trials.begin_at_read(file, process, container);
+            self.crash_watcher.start_on_read(file, process, container);
             if let Some(task) = updater.tasks().get(&task) {
                 let last = ServiceRead {
                     incarnation: file.incarnation,
                     version: file.value.version,
                     at: read.at,
                 };
-                self.services.note(read.secret, service_of(task), last);
+                self.service_reads.record(read.secret, service_of(task), last);
             }
         } else if readers
             .table()
             .last(task, read.secret)
             .is_some_and(|last| last.value != read.value)
-            && self.trials.exits.has_older_receipt(task)
+            && self.crash_watcher.exits.has_older_receipt(task)
         {
             // After a rollback, a file may come back with its original timestamp.
-            self.trials.exits.note_receipt(task);
+            self.crash_watcher.exits.record_receipt(task);
         }
         readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
     }
 
     /// Rebuilds a lost record of service reads from what the running tasks have read.
-    pub fn refill_service_reads(&self, tasks: &LiveTasks) {
-        if self.services.lost_at().is_none() {
+    pub fn rebuild_service_reads(&self, tasks: &LiveTasks) {
+        if self.service_reads.lost_at().is_none() {
             return;
         }
         let readers = self.readers.lock();
@@ -126,7 +126,7 @@ impl ReaderBook {
             for (secret, last) in readers.table().last_reads(task.id) {
                 let HeldValue::Version { incarnation, version } = last.value else { continue };
                 let service = service_of(task);
-                if self.services.of(secret).iter().all(|(known, _)| *known != service) {
+                if self.service_reads.of(secret).iter().all(|(known, _)| *known != service) {
                     reads.push((
                         secret,
                         service,
@@ -137,28 +137,28 @@ impl ReaderBook {
         }
         reads.sort_by_key(|(.., read)| read.at);
         for (secret, service, read) in reads {
-            self.services.note(secret, service, read);
+            self.service_reads.record(secret, service, read);
         }
     }
 
     /// Forgets exited processes and ended tasks.
-    pub async fn keep(self, updater: UpdaterHandle) {
+    pub async fn prune_periodically(self, updater: UpdaterHandle) {
         loop {
             tokio::time::sleep(PRUNE_INTERVAL).await;
-            let book = self.clone();
+            let tracker = self.clone();
             let updater = updater.clone();
-            let _panicked = tokio::task::spawn_blocking(move || book.prune(&updater)).await;
+            let _panicked = tokio::task::spawn_blocking(move || tracker.prune(&updater)).await;
         }
     }
 
     /// Saves what has to outlive this worker and a reboot.
     pub fn save_service_reads(&self) {
-        self.services.save();
+        self.service_reads.save();
     }
 
     /// Saves the table for the next start of the node.
-    pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
-        self.readers.lock().leave(data_dir, node)
+    pub fn persist(&self, data_dir: &Path, node: &str) -> io::Result<()> {
+        self.readers.lock().persist(data_dir, node)
     }
 
     fn prune(&self, updater: &UpdaterHandle) {
@@ -168,7 +168,7 @@ impl ReaderBook {
         let mut search = MemberSearch::default();
         for id in known {
             match live.get(&id) {
-                Some(task) => drop(self.count(task, None, &mut search)),
+                Some(task) => drop(self.take_census(task, None, &mut search)),
                 None => {
                     self.readers.lock().apply(&ReadersChange::Ended(id));
                     self.opens.lock().forget(id);
@@ -179,13 +179,13 @@ impl ReaderBook {
     }
 
     /// Finds the processes of a task, and records them in the table.
-    fn count(
+    fn take_census(
         &self,
         task: &Task,
         secret: Option<SecretId>,
         search: &mut MemberSearch,
     ) -> (TaskMembers, ProcessCensus) {
-        let mut members = search.of(task);
+        let mut members = search.members(task);
         let known = self.readers.lock().table().processes(task.id, secret);
         members.add_living(known);
         let census = members.census();

@@ -50,7 +50,7 @@ impl AssignmentChange {
     /// Merges this change with a newer change. The result has the newer assignment, and the values
     /// from both changes that this assignment needs. The older assignment need not be shown,
     /// because the newer assignment is complete.
-    pub fn followed_by(self, newer: Self) -> Self {
+    pub fn merge(self, newer: Self) -> Self {
         let mut values: BTreeMap<ValueKey, SealedInMemory> = self.values.into_iter().collect();
         values.extend(newer.values);
         for key in newer.assignment.without_readers(values.keys().copied().collect()) {
@@ -120,7 +120,7 @@ impl UpdaterHandle {
         &self.published_view
     }
 
-    /// Sends a change to the updater. [`UpdaterHandle::shown`] waits until it is published.
+    /// Sends a change to the updater. [`UpdaterHandle::next_revision`] waits until it is published.
     pub fn assign(&self, change: AssignmentChange) -> Result<(), UpdaterGone> {
         self.events.send(Event::Assigned(change)).map_err(|_| UpdaterGone)
     }
@@ -129,7 +129,7 @@ impl UpdaterHandle {
     /// all its values. So the updater drops the values of tasks that are not on this node any more.
     pub fn detach(&self) {
         // Sending fails only when this worker ends. The next worker calls `detach` when it starts.
-        let _ending = self.events.send(Event::Detached);
+        let _shutting_down = self.events.send(Event::Detached);
     }
 
     /// Registers a task. From now on, the processes in the task's cgroup belong to the task.
@@ -141,16 +141,16 @@ impl UpdaterHandle {
 
     /// Ends a task. When this returns, the task sees no secrets any more. `None` if there was no
     /// such task.
-    pub async fn end(&self, task: TaskId) -> Result<Option<Arc<Task>>, UpdaterGone> {
+    pub async fn end_task(&self, task: TaskId) -> Result<Option<Arc<Task>>, UpdaterGone> {
         let (done, answer) = oneshot::channel();
         self.events.send(Event::Ended(task, done)).map_err(|_| UpdaterGone)?;
         answer.await.map_err(|_| UpdaterGone)
     }
 
     /// Notes the id of a task's service.
-    pub fn identify(&self, task: TaskId, service: ServiceId) {
+    pub fn set_service_id(&self, task: TaskId, service: ServiceId) {
         // Sending fails only when this worker ends. Then the task keeps only the name of its service.
-        let _ending = self.events.send(Event::Identified(task, service));
+        let _shutting_down = self.events.send(Event::Identified(task, service));
     }
 
     /// Revokes all files of a task that the managers refuse. The task stays listed with this reason
@@ -158,7 +158,7 @@ impl UpdaterHandle {
     pub fn refuse(&self, task: TaskId, reason: String) {
         // Sending fails only when this worker ends. The next worker claims the task again, and hears the
         // same reason.
-        let _ending = self.events.send(Event::Refused(task, reason));
+        let _shutting_down = self.events.send(Event::Refused(task, reason));
     }
 
     /// Gives a registered task the files that another task of its service has, or had until recently.
@@ -170,24 +170,24 @@ impl UpdaterHandle {
     }
 
     /// Revokes the files of all tasks, because the node was removed from its cluster.
-    pub fn removed(&self, reason: String) {
+    pub fn revoke_all(&self, reason: String) {
         // Sending fails only when this worker ends. The next worker hears of the removal, too.
-        let _ending = self.events.send(Event::Removed(reason));
+        let _shutting_down = self.events.send(Event::Removed(reason));
     }
 
     /// The changes of what callers see, from now on.
-    pub fn changes(&self) -> ViewChanges {
+    pub fn changes(&self) -> ViewWatch {
         let mut published = self.published.clone();
         published.mark_unchanged();
-        ViewChanges(published)
+        ViewWatch(published)
     }
 
     /// Each assignment that callers see, beginning with the current one. Unlike [`Self::changes`], this
     /// leaves out none, even if they change quickly. Only one part of the worker can call this.
-    pub fn follow(&self) -> Receiver<Arc<Assignment>> {
+    pub fn subscribe(&self) -> Receiver<Arc<Assignment>> {
         let (subscriber, shown) = channel();
         // Sending fails only during shutdown, which also closes the receiver.
-        let _ending = self.events.send(Event::Subscribed(subscriber));
+        let _shutting_down = self.events.send(Event::Subscribed(subscriber));
         shown
     }
 
@@ -206,7 +206,7 @@ impl UpdaterHandle {
     }
 
     /// Waits until a revision other than `known` is published, and returns it.
-    pub async fn shown(&self, known: Option<Revision>) -> Result<Revision, UpdaterGone> {
+    pub async fn next_revision(&self, known: Option<Revision>) -> Result<Revision, UpdaterGone> {
         let mut published = self.published.clone();
         let state = published
             .wait_for(|state| Some(state.assignment.revision) != known)
@@ -216,12 +216,15 @@ impl UpdaterHandle {
     }
 
     /// Waits until the task's files are shown, or until the task is refused with a reason.
-    pub async fn settled(&self, task: TaskId) -> Result<Result<(), TaskRefusal>, UpdaterGone> {
+    pub async fn wait_for_files(
+        &self,
+        task: TaskId,
+    ) -> Result<Result<(), TaskRefusal>, UpdaterGone> {
         let mut published = self.published.clone();
         loop {
             published.borrow_and_update();
-            if let Some(standing) = standing(&self.published_view.view(), task) {
-                return Ok(standing);
+            if let Some(task_outcome) = task_outcome(&self.published_view.view(), task) {
+                return Ok(task_outcome);
             }
             published.changed().await.map_err(|_| UpdaterGone)?;
         }
@@ -230,9 +233,9 @@ impl UpdaterHandle {
 
 /// Reports each change of what callers see.
 #[derive(Debug)]
-pub struct ViewChanges(watch::Receiver<PublishedState>);
+pub struct ViewWatch(watch::Receiver<PublishedState>);
 
-impl ViewChanges {
+impl ViewWatch {
     /// Waits for the next change.
     pub async fn next(&mut self) -> Result<(), UpdaterGone> {
         self.0.changed().await.map_err(|_| UpdaterGone)
@@ -241,7 +244,7 @@ impl ViewChanges {
 
 /// Whether a task's files are shown, or why the task is refused. `None` while its files have not
 /// arrived.
-pub fn standing(view: &View, task: TaskId) -> Option<Result<(), TaskRefusal>> {
+pub fn task_outcome(view: &View, task: TaskId) -> Option<Result<(), TaskRefusal>> {
     match view.refusals().get(&task) {
         Some(refusal) => Some(Err(refusal.clone())),
         None => view.shows(task).then_some(Ok(())),
@@ -280,7 +283,7 @@ pub struct ViewUpdater {
     refused: BTreeMap<TaskId, TaskRefusal>,
     events: Receiver<Event>,
     /// An event that was already taken out of `events`, but has to be handled later.
-    waiting: Option<Event>,
+    peeked: Option<Event>,
     published: watch::Sender<PublishedState>,
     /// The view that was saved last. `None` while the shown view is newer than the saved state.
     saved: Option<Arc<View>>,
@@ -322,7 +325,7 @@ impl ViewUpdater {
             node: saved.node,
             refused: BTreeMap::new(),
             events: receiver,
-            waiting: None,
+            peeked: None,
             published,
             saved: None,
             last_maintenance: Instant::now(),
@@ -346,14 +349,14 @@ impl ViewUpdater {
     /// Runs until nobody can send an event any more.
     fn run(mut self) {
         while let Some(event) = self.next() {
-            self.step(event);
+            self.handle_event(event);
         }
     }
 
     /// Waits for the next event. Until an event comes, the saved state is kept up to date. Returns
     /// `None` when nobody can send an event any more.
     fn next(&mut self) -> Option<Event> {
-        if let Some(event) = self.waiting.take() {
+        if let Some(event) = self.peeked.take() {
             return Some(event);
         }
         match self.events.try_recv() {
@@ -365,7 +368,7 @@ impl ViewUpdater {
             // Each check looks at all tasks. So if events come quickly, not every event has a check.
             let remaining = MAINTENANCE_INTERVAL.saturating_sub(self.last_maintenance.elapsed());
             if remaining.is_zero() {
-                self.tidy();
+                self.maintain();
                 self.last_maintenance = Instant::now();
                 continue;
             }
@@ -390,10 +393,10 @@ impl ViewUpdater {
         self.storing
     }
 
-    fn step(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Assigned(change) => {
-                let change = self.newest(change);
+                let change = self.coalesce(change);
                 self.assign(change);
             }
             Event::Registered(task, done) => {
@@ -428,7 +431,7 @@ impl ViewUpdater {
                 Arc::make_mut(&mut self.assignment).tasks.clear();
                 self.show(Vec::new());
             }
-            Event::Identified(task, service) => self.identify(task, service),
+            Event::Identified(task, service) => self.set_service_id(task, service),
             Event::Refused(task, reason) => {
                 self.refuse(task, reason);
                 // The managers' next assignment does not have the task, but may come later.
@@ -459,8 +462,8 @@ impl ViewUpdater {
         }
     }
 
-    fn identify(&mut self, task: TaskId, service: ServiceId) {
-        if self.registry.identify(task, service) {
+    fn set_service_id(&mut self, task: TaskId, service: ServiceId) {
+        if self.registry.set_service_id(task, service) {
             let tasks = Arc::new(self.registry.tasks().clone());
             if let Some(cached) = &mut self.tasks {
                 *cached = tasks.clone();
@@ -493,7 +496,7 @@ impl ViewUpdater {
             None => self.offline.service_id(&service),
         };
         if let Some(id) = id {
-            self.identify(task, id);
+            self.set_service_id(task, id);
         }
         true
     }
@@ -531,16 +534,16 @@ impl ViewUpdater {
     /// Merges `change` with the newer changes that already wait. Secrets may change faster than
     /// this node can show the changes. With merged changes, callers are then only one change
     /// behind, not many changes.
-    fn newest(&mut self, mut change: AssignmentChange) -> AssignmentChange {
+    fn coalesce(&mut self, mut change: AssignmentChange) -> AssignmentChange {
         while let Ok(event) = self.events.try_recv() {
             match event {
                 Event::Assigned(newer)
                     if newer.has_incarnation(change.assignment.revision.incarnation) =>
                 {
-                    change = change.followed_by(newer);
+                    change = change.merge(newer);
                 }
                 other => {
-                    self.waiting = Some(other);
+                    self.peeked = Some(other);
                     break;
                 }
             }
@@ -627,7 +630,7 @@ impl ViewUpdater {
         }
         let incarnation = assignment.revision.incarnation;
         let kept = self.offline.values().into_iter().map(|key| ShownValue { incarnation, key });
-        self.published_view.keep(kept.collect());
+        self.published_view.set_retained(kept.collect());
         let live = self.registry.ids();
         self.published_view.publish_with(values, assignment, live, at, touched.as_ref());
         self.log_refusals();
@@ -656,7 +659,7 @@ impl ViewUpdater {
         self.refused = refused;
     }
 
-    fn tidy(&mut self) {
+    fn maintain(&mut self) {
         if self.expire_offline() {
             self.show(Vec::new());
         }
@@ -690,10 +693,10 @@ impl ViewUpdater {
         let incarnation = self.assignment.revision.incarnation;
         let arriving: BTreeMap<ShownValue, Extent> = arriving
             .iter()
-            .map(|(key, value)| (ShownValue { incarnation, key: *key }, value.place()))
+            .map(|(key, value)| (ShownValue { incarnation, key: *key }, value.extent()))
             .collect();
-        let place = |value: &ShownValue| {
-            arriving.get(value).copied().or_else(|| held.get(value).map(|held| held.place()))
+        let extent = |value: &ShownValue| {
+            arriving.get(value).copied().or_else(|| held.get(value).map(|held| held.extent()))
         };
         let changed: BTreeSet<TaskId> = match &self.unsaved {
             Selection::Only(changed) => changed.clone(),
@@ -712,7 +715,7 @@ impl ViewUpdater {
         let past = view.past_values().into_iter().chain(offline);
         let rest = SavedState {
             assignment: Assignment { revision: self.assignment.revision, tasks: Vec::new() },
-            values: past.filter_map(|value| Some((value, place(&value)?))).collect(),
+            values: past.filter_map(|value| Some((value, extent(&value)?))).collect(),
             registered: Vec::new(),
             record: view.past_record(),
             mounted: self.mounted,
@@ -723,7 +726,7 @@ impl ViewUpdater {
         };
         // If saving fails, the change is shown anyway. A task that loses a secret has to lose it
         // now. The next worker may then learn of this only from a manager.
-        if let Err(error) = self.memory.save(&rest, tasks, place) {
+        if let Err(error) = self.memory.save(&rest, tasks, extent) {
             self.unsaved = Selection::All;
             tracing::error!(%error, "cannot save the state for the next worker");
             held.memory().put_back(dropped);

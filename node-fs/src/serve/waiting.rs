@@ -112,7 +112,7 @@ impl WaitingRequests {
 
     /// Makes the kernel retry all requests. Call this once the worker has stopped reading requests,
     /// and only on kernels that do not resend them.
-    pub fn give_back(&self) {
+    pub fn requeue_in_kernel(&self) {
         // After ESTALE, the kernel looks up the whole path once more.
         let all = std::mem::take(&mut *self.held.lock());
         for request in all {

@@ -29,7 +29,7 @@ pub(crate) use tasks::{age, check_service};
 
 use crate::cluster::join::Membership;
 use crate::memory::registry::{RegistryError, Task, TaskKind};
-use crate::serve::view_updater::standing;
+use crate::serve::view_updater::task_outcome;
 use crate::tasks::servers::ShutdownSignal;
 
 /// How long `keyhole run` and `keyhole task add` wait for the task's files if the caller gives no
@@ -81,7 +81,7 @@ impl ControlApi {
 
     fn describe(&self, task: &Task) -> v1::NodeTask {
         let view = self.tasks.updater().published_view().view();
-        let (state, reason) = match standing(&view, task.id) {
+        let (state, reason) = match task_outcome(&view, task.id) {
             Some(Ok(())) => ("Running", String::new()),
             Some(Err(refusal)) => ("Rejected", refusal.to_string()),
             None => ("Pending", self.tasks.why_pending()),
@@ -92,7 +92,7 @@ impl ControlApi {
             service: task.service.clone(),
             cgroup: match &task.kind {
                 TaskKind::Volume(_) | TaskKind::Pod(..) => {
-                    self.tasks.containers().of(task.id).unwrap_or_default().to_string()
+                    self.tasks.containers().last_container(task.id).unwrap_or_default().to_string()
                 }
                 TaskKind::Cgroup(cgroup) => cgroup.path.display().to_string(),
             },

@@ -27,7 +27,7 @@ use crate::kernel::clock::now;
 use crate::kernel::held_process::HeldProcess;
 use crate::memory::registry::Task;
 use crate::memory::reload_history::{LastReload, ReloadHistory};
-use crate::serve::trials::Trials;
+use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::view_updater::UpdaterHandle;
 use program::ReloadError;
 
@@ -47,9 +47,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Reloader {
     root: Arc<CgroupRoot>,
     updater: UpdaterHandle,
-    told: Arc<ReloadHistory>,
+    history: Arc<ReloadHistory>,
     reads: Arc<AwaitedReads>,
-    trials: Arc<Trials>,
+    crash_watcher: Arc<CrashWatcher>,
     agent: AgentHandle,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
@@ -62,21 +62,21 @@ impl Reloader {
     pub fn new(
         root: Arc<CgroupRoot>,
         updater: UpdaterHandle,
-        told: Arc<ReloadHistory>,
+        history: Arc<ReloadHistory>,
         reads: Arc<AwaitedReads>,
-        trials: Arc<Trials>,
+        crash_watcher: Arc<CrashWatcher>,
         agent: AgentHandle,
     ) -> Arc<Self> {
         let shown = Mutex::default();
         let due = Mutex::default();
-        Arc::new(Self { root, updater, told, reads, trials, agent, shown, due })
+        Arc::new(Self { root, updater, history, reads, crash_watcher, agent, shown, due })
     }
 
     /// Compares each assignment with what the programs know, on a thread of its own. Call this before the
     /// agent starts, so that the first assignment is that of the previous worker. After a stop of the
     /// node, no program can read its files before `readable`.
     pub fn run(self: Arc<Self>, readable: JoinHandle<()>) -> io::Result<()> {
-        let shown = self.updater.follow();
+        let shown = self.updater.subscribe();
         let runtime = Handle::current();
         std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
             // If this takes longer, something hangs. The other programs need not wait for it.
@@ -95,14 +95,14 @@ impl Reloader {
         for task in changed.into_iter().filter_map(|id| next.find(id)) {
             if task.on_rotate.is_some()
                 && live.contains_key(&task.id)
-                && self.told.is_outdated(task)
+                && self.history.is_outdated(task)
             {
                 self.enqueue(task, runtime);
             }
         }
         // If somebody sets `--on-rotate` again later, only changes from then on count.
         let is_set = |id| next.find(id).is_none_or(|task| task.on_rotate.is_some());
-        self.told.retain(|id| live.contains_key(&id) && is_set(id));
+        self.history.retain(|id| live.contains_key(&id) && is_set(id));
     }
 
     fn enqueue(self: &Arc<Self>, task: &AssignedTask, runtime: &Handle) {
@@ -155,7 +155,7 @@ impl Reloader {
         let Some((how, processes)) = self.wait_until_started(&task).await else { return };
         // The files may have changed again meanwhile, and the program reads the current ones.
         let Some(assigned) =
-            self.assigned(id).filter(|task| !task.is_held && self.told.is_outdated(task))
+            self.assigned(id).filter(|task| !task.is_held && self.history.is_outdated(task))
         else {
             return;
         };
@@ -164,11 +164,11 @@ impl Reloader {
             OnRotate::Reload => None,
             OnRotate::Restart => return self.restart(&task, &assigned, processes).await,
         };
-        let versions = self.told.pending(&assigned);
+        let versions = self.history.pending(&assigned);
         let is_restart = signal.is_some_and(|signal| signal.number() == libc::SIGTERM);
         let watched =
             processes.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
-        self.trials.begin_at_signal(id, &versions, watched, is_restart);
+        self.crash_watcher.start_on_signal(id, &versions, watched, is_restart);
         let read = self.reads.next(id, versions);
         let result = match signal {
             Some(signal) => program::signal(&processes, signal),
@@ -178,7 +178,7 @@ impl Reloader {
                 .unwrap_or(Err(ReloadError::Nobody)),
         };
         // After a failure, too: the next attempt would fail in the same way.
-        self.told.note(&assigned, LastReload { how, at: now() });
+        self.history.record(&assigned, LastReload { how, at: now() });
         let service = &task.service;
         match result {
             Ok(recipients) => {

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use keyhole_domain::NodeId;
 
 use super::service_threads;
-use crate::memory::registry::leave_old_list;
+use crate::memory::registry::write_legacy_list;
 use crate::process::meter::RequestMeter;
 use crate::serve::audit::Audit;
+use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::mounter::Mounter;
-use crate::serve::readers::ReaderBook;
-use crate::serve::trials::Trials;
+use crate::serve::readers::ReaderTracker;
 use crate::serve::waiting::WaitingRequests;
 use crate::tasks::control::TaskControl;
 use crate::tasks::servers::Servers;
@@ -71,26 +71,26 @@ pub(super) async fn end_on_signal(
     }
     tokio::time::sleep(EXIT_DELAY).await;
     let _paused = tasks.updater().published_view().pause();
-    if is_node_stopping && let Err(error) = leave_old_list(&data_dir, &tasks.updater().tasks()) {
+    if is_node_stopping && let Err(error) = write_legacy_list(&data_dir, &tasks.updater().tasks()) {
         tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");
     }
     ends.meter.finish(LAST_ANSWERS_TIMEOUT);
-    if is_node_stopping && let Err(error) = ends.readers.leave(&data_dir, ends.node.as_str()) {
+    if is_node_stopping && let Err(error) = ends.readers.persist(&data_dir, ends.node.as_str()) {
         tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
     }
     ends.audit.reads().save();
-    ends.trials.save(&data_dir);
-    ends.trials.exits.save(&data_dir);
+    ends.crash_watcher.save(&data_dir);
+    ends.crash_watcher.exits.save(&data_dir);
     ends.readers.save_service_reads();
-    ends.give_back();
+    ends.requeue_in_kernel();
     std::process::exit(0);
 }
 
 /// What has to be finished before this worker ends.
 pub(super) struct FinalWork {
     pub(super) audit: Audit,
-    pub(super) readers: ReaderBook,
-    pub(super) trials: Arc<Trials>,
+    pub(super) readers: ReaderTracker,
+    pub(super) crash_watcher: Arc<CrashWatcher>,
     pub(super) node: NodeId,
     pub(super) meter: Arc<RequestMeter>,
     pub(super) waiting: Arc<WaitingRequests>,
@@ -100,18 +100,18 @@ pub(super) struct FinalWork {
 
 impl FinalWork {
     /// Gives the requests that wait for files back to the kernel, if it would lose them with this worker.
-    fn give_back(self) {
+    fn requeue_in_kernel(self) {
         let Some(mounter) = self.mounter else { return };
         if self.waiting.count() == 0 {
             return;
         }
         // Each idle thread still reads one request, which must not be a requeued one. So feed it a
         // ping. When no thread is left, the ping goes unanswered, and this worker exits.
-        std::thread::spawn(move || while mounter.knock().is_ok() {});
+        std::thread::spawn(move || while mounter.ping().is_ok() {});
         let deadline = Instant::now() + LAST_ANSWERS_TIMEOUT;
         while self.meter.stopped() < service_threads() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.waiting.give_back();
+        self.waiting.requeue_in_kernel();
     }
 }

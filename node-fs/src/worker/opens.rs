@@ -15,18 +15,18 @@ use crate::memory::reload_history::ReloadHistory;
 use crate::memory::service_reads::ServiceReads;
 use crate::serve::audit::{Audit, OpenAttempt};
 use crate::serve::caller::CallerResolver;
+use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::fuse::{OnOpen, OpenedFile};
-use crate::serve::health::Sources;
-use crate::serve::readers::{ReaderBook, Workloads};
-use crate::serve::trials::Trials;
+use crate::serve::health::HealthSources;
+use crate::serve::readers::{ReaderTracker, WorkloadNames};
 use crate::serve::view_updater::UpdaterHandle;
 use crate::tasks::reload::{AwaitedReads, Reloader};
 
 /// The parts that know who has read what.
 pub(super) struct ReadTracking {
-    pub(super) readers: ReaderBook,
-    pub(super) trials: Arc<Trials>,
-    told: Arc<ReloadHistory>,
+    pub(super) readers: ReaderTracker,
+    pub(super) crash_watcher: Arc<CrashWatcher>,
+    history: Arc<ReloadHistory>,
     reads: Arc<AwaitedReads>,
     updater: UpdaterHandle,
 }
@@ -40,46 +40,50 @@ impl ReadTracking {
         updater: &UpdaterHandle,
         runtime: &tokio::runtime::Handle,
     ) -> Self {
-        let told = Arc::new(ReloadHistory::open(&config.data_dir));
+        let history = Arc::new(ReloadHistory::open(&config.data_dir));
         let reads = Arc::new(AwaitedReads::default());
-        let trials = Trials::new(root.clone(), updater.clone(), runtime.clone());
-        trials.resume(&config.data_dir);
-        trials.exits.resume(&config.data_dir);
-        runtime.spawn(trials.exits.clone().keep_saved(config.data_dir.as_path().into()));
-        runtime.spawn(trials.clone().keep_saved(config.data_dir.as_path().into()));
+        let crash_watcher = CrashWatcher::new(root.clone(), updater.clone(), runtime.clone());
+        crash_watcher.resume(&config.data_dir);
+        crash_watcher.exits.resume(&config.data_dir);
+        runtime.spawn(crash_watcher.exits.clone().save_on_change(config.data_dir.as_path().into()));
+        runtime.spawn(crash_watcher.clone().save_on_change(config.data_dir.as_path().into()));
         let service_reads = Arc::new(ServiceReads::open(&config.data_dir));
-        runtime.spawn(service_reads.clone().keep_saved());
-        let readers = ReaderBook::new(
+        runtime.spawn(service_reads.clone().save_on_change());
+        let readers = ReaderTracker::new(
             journal,
-            told.clone(),
-            trials.clone(),
+            history.clone(),
+            crash_watcher.clone(),
             service_reads,
-            Workloads::new(root.clone(), config.volume_plugin.clone()),
+            WorkloadNames::new(root.clone(), config.volume_plugin.clone()),
             config.mount.clone(),
             older_than_mount,
         );
-        readers.refill_service_reads(&updater.tasks());
-        runtime.spawn(readers.clone().keep(updater.clone()));
-        Self { readers, trials, told, reads, updater: updater.clone() }
+        readers.rebuild_service_reads(&updater.tasks());
+        runtime.spawn(readers.clone().prune_periodically(updater.clone()));
+        Self { readers, crash_watcher, history, reads, updater: updater.clone() }
     }
 
     pub(super) fn reloader(&self, root: Arc<CgroupRoot>, agent: AgentHandle) -> Arc<Reloader> {
         Reloader::new(
             root,
             self.updater.clone(),
-            self.told.clone(),
+            self.history.clone(),
             self.reads.clone(),
-            self.trials.clone(),
+            self.crash_watcher.clone(),
             agent,
         )
     }
 
-    pub(super) fn health_sources(&self, cgroups: Arc<CgroupRoot>, config: &NodeConfig) -> Sources {
-        Sources {
+    pub(super) fn health_sources(
+        &self,
+        cgroups: Arc<CgroupRoot>,
+        config: &NodeConfig,
+    ) -> HealthSources {
+        HealthSources {
             cgroups,
             updater: self.updater.clone(),
             readers: self.readers.clone(),
-            trials: self.trials.clone(),
+            crash_watcher: self.crash_watcher.clone(),
             plugin: config.volume_plugin.clone(),
         }
     }
@@ -94,7 +98,7 @@ impl ReadTracking {
             let file = opened.file;
             let process = callers.process_of(opened.tid);
             if opened.refused.is_none() {
-                readers.note(file, process.as_deref(), opened.container, &updater);
+                readers.record_open(file, process.as_deref(), opened.container, &updater);
                 reads.opened(file.task, file.value);
             }
             audit.record(OpenAttempt {

@@ -17,7 +17,7 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
 use crate::memory::handles::HandleCounts;
-use crate::memory::reader_journal::{JournaledReaders, WorkerNumber};
+use crate::memory::reader_journal::{JournaledReaders, WorkerId};
 use crate::memory::registry::{RegistryError, TaskRegistry, boot_id};
 use crate::memory::state_memfd::{LoadedState, SavedState, StateMemory};
 use crate::memory::values::SealedValues;
@@ -63,7 +63,7 @@ pub(super) fn view(
     let found =
         found.filter(|saved| saved.node.is_empty() || saved.node == membership.node.as_str());
     // Every worker removes the file, but only the first may trust it.
-    let persisted = JournaledReaders::of_previous_run(&config.data_dir, membership.node.as_str());
+    let persisted = JournaledReaders::take_persisted(&config.data_dir, membership.node.as_str());
     let persisted = if turn == Turn::First { persisted } else { None };
     let registry = registry(&config.data_dir, found.as_ref(), root)?;
     let mut saved = start_from(found, membership);
@@ -71,7 +71,7 @@ pub(super) fn view(
     let older_than_mount =
         registry.iter().filter(|task| task.since <= saved.mounted).map(|task| task.id).collect();
     let worker_starts = saved.worker_starts;
-    let held = saved.values.iter().map(|(key, place)| (*key, *place));
+    let held = saved.values.iter().map(|(key, extent)| (*key, *extent));
     let values = SealedValues::open_in(&memory.key, memory.values, held)?;
     let facts = MountFacts { mounted: saved.mounted };
     let view = View::resume(facts, std::mem::take(&mut saved.record));
@@ -120,10 +120,9 @@ fn resume_readers(
     saved: &SavedState,
     registry: &TaskRegistry,
 ) -> JournaledReaders {
-    let worker = WorkerNumber { run: saved.mounted.0, starts: saved.worker_starts };
-    let table = persisted
-        .or_else(|| JournaledReaders::of_previous_worker(&memory, worker))
-        .unwrap_or_else(|| {
+    let worker = WorkerId { run: saved.mounted.0, starts: saved.worker_starts };
+    let table =
+        persisted.or_else(|| JournaledReaders::replay(&memory, worker)).unwrap_or_else(|| {
             let mut table = Readers::default();
             for task in registry.ids() {
                 table.apply(&ReadersChange::Lost(*task, moment()));

@@ -60,7 +60,7 @@ pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
         Arc::new(VolumeUsers::new(callers.clone(), root)),
         mounter.clone(),
         meter.clone(),
-        inheritance.attempts,
+        inheritance.resend_counts,
         Arc::default(),
         Box::new(|opened| assert!(opened.tid != 0 && opened.file.size > 0)),
     );

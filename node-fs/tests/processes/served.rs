@@ -12,7 +12,7 @@ use fuser::{
     KernelConfig, LockOwner, Notifier, OpenFlags, ReplyAttr, ReplyData, ReplyEntry, ReplyOpen,
     Request,
 };
-use keyhole_node_fs::memory::attempts::{ResendCounts, ResendVerdict};
+use keyhole_node_fs::memory::resend_counts::{ResendCounts, ResendVerdict};
 use keyhole_node_fs::process::inheritance::WorkerInheritance;
 use keyhole_node_fs::process::meter::RequestMeter;
 use keyhole_node_fs::{kernel::handover, process::supervisor};
@@ -44,7 +44,7 @@ pub(crate) fn work(manifest: i32) -> ExitCode {
     let notifier = Arc::new(OnceLock::new());
     let served = Served {
         content: content(),
-        attempts: inheritance.attempts,
+        resend_counts: inheritance.resend_counts,
         meter: meter.clone(),
         notifier: notifier.clone(),
     };
@@ -60,7 +60,7 @@ pub(crate) fn work(manifest: i32) -> ExitCode {
 
 struct Served {
     content: Vec<u8>,
-    attempts: ResendCounts,
+    resend_counts: ResendCounts,
     meter: Arc<RequestMeter>,
     notifier: Arc<OnceLock<Notifier>>,
 }
@@ -114,7 +114,7 @@ impl Filesystem for Served {
     fn open(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let _serving = self.meter.serving();
         let unique = request.unique().0;
-        if self.attempts.judge(unique) == ResendVerdict::GiveUp {
+        if self.resend_counts.check(unique) == ResendVerdict::GiveUp {
             return reply.error(Errno::EIO);
         }
         match ino.0 {

@@ -149,7 +149,7 @@ impl Agent {
                     result => return Err(closed_error(&link.addr, result)),
                 },
                 request = self.requests.recv() => self.task_calls.take(request.ok_or(UpdaterGone)?),
-                shown = updater.shown(reported), if *served && !reporting => {
+                shown = updater.next_revision(reported), if *served && !reporting => {
                     reporting = true;
                     work.spawn(report(link.client.clone(), stream, shown?));
                 }
@@ -157,7 +157,7 @@ impl Agent {
                     reporting_audit = true;
                     work.spawn(report_audit(link.client.clone(), updater.revision(), last));
                 }
-                due = reads.due(), if *served && !reporting_reads => {
+                due = reads.next_report(), if *served && !reporting_reads => {
                     reporting_reads = true;
                     work.spawn(report_reads(link.client.clone(), updater.revision(), reads.clone(), due));
                 }
@@ -332,7 +332,7 @@ impl Agent {
             self.drop_task(task, "the managers no longer have the task".to_owned());
         }
         self.held = Some(match self.held.take() {
-            Some((since, older)) => (since, older.followed_by(change)),
+            Some((since, older)) => (since, older.merge(change)),
             None => (Instant::now(), change),
         });
         self.publish_held()
@@ -368,7 +368,7 @@ impl Agent {
             let answer = if question.health.is_empty() {
                 tokio::task::spawn_blocking(move || v1::ReadsAnswer {
                     unknown_services,
-                    ..readers.answer(&question, &updater)
+                    ..readers.report(&question, &updater)
                 })
                 .await
             } else {
@@ -576,7 +576,7 @@ async fn run_task_call(
             });
             let outcome = call_outcome(call, |reply| {
                 if let Ok(service) = reply.service_id.parse() {
-                    updater.identify(task, service);
+                    updater.set_service_id(task, service);
                 }
                 claim_outcome(&reply)
             });

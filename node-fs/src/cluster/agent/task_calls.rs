@@ -117,7 +117,7 @@ impl PendingTaskCalls {
                 if reply.is_none() {
                     self.reclaiming.insert(task.id);
                 } else if let Some(restarted) = self.restarting.get(&task.service)
-                    && restarted.kind.home() == task.kind.home()
+                    && restarted.kind.workload_cgroup() == task.kind.workload_cgroup()
                 {
                     request.succeeds = restarted.id.to_string();
                     self.restarting.remove(&task.service);

@@ -69,7 +69,7 @@ fn a_list_of_format_1_is_restored() {
         one.id,
         one.cgroup().unwrap().id.0,
     );
-    let file = folder.path().join(OLD_FILE);
+    let file = folder.path().join(LEGACY_FILE);
     std::fs::write(&file, &text).unwrap();
     let restored = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
     assert_eq!(restored.iter().collect::<Vec<_>>(), [&one]);
@@ -97,13 +97,13 @@ fn a_downgrade_and_upgrade_keep_the_tasks() {
     for task in [&one, &two, &volume] {
         registry.add(task.clone()).unwrap();
     }
-    leave_old_list(folder.path(), registry.tasks()).unwrap();
+    write_legacy_list(folder.path(), registry.tasks()).unwrap();
     assert_eq!(ids(&restore()), [one.id, two.id, volume.id], "nobody went back");
-    assert!(!folder.path().join(OLD_FILE).exists());
+    assert!(!folder.path().join(LEGACY_FILE).exists());
     // The older program ends one task and adds another one.
     let new = task(4, &scratch);
     let tasks = [&one, &new].map(|task| (task.id, Arc::new(task.clone())));
-    leave_old_list(folder.path(), &tasks.into_iter().collect()).unwrap();
+    write_legacy_list(folder.path(), &tasks.into_iter().collect()).unwrap();
     for _ in 0..2 {
         assert_eq!(ids(&restore()), [one.id, volume.id, new.id]);
     }
@@ -161,7 +161,7 @@ fn a_list_that_cannot_be_read_restores_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
     for text in ["", "{", "[]", r#"{"format":0,"boot":"x","tasks":[]}"#, r#"{"format":1}"#] {
-        std::fs::write(folder.path().join(OLD_FILE), text).unwrap();
+        std::fs::write(folder.path().join(LEGACY_FILE), text).unwrap();
         let boot = boot_id().unwrap();
         assert_eq!(ids(&TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap()), []);
     }
@@ -199,7 +199,7 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
 fn a_list_of_a_newer_format_is_refused_and_stays() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
-    let file = folder.path().join(OLD_FILE);
+    let file = folder.path().join(LEGACY_FILE);
     for text in [r#"{"format":9,"boot":"x","tasks":[]}"#, r#"{"format":9,"tasks":{"new":1}}"#] {
         std::fs::write(&file, text).unwrap();
         let boot = boot_id().unwrap();
@@ -229,7 +229,7 @@ fn a_task_that_cannot_be_stored_is_stored_later() {
     assert!(registry.store_next().unwrap(), "the next worker stores it, too");
     assert!(!registry.store_next().unwrap());
     let service = keyhole_domain::ServiceId::from_entropy([7; 16]);
-    assert!(registry.identify(one.id, service) && !registry.identify(one.id, service));
+    assert!(registry.set_service_id(one.id, service) && !registry.set_service_id(one.id, service));
     assert!(registry.store_next().unwrap());
     let again = TaskRegistry::restore(&data, "boot".to_owned(), &scratch.root).unwrap();
     let wanted = Task { service_id: Some(service), ..one };

@@ -65,7 +65,7 @@ pub struct TaskState {
 
 impl TaskState {
     /// The task's part of the state, with the places of its values.
-    pub(super) fn state(&self, place: impl Fn(&ShownValue) -> Option<Extent>) -> SavedState {
+    pub(super) fn state(&self, extent: impl Fn(&ShownValue) -> Option<Extent>) -> SavedState {
         let record = self.shown.as_ref().map(TaskView::record).unwrap_or_default();
         let incarnation = self.incarnation;
         let granted = self.assigned.iter().flat_map(|task| task.grants.iter());
@@ -73,7 +73,7 @@ impl TaskState {
         let shown = record.files.iter().map(|(file, _)| file.shown_value());
         // Nearly all values are in both lists.
         let values: BTreeSet<ShownValue> = assigned.chain(shown).collect();
-        let values = values.into_iter().filter_map(|value| Some((value, place(&value)?)));
+        let values = values.into_iter().filter_map(|value| Some((value, extent(&value)?)));
         let tasks = self.assigned.iter().cloned().collect();
         SavedState {
             assignment: Assignment { tasks, ..Assignment::default() },
@@ -85,14 +85,14 @@ impl TaskState {
     }
 }
 
-pub(super) fn sealed_part(place: Extent, seal: &RecordSeal) -> v1::SealedPart {
-    let Extent { offset, length } = place;
+pub(super) fn sealed_chunk(extent: Extent, seal: &RecordSeal) -> v1::SealedPart {
+    let Extent { offset, length } = extent;
     let RecordSeal { salt, tag } = seal;
     v1::SealedPart { offset, length, salt: salt.to_vec().into(), tag: tag.to_vec().into() }
 }
 
-pub(super) fn place_and_seal(part: &v1::SealedPart) -> Result<(Extent, RecordSeal), RecordError> {
-    let v1::SealedPart { offset, length, salt, tag } = part;
+pub(super) fn extent_and_seal(chunk: &v1::SealedPart) -> Result<(Extent, RecordSeal), RecordError> {
+    let v1::SealedPart { offset, length, salt, tag } = chunk;
     let seal =
         RecordSeal::from_parts(salt, tag).ok_or_else(|| RecordError::new("seal", "(cut)"))?;
     Ok((Extent { offset: *offset, length: *length }, seal))
@@ -132,8 +132,8 @@ impl SavedState {
         for task in &assignment.tasks {
             add(v1::NodeState { tasks: vec![records::task_record(task)], ..empty() });
         }
-        for (value, place) in values {
-            add(v1::NodeState { values: vec![held_value(*value, *place)], ..empty() });
+        for (value, extent) in values {
+            add(v1::NodeState { values: vec![held_value(*value, *extent)], ..empty() });
         }
         for (file, state) in &record.files {
             add(v1::NodeState { files: vec![known_file(file, *state)], ..empty() });
@@ -156,9 +156,9 @@ impl SavedState {
     }
 }
 
-fn held_value(value: ShownValue, place: Extent) -> v1::HeldValue {
+fn held_value(value: ShownValue, extent: Extent) -> v1::HeldValue {
     let ShownValue { incarnation, key } = value;
-    let Extent { offset, length } = place;
+    let Extent { offset, length } = extent;
     v1::HeldValue { key: Some(records::value_ref(key)), incarnation, offset, length }
 }
 

@@ -57,11 +57,11 @@ struct Snapshot {
 
 impl Snapshot {
     fn save(&self, memory: &mut StateMemory) {
-        memory.save(&self.rest, self.changes(memory), |value| self.place(value)).unwrap();
+        memory.save(&self.rest, self.changes(memory), |value| self.extent(value)).unwrap();
     }
 
     fn write(&self, memory: &mut StateMemory) -> WrittenState {
-        memory.write(&self.rest, self.changes(memory), |value| self.place(value)).unwrap()
+        memory.write(&self.rest, self.changes(memory), |value| self.extent(value)).unwrap()
     }
 
     /// All tasks, and those that the memory still has.
@@ -70,7 +70,7 @@ impl Snapshot {
         gone.chain(self.tasks.iter().map(|(id, task)| (*id, Some(task.clone())))).collect()
     }
 
-    fn place(&self, value: &ShownValue) -> Option<Extent> {
+    fn extent(&self, value: &ShownValue) -> Option<Extent> {
         self.values.get(value).copied()
     }
 
@@ -158,10 +158,10 @@ fn state(n: u8) -> Snapshot {
 }
 
 /// The place of each task's part, in the order of the tasks.
-fn places(memory: &StateMemory) -> Vec<Extent> {
+fn extents(memory: &StateMemory) -> Vec<Extent> {
     let tasks: BTreeSet<TaskId> = memory.tasks().collect();
     let group = |task: &TaskId| memory.groups.get(&group_of(*task)).unwrap();
-    tasks.iter().map(|task| group(task).part.as_ref().unwrap()._held.place()).collect()
+    tasks.iter().map(|task| group(task).chunk.as_ref().unwrap()._held.extent()).collect()
 }
 
 fn load(file: &File, run: &SecretFd) -> Option<SavedState> {
@@ -188,12 +188,12 @@ fn a_task_is_written_again_only_when_it_changed() {
     let (mut memory, _) = open(&file, &run);
     let mut state = state(3);
     state.save(&mut memory);
-    let before = places(&memory);
+    let before = extents(&memory);
     state.rest.at = Timestamp(80);
     let second = state.tasks.values_mut().nth(1).unwrap();
     second.assigned.as_mut().unwrap().rejected = Some("no".to_owned());
     state.save(&mut memory);
-    let after = places(&memory);
+    let after = extents(&memory);
     assert_eq!((before[0], before[2]), (after[0], after[2]));
     assert_ne!(before[1], after[1]);
     assert_eq!(load(&file, &run), Some(state.whole()));
@@ -201,7 +201,7 @@ fn a_task_is_written_again_only_when_it_changed() {
     // in other places. So the part has to be written again.
     state.tasks.values_mut().for_each(|task| task.incarnation = 2);
     state.save(&mut memory);
-    assert!(places(&memory).iter().all(|place| !after.contains(place)));
+    assert!(extents(&memory).iter().all(|extent| !after.contains(extent)));
 }
 
 #[test]
@@ -232,16 +232,16 @@ fn a_worker_killed_at_any_moment_leaves_the_old_state_or_the_new_one() {
             // used.
             second.save(&mut memory);
             first.save(&mut memory);
-            let before: Vec<Extent> = places(&memory);
+            let before: Vec<Extent> = extents(&memory);
             let next = second.write(&mut memory);
             if !written {
                 // A worker that is killed while it writes may leave the new state incomplete. So
                 // overwrite the second half of each new piece with zeros.
-                let mut new = places(&memory);
-                new.retain(|place| !before.contains(place));
-                for place in new.into_iter().chain([next.record.place()]) {
-                    let rest = place.length / 2;
-                    file.write_all_at(&vec![0; rest as usize], place.offset + rest).unwrap();
+                let mut new = extents(&memory);
+                new.retain(|extent| !before.contains(extent));
+                for extent in new.into_iter().chain([next.record.extent()]) {
+                    let rest = extent.length / 2;
+                    file.write_all_at(&vec![0; rest as usize], extent.offset + rest).unwrap();
                 }
             }
             if current {
@@ -269,7 +269,7 @@ fn a_failed_save_leaks_no_space() {
     let large = state(20);
     small.save(&mut memory);
     for _ in 0..100 {
-        let failed = memory.save(&large.rest, large.changes(&memory), |value| large.place(value));
+        let failed = memory.save(&large.rest, large.changes(&memory), |value| large.extent(value));
         assert!(matches!(failed, Err(StateError::Memory { doing: "write", .. })), "{failed:?}");
     }
     // Do not open the memory again before this save. That would free all unused space, and the test
@@ -291,7 +291,7 @@ fn a_task_that_was_gone_in_a_state_that_failed_is_written_again() {
     let gone = memory.tasks().map(|id| (id, None)).collect();
     memory.save(&too_large, gone, |_| None).unwrap_err();
     // The manager has sent the task's values again, and they are in other places now.
-    snapshot.values.values_mut().for_each(|place| place.offset += 1 << 20);
+    snapshot.values.values_mut().for_each(|extent| extent.offset += 1 << 20);
     snapshot.save(&mut memory);
     assert_eq!(load(&file, &run), Some(snapshot.whole()));
 }
@@ -302,8 +302,8 @@ fn a_changed_bit_is_noticed_wherever_it_is() {
     let run = key();
     let (mut state_memory, _) = open(&file, &run);
     state(1).save(&mut state_memory);
-    let part = places(&state_memory)[0];
-    let record = state_memory.current[1].place();
+    let chunk = extents(&state_memory)[0];
+    let record = state_memory.current[1].extent();
     let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
     file.read_exact_at(&mut bytes, 0).unwrap();
     let found = |bytes: &[u8], run: &SecretFd| {
@@ -311,7 +311,7 @@ fn a_changed_bit_is_noticed_wherever_it_is() {
         copy.write_all_at(bytes, 0).unwrap();
         open(&copy, run).1
     };
-    let ends = [part, record].map(|place| [place.offset, place.offset + place.length - 1]);
+    let ends = [chunk, record].map(|extent| [extent.offset, extent.offset + extent.length - 1]);
     for at in (0..HEADER.length).chain(ends.into_iter().flatten()) {
         bytes[at as usize] ^= 4;
         assert!(found(&bytes, &run).is_err(), "byte {at}");
@@ -371,7 +371,7 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
         let file = memory();
         let sealed = SealedValues::open_in(&key, values.try_clone().unwrap(), []).unwrap();
         sealed.insert(held, SecretBytes::copy_from(&mut b"s3cret".to_vec()).unwrap()).unwrap();
-        snapshot.values = sealed.places().into_iter().collect();
+        snapshot.values = sealed.extents().into_iter().collect();
         snapshot.save(&mut open(&file, &key).0);
         let read = |file: &File| {
             let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
@@ -399,5 +399,5 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
     snapshot.values = found.values.clone();
     assert_eq!(found, snapshot.whole());
     let values = SealedValues::open_in(&key, values, found.values).unwrap();
-    assert_eq!(values.open(&held).unwrap().part(0, 99), b"s3cret");
+    assert_eq!(values.open(&held).unwrap().slice(0, 99), b"s3cret");
 }

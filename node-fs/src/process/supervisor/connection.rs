@@ -8,9 +8,9 @@ use super::{SupervisorError, failed};
 use crate::kernel::mount::{
     AttachedMount, FuseControl, MountError, MountPoint, Superblock, is_bound,
 };
-use crate::memory::attempts::ResendCounts;
 use crate::memory::handles::HandleCounts;
-use crate::process::inheritance::{ATTEMPTS, HANDLES, INIT, memfd_with};
+use crate::memory::resend_counts::ResendCounts;
+use crate::process::inheritance::{HANDLES, INIT, RESEND_COUNTS, memfd_with};
 
 /// The name of the descriptor that has the mount point locked.
 pub(super) const LOCK: &str = "lock";
@@ -23,7 +23,7 @@ const DEVICE_PREFIX: &str = "fuse-1-";
 pub(super) struct FuseConnection {
     pub(super) device: OwnedFd,
     pub(super) init: OwnedFd,
-    pub(super) attempts: ResendCounts,
+    pub(super) resend_counts: ResendCounts,
     pub(super) handles: OwnedFd,
     mount: Mount,
     /// The same mount, for the workers.
@@ -47,7 +47,7 @@ impl FuseConnection {
             device: device.map_err(failed("share the FUSE device"))?,
             init: memfd_with("keyhole-init", superblock.init())
                 .map_err(failed("keep FUSE_INIT"))?,
-            attempts: ResendCounts::create().map_err(failed("make the resend counts"))?,
+            resend_counts: ResendCounts::create().map_err(failed("make the resend counts"))?,
             handles: HandleCounts::create().map_err(failed("make the handle counts"))?,
             mount: Mount::Detached(superblock),
             shared_mount: mount.map_err(failed("share the FUSE mount"))?,
@@ -65,8 +65,8 @@ impl FuseConnection {
             return Ok(None);
         };
         let mut take = |name| inherited.take(name);
-        let (Some(init), Some(attempts), Some(handles), Some(lock)) =
-            (take(INIT), take(ATTEMPTS), take(HANDLES), take(LOCK))
+        let (Some(init), Some(resend_counts), Some(handles), Some(lock)) =
+            (take(INIT), take(RESEND_COUNTS), take(HANDLES), take(LOCK))
         else {
             return Ok(None);
         };
@@ -80,7 +80,7 @@ impl FuseConnection {
         let connection = Self {
             device,
             init,
-            attempts: ResendCounts::from(attempts),
+            resend_counts: ResendCounts::from(resend_counts),
             handles,
             mount: Mount::Attached(mount),
             shared_mount: shared_mount.map_err(failed("share the FUSE mount"))?,
@@ -95,7 +95,7 @@ impl FuseConnection {
         Some([
             (format!("{DEVICE_PREFIX}{}", mount.connection()?), self.device.as_fd()),
             (INIT.to_owned(), self.init.as_fd()),
-            (ATTEMPTS.to_owned(), self.attempts.as_fd()),
+            (RESEND_COUNTS.to_owned(), self.resend_counts.as_fd()),
             (HANDLES.to_owned(), self.handles.as_fd()),
         ])
     }

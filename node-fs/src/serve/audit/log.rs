@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use keyhole_wire::chain::{ChainHead, ChainedLine, hex};
 use sha2::{Digest, Sha256};
 
-use super::{AuditWriter, FileStart, RemovedLines, UnchainedLine, encode};
+use super::{AuditedNode, FileStart, RemovedLines, UnchainedLine, encode};
 
 const ROTATE_AT: u64 = 64 << 20;
 const ROTATED_FILES: u32 = 4;
@@ -26,7 +26,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 #[derive(Debug)]
 pub(super) struct AuditLog {
     folder: PathBuf,
-    node: AuditWriter,
+    node: AuditedNode,
     file: File,
     /// The file's length, including buffered lines.
     length: u64,
@@ -43,7 +43,7 @@ pub(super) struct AuditLog {
 
 impl AuditLog {
     /// Opens the current file, or creates it.
-    pub(super) fn open(folder: &Path, node: &AuditWriter) -> io::Result<Self> {
+    pub(super) fn open(folder: &Path, node: &AuditedNode) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
         Self::open_rotating_at(folder, node, ROTATE_AT)
@@ -51,7 +51,7 @@ impl AuditLog {
 
     pub(super) fn open_rotating_at(
         folder: &Path,
-        node: &AuditWriter,
+        node: &AuditedNode,
         rotate_at: u64,
     ) -> io::Result<Self> {
         let file = open(&path(folder, 0))?;

@@ -93,7 +93,7 @@ impl DailyReads {
         }
     }
 
-    pub(super) fn note(&self, open: &OpenAttempt) {
+    pub(super) fn record(&self, open: &OpenAttempt) {
         let mut program = open.process.as_deref().map_or("", |process| &process.program);
         let file = self.hasher.hash_one((&open.service, open.secret_id));
         let value = (file, open.version, open.refused.is_some());
@@ -141,7 +141,7 @@ impl DailyReads {
     }
 
     /// Waits until there is something to report.
-    pub async fn due(&self) -> v1::ReportRequest {
+    pub async fn next_report(&self) -> v1::ReportRequest {
         loop {
             let report = self.report(MAX_REPORTED);
             if report != v1::ReportRequest::default() {
@@ -157,7 +157,7 @@ impl DailyReads {
         v1::ReportRequest { reads, lost_reads: table.lost, ..Default::default() }
     }
 
-    /// Dequeues the last report of [`Self::due`], once a manager has recorded it.
+    /// Dequeues the last report of [`Self::next_report`], once a manager has recorded it.
     pub fn confirm(&self, reads: usize, lost: u64) {
         let mut table = self.table.lock();
         let reads = reads.min(table.pending.len());
@@ -167,7 +167,7 @@ impl DailyReads {
     }
 
     /// Saves the pending reads soon after each change.
-    pub async fn keep_saved(self: Arc<Self>) {
+    pub async fn save_on_change(self: Arc<Self>) {
         loop {
             self.changed.notified().await;
             tokio::time::sleep(SAVE_DELAY).await;

@@ -31,8 +31,8 @@ fn open(version: u64) -> OpenAttempt {
     }
 }
 
-fn node() -> AuditWriter {
-    AuditWriter { cluster: "c".to_owned(), id: "n".to_owned() }
+fn node() -> AuditedNode {
+    AuditedNode { cluster: "c".to_owned(), id: "n".to_owned() }
 }
 
 fn lines(path: &Path) -> Vec<serde_json::Value> {
@@ -96,11 +96,11 @@ fn lines_that_do_not_fit_the_queue_are_counted() {
     let folder = tempfile::tempdir().unwrap();
     let (queue, opens) = sync_channel(2);
     let counts = Arc::new(OpenCounts::default());
-    let (report, last_line) = watch::channel(ChainHead::default());
+    let (report, head) = watch::channel(ChainHead::default());
     let audit = Audit {
         queue,
         counts: counts.clone(),
-        last_line,
+        head,
         reads: Arc::new(DailyReads::open(folder.path())),
     };
     for version in 1..=7 {

@@ -14,7 +14,7 @@ use crate::kernel::processes::{ProcessStat, read, read_text};
 const MAX_ANCESTORS: usize = 16;
 
 /// Reads a process's name and ancestors. `pid` must be the process id, not a thread id.
-pub fn process_now(pid: u32) -> io::Result<Process> {
+pub fn inspect_process(pid: u32) -> io::Result<Process> {
     let ProcessStat { program, mut parent, start, .. } = ProcessStat::read(pid)?;
     let cgroup = |pid: u32| read(pid, "cgroup");
     let own = cgroup(pid)?;
@@ -57,12 +57,12 @@ mod tests {
         let mut child = Command::new("sleep").arg("100").spawn().unwrap();
         // The program has its name when it is executed, shortly after the fork.
         let process = loop {
-            let process = process_now(child.id()).unwrap();
+            let process = inspect_process(child.id()).unwrap();
             if process.program == "sleep" {
                 break process;
             }
         };
-        let own = process_now(std::process::id()).unwrap();
+        let own = inspect_process(std::process::id()).unwrap();
         assert_eq!(process.ancestors[..2], [own.id, own.ancestors[0]]);
         assert_eq!(program_of(process.id).as_deref(), Some("sleep"));
         let other = ProcessId { start: process.id.start + 1, ..process.id };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use keyhole_domain::{TaskId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{Exit, Exits, Receipt, Run};
+use super::{Exit, ExitLog, Receipt, Run};
 use crate::kernel::clock::now;
 use crate::kernel::held_process::HeldProcess;
 use crate::kernel::processes::boot_id;
@@ -38,7 +38,7 @@ impl StateContent for SavedExits {
     }
 }
 
-impl Exits {
+impl ExitLog {
     /// Continues with what the previous worker has saved.
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
         let mut table = self.table.lock();
@@ -78,7 +78,7 @@ impl Exits {
     }
 
     /// Saves soon after each change.
-    pub async fn keep_saved(self: Arc<Self>, data_dir: Arc<Path>) {
+    pub async fn save_on_change(self: Arc<Self>, data_dir: Arc<Path>) {
         loop {
             self.changed.notified().await;
             let watched = self.table.lock().watched.len() as u64;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use keyhole_proto::v1::{self, Platform};
 use prost::Message;
 
-use super::platforms::{Answer, Platforms};
+use super::platforms::{Platforms, WorkloadState};
 use super::replicas::Replica;
 use super::run_report;
 use crate::kernel::systemd::UnitState;
@@ -33,9 +33,9 @@ pub(super) fn report(
         let cached = exit.report.as_deref().and_then(|bytes| v1::ExitReport::decode(bytes).ok());
         let mut report = cached.unwrap_or_else(|| classify(exit, &running, platforms));
         if !exit.is_replaced && !report.is_stopped {
-            let answer = platforms.ask(&exit.run.workload);
-            exit.is_replaced = matches!(answer, Answer::Removed);
-            report.can_start = answer.why_down().is_some();
+            let state = platforms.query(&exit.run.workload);
+            exit.is_replaced = matches!(state, WorkloadState::Removed);
+            report.can_start = state.down_reason().is_some();
         }
         reports.push(report);
     }
@@ -44,8 +44,8 @@ pub(super) fn report(
 
 fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) -> v1::ExitReport {
     let run = &exit.run;
-    let answer = platforms.ask(&run.workload);
-    let mut status = answer.status(run);
+    let state = platforms.query(&run.workload);
+    let mut status = state.status(run);
     let mut report = v1::ExitReport {
         at: exit.at.0,
         status: exit.status,
@@ -54,13 +54,13 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
     };
     // The platform may not have noticed the exit yet.
     let mut is_final = true;
-    match &answer {
-        Answer::Unit(unit) => {
+    match &state {
+        WorkloadState::Unit(unit) => {
             let pid = u64::from(run.process.pid);
             is_final = unit.number("MainPID") != pid && unit.text("ActiveState") != "deactivating";
             add_unit_details(&mut report, unit, exit, running);
         }
-        Answer::Container(container) => {
+        WorkloadState::Container(container) => {
             is_final = container.state.pid != run.process.pid;
             report.is_restarted = container.restart_count > 0;
             if container.is_down() && !exit.is_replaced {
@@ -70,11 +70,11 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
             }
         }
         // Without its name, no successor could be recognised.
-        Answer::Silent => {
+        WorkloadState::Unresponsive => {
             is_final = false;
             status.platform = Platform::Job;
         }
-        Answer::Removed | Answer::NoPlatform => {}
+        WorkloadState::Removed | WorkloadState::NoPlatform => {}
     }
     report.is_stopped =
         report.is_stopped || report.status != Some(0) && platforms.was_stopped(exit);

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use keyhole_proto::v1;
 use rustix::process::{Signal, pidfd_send_signal};
 
-use super::platforms::{Answer, Platforms};
+use super::platforms::{Platforms, WorkloadState};
 use super::replicas::Replica;
-use super::{Sources, run_key};
+use super::{HealthSources, run_key};
 use crate::kernel::engine::Container;
 use crate::kernel::held_process::HeldProcess;
 use crate::kernel::systemd::systemctl;
@@ -30,7 +30,7 @@ const ORDER_LIFETIME: Duration = Duration::from_secs(3600);
 pub type SetRestarting = Arc<dyn Fn(&Task) + Send + Sync>;
 
 /// The orders that this worker has begun, by task, run and change.
-pub(super) struct Orders {
+pub(super) struct RestartOrders {
     set_restarting: SetRestarting,
     started: BTreeMap<(String, String, u64), Order>,
 }
@@ -50,7 +50,7 @@ enum Action {
     Signal { processes: Vec<HeldProcess>, kill_on_timeout: bool },
 }
 
-impl Orders {
+impl RestartOrders {
     pub(super) fn new(set_restarting: SetRestarting) -> Self {
         Self { set_restarting, started: BTreeMap::new() }
     }
@@ -70,13 +70,13 @@ impl Orders {
     }
 
     /// Starts the new orders of a request, and returns those that have failed.
-    pub(super) fn follow(
+    pub(super) fn execute(
         &mut self,
         request: &v1::HealthQuestion,
         replicas: &[Replica],
         exits: &[Exit],
         platforms: &mut Platforms,
-        sources: &Sources,
+        sources: &HealthSources,
     ) -> Vec<v1::FailedOrder> {
         let mut failed = Vec::new();
         for order in &request.orders {
@@ -85,22 +85,23 @@ impl Orders {
             let replica = replicas.iter().find(|replica| is_target(&replica.run));
             let exited = exits.iter().map(|exit| &exit.run).find(|run| is_target(run));
             let Some(run) = replica.map(|replica| &replica.run).or(exited) else { continue };
-            let answer = platforms.ask(&run.workload);
+            let state = platforms.query(&run.workload);
             let key = (order.task.clone(), order.run.clone(), request.change);
             let mut fail =
                 |reason| failed.push(v1::FailedOrder { order: Some(order.clone()), why: reason });
             let started = self.started.get_mut(&key);
-            if replica.is_none() && matches!(answer, Answer::Removed) {
+            if replica.is_none() && matches!(state, WorkloadState::Removed) {
                 fail(None);
             } else if let Some(started) = started {
                 started.last_mentioned = Instant::now();
                 let is_done = started.thread.is_none() && !started.is_signal;
-                if is_done && let Some(reason) = started.error.clone().or_else(|| answer.why_down())
+                if is_done
+                    && let Some(reason) = started.error.clone().or_else(|| state.down_reason())
                 {
                     fail(Some(reason));
                 }
             } else if request.may_act
-                && let Some(action) = Action::choose(answer, replica, request.only_term)
+                && let Some(action) = Action::choose(state, replica, request.only_term)
             {
                 tracing::info!(task = %run.task, service = run.service, workload = ?run.workload, "restarting a program for a new version");
                 match self.start(action, replica, sources) {
@@ -116,13 +117,18 @@ impl Orders {
         &self,
         action: Action,
         replica: Option<&Replica>,
-        sources: &Sources,
+        sources: &HealthSources,
     ) -> io::Result<Order> {
         if let Some(replica) = replica {
-            sources.trials.exits.note_order(&replica.processes);
+            sources.crash_watcher.exits.mark_restart_ordered(&replica.processes);
             if let Some(assigned) = sources.updater.assignment().find(replica.task.id) {
                 let values: Vec<_> = assigned.grants.iter().map(|grant| grant.value).collect();
-                sources.trials.begin_at_signal(assigned.id, &values, open_processes(replica), true);
+                sources.crash_watcher.start_on_signal(
+                    assigned.id,
+                    &values,
+                    open_processes(replica),
+                    true,
+                );
                 if assigned.is_canary && replica.task.pod().is_none() {
                     self.transfer_canary(replica)?;
                 }
@@ -138,7 +144,7 @@ impl Orders {
     fn transfer_canary(&self, canary: &Replica) -> io::Result<()> {
         let task = canary.task.clone();
         let set_restarting = self.set_restarting.clone();
-        if task.kind.home().is_some() {
+        if task.kind.workload_cgroup().is_some() {
             set_restarting(&task);
             return Ok(());
         }
@@ -158,8 +164,8 @@ fn open_processes(replica: &Replica) -> Vec<HeldProcess> {
 
 impl Action {
     /// `replica` is the run that is to be replaced, if it still runs. `None` if nothing can or need be done now.
-    fn choose(answer: Answer, replica: Option<&Replica>, only_term: bool) -> Option<Self> {
-        let is_down = answer.why_down().is_some();
+    fn choose(state: WorkloadState, replica: Option<&Replica>, only_term: bool) -> Option<Self> {
+        let is_down = state.down_reason().is_some();
         // The leader has checked this too, but an engine may have gone since.
         let will_restart = |replica: &Replica| match replica.status.platform {
             v1::Platform::Job => false,
@@ -171,11 +177,11 @@ impl Action {
         }
         // With `signal:TERM`, the platform restarts only what would otherwise stay down.
         let prefers_signal = only_term && !is_down;
-        match answer {
-            Answer::Silent => None,
+        match state {
+            WorkloadState::Unresponsive => None,
             // Somebody is stopping it, perhaps an earlier worker for this order.
-            Answer::Unit(unit) if unit.text("ActiveState") == "deactivating" => None,
-            Answer::Unit(unit) if !(prefers_signal && unit.text("Restart") == "always") => {
+            WorkloadState::Unit(unit) if unit.text("ActiveState") == "deactivating" => None,
+            WorkloadState::Unit(unit) if !(prefers_signal && unit.text("Restart") == "always") => {
                 Some(Self::Unit {
                     name: unit.text("Id").to_owned(),
                     verb: if unit.text("ActiveState") == "active" {
@@ -188,7 +194,7 @@ impl Action {
                         && unit.text("Transient") != "yes",
                 })
             }
-            Answer::Container(container)
+            WorkloadState::Container(container)
                 if !(container.is_swarm_task()
                     || prefers_signal && container.always_restarts()) =>
             {

@@ -22,20 +22,20 @@ const SYSTEMD_MARKER: &str = "/run/systemd/system";
 
 /// A workload's state according to its platform.
 #[derive(Debug, Clone)]
-pub(super) enum Answer {
+pub(super) enum WorkloadState {
     Unit(UnitState),
     Container(Box<Container>),
     /// The platform does not know the workload.
     Removed,
     /// The platform does not answer.
-    Silent,
+    Unresponsive,
     /// There is no platform to ask.
     NoPlatform,
 }
 
 /// What a workload's state means for a run.
 #[derive(Debug, Clone)]
-pub(super) struct Status {
+pub(super) struct RunStatus {
     pub(super) name: String,
     pub(super) platform: Platform,
     pub(super) health: ReplicaHealth,
@@ -50,12 +50,12 @@ pub(super) struct Platforms {
     docker_clients: Option<BTreeMap<u32, Vec<String>>>,
     /// The sockets that have timed out.
     hung: BTreeSet<PathBuf>,
-    answers: BTreeMap<Workload, Answer>,
+    cache: BTreeMap<Workload, WorkloadState>,
 }
 
-impl Answer {
+impl WorkloadState {
     /// The platform's explanation, if the workload has stopped.
-    pub(super) fn why_down(&self) -> Option<String> {
+    pub(super) fn down_reason(&self) -> Option<String> {
         match self {
             Self::Unit(unit) if unit.is_down() => Some(unit.describe()),
             Self::Container(container) if container.is_down() => {
@@ -65,17 +65,17 @@ impl Answer {
         }
     }
 
-    pub(super) fn status(&self, run: &Run) -> Status {
+    pub(super) fn status(&self, run: &Run) -> RunStatus {
         let (name, platform) = self.name_and_platform(run);
         let (health, detail) = match self {
             Self::Unit(unit) => (unit_health(unit), unit.describe()),
             Self::Container(container) => container_health(container),
-            Self::Silent => {
+            Self::Unresponsive => {
                 (ReplicaHealth::Unknown, "its engine or systemd does not answer".to_owned())
             }
             Self::Removed | Self::NoPlatform => (ReplicaHealth::Healthy, String::new()),
         };
-        Status {
+        RunStatus {
             name,
             platform,
             health,
@@ -89,7 +89,9 @@ impl Answer {
             (Self::Unit(unit), Workload::Unit(name)) if unit.is_job() => {
                 (name.clone(), Platform::Job)
             }
-            (Self::Unit(_) | Self::Silent, Workload::Unit(name)) => (name.clone(), Platform::Unit),
+            (Self::Unit(_) | Self::Unresponsive, Workload::Unit(name)) => {
+                (name.clone(), Platform::Unit)
+            }
             // The name identifies a replica, so it must not change when Podman's socket comes or goes.
             (Self::Container(container), Workload::Podman(id)) => {
                 (short(id), container_platform(container))
@@ -97,7 +99,7 @@ impl Answer {
             (Self::Container(container), _) => {
                 (container.name().to_owned(), container_platform(container))
             }
-            (Self::Silent, Workload::Docker(id) | Workload::Podman(id)) => {
+            (Self::Unresponsive, Workload::Docker(id) | Workload::Podman(id)) => {
                 (short(id), Platform::Container)
             }
             (Self::NoPlatform | Self::Removed, Workload::Podman(id)) => {
@@ -155,28 +157,28 @@ impl Platforms {
     pub(super) fn load_units(&mut self, names: &[&str]) {
         let states = Path::new(SYSTEMD_MARKER).exists().then(|| systemd::show(names));
         for name in names {
-            let answer = match &states {
-                None => Answer::NoPlatform,
+            let state = match &states {
+                None => WorkloadState::NoPlatform,
                 Some(Ok(states)) => {
-                    states.get(*name).cloned().map_or(Answer::Removed, Answer::Unit)
+                    states.get(*name).cloned().map_or(WorkloadState::Removed, WorkloadState::Unit)
                 }
-                Some(Err(_)) => Answer::Silent,
+                Some(Err(_)) => WorkloadState::Unresponsive,
             };
-            self.answers.insert(Workload::Unit((*name).to_owned()), answer);
+            self.cache.insert(Workload::Unit((*name).to_owned()), state);
         }
     }
 
-    pub(super) fn ask(&mut self, workload: &Workload) -> Answer {
+    pub(super) fn query(&mut self, workload: &Workload) -> WorkloadState {
         match workload {
-            _ if self.answers.contains_key(workload) => {}
+            _ if self.cache.contains_key(workload) => {}
             Workload::Unit(name) => self.load_units(&[name]),
             Workload::Docker(id) | Workload::Podman(id) => {
-                let answer = self.inspect(workload, id);
-                self.answers.insert(workload.clone(), answer);
+                let state = self.inspect(workload, id);
+                self.cache.insert(workload.clone(), state);
             }
             Workload::Pod(_) | Workload::Process => {}
         }
-        self.answers.get(workload).cloned().unwrap_or(Answer::NoPlatform)
+        self.cache.get(workload).cloned().unwrap_or(WorkloadState::NoPlatform)
     }
 
     /// Whether somebody has asked Docker to stop the container of this exit.
@@ -209,23 +211,25 @@ impl Platforms {
         };
         candidates.into_iter().find_map(|pid| {
             let unit = Workload::Unit(service_unit(&root.of_process(&pid.to_string()).ok()?)?);
-            match self.ask(&unit) {
-                Answer::Unit(state) if state.number("MainPID") == u64::from(pid) => Some(unit),
+            match self.query(&unit) {
+                WorkloadState::Unit(state) if state.number("MainPID") == u64::from(pid) => {
+                    Some(unit)
+                }
                 _ => None,
             }
         })
     }
 
-    fn inspect(&mut self, workload: &Workload, id: &str) -> Answer {
-        let mut answer = Answer::NoPlatform;
+    fn inspect(&mut self, workload: &Workload, id: &str) -> WorkloadState {
+        let mut state = WorkloadState::NoPlatform;
         let sockets = self.sockets(workload);
         for socket in &sockets {
             if self.hung.contains(socket) || !socket.exists() {
                 continue;
             }
             match Container::inspect(socket, id) {
-                Ok(container) => return Answer::Container(container.into()),
-                Err(error) if error.kind() == ErrorKind::NotFound => answer = Answer::Removed,
+                Ok(container) => return WorkloadState::Container(container.into()),
+                Err(error) if error.kind() == ErrorKind::NotFound => state = WorkloadState::Removed,
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
                 Err(error) => {
                     tracing::debug!(%error, socket = %socket.display(), "a container engine does not answer");
@@ -234,9 +238,9 @@ impl Platforms {
             }
         }
         if sockets.iter().any(|socket| self.hung.contains(socket)) {
-            Answer::Silent
+            WorkloadState::Unresponsive
         } else {
-            answer
+            state
         }
     }
 

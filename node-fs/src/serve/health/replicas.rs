@@ -8,13 +8,13 @@ use keyhole_domain::{ReadPattern, SecretId, TaskId, Timestamp};
 use keyhole_proto::v1::{self, ReplicaHealth};
 use keyhole_view::readers::ProcessId;
 
-use super::platforms::{Answer, Platforms, Status};
-use super::{Sources, run_report};
+use super::platforms::{Platforms, RunStatus, WorkloadState};
+use super::{HealthSources, run_report};
 use crate::kernel::clock::now;
 use crate::kernel::held_process::{HeldProcess, started_at};
 use crate::memory::registry::{Task, TaskKind};
 use crate::serve::exits::Run;
-use crate::serve::main_processes::{first, first_of_each_container};
+use crate::serve::main_processes::{container_main_processes, main_process};
 use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::readers::VersionUse;
 use crate::serve::workload::Workload;
@@ -29,7 +29,7 @@ pub(super) struct Replica {
     pub(super) run: Run,
     /// A pod has one main process for each container, and none between two starts.
     pub(super) processes: Vec<ProcessId>,
-    pub(super) status: Status,
+    pub(super) status: RunStatus,
     pub(super) report: v1::ReplicaReport,
 }
 
@@ -65,16 +65,16 @@ impl HealthHistory {
 }
 
 /// The state of one survey's search.
-pub(super) struct Search<'a> {
-    sources: &'a Sources,
+pub(super) struct ReplicaSearch<'a> {
+    sources: &'a HealthSources,
     platforms: &'a mut Platforms,
     history: &'a mut HealthHistory,
     members: MemberSearch,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ReplicaSearch<'a> {
     pub(super) fn new(
-        sources: &'a Sources,
+        sources: &'a HealthSources,
         platforms: &'a mut Platforms,
         history: &'a mut HealthHistory,
     ) -> Self {
@@ -126,18 +126,18 @@ impl<'a> Search<'a> {
         members: &TaskMembers,
     ) -> Vec<Vec<u32>> {
         match task.kind {
-            TaskKind::Pod(..) => vec![first_of_each_container(members)],
+            TaskKind::Pod(..) => vec![container_main_processes(members)],
             TaskKind::Volume(_) => {
-                first_of_each_container(members).into_iter().map(|pid| vec![pid]).collect()
+                container_main_processes(members).into_iter().map(|pid| vec![pid]).collect()
             }
             TaskKind::Cgroup(_) => {
-                let unit_main = match self.platforms.ask(workload) {
-                    Answer::Unit(unit) => u32::try_from(unit.number("MainPID")).ok(),
+                let unit_main = match self.platforms.query(workload) {
+                    WorkloadState::Unit(unit) => u32::try_from(unit.number("MainPID")).ok(),
                     _ => None,
                 };
                 let main = unit_main
                     .filter(|pid| members.processes.contains_key(pid))
-                    .or_else(|| first(members.tops()));
+                    .or_else(|| main_process(members.roots()));
                 main.into_iter().map(|pid| vec![pid]).collect()
             }
         }
@@ -150,7 +150,7 @@ impl<'a> Search<'a> {
         members: &TaskMembers,
         usage: &VersionUse,
     ) -> Option<Replica> {
-        let exits = &self.sources.trials.exits;
+        let exits = &self.sources.crash_watcher.exits;
         let mut held: Vec<HeldProcess> = pids
             .iter()
             .filter_map(|pid| HeldProcess::hold(members.processes.get(pid)?.id(*pid)))
@@ -169,7 +169,7 @@ impl<'a> Search<'a> {
         let has_read = usage.has_read(container.as_ref());
         // A killed worker may have lost the receipt.
         if has_read && exits.receipt(task.id).is_none() {
-            exits.note_receipt(task.id);
+            exits.record_receipt(task.id);
         }
         for process in &held {
             exits.watch(Run { process: process.id, ..run.clone() }, process);
@@ -194,29 +194,31 @@ impl<'a> Search<'a> {
     }
 
     /// `None` if the process is only a helper of its container, or a leftover.
-    fn describe(&mut self, task: &Task, main: &HeldProcess) -> Option<(Run, Status)> {
-        let mut run = self.sources.trials.exits.describe(task, main, None);
+    fn describe(&mut self, task: &Task, main: &HeldProcess) -> Option<(Run, RunStatus)> {
+        let mut run = self.sources.crash_watcher.exits.describe(task, main, None);
         let is_own_cgroup = task.cgroup().is_some_and(|cgroup| cgroup.own);
-        match self.platforms.ask(&run.workload) {
-            Answer::Container(container) if container.state.pid != main.id.pid => return None,
+        match self.platforms.query(&run.workload) {
+            WorkloadState::Container(container) if container.state.pid != main.id.pid => {
+                return None;
+            }
             // As with `ExecStartPost=keyhole run`.
-            Answer::Unit(unit)
+            WorkloadState::Unit(unit)
                 if is_own_cgroup && ![0, main.id.pid.into()].contains(&unit.number("MainPID")) =>
             {
                 run.workload = Workload::Process
             }
-            Answer::Unit(unit) if unit.is_down() => return None,
+            WorkloadState::Unit(unit) if unit.is_down() => return None,
             _ => {}
         }
-        let mut status = self.platforms.ask(&run.workload).status(&run);
+        let mut status = self.platforms.query(&run.workload).status(&run);
         if let Some(unit) =
             self.platforms.unit_of_container(&self.sources.cgroups, &run, &status.name)
         {
             run.workload = unit;
-            let unit_status = self.platforms.ask(&run.workload).status(&run);
+            let unit_status = self.platforms.query(&run.workload).status(&run);
             status = match unit_status.health {
                 ReplicaHealth::Healthy => {
-                    Status { health: status.health, detail: status.detail, ..unit_status }
+                    RunStatus { health: status.health, detail: status.detail, ..unit_status }
                 }
                 _ => unit_status,
             };
@@ -226,7 +228,7 @@ impl<'a> Search<'a> {
 }
 
 /// A pod stays a replica while none of its containers runs. `None` for any other task.
-fn idle_pod(task: &Task) -> Option<(Run, Status)> {
+fn idle_pod(task: &Task) -> Option<(Run, RunStatus)> {
     let run = Run {
         task: task.id,
         service: task.service.clone(),
@@ -236,8 +238,11 @@ fn idle_pod(task: &Task) -> Option<(Run, Status)> {
         is_ordered: false,
     };
     let detail = Some("none of its containers with the volume runs".to_owned());
-    let status =
-        Status { health: ReplicaHealth::Starting, detail, ..Answer::NoPlatform.status(&run) };
+    let status = RunStatus {
+        health: ReplicaHealth::Starting,
+        detail,
+        ..WorkloadState::NoPlatform.status(&run)
+    };
     Some((run, status))
 }
 

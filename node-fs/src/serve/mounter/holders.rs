@@ -17,7 +17,7 @@ pub(super) fn holders(task: &Task) -> Vec<u32> {
     processes.retain(|pid| {
         // If the process has ended, both files are gone.
         let is_new =
-            mountinfo::number_of(pid).is_some_and(|namespace| namespaces.insert(namespace));
+            mountinfo::namespace_id(pid).is_some_and(|namespace| namespaces.insert(namespace));
         is_new
             && mountinfo::of_process(*pid)
                 .unwrap_or_default()

@@ -39,7 +39,7 @@ impl<'a> InnerMount<'a> {
     }
 
     /// Whether the live volume has the path to mount this on.
-    pub(super) fn fits(&self, volume: &OwnedFd) -> bool {
+    pub(super) fn has_mount_point(&self, volume: &OwnedFd) -> bool {
         rustix::fs::statat(volume, self.relative_path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 

@@ -23,7 +23,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::inner_mounts::InnerMount;
 use super::repair::{self, DeadMount, cover};
-use super::{Order, Outcome, Rename};
+use super::{Outcome, Rename, Request};
 use crate::kernel::cgroups::processes_below;
 use crate::kernel::mount::{FS_TYPE, attached};
 use crate::kernel::mountinfo::{self, MountEntry};
@@ -84,15 +84,15 @@ struct ScratchNamespace {
 /// The numbers of the mount namespaces in which these cgroups have processes.
 fn namespaces(cgroups: &[PathBuf]) -> BTreeSet<u64> {
     let processes = cgroups.iter().flat_map(|cgroup| processes_below(cgroup).unwrap_or_default());
-    processes.filter_map(mountinfo::number_of).collect()
+    processes.filter_map(mountinfo::namespace_id).collect()
 }
 
 impl Process {
     /// Fails only if this process cannot continue.
-    fn handle(&mut self, request: &Order) -> io::Result<Vec<Outcome>> {
+    fn handle(&mut self, request: &Request) -> io::Result<Vec<Outcome>> {
         let outcome = |result: io::Result<()>| result.err().map(|error| error.to_string());
         Ok(match request {
-            Order::Mount { directory, pid } => {
+            Request::Mount { directory, pid } => {
                 let mount_point = attached(&self.mount)?.mount_point;
                 let result = match self.tree(directory)? {
                     Ok(tree) => self.in_namespace_of(*pid, || match keyhole_at(&mount_point)? {
@@ -103,14 +103,14 @@ impl Process {
                 };
                 vec![outcome(result)]
             }
-            Order::Unmount { directory, pid } => {
+            Request::Unmount { directory, pid } => {
                 let mount_point = attached(&self.mount)?.mount_point;
                 vec![outcome(self.in_namespace_of(*pid, || uncover(&mount_point, directory))?)]
             }
-            Order::Publish { directory, at } => vec![outcome(self.publish(directory, at)?)],
-            Order::Withdraw { at } => vec![outcome(withdraw(at))],
-            Order::Forget { directory } => vec![outcome(self.forget(directory))],
-            Order::Repair { tasks, cgroups, has_files } => {
+            Request::Publish { directory, at } => vec![outcome(self.publish(directory, at)?)],
+            Request::Withdraw { at } => vec![outcome(withdraw(at))],
+            Request::Forget { directory } => vec![outcome(self.forget(directory))],
+            Request::Repair { tasks, cgroups, has_files } => {
                 let mut repaired = self.repair(tasks, cgroups, *has_files)?;
                 for _ in 1..REPAIR_ATTEMPTS {
                     if repaired.is_err() {
@@ -119,7 +119,7 @@ impl Process {
                 }
                 vec![outcome(repaired)]
             }
-            Order::Rename(renames) => {
+            Request::Rename(renames) => {
                 if self.writable.is_none() {
                     match self.writable_root()? {
                         Ok(root) => self.writable = Some(root),
@@ -170,7 +170,7 @@ impl Process {
         let found: Vec<_> = all
             .flat_map(|(other, mounts)| {
                 let has_task = || other.is_some_and(|other| with_tasks.contains(&other.number));
-                let dead = repair::dead(mounts, &own, &machine, &directories, &has_task);
+                let dead = repair::find_dead(mounts, &own, &machine, &directories, &has_task);
                 let process = other.map(|other| other.process);
                 dead.into_iter().map(move |dead| (process, dead))
             })
@@ -220,7 +220,7 @@ impl Process {
             inner.extend(
                 dead.inner.iter().filter_map(|mount| InnerMount::new(mount, dead.at, machine)),
             );
-            if !has_files && !inner.iter().all(|mount| mount.fits(tree)) {
+            if !has_files && !inner.iter().all(|mount| mount.has_mount_point(tree)) {
                 return Ok(Err(io::Error::other("the files of a task have not come yet")));
             }
             let own = dead.has_mapped_ids().then_some(tree);

@@ -16,7 +16,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, UnmountFlags};
 
-use crate::kernel::mount::{FS_TYPE, place_of};
+use crate::kernel::mount::{FS_TYPE, mount_point_id};
 use crate::kernel::mountinfo::MountEntry;
 
 /// A path in a mount namespace where a dead filesystem is visible.
@@ -34,7 +34,7 @@ pub(super) struct DeadMount<'a> {
 /// Finds the dead mounts in the table of a namespace. `own` is the mount of this node, `machine` has
 /// the mounts of the machine, and `tasks` the directories of all live tasks. `has_task` says whether a
 /// task of this node runs in the namespace.
-pub(super) fn dead<'a>(
+pub(super) fn find_dead<'a>(
     mounts: &'a [MountEntry],
     own: &MountEntry,
     machine: &[MountEntry],
@@ -44,8 +44,8 @@ pub(super) fn dead<'a>(
     let is_dead = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
             && entry.minor != own.minor
-            && match place_of(entry) {
-                Some(id) => place_of(own) == Some(id),
+            && match mount_point_id(entry) {
+                Some(id) => mount_point_id(own) == Some(id),
                 // The source of a 0.1.0 mount does not identify the mount point.
                 None => match directory(entry) {
                     // A node that was killed has left its mount on the machine, below ours. A node that

@@ -144,7 +144,7 @@ fn values_of_a_task_that_is_not_live_yet_stay() {
 fn the_last_handle_of_an_old_version_wakes_the_sweeper_and_others_do_not() {
     let published_view = published_view();
     let (sender, requests) = sync_channel(1);
-    published_view.sweep_wanted.set(sender).unwrap();
+    published_view.sweep_requests.set(sender).unwrap();
     show(&published_view, 1);
     let first = password(&published_view);
     published_view.hold(first).unwrap();

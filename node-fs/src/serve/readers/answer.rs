@@ -13,14 +13,14 @@ use keyhole_view::{FileState, ShownFile, TaskRefusal, View};
 use keyhole_wire::records::hold_kind_out;
 use prost::Message;
 
-use super::ReaderBook;
+use super::ReaderTracker;
 use super::dead::has_dead_file;
 use super::open::{self, FileReferences};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
 use crate::memory::registry::{LiveTasks, Task};
 use crate::serve::members::{MemberSearch, TaskMembers};
-use crate::serve::view_updater::{UpdaterHandle, standing};
+use crate::serve::view_updater::{UpdaterHandle, task_outcome};
 
 /// A manager accepts messages of up to 1 MiB. The remainder is for exits, and for tasks without
 /// files.
@@ -45,7 +45,7 @@ const RECENT_LOSS_NANOS: u64 = 600_000_000_000;
 type PastFiles<'a> = Vec<(&'a ShownFile, FileState)>;
 
 struct ReportBuilder<'a> {
-    book: &'a ReaderBook,
+    tracker: &'a ReaderTracker,
     /// `None` selects all secrets of which somebody may hold a version other than the visible one.
     secret: Option<SecretId>,
     request: &'a v1::ReadsQuestion,
@@ -55,9 +55,9 @@ struct ReportBuilder<'a> {
     has_room: bool,
 }
 
-impl ReaderBook {
+impl ReaderTracker {
     /// Blocks while it reads `/proc`.
-    pub fn answer(&self, request: &v1::ReadsQuestion, updater: &UpdaterHandle) -> v1::ReadsAnswer {
+    pub fn report(&self, request: &v1::ReadsQuestion, updater: &UpdaterHandle) -> v1::ReadsAnswer {
         // The view comes first. Whoever reads after this moment gets these versions or newer ones.
         let view = updater.published_view().view().clone();
         let tasks = updater.tasks();
@@ -65,7 +65,7 @@ impl ReaderBook {
         let secret = request.secret.parse().ok();
         let has_room = secret.is_some() && tasks.values().count() <= FEW_TASKS;
         let mut builder = ReportBuilder {
-            book: self,
+            tracker: self,
             secret,
             request,
             view: &view,
@@ -101,7 +101,7 @@ impl ReaderBook {
         }
         answer.lost = self.lost_records(&tasks);
         // Last, so that a crash watch that has finished meanwhile has its result included.
-        answer.ends = self.trials.ends(secret);
+        answer.ends = self.crash_watcher.recent_exits(secret);
         answer
     }
 
@@ -114,16 +114,16 @@ impl ReaderBook {
         // In this order, because a crash watch starts before its signal is recorded.
         if let Some(assigned) = assignment.find(task)
             && assigned.on_rotate.is_some()
-            && self.programs.pending(assigned).iter().any(|value| value.secret == secret)
+            && self.reload_history.pending(assigned).iter().any(|value| value.secret == secret)
         {
             return v1::Trial::OfOldProcess;
         }
-        self.trials.of(task)
+        self.crash_watcher.state(task)
     }
 
     fn lost_records(&self, tasks: &LiveTasks) -> Option<v1::LostRecords> {
-        let service_reads = self.services.lost_at();
-        let ends = self.trials.lost_at().max(self.trials.exits.lost_at());
+        let service_reads = self.service_reads.lost_at();
+        let ends = self.crash_watcher.lost_at().max(self.crash_watcher.exits.lost_at());
         let lost_at = service_reads.max(ends)?;
         let has_read_since = |task: &Arc<Task>| {
             self.readers.lock().table().last_reads(task.id).any(|(_, last)| last.at > lost_at)
@@ -133,7 +133,7 @@ impl ReaderBook {
             service_reads_at: nanos(service_reads),
             ends_at: nanos(ends),
             is_recent: now().0.saturating_sub(lost_at.0) < RECENT_LOSS_NANOS
-                && self.services.newest() <= Some(lost_at)
+                && self.service_reads.newest() <= Some(lost_at)
                 && !tasks.values().any(has_read_since),
         })
     }
@@ -146,11 +146,11 @@ impl ReaderBook {
         tasks: &LiveTasks,
     ) -> Vec<v1::RestartTrouble> {
         let mut reasons = BTreeMap::new();
-        let stopped = self.programs.stopped();
+        let stopped = self.reload_history.stopped();
         for reads in outdated {
             if let Ok(id) = reads.task.parse()
                 && let Some(task) = tasks.get(&id)
-                && let Some(reason) = self.programs.why_left(task.id)
+                && let Some(reason) = self.reload_history.skip_reason(task.id)
             {
                 reasons.insert(task.service.clone(), format!("a task was not restarted: {reason}"));
             }
@@ -169,7 +169,7 @@ impl ReaderBook {
     }
 
     fn service_reads(&self, secret: SecretId, view: &View) -> Vec<v1::ServiceRead> {
-        let mut reads = self.services.of(secret);
+        let mut reads = self.service_reads.of(secret);
         // Before a restore, the same version numbers meant other values.
         reads.retain(|(_, read)| read.incarnation == view.revision().incarnation);
         reads.sort_by_key(|(_, read)| std::cmp::Reverse(read.at));
@@ -203,7 +203,7 @@ impl<'a> ReportBuilder<'a> {
         let with_readers = *with_readers
             && (readers_of.is_empty() || readers_of.iter().any(|id| id == task.id.as_str()));
         let mut to_check = self.secrets_to_check(task.id, &shown, past, with_readers);
-        let predates_mount = self.book.older_than_mount.lock().contains(&task.id);
+        let predates_mount = self.tracker.older_than_mount.lock().contains(&task.id);
         if predates_mount {
             to_check.extend(shown.keys());
         }
@@ -212,7 +212,7 @@ impl<'a> ReportBuilder<'a> {
         let mut holders: BTreeMap<SecretId, Vec<Holder>> = BTreeMap::new();
         if !to_check.is_empty() {
             let census;
-            (members, census) = self.book.count(task, self.secret, self.search);
+            (members, census) = self.tracker.take_census(task, self.secret, self.search);
             // Descriptors come first, because a process may read through one and then close it.
             if let Err(error) =
                 self.add_open_files(task, past, predates_mount, &mut members, &mut holders)
@@ -221,7 +221,7 @@ impl<'a> ReportBuilder<'a> {
                 members.is_complete = false;
             }
             for secret in &to_check {
-                let found = self.book.readers.lock().table().holders(task.id, *secret, &census);
+                let found = self.tracker.readers.lock().table().holders(task.id, *secret, &census);
                 holders.entry(*secret).or_default().extend(found);
             }
         }
@@ -259,11 +259,11 @@ impl<'a> ReportBuilder<'a> {
         let mut secrets: BTreeSet<_> = past.iter().map(|(file, _)| file.value.secret).collect();
         if let Some(secret) = self.secret
             && with_readers
-            && self.book.readers.lock().table().last(task, secret).is_some()
+            && self.tracker.readers.lock().table().last(task, secret).is_some()
         {
             secrets.insert(secret);
         }
-        let readers = self.book.readers.lock();
+        let readers = self.tracker.readers.lock();
         for (&secret, values) in shown {
             if !readers.table().has_only(task, secret, values) {
                 secrets.insert(secret);
@@ -274,7 +274,7 @@ impl<'a> ReportBuilder<'a> {
 
     /// The requested secrets that a task may have read, whether or not it still has their files.
     fn maybe_read(&self, task: TaskId) -> Vec<SecretId> {
-        let readers = self.book.readers.lock();
+        let readers = self.tracker.readers.lock();
         let is_unrecorded = readers.table().has_unrecorded(task);
         let Some(secret) = self.secret else {
             let mut secrets: Vec<SecretId> =
@@ -293,13 +293,13 @@ impl<'a> ReportBuilder<'a> {
     /// that made this read has exited. Without a record of the containers, one may have.
     fn init_container(&self, task: &Task, secret: SecretId, shown: &[HeldValue]) -> Option<Holder> {
         task.pod()?;
-        let last = self.book.readers.lock().table().last(task.id, secret)?.clone();
+        let last = self.tracker.readers.lock().table().last(task.id, secret)?.clone();
         if shown.contains(&last.value) {
             return None;
         }
-        let containers = self.book.opens.lock().containers(task.id, secret).cloned();
+        let containers = self.tracker.opens.lock().containers(task.id, secret).cloned();
         if let Some(containers) = containers
-            && !containers.iter().any(|container| self.book.workloads.has_exited(container))
+            && !containers.iter().any(|container| self.tracker.workload_names.has_exited(container))
         {
             return None;
         }
@@ -324,12 +324,12 @@ impl<'a> ReportBuilder<'a> {
         if past.is_empty() && !predates_mount {
             return Ok(());
         }
-        let name = |file: &'a ShownFile| open::name(file.target.as_str().as_bytes());
-        let past_names: BTreeSet<&[u8]> = past.iter().map(|(file, _)| name(file)).collect();
+        let basename = |file: &'a ShownFile| open::basename(file.target.as_str().as_bytes());
+        let past_names: BTreeSet<&[u8]> = past.iter().map(|(file, _)| basename(file)).collect();
         let files: Vec<&ShownFile> =
             if predates_mount { self.view.files(task.id).collect() } else { Vec::new() };
-        let names: BTreeSet<&[u8]> = files.iter().copied().map(name).collect();
-        let mount = &self.book.mount;
+        let names: BTreeSet<&[u8]> = files.iter().copied().map(basename).collect();
+        let mount = &self.tracker.mount;
         let mut namespaces = BTreeSet::new();
         let mut has_dead = false;
         self.search.visit(task, members, |process| {
@@ -337,19 +337,19 @@ impl<'a> ReportBuilder<'a> {
                 let holder = Holder { process, value, kind, at: file.shown };
                 holders.entry(file.value.secret).or_default().push(holder);
             };
-            let mut references = FileReferences::of(process.pid, &past_names)?;
-            if namespaces.insert(mountinfo::number_of(process.pid)) {
+            let mut references = FileReferences::scan(process.pid, &past_names)?;
+            if namespaces.insert(mountinfo::namespace_id(process.pid)) {
                 references.add_mounts(process.pid)?;
             }
             for (file, state) in past {
-                if let Some(kind) = references.hold(file, *state) {
+                if let Some(kind) = references.hold_kind(file, *state) {
                     add(file, file.held_value(), kind);
                 }
             }
             if predates_mount && has_dead_file(process.pid, &names, mount)? {
                 has_dead = true;
                 for file in &files {
-                    if has_dead_file(process.pid, &[name(file)].into(), mount)? {
+                    if has_dead_file(process.pid, &[basename(file)].into(), mount)? {
                         add(file, HeldValue::Unrecorded, HoldKind::Open);
                     }
                 }
@@ -357,7 +357,7 @@ impl<'a> ReportBuilder<'a> {
             Ok(())
         })?;
         if predates_mount && !has_dead && members.is_complete && self.view.shows(task.id) {
-            self.book.older_than_mount.lock().remove(&task.id);
+            self.tracker.older_than_mount.lock().remove(&task.id);
         }
         Ok(())
     }
@@ -375,20 +375,20 @@ impl<'a> ReportBuilder<'a> {
         if self.has_room {
             let process = members.processes.keys().next().copied();
             reads.service.clone_from(&task.service);
-            reads.unit = self.book.workloads.unit(task).unwrap_or_default();
-            let opens = self.book.opens.lock();
+            reads.unit = self.tracker.workload_names.unit(task).unwrap_or_default();
+            let opens = self.tracker.opens.lock();
             let reader = opens.containers(task.id, secret).and_then(|all| all.first().cloned());
             drop(opens);
-            let container = self.book.workloads.container(task, process, reader.as_deref());
+            let container = self.tracker.workload_names.container(task, process, reader.as_deref());
             reads.container = container.unwrap_or_default();
         }
-        reads.opens_repeatedly = self.book.opens.lock().is_repeated(task.id, secret);
-        if let Some(last) = self.book.readers.lock().table().last(task.id, secret) {
+        reads.opens_repeatedly = self.tracker.opens.lock().is_repeated(task.id, secret);
+        if let Some(last) = self.tracker.readers.lock().table().last(task.id, secret) {
             reads.version = self.version(last.value).0;
             reads.at = last.at.0;
             reads.program.clone_from(&last.program);
         }
-        if let Some(reload) = self.book.programs.last(task.id) {
+        if let Some(reload) = self.tracker.reload_history.last(task.id) {
             reads.told = reload.how.to_string();
             reads.told_at = reload.at.0;
         }
@@ -437,14 +437,15 @@ impl<'a> ReportBuilder<'a> {
 
 /// The processes of a task that can still read a replaced file, by secret.
 pub(super) fn open_files(
-    book: &ReaderBook,
+    tracker: &ReaderTracker,
     view: &View,
     task: &Task,
     members: &mut TaskMembers,
     search: &mut MemberSearch,
 ) -> BTreeMap<SecretId, Vec<Holder>> {
     let request = &v1::ReadsQuestion::default();
-    let mut builder = ReportBuilder { book, secret: None, request, view, search, has_room: false };
+    let mut builder =
+        ReportBuilder { tracker, secret: None, request, view, search, has_room: false };
     let past = view.past_files().filter(|(file, _)| file.task == task.id).collect();
     let mut holders = BTreeMap::new();
     if let Err(error) = builder.add_open_files(task, &past, false, members, &mut holders) {
@@ -458,7 +459,7 @@ fn without_files(view: &View, tasks: &LiveTasks) -> Vec<v1::TaskWithoutFiles> {
     tasks
         .values()
         .filter_map(|task| {
-            let refusal = match standing(view, task.id) {
+            let refusal = match task_outcome(view, task.id) {
                 Some(Ok(())) => return None,
                 Some(Err(TaskRefusal::ByManager { reason })) => Some(reason),
                 Some(Err(refusal)) => Some(refusal.to_string()),

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use super::open::{descriptors, name, unless_ended, without_deleted};
+use super::open::{basename, default_if_exited, descriptors, strip_deleted};
 use crate::kernel::mountinfo::{self, MountEntry};
 use crate::kernel::processes::read_text;
 
 /// Whether a process has open or mapped a file with one of these names that is on no working mount.
 /// `mount` is the node's mount point.
 pub(super) fn has_dead_file(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> io::Result<bool> {
-    unless_ended(scan_process(pid, names, mount))
+    default_if_exited(scan_process(pid, names, mount))
 }
 
 fn scan_process(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> io::Result<bool> {
@@ -37,7 +37,7 @@ fn scan_process(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> io::Result<b
 /// names and the major number is 0, as for FUSE.
 fn mapped_minor(line: &str, names: &BTreeSet<&[u8]>) -> Option<u32> {
     let minor = line.split_ascii_whitespace().nth(3)?.strip_prefix("00:")?;
-    if !names.contains(name(without_deleted(line.as_bytes()))) {
+    if !names.contains(basename(strip_deleted(line.as_bytes()))) {
         return None;
     }
     u32::from_str_radix(minor, 16).ok()

@@ -33,17 +33,17 @@ pub(super) struct FileReferences {
 
 impl FileReferences {
     /// Looks for descriptors only of files with these names. A process that has ended refers to nothing.
-    pub(super) fn of(pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<Self> {
+    pub(super) fn scan(pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<Self> {
         let mut found = Self::default();
-        unless_ended(found.scan_process(pid, names)).map(|()| found)
+        default_if_exited(found.scan_process(pid, names)).map(|()| found)
     }
 
     /// How the process can read this file, if it can.
-    pub(super) fn hold(&self, file: &ShownFile, state: FileState) -> Option<HoldKind> {
+    pub(super) fn hold_kind(&self, file: &ShownFile, state: FileState) -> Option<HoldKind> {
         let is_in_set = state == FileState::Pinned;
         let target = file.target.as_str().as_bytes();
         if self.inodes.contains(&file.ino.0)
-            || self.names.contains(name(target))
+            || self.names.contains(basename(target))
             || is_in_set && self.has_set
         {
             return Some(HoldKind::Open);
@@ -60,24 +60,24 @@ impl FileReferences {
             let Some(info) = info else { return self.has_set |= leads_through_set(path) };
             match info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok()) {
                 Some(inode) => drop(self.inodes.insert(inode)),
-                None => drop(self.names.insert(name(path).to_vec())),
+                None => drop(self.names.insert(basename(path).to_vec())),
             }
         })?;
         // A line has an address, permissions, an offset, a device, the inode number and a path.
         let inode = |line: &str| line.split_ascii_whitespace().nth(4)?.parse::<u64>().ok();
         self.inodes.extend(read_text(pid, "maps")?.lines().filter_map(inode));
         let folder = processes::current_directory(pid)?;
-        self.has_set |= leads_through_set(without_deleted(folder.as_os_str().as_bytes()));
+        self.has_set |= leads_through_set(strip_deleted(folder.as_os_str().as_bytes()));
         Ok(())
     }
 
     /// Adds the mounts that a process sees. It is enough to ask one process of each namespace.
     pub(super) fn add_mounts(&mut self, pid: u32) -> io::Result<()> {
-        let ours = unless_ended(mountinfo::of_process(pid))?
+        let ours = default_if_exited(mountinfo::of_process(pid))?
             .into_iter()
             .filter(|entry| entry.fs_type == "fuse.keyhole");
         for mount in ours {
-            let root = without_deleted(mount.root.as_os_str().as_bytes());
+            let root = strip_deleted(mount.root.as_os_str().as_bytes());
             let components = root.split(|byte| *byte == b'/').skip(1);
             let below: Vec<&[u8]> = components
                 .skip_while(|component| component.starts_with(HIDDEN.as_bytes()))
@@ -97,8 +97,8 @@ pub(super) fn descriptors(
 ) -> io::Result<()> {
     for descriptor in processes::descriptors(pid)? {
         let (number, link) = descriptor?;
-        let path = without_deleted(link.as_os_str().as_bytes());
-        if !names.contains(name(path)) {
+        let path = strip_deleted(link.as_os_str().as_bytes());
+        if !names.contains(basename(path)) {
             visit(path, None);
             continue;
         }
@@ -111,7 +111,7 @@ pub(super) fn descriptors(
 }
 
 /// A process whose memory or namespace is gone holds nothing.
-pub(super) fn unless_ended<T: Default>(result: io::Result<T>) -> io::Result<T> {
+pub(super) fn default_if_exited<T: Default>(result: io::Result<T>) -> io::Result<T> {
     match result {
         Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {
             Ok(T::default())
@@ -121,11 +121,11 @@ pub(super) fn unless_ended<T: Default>(result: io::Result<T>) -> io::Result<T> {
 }
 
 /// The last component of a path.
-pub(super) fn name(path: &[u8]) -> &[u8] {
+pub(super) fn basename(path: &[u8]) -> &[u8] {
     path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
 }
 
-pub(super) fn without_deleted(path: &[u8]) -> &[u8] {
+pub(super) fn strip_deleted(path: &[u8]) -> &[u8] {
     DELETED.iter().find_map(|mark| path.strip_suffix(*mark)).unwrap_or(path)
 }
 

@@ -6,7 +6,7 @@ use keyhole_domain::{HoldKind, ReadPattern, SecretId, Version};
 use keyhole_view::cgroup::CgroupPath;
 use keyhole_view::readers::HeldValue;
 
-use super::ReaderBook;
+use super::ReaderTracker;
 use super::answer::open_files;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::memory::registry::Task;
@@ -46,7 +46,7 @@ impl VersionUse {
     }
 }
 
-impl ReaderBook {
+impl ReaderTracker {
     /// Inspects the processes of a task.
     pub fn version_use(
         &self,
@@ -60,8 +60,8 @@ impl ReaderBook {
             view.files(task.id).map(|file| (file.value.secret, file.value.version)).collect();
         // The numbers decide, so that a restore does not restart every task.
         let is_shown = |secret, value| matches!(value, HeldValue::Version { version, .. } if shown.contains(&(secret, version)));
-        let own = search.of(task);
-        let (mut members, census) = self.count(task, None, search);
+        let own = search.members(task);
+        let (mut members, census) = self.take_census(task, None, search);
         let mut open = open_files(self, &view, task, &mut members, search);
         let mut usage = VersionUse::default();
         for (&secret, pattern) in secrets {

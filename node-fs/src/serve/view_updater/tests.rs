@@ -48,7 +48,7 @@ impl SupervisorMemory {
         let tasks = saved.registered.clone();
         let registry = TaskRegistry::resume(self.folder.path(), "boot".to_owned(), tasks);
         let values = File::from(self.values.try_clone().unwrap());
-        let held = saved.values.iter().map(|(key, place)| (*key, *place));
+        let held = saved.values.iter().map(|(key, extent)| (*key, *extent));
         let values = SealedValues::open_in(&self.key, values, held).unwrap();
         let view = View::resume(MountFacts { mounted: saved.mounted }, saved.record.clone());
         let handles = HandleCounts::load(self.handles.try_clone().unwrap()).unwrap();
@@ -137,12 +137,12 @@ fn file(updater: &UpdaterHandle, n: u8) -> Option<Ino> {
 /// The bytes that a reader of the inode gets. `None` if the inode cannot be read.
 fn read(updater: &UpdaterHandle, ino: Ino) -> Option<Vec<u8>> {
     let key = updater.published_view().view().readable(ino).ok()?;
-    Some(updater.published_view().values().open(&key).unwrap().part(0, u32::MAX).to_vec())
+    Some(updater.published_view().values().open(&key).unwrap().slice(0, u32::MAX).to_vec())
 }
 
 fn register(updater: &mut ViewUpdater, n: u8) {
     let (done, mut answer) = oneshot::channel();
-    updater.step(Event::Registered(task(n), done));
+    updater.handle_event(Event::Registered(task(n), done));
     answer.try_recv().unwrap().unwrap();
 }
 
@@ -150,14 +150,14 @@ fn register(updater: &mut ViewUpdater, n: u8) {
 fn a_task_sees_its_files_when_it_is_both_registered_and_assigned() {
     let supervisor = SupervisorMemory::new();
     let (mut updater, handle) = supervisor.worker();
-    updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     assert_eq!(file(&handle, 1), None, "assigned only");
     register(&mut updater, 1);
     let ino = file(&handle, 1).unwrap();
     assert_eq!(read(&handle, ino).unwrap(), b"one");
     assert_eq!(handle.revision(), at(1, 3));
     let (done, mut answer) = oneshot::channel();
-    updater.step(Event::Ended(task(1).id, done));
+    updater.handle_event(Event::Ended(task(1).id, done));
     assert_eq!(answer.try_recv().unwrap(), Some(Arc::new(task(1))));
     assert_eq!((file(&handle, 1), read(&handle, ino)), (None, None));
 }
@@ -168,15 +168,15 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
         let supervisor = SupervisorMemory::new();
         let (mut updater, handle) = supervisor.worker();
         register(&mut updater, 1);
-        updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
-        updater.step(Event::Ended(task(1).id, oneshot::channel().0));
+        updater.handle_event(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
+        updater.handle_event(Event::Ended(task(1).id, oneshot::channel().0));
         if by_change {
             // The managers have not heard of the end of task 1 yet. They give the same secret to
             // task 2, and do not send the value again.
             register(&mut updater, 2);
             let tasks = vec![assigned(1, 1, 3), assigned(2, 1, 3)];
             let assignment = Assignment { revision: at(1, 4), tasks };
-            updater.step(Event::Assigned(AssignmentChange {
+            updater.handle_event(Event::Assigned(AssignmentChange {
                 revoked: Vec::new(),
                 assignment: Arc::new(assignment),
                 values: Vec::new(),
@@ -184,13 +184,13 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
             let ino = file(&handle, 2).unwrap();
             assert_eq!(read(&handle, ino).unwrap(), b"one");
             let assignment = Assignment { revision: at(1, 5), tasks: Vec::new() };
-            updater.step(Event::Assigned(AssignmentChange {
+            updater.handle_event(Event::Assigned(AssignmentChange {
                 revoked: Vec::new(),
                 assignment: Arc::new(assignment),
                 values: Vec::new(),
             }));
         } else {
-            updater.step(Event::Detached);
+            updater.handle_event(Event::Detached);
         }
         assert!(!handle.published_view().values().contains(&shown(1)));
     }
@@ -205,18 +205,18 @@ fn dropped_values_are_freed_at_the_next_save() {
     register(&mut updater, 1);
     for version in 1..=20 {
         let value = vec![b'x'; 50_000];
-        updater.step(Event::Assigned(change(&handle, at(1, version), version, &value)));
+        updater.handle_event(Event::Assigned(change(&handle, at(1, version), version, &value)));
     }
     assert!(kept() >= 50_000);
-    updater.step(Event::Ended(task(1).id, oneshot::channel().0));
-    updater.step(Event::Detached);
+    updater.handle_event(Event::Ended(task(1).id, oneshot::channel().0));
+    updater.handle_event(Event::Detached);
     assert!(!handle.published_view().values().contains(&shown(20)));
-    updater.tidy();
+    updater.maintain();
     assert_eq!(kept(), 0);
     // The memory of a value that no saved state ever named is given back too.
     drop(change(&handle, at(1, 21), 21, &[b'x'; 50_000]));
     assert!(kept() >= 50_000);
-    updater.tidy();
+    updater.maintain();
     assert_eq!(kept(), 0);
 }
 
@@ -225,12 +225,12 @@ fn the_next_worker_keeps_inodes_and_open_files() {
     let supervisor = SupervisorMemory::new();
     let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
-    updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let old = file(&handle, 1).unwrap();
     handle.published_view().hold(old).unwrap();
-    updater.step(Event::Assigned(change(&handle, at(1, 4), 2, b"second")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 4), 2, b"second")));
     let new = file(&handle, 1).unwrap();
-    updater.tidy();
+    updater.maintain();
     let attr = handle.published_view().view().attr(new).unwrap();
     drop((updater, handle));
     let (_updater, handle) = supervisor.worker();
@@ -242,7 +242,7 @@ fn the_next_worker_keeps_inodes_and_open_files() {
     handle.published_view().release(old, 1);
     drop(handle);
     let (mut updater, handle) = supervisor.worker();
-    updater.tidy();
+    updater.maintain();
     assert_eq!(read(&handle, old), None, "closed, and gone");
 }
 
@@ -251,7 +251,7 @@ fn the_next_worker_publishes_a_saved_but_unpublished_change() {
     let supervisor = SupervisorMemory::new();
     let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
-    updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let old = file(&handle, 1).unwrap();
     handle.published_view().hold(old).unwrap();
     // Do only the first step of `show`, as if the worker was killed after this step.
@@ -276,11 +276,11 @@ fn what_was_revoked_stays_revoked_for_the_next_worker() {
     let supervisor = SupervisorMemory::new();
     let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
-    updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let ino = file(&handle, 1).unwrap();
     handle.published_view().hold(ino).unwrap();
     let revoked = Assignment { revision: at(1, 4), tasks: Vec::new() };
-    updater.step(Event::Assigned(AssignmentChange {
+    updater.handle_event(Event::Assigned(AssignmentChange {
         revoked: Vec::new(),
         assignment: Arc::new(revoked),
         values: Vec::new(),
@@ -298,16 +298,16 @@ fn another_incarnations_version_is_another_value() {
     let supervisor = SupervisorMemory::new();
     let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
-    updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"before")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 3), 1, b"before")));
     let before = file(&handle, 1).unwrap();
     handle.published_view().hold(before).unwrap();
     // A manager sends the same version again, in the same incarnation. The node keeps the first
     // bytes.
-    updater.step(Event::Assigned(change(&handle, at(1, 4), 1, b"forged")));
+    updater.handle_event(Event::Assigned(change(&handle, at(1, 4), 1, b"forged")));
     assert_eq!(read(&handle, before).unwrap(), b"before");
     // After a restore of the cluster, the same version has other bytes. The node shows them in
     // another inode.
-    updater.step(Event::Assigned(change(&handle, at(2, 1), 1, b"after!")));
+    updater.handle_event(Event::Assigned(change(&handle, at(2, 1), 1, b"after!")));
     let after = file(&handle, 1).unwrap();
     assert_ne!(before, after);
     assert_eq!(read(&handle, after).unwrap(), b"after!");
@@ -316,13 +316,13 @@ fn another_incarnations_version_is_another_value() {
         b"before",
         "the old inode never shows the new bytes"
     );
-    let left = handle.published_view().values().places();
+    let left = handle.published_view().values().extents();
     assert_eq!(left.len(), 2, "both, while the old one is open");
     // The next worker can tell the two values apart.
     drop((updater, handle));
     let (_updater, handle) = supervisor.worker();
     assert_eq!(read(&handle, before).unwrap(), b"before");
-    assert_eq!(handle.published_view().values().places().len(), 2);
+    assert_eq!(handle.published_view().values().extents().len(), 2);
 }
 
 #[tokio::test]
@@ -333,11 +333,11 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
     handle.register(task(1)).await.unwrap().unwrap();
     let waiting_handle = handle.clone();
     let id = task(1).id;
-    let waiter = tokio::spawn(async move { waiting_handle.settled(id).await });
+    let waiter = tokio::spawn(async move { waiting_handle.wait_for_files(id).await });
     handle.assign(change(&handle, at(1, 3), 1, b"one")).unwrap();
     assert_eq!(waiter.await.unwrap(), Ok(Ok(())));
     // A task has its files a moment before the revision counts as shown.
-    assert_eq!(handle.shown(Some(Revision::default())).await, Ok(at(1, 3)));
+    assert_eq!(handle.next_revision(Some(Revision::default())).await, Ok(at(1, 3)));
     let mut refused = assigned(1, 1, 3);
     refused.grants = [].into();
     refused.rejected = Some("not here".to_owned());
@@ -349,8 +349,8 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
             values: Vec::new(),
         })
         .unwrap();
-    assert_eq!(handle.shown(Some(at(1, 3))).await, Ok(at(1, 4)));
-    let refusal = handle.settled(id).await.unwrap().unwrap_err();
+    assert_eq!(handle.next_revision(Some(at(1, 3))).await, Ok(at(1, 4)));
+    let refusal = handle.wait_for_files(id).await.unwrap().unwrap_err();
     assert!(refusal.to_string().contains("not here"));
 }
 
@@ -365,7 +365,7 @@ fn queued_changes_are_coalesced_without_reordering() {
     let shown = || (handle.revision(), file(&handle, 1).and_then(|ino| read(&handle, ino)));
     let mut step = || {
         let event = updater.next().unwrap();
-        updater.step(event);
+        updater.handle_event(event);
     };
     assign(at(1, 3), 1, b"one");
     assign(at(1, 4), 2, b"two");

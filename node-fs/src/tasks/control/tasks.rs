@@ -257,7 +257,8 @@ impl TaskControl {
             Some(task) if task.service != service => {
                 Err(TaskError::SecondService(task.service.clone()))
             }
-            Some(task) => match timeout(ENGINE_TIMEOUT, self.updater.settled(task.id)).await {
+            Some(task) => match timeout(ENGINE_TIMEOUT, self.updater.wait_for_files(task.id)).await
+            {
                 Ok(settled) => Ok(settled??),
                 Err(_elapsed) => Ok(()),
             },
@@ -373,7 +374,7 @@ impl TaskControl {
 
     /// Ends the task of a volume.
     pub async fn end_volume(&self, task: TaskId, reason: &str) {
-        if let Ok(Some(task)) = self.updater.end(task).await {
+        if let Ok(Some(task)) = self.updater.end_task(task).await {
             tracing::info!(task = %task.id, service = task.service, reason, "task ended");
             self.agent.end(task.id, reason);
             self.containers.forget(task.id);
@@ -386,7 +387,7 @@ impl TaskControl {
     pub async fn remove(&self, prefix: &str) -> Result<Arc<Task>, TaskError> {
         let id = to_remove(&self.updater.tasks(), prefix)?;
         let unknown = || RegistryError::Unknown { prefix: prefix.to_owned() };
-        let task = self.updater.end(id).await?.ok_or_else(unknown)?;
+        let task = self.updater.end_task(id).await?.ok_or_else(unknown)?;
         self.agent.end(id, "removed by `keyhole task rm`");
         tracing::info!(task = %id, "task removed");
         Ok(task)
@@ -444,7 +445,7 @@ impl TaskControl {
         self.watch(Arc::new(task.clone()), watch, Duration::ZERO);
         let files = async {
             self.agent.claim(task.clone()).await?;
-            self.updater.settled(task.id).await??;
+            self.updater.wait_for_files(task.id).await??;
             Ok(())
         };
         let wait = match on_timeout {
@@ -484,7 +485,7 @@ impl TaskControl {
         tracing::warn!(task = %task.id, service = task.service, %error, "the task is not started");
         // This fails only while this worker ends. If the node made a cgroup for this task, no
         // process has entered that cgroup. So the next worker soon ends the task.
-        let _ended = self.updater.end(task.id).await;
+        let _ended = self.updater.end_task(task.id).await;
         self.agent.end(task.id, &format!("not started: {error}"));
     }
 
@@ -514,7 +515,7 @@ impl TaskControl {
             CgroupEnd::NeverPopulated => "no process is in its cgroup",
             CgroupEnd::Removed => "its cgroup was removed",
         };
-        if let Ok(Some(_)) = self.updater.end(task.id).await {
+        if let Ok(Some(_)) = self.updater.end_task(task.id).await {
             tracing::info!(task = %task.id, service = task.service, reason, "task ended");
             self.agent.end(task.id, reason);
         }

@@ -12,7 +12,7 @@ use crate::kernel::held_process::HeldProcess;
 use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::{Task, TaskKind};
-use crate::serve::main_processes::{first, first_of_each_container};
+use crate::serve::main_processes::{container_main_processes, main_process};
 use crate::serve::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 
 /// The name of a container's first process until the container runtime executes the application there.
@@ -37,11 +37,11 @@ pub(super) enum ReloadError {
 
 /// The main processes of a task: usually one, but a volume may be in several containers.
 pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
-    let members = MemberSearch::default().of(task);
+    let members = MemberSearch::default().members(task);
     let main = match task.kind {
-        TaskKind::Volume(_) | TaskKind::Pod(..) => first_of_each_container(&members),
+        TaskKind::Volume(_) | TaskKind::Pod(..) => container_main_processes(&members),
         TaskKind::Cgroup(_) => unit_main_pid(root, task, &members)
-            .or_else(|| first(members.tops()))
+            .or_else(|| main_process(members.roots()))
             .into_iter()
             .collect(),
     };
@@ -98,9 +98,8 @@ pub(super) enum RestartWay {
 pub(super) fn restart_way(root: &CgroupRoot, task: &Task) -> Option<RestartWay> {
     let Some(cgroup) = task.cgroup() else { return Some(RestartWay::Container) };
     match identify(&root.cgroup_of(&cgroup.path).ok()?).ok()?? {
-        Runtime::Unit { name } => {
-            main_pid_among(&name, &MemberSearch::default().of(task)).map(|_| RestartWay::Unit(name))
-        }
+        Runtime::Unit { name } => main_pid_among(&name, &MemberSearch::default().members(task))
+            .map(|_| RestartWay::Unit(name)),
         Runtime::Docker { .. } | Runtime::Podman { .. } | Runtime::Pod { .. } if !cgroup.own => {
             Some(RestartWay::Container)
         }

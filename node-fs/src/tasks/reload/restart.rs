@@ -40,14 +40,14 @@ impl Reloader {
         let service = &assigned.service;
         let method = self.in_background(task, program::restart_way).await.flatten();
         if processes.is_empty() {
-            return self.told.note_left(assigned, None);
+            return self.history.record_skipped(assigned, None);
         }
         let Some(method) = method else {
             let reason =
                 "nothing would start it again, because it is neither a unit nor a container";
-            return self.told.note_left(assigned, Some(reason));
+            return self.history.record_skipped(assigned, Some(reason));
         };
-        let versions = self.told.pending(assigned);
+        let versions = self.history.pending(assigned);
         let others: BTreeSet<TaskId> = self
             .updater
             .tasks()
@@ -59,14 +59,14 @@ impl Reloader {
             self.reads.readers_of(versions.iter().map(|value| value.secret).collect());
         let watched =
             processes.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
-        self.trials.begin_at_signal(task.id, &versions, watched, true);
-        self.told.note(assigned, LastReload { how: OnRotate::Restart, at: now() });
+        self.crash_watcher.start_on_signal(task.id, &versions, watched, true);
+        self.history.record(assigned, LastReload { how: OnRotate::Restart, at: now() });
         tracing::info!(task = %task.id, %service, "restarting a program for a new version");
         let transfer_canary = || {
             self.agent.set_restarting(&task.service, assigned.is_canary.then(|| Task::clone(task)));
         };
         let restarted = async {
-            let has_cgroup = task.kind.home().is_some();
+            let has_cgroup = task.kind.workload_cgroup().is_some();
             if has_cgroup {
                 transfer_canary();
             }
@@ -82,7 +82,7 @@ impl Reloader {
         let restarted = timeout(SUCCESSOR_TIMEOUT, restarted).await;
         self.agent.set_restarting(&task.service, None);
         let reason = match restarted {
-            Ok(Ok(())) => return self.told.set_stopped(service, None),
+            Ok(Ok(())) => return self.history.set_stopped(service, None),
             Ok(Err(reason)) => reason,
             Err(_) => "60 s after a restart, no successor had read the new version".to_owned(),
         };
@@ -96,16 +96,16 @@ impl Reloader {
                 reloader.wait_for_successor(&assigned, &others, &mut readers),
             )
             .await;
-            reloader.told.set_stopped(&assigned.service, None);
+            reloader.history.set_stopped(&assigned.service, None);
         });
     }
 
     fn skip_remaining(&self, service: &ServiceName, reason: String) {
         let remaining = self.due.lock().get_mut(service).map(std::mem::take).unwrap_or_default();
         for other in remaining.into_iter().filter_map(|id| self.assigned(id)) {
-            self.told.note_left(&other, Some("the restart of another one has failed"));
+            self.history.record_skipped(&other, Some("the restart of another one has failed"));
         }
-        self.told.set_stopped(service, Some(reason));
+        self.history.set_stopped(service, Some(reason));
     }
 
     /// Stops these processes, and waits until they have exited.

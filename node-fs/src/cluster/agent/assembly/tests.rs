@@ -112,7 +112,7 @@ impl Stream {
         for (key, sealed) in change.values {
             self.values.insert_sealed(shown(key), sealed);
         }
-        self.values.open(&shown(key)).unwrap().part(0, u32::MAX).to_vec()
+        self.values.open(&shown(key)).unwrap().slice(0, u32::MAX).to_vec()
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! After a worker's death, the kernel resends the unanswered requests (`FUSE_NOTIFY_RESEND`), with
 //! bit 63 set in their ids. A request that kills every worker would be resent forever, so it gets
-//! `EIO` after [`MAX_RETURNS`] resends. The counts are in a memfd that outlives the workers.
+//! `EIO` after [`MAX_RESENDS`] resends. The counts are in a memfd that outlives the workers.
 //! Invariant: a resent request is counted before it is served again. Other requests are not
 //! counted, so they are not slowed down.
 
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 /// `FUSE_UNIQUE_RESEND` (linux/fuse.h).
 const RESENT: u64 = 1 << 63;
 /// If the kernel has sent a request again this many times, the answer is `EIO`.
-pub const MAX_RETURNS: u64 = 5;
+pub const MAX_RESENDS: u64 = 5;
 /// The number of requests whose counts are kept. The count of a further request overwrites the
 /// oldest count. This is enough, because far fewer requests wait for an answer at the same time.
 const ENTRIES: usize = 256;
@@ -50,14 +50,14 @@ impl ResendCounts {
 
     /// Decides whether to serve a request. `unique` is the number of the request, as the kernel
     /// sent it.
-    pub fn judge(&self, unique: u64) -> ResendVerdict {
+    pub fn check(&self, unique: u64) -> ResendVerdict {
         if unique & RESENT == 0 {
             return ResendVerdict::Serve;
         }
         // If the request cannot be counted, serve it anyway. If it kills one worker after the
         // other, the supervisor's pauses between workers still limit the damage.
         match self.count(unique & !RESENT) {
-            Ok(resends) if resends >= MAX_RETURNS => ResendVerdict::GiveUp,
+            Ok(resends) if resends >= MAX_RESENDS => ResendVerdict::GiveUp,
             Ok(_) => ResendVerdict::Serve,
             Err(error) => {
                 tracing::warn!(%error, "cannot count a resent request");
@@ -128,20 +128,20 @@ mod tests {
     fn a_request_fails_after_five_resends() {
         let supervisor = ResendCounts::create().unwrap();
         let worker = || ResendCounts::from(supervisor.as_fd().try_clone_to_owned().unwrap());
-        assert_eq!(worker().judge(42), ResendVerdict::Serve);
-        for _ in 1..MAX_RETURNS {
-            assert_eq!(worker().judge(42 | RESENT), ResendVerdict::Serve);
-            assert_eq!(worker().judge(43), ResendVerdict::Serve);
+        assert_eq!(worker().check(42), ResendVerdict::Serve);
+        for _ in 1..MAX_RESENDS {
+            assert_eq!(worker().check(42 | RESENT), ResendVerdict::Serve);
+            assert_eq!(worker().check(43), ResendVerdict::Serve);
         }
-        assert_eq!(worker().judge(42 | RESENT), ResendVerdict::GiveUp);
-        assert_eq!(worker().judge(44 | RESENT), ResendVerdict::Serve);
+        assert_eq!(worker().check(42 | RESENT), ResendVerdict::GiveUp);
+        assert_eq!(worker().check(44 | RESENT), ResendVerdict::Serve);
     }
 
     #[test]
     fn a_request_that_waits_for_files_is_never_given_up() {
         let counts = ResendCounts::create().unwrap();
-        for _ in 0..3 * MAX_RETURNS {
-            assert_eq!(counts.judge(42 | RESENT), ResendVerdict::Serve);
+        for _ in 0..3 * MAX_RESENDS {
+            assert_eq!(counts.check(42 | RESENT), ResendVerdict::Serve);
             counts.forget(42 | RESENT);
         }
     }
@@ -159,6 +159,6 @@ mod tests {
     #[test]
     fn a_broken_table_lets_requests_through() {
         let counts = ResendCounts::from(OwnedFd::from(File::open("/dev/null").unwrap()));
-        assert_eq!(counts.judge(RESENT | 1), ResendVerdict::Serve);
+        assert_eq!(counts.check(RESENT | 1), ResendVerdict::Serve);
     }
 }

@@ -1,7 +1,7 @@
 //! Watches whether the main process of a task survives a new version. A *crash watch* starts when
 //! the process is signalled, or at the task's first read of the version, and lasts
-//! [`TRIAL_TIMEOUT`]. It serves managers and CLIs that do not know rollouts. Rollouts use the
-//! longer watch of [`Exits`], which also starts here.
+//! [`WATCH_DURATION`]. It serves managers and CLIs that do not know rollouts. Rollouts use the
+//! longer watch of [`ExitLog`], which also starts here.
 //!
 //! Invariant: an exit is recorded before its crash watch finishes. So whoever sees no watch and
 //! then no exit knows that the process has survived.
@@ -27,21 +27,21 @@ pub use self::file::SavedTrials;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::{HeldProcess, TICK_NANOS, started_at};
-use crate::serve::exits::Exits;
+use crate::serve::exits::ExitLog;
 use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// An exit within this time is attributed to the new version.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
+const WATCH_DURATION: Duration = Duration::from_secs(2);
 /// How long an exit is reported. Docker restarts a container at least once a minute.
-const KEPT_NANOS: u64 = 600 * 1_000_000_000;
-const KEPT_ENDS: usize = 256;
+const RETENTION_NANOS: u64 = 600 * 1_000_000_000;
+const MAX_EXITS: usize = 256;
 
 /// The crash watches of all tasks, and their recent results.
 #[derive(Debug)]
-pub struct Trials {
+pub struct CrashWatcher {
     /// The longer watch of the same processes.
-    pub exits: Arc<Exits>,
+    pub exits: Arc<ExitLog>,
     cgroups: Arc<CgroupRoot>,
     updater: UpdaterHandle,
     runtime: Handle,
@@ -52,15 +52,15 @@ pub struct Trials {
 
 #[derive(Debug, Default)]
 struct Table {
-    running: BTreeMap<TaskId, Trial>,
+    running: BTreeMap<TaskId, CrashWatch>,
     /// The oldest comes first.
-    ends: VecDeque<(v1::ProgramEnd, BTreeMap<SecretId, Version>)>,
+    exits: VecDeque<(v1::ProgramEnd, BTreeMap<SecretId, Version>)>,
     /// When the node found that its file was lost.
     lost_at: Option<Timestamp>,
 }
 
 #[derive(Debug)]
-struct Trial {
+struct CrashWatch {
     service: String,
     values: BTreeMap<SecretId, Version>,
     until: Instant,
@@ -74,17 +74,17 @@ struct Trial {
     processes: BTreeMap<ProcessId, String>,
 }
 
-impl Trial {
+impl CrashWatch {
     fn ran_before(&self, process: ProcessId) -> bool {
         started_at(process).0 <= self.shown.0 + TICK_NANOS
     }
 }
 
-impl Trials {
+impl CrashWatcher {
     /// The processes are watched on `runtime`.
     pub fn new(cgroups: Arc<CgroupRoot>, updater: UpdaterHandle, runtime: Handle) -> Arc<Self> {
         Arc::new(Self {
-            exits: Exits::new(cgroups.clone(), updater.clone(), runtime.clone()),
+            exits: ExitLog::new(cgroups.clone(), updater.clone(), runtime.clone()),
             cgroups,
             updater,
             runtime,
@@ -96,19 +96,19 @@ impl Trials {
 
     /// Starts or extends a crash watch, while the task's first reader of a file waits for its
     /// reply. `container` is the reader's cgroup, if the file is in a volume.
-    pub fn begin_at_read(
+    pub fn start_on_read(
         self: &Arc<Self>,
         file: &ShownFile,
         reader: &Process,
         container: Option<&str>,
     ) {
-        self.exits.note_receipt(file.task);
+        self.exits.record_receipt(file.task);
         let mut table = self.table.lock();
-        let trial = self.prolong(&mut table, file.task, [file.value], file.shown);
-        if trial.watchers > 0 {
+        let watch = self.start_or_extend(&mut table, file.task, [file.value], file.shown);
+        if watch.watchers > 0 {
             return;
         }
-        trial.watchers += 1;
+        watch.watchers += 1;
         drop(table);
         // The main process may be dead before anybody has searched for it. Most likely, it is this one.
         let candidate = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
@@ -119,7 +119,7 @@ impl Trials {
         };
         let container = container.map(str::to_owned);
         let exits = self.exits.clone();
-        let trials = self.clone();
+        let crash_watcher = self.clone();
         let task = file.task;
         self.runtime.spawn(async move {
             let search = tokio::task::spawn_blocking(move || {
@@ -130,13 +130,13 @@ impl Trials {
                 Some(main)
             });
             let main = search.await.ok().flatten();
-            trials.watch(task, main).await;
+            crash_watcher.watch(task, main).await;
         });
     }
 
     /// Starts or extends a crash watch, just before the task's programs are notified of these
     /// values.
-    pub fn begin_at_signal(
+    pub fn start_on_signal(
         self: &Arc<Self>,
         task: TaskId,
         values: &[ValueKey],
@@ -148,26 +148,26 @@ impl Trials {
         let files = view.files(task).filter(|file| values.contains(&file.value));
         let shown = files.map(|file| file.shown).max().unwrap_or_else(now);
         if !is_restart && let Some(registered) = self.updater.tasks().get(&task) {
-            self.exits.note_receipt(task);
+            self.exits.record_receipt(task);
             for program in &programs {
                 self.exits.watch(self.exits.describe(registered, program, None), program);
             }
         }
         for program in programs {
             let mut table = self.table.lock();
-            let trial = self.prolong(&mut table, task, values.iter().copied(), shown);
-            trial.is_restart = is_restart;
-            trial.watchers += 1;
+            let watch = self.start_or_extend(&mut table, task, values.iter().copied(), shown);
+            watch.is_restart = is_restart;
+            watch.watchers += 1;
             self.runtime.spawn(self.clone().watch(task, Some(program)));
         }
     }
 
     /// Whether a task is being watched.
-    pub fn of(&self, task: TaskId) -> v1::Trial {
+    pub fn state(&self, task: TaskId) -> v1::Trial {
         match self.table.lock().running.get(&task) {
             None => v1::Trial::None,
-            Some(trial) if trial.processes.is_empty() => v1::Trial::OfOldProcess,
-            Some(trial) if trial.processes.keys().any(|process| trial.ran_before(*process)) => {
+            Some(watch) if watch.processes.is_empty() => v1::Trial::OfOldProcess,
+            Some(watch) if watch.processes.keys().any(|process| watch.ran_before(*process)) => {
                 v1::Trial::OfOldProcess
             }
             Some(_) => v1::Trial::OfNewProcess,
@@ -176,18 +176,18 @@ impl Trials {
 
     /// Exits before this time may be missing, although they would still be reported.
     pub fn lost_at(&self) -> Option<Timestamp> {
-        self.table.lock().lost_at.filter(|at| now().0.saturating_sub(at.0) < KEPT_NANOS)
+        self.table.lock().lost_at.filter(|at| now().0.saturating_sub(at.0) < RETENTION_NANOS)
     }
 
     /// The recent exits after a version of this secret. Without a secret, each exit lists one of
     /// its values.
-    pub fn ends(&self, secret: Option<SecretId>) -> Vec<v1::ProgramEnd> {
+    pub fn recent_exits(&self, secret: Option<SecretId>) -> Vec<v1::ProgramEnd> {
         let table = self.table.lock();
         table
-            .ends
+            .exits
             .iter()
-            .filter(|(end, _)| now().0.saturating_sub(end.at) < KEPT_NANOS)
-            .filter_map(|(end, values)| {
+            .filter(|(exit, _)| now().0.saturating_sub(exit.at) < RETENTION_NANOS)
+            .filter_map(|(exit, values)| {
                 let (secret, version) = match secret {
                     Some(secret) => values.get_key_value(&secret)?,
                     None => values.iter().max_by_key(|(_, version)| **version)?,
@@ -195,24 +195,24 @@ impl Trials {
                 Some(v1::ProgramEnd {
                     secret: secret.to_string(),
                     version: version.get(),
-                    ..end.clone()
+                    ..exit.clone()
                 })
             })
             .collect()
     }
 
-    fn prolong<'a>(
+    fn start_or_extend<'a>(
         &self,
         table: &'a mut Table,
         task: TaskId,
         values: impl IntoIterator<Item = ValueKey>,
         shown: Timestamp,
-    ) -> &'a mut Trial {
-        let until = Instant::now() + TRIAL_TIMEOUT;
-        let trial = table.running.entry(task).or_insert_with(|| {
+    ) -> &'a mut CrashWatch {
+        let until = Instant::now() + WATCH_DURATION;
+        let watch = table.running.entry(task).or_insert_with(|| {
             let service =
                 self.updater.assignment().find(task).map(|assigned| assigned.service.to_string());
-            Trial {
+            CrashWatch {
                 service: service.unwrap_or_default(),
                 values: BTreeMap::new(),
                 until,
@@ -222,10 +222,10 @@ impl Trials {
                 processes: BTreeMap::new(),
             }
         });
-        trial.shown = trial.shown.max(shown);
-        trial.values.extend(values.into_iter().map(|value| (value.secret, value.version)));
-        trial.until = until;
-        trial
+        watch.shown = watch.shown.max(shown);
+        watch.values.extend(values.into_iter().map(|value| (value.secret, value.version)));
+        watch.until = until;
+        watch
     }
 
     /// Waits until the process exits or the watch expires. The caller has already counted this
@@ -233,12 +233,12 @@ impl Trials {
     async fn watch(self: Arc<Self>, task: TaskId, process: Option<HeldProcess>) {
         // Another watcher may have the same process already.
         let process = process.filter(|process| {
-            self.table.lock().running.get_mut(&task).is_some_and(|trial| {
-                trial.processes.insert(process.id, process.program.clone()).is_none()
+            self.table.lock().running.get_mut(&task).is_some_and(|watch| {
+                watch.processes.insert(process.id, process.program.clone()).is_none()
             })
         });
         self.changed.notify_one();
-        let end = process.as_ref().and_then(|process| {
+        let exit = process.as_ref().and_then(|process| {
             let pidfd = process.pidfd.try_clone().ok()?;
             // A pidfd is not a pipe, but it becomes readable like one when its process exits.
             Receiver::from_owned_fd_unchecked(pidfd).ok()
@@ -247,15 +247,15 @@ impl Trials {
         loop {
             let until = {
                 let mut table = self.table.lock();
-                let Some(trial) = table.running.get(&task) else { return };
-                if has_exited || end.is_none() || trial.until <= Instant::now() {
+                let Some(watch) = table.running.get(&task) else { return };
+                if has_exited || exit.is_none() || watch.until <= Instant::now() {
                     self.changed.notify_one();
                     return table.finish(task, process.as_ref(), has_exited);
                 }
-                trial.until
+                watch.until
             };
-            if let Some(end) = &end {
-                has_exited = timeout_at(until, end.readable()).await.is_ok();
+            if let Some(exit) = &exit {
+                has_exited = timeout_at(until, exit.readable()).await.is_ok();
             }
         }
     }
@@ -266,9 +266,9 @@ fn find_main_process(
     cgroup: Option<PathBuf>,
     candidate: Option<HeldProcess>,
 ) -> Option<HeldProcess> {
-    let members = cgroup.map(|path| TaskMembers::of_cgroup(&path)).unwrap_or_default();
+    let members = cgroup.map(|path| TaskMembers::in_cgroup(&path)).unwrap_or_default();
     members
-        .tops()
+        .roots()
         .map(|(pid, stat)| stat.id(pid))
         .min_by_key(|id| id.birth_order())
         .filter(|oldest| {
@@ -282,50 +282,56 @@ impl Table {
     /// Stops watching one process. The task's crash watch finishes with the last one.
     fn finish(&mut self, task: TaskId, process: Option<&HeldProcess>, has_exited: bool) {
         if has_exited && let Some(process) = process {
-            self.note_end(task, process.id, process.program.clone(), process.exit_status());
+            self.record_exit(task, process.id, process.program.clone(), process.exit_status());
         }
-        let Some(trial) = self.running.get_mut(&task) else { return };
+        let Some(watch) = self.running.get_mut(&task) else { return };
         if let Some(process) = process {
-            trial.processes.remove(&process.id);
+            watch.processes.remove(&process.id);
         }
-        trial.watchers -= 1;
-        if trial.watchers == 0 {
+        watch.watchers -= 1;
+        if watch.watchers == 0 {
             self.running.remove(&task);
         }
     }
 
     /// A successful exit is ignored, unless the process was meant to restart.
-    fn note_end(&mut self, task: TaskId, process: ProcessId, program: String, status: Option<i32>) {
-        let Some(trial) = self.running.get(&task) else { return };
-        if status == Some(0) && !trial.is_restart {
+    fn record_exit(
+        &mut self,
+        task: TaskId,
+        process: ProcessId,
+        program: String,
+        status: Option<i32>,
+    ) {
+        let Some(watch) = self.running.get(&task) else { return };
+        if status == Some(0) && !watch.is_restart {
             return;
         }
         // A watcher that starts late can find a process whose exit another watcher has already noted.
         let task_id = task.to_string();
-        if self.ends.iter().any(|(end, _)| end.pid == process.pid && end.task == task_id) {
+        if self.exits.iter().any(|(exit, _)| exit.pid == process.pid && exit.task == task_id) {
             return;
         }
-        let end = v1::ProgramEnd {
+        let exit = v1::ProgramEnd {
             task: task_id,
-            service: trial.service.clone(),
+            service: watch.service.clone(),
             program,
             pid: process.pid,
             started_at: started_at(process).0,
             at: now().0,
             status,
-            ran_before: trial.ran_before(process),
-            restart: trial.is_restart,
+            ran_before: watch.ran_before(process),
+            restart: watch.is_restart,
             ..v1::ProgramEnd::default()
         };
         // A crash loop must not evict the restart that began it.
-        if self.ends.len() >= KEPT_ENDS {
+        if self.exits.len() >= MAX_EXITS {
             let oldest = self
-                .ends
+                .exits
                 .iter()
-                .position(|(other, _)| other.service == end.service && !other.restart);
-            self.ends.remove(oldest.unwrap_or(0));
+                .position(|(other, _)| other.service == exit.service && !other.restart);
+            self.exits.remove(oldest.unwrap_or(0));
         }
-        self.ends.push_back((end, trial.values.clone()));
+        self.exits.push_back((exit, watch.values.clone()));
     }
 }
 
@@ -337,7 +343,7 @@ mod tests {
     #[test]
     fn an_exit_that_two_watchers_see_is_recorded_once() {
         let task = TaskId::from_entropy([1; 16]);
-        let trial = Trial {
+        let watch = CrashWatch {
             service: "web".to_owned(),
             values: BTreeMap::new(),
             until: Instant::now(),
@@ -346,11 +352,11 @@ mod tests {
             watchers: 3,
             processes: BTreeMap::new(),
         };
-        let mut table = Table { running: [(task, trial)].into(), ..Table::default() };
+        let mut table = Table { running: [(task, watch)].into(), ..Table::default() };
         for pid in [7, 7, 8] {
-            table.note_end(task, ProcessId { pid, start: 1 }, "sh".to_owned(), Some(0));
+            table.record_exit(task, ProcessId { pid, start: 1 }, "sh".to_owned(), Some(0));
         }
-        let pids: Vec<u32> = table.ends.iter().map(|(end, _)| end.pid).collect();
+        let pids: Vec<u32> = table.exits.iter().map(|(exit, _)| exit.pid).collect();
         assert_eq!(pids, [7, 8]);
     }
 }

@@ -14,20 +14,20 @@ use parking_lot::Mutex;
 
 /// The threads that are retrying an open after ESTALE.
 #[derive(Debug, Default)]
-pub struct SecondLooks {
+pub struct StaleOpens {
     threads: Mutex<HashSet<u32>>,
     /// Whether `threads` has an entry, so that other opens need no lock.
     any: AtomicBool,
 }
 
-impl SecondLooks {
+impl StaleOpens {
     /// Whether this open of an old version is the thread's first attempt, and so must get ESTALE.
-    pub fn is_due(&self, thread: u32) -> bool {
+    pub fn must_retry(&self, thread: u32) -> bool {
         self.change(|threads| !threads.remove(&thread) && threads.insert(thread))
     }
 
     /// Call this when a thread has opened the current version.
-    pub fn end(&self, thread: u32) {
+    pub fn clear(&self, thread: u32) {
         if self.any.load(Ordering::Relaxed) {
             self.change(|threads| threads.remove(&thread));
         }
@@ -47,13 +47,13 @@ mod tests {
 
     #[test]
     fn each_open_of_an_old_version_is_refused_once() {
-        let opens = SecondLooks::default();
+        let opens = StaleOpens::default();
         for _ in 0..3 {
-            assert!(opens.is_due(7) && opens.is_due(8));
-            assert!(!opens.is_due(7) && !opens.is_due(8));
+            assert!(opens.must_retry(7) && opens.must_retry(8));
+            assert!(!opens.must_retry(7) && !opens.must_retry(8));
         }
-        assert!(opens.is_due(7));
-        opens.end(7);
-        assert!(opens.is_due(7), "it found the current version meanwhile");
+        assert!(opens.must_retry(7));
+        opens.clear(7);
+        assert!(opens.must_retry(7), "it found the current version meanwhile");
     }
 }

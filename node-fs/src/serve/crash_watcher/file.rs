@@ -14,9 +14,9 @@ use keyhole_view::readers::ProcessId;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{HeldProcess, KEPT_NANOS, Trials};
+use super::{CrashWatcher, HeldProcess, RETENTION_NANOS};
 use crate::kernel::clock::now;
-use crate::memory::state_file::{StateContent, StateFile, Stored, from_whole};
+use crate::memory::state_file::{StateContent, StateFile, Stored, decode_exact};
 
 /// Changes within this time are written together.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
@@ -27,7 +27,7 @@ type Values = BTreeMap<SecretId, Version>;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedTrials {
     at: Timestamp,
-    running: Vec<SavedTrial>,
+    running: Vec<SavedWatch>,
     /// Each exit is an encoded [`v1::ProgramEnd`].
     ends: Vec<(Vec<u8>, Values)>,
     /// When the node found that an earlier file was lost.
@@ -39,13 +39,13 @@ impl StateContent for SavedTrials {
     const FORMAT: u32 = 2;
 
     fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
-        let (1_u32, at, running, ends) = from_whole(bytes)? else { return None };
+        let (1_u32, at, running, ends) = decode_exact(bytes)? else { return None };
         Some(Self { at, running, ends, lost_at: None })
     }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct SavedTrial {
+struct SavedWatch {
     task: TaskId,
     service: String,
     values: Values,
@@ -54,12 +54,14 @@ struct SavedTrial {
     processes: BTreeMap<ProcessId, String>,
 }
 
-impl Trials {
+impl CrashWatcher {
     /// Continues with what the previous worker has saved.
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
         let mut table = self.table.lock();
         let saved = match StateFile::<SavedTrials>::new(data_dir).load() {
-            Stored::Loaded(Some(saved)) if now().0.saturating_sub(saved.at.0) < KEPT_NANOS => saved,
+            Stored::Loaded(Some(saved)) if now().0.saturating_sub(saved.at.0) < RETENTION_NANOS => {
+                saved
+            }
             Stored::Loaded(_) => return,
             Stored::Lost => {
                 table.lost_at = Some(now());
@@ -67,23 +69,23 @@ impl Trials {
             }
         };
         table.lost_at = saved.lost_at;
-        for (end, values) in saved.ends {
-            if let Ok(end) = v1::ProgramEnd::decode(&*end) {
-                table.ends.push_back((end, values));
+        for (exit, values) in saved.ends {
+            if let Ok(exit) = v1::ProgramEnd::decode(&*exit) {
+                table.exits.push_back((exit, values));
             }
         }
-        for SavedTrial { task, service, values, shown, is_restart, processes } in saved.running {
+        for SavedWatch { task, service, values, shown, is_restart, processes } in saved.running {
             let values = values.into_iter().map(|(secret, version)| ValueKey { secret, version });
-            let trial = self.prolong(&mut table, task, values, shown);
-            trial.service = service;
-            trial.is_restart = is_restart;
+            let watch = self.start_or_extend(&mut table, task, values, shown);
+            watch.service = service;
+            watch.is_restart = is_restart;
             // This loop counts as one more watcher, so that the watch outlasts it.
-            trial.watchers += processes.len() + 1;
+            watch.watchers += processes.len() + 1;
             for (id, program) in processes {
                 match HeldProcess::hold(id) {
                     Some(held) => drop(self.runtime.spawn(self.clone().watch(task, Some(held)))),
                     None => {
-                        table.note_end(task, id, program, None);
+                        table.record_exit(task, id, program, None);
                         table.finish(task, None, false);
                     }
                 }
@@ -92,28 +94,29 @@ impl Trials {
         }
     }
 
-    pub async fn keep_saved(self: Arc<Self>, data_dir: Arc<Path>) {
+    pub async fn save_on_change(self: Arc<Self>, data_dir: Arc<Path>) {
         loop {
             self.changed.notified().await;
             tokio::time::sleep(SAVE_DELAY).await;
-            let trials = self.clone();
+            let crash_watcher = self.clone();
             let data_dir = data_dir.clone();
-            let _panicked = tokio::task::spawn_blocking(move || trials.save(&data_dir)).await;
+            let _panicked =
+                tokio::task::spawn_blocking(move || crash_watcher.save(&data_dir)).await;
         }
     }
 
     pub fn save(&self, data_dir: &Path) {
         let _guard = self.saving.lock();
         let table = self.table.lock();
-        let running = table.running.iter().map(|(task, trial)| SavedTrial {
+        let running = table.running.iter().map(|(task, watch)| SavedWatch {
             task: *task,
-            service: trial.service.clone(),
-            values: trial.values.clone(),
-            shown: trial.shown,
-            is_restart: trial.is_restart,
-            processes: trial.processes.clone(),
+            service: watch.service.clone(),
+            values: watch.values.clone(),
+            shown: watch.shown,
+            is_restart: watch.is_restart,
+            processes: watch.processes.clone(),
         });
-        let ends = table.ends.iter().map(|(end, values)| (end.encode_to_vec(), values.clone()));
+        let ends = table.exits.iter().map(|(exit, values)| (exit.encode_to_vec(), values.clone()));
         let saved = SavedTrials {
             at: now(),
             running: running.collect(),

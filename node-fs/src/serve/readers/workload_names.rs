@@ -25,7 +25,7 @@ const LIST_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Names the workloads of tasks.
 #[derive(Debug)]
-pub struct Workloads {
+pub struct WorkloadNames {
     cgroups: Arc<CgroupRoot>,
     plugin: Option<PathBuf>,
     containers: Mutex<ContainerNames>,
@@ -45,7 +45,7 @@ struct Container {
     names: Vec<String>,
 }
 
-impl Workloads {
+impl WorkloadNames {
     /// `plugin` is the socket of the volume plugin, by which the node recognises its Docker engines.
     pub fn new(cgroups: Arc<CgroupRoot>, plugin: Option<PathBuf>) -> Self {
         Self { cgroups, plugin, containers: Mutex::default() }
