@@ -127,7 +127,7 @@ pub fn run(
     worker: impl Fn(RawFd) -> Command + 'static,
 ) -> Result<(), NodeError> {
     requirements::check()?;
-    if config.kubernetes.is_some() && !keeper::is_kept() {
+    if config.kubernetes.is_some() && !keeper::has_keeper() {
         let socket = config.control_socket.with_extension("keeper.sock");
         let is_clean =
             keeper::run(&socket, &config.data_dir.join("lock")).map_err(NodeError::Keeper)?;

@@ -29,10 +29,10 @@ pub(crate) struct WorkerReport {
 
 impl DaemonReport for WorkerReport {
     fn measure(&self, page: &mut MetricsPage) {
-        let AgentStatus { manager, ended, .. } = self.tasks.agent().status();
+        let AgentStatus { manager, disconnected_at, .. } = self.tasks.agent().status();
         let disconnected_seconds = match &manager {
             Some(_) => 0.0,
-            None => ended.unwrap_or(self.since).elapsed().as_secs_f64(),
+            None => disconnected_at.unwrap_or(self.since).elapsed().as_secs_f64(),
         };
         let help = "Whether a manager is connected";
         page.gauge("node_connected", help, manager.is_some().into());
@@ -56,12 +56,12 @@ impl DaemonReport for WorkerReport {
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        let AgentStatus { manager, trouble, .. } = self.tasks.agent().status();
+        let AgentStatus { manager, last_error, .. } = self.tasks.agent().status();
         let ready = match manager {
             Some(_) => Ok(()),
             None => Err(format!(
                 "no manager is connected: {}",
-                trouble.as_deref().unwrap_or("still connecting")
+                last_error.as_deref().unwrap_or("still connecting")
             )),
         };
         std::future::ready(ready).boxed()

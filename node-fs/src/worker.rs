@@ -21,9 +21,9 @@ use keyhole_secmem::{MappedKey, harden};
 use keyhole_wire::metrics::MetricsServer;
 use sha2::Sha256;
 
-use self::ending::FinalWork;
+use self::ending::Cleanup;
 use self::opens::ReadTracking;
-use self::parts::{AsyncParts, ListeningSockets};
+use self::parts::{AsyncComponents, ListeningSockets};
 use self::resume::InheritedMemory;
 use crate::cluster::agent::{self, AgentHandle};
 use crate::cluster::join::{CertificateRenewal, JoinError, Membership, StoreError};
@@ -37,7 +37,7 @@ use crate::metrics::WorkerReport;
 use crate::process::inheritance::{InheritanceError, WorkerInheritance};
 use crate::process::meter::RequestMeter;
 use crate::process::report::Reporter;
-use crate::process::supervisor::{EXIT_CONNECTION_LOST, EXIT_HOPELESS};
+use crate::process::supervisor::{EXIT_CONNECTION_LOST, EXIT_FATAL};
 use crate::serve::audit::{self, Audit, AuditError};
 use crate::serve::caller::CallerResolver;
 use crate::serve::containers::VolumeUsers;
@@ -45,7 +45,7 @@ use crate::serve::fuse::SecretsFilesystem;
 use crate::serve::health::HealthMonitor;
 use crate::serve::mounter::{Mounter, MounterCommand};
 use crate::serve::waiting::WaitingRequests;
-use crate::tasks::control::{NodeFacts, TaskControl};
+use crate::tasks::control::{NodeInfo, TaskControl};
 
 const _: () = assert!(MAX_SECRET_BYTES <= u32::MAX as usize);
 
@@ -101,12 +101,12 @@ fn failed(doing: &'static str) -> impl FnOnce(std::io::Error) -> WorkerError {
 }
 
 impl WorkerError {
-    /// The exit code for the supervisor. The code is [`EXIT_HOPELESS`] if another worker would fail
+    /// The exit code for the supervisor. The code is [`EXIT_FATAL`] if another worker would fail
     /// in the same way.
     fn exit_code(&self) -> u8 {
         match self {
             Self::System { .. } | Self::State(_) | Self::Handover(_) => 1,
-            _ => EXIT_HOPELESS,
+            _ => EXIT_FATAL,
         }
     }
 }
@@ -129,33 +129,39 @@ pub fn run(config_fd: RawFd, mounter: MounterCommand) -> u8 {
 /// may already wait for answers from the mount. So a later worker serves even if it cannot reach a
 /// manager or write to the data folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    First,
-    Later,
+enum StartKind {
+    NodeStart,
+    WorkerRestart,
 }
 
 fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let inherited = WorkerInheritance::receive(config_fd)?;
     harden_process()?;
     let config: NodeConfig = serde_json::from_value(inherited.app)?;
-    let (state, found) = StateMemory::open(inherited.state, inherited.key.map()?)?;
+    let (state, loaded) = StateMemory::open(inherited.state, inherited.key.map()?)?;
     let run = run_number(&inherited.key.map()?);
-    let turn = if matches!(found, Ok(None)) { Turn::First } else { Turn::Later };
-    let store = membership::open_store(&config.data_dir, turn)?;
+    let start_kind =
+        if matches!(loaded, Ok(None)) { StartKind::NodeStart } else { StartKind::WorkerRestart };
+    let store = membership::open_store(&config.data_dir, start_kind)?;
     let _lock = membership::lock(&config.data_dir)?;
     let (runtime, metrics) = start_runtime(&config)?;
-    let joining =
-        membership::load_or_join(&config, &store, turn, &inherited.plugins, &inherited.reporter);
+    let joining = membership::load_or_join(
+        &config,
+        &store,
+        start_kind,
+        &inherited.plugins,
+        &inherited.reporter,
+    );
     let membership = runtime.block_on(joining)?;
 
     let root = Arc::new(CgroupRoot::find()?);
     let cgroups =
         TaskCgroups::open(root.clone(), &config.cgroup_parent, config.allow_delegated_parent)?;
     let callers = Arc::new(CallerResolver::new(root.clone(), config.identity));
-    let audit = start_audit(&config, &membership, turn)?;
+    let audit = start_audit(&config, &membership, start_kind)?;
     let WorkerInheritance { values, readers, handles, key, .. } = inherited;
-    let memory = InheritedMemory { state, found, values, readers, handles, key };
-    let view = resume::view(memory, &config, &membership, turn, &root, callers.clone())?;
+    let memory = InheritedMemory { state, loaded, values, readers, handles, key };
+    let view = resume::view(memory, &config, &membership, start_kind, &root, callers.clone())?;
     let tracking = ReadTracking::start(
         view.readers,
         view.older_than_mount,
@@ -213,7 +219,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         agent_handle.ca(),
     );
     let pinger = (!session.resends()).then(|| mounter.clone());
-    let reloads = tracking.reloader(root.clone(), agent_handle.clone());
+    let reloader = tracking.reloader(root.clone(), agent_handle.clone());
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
     let report = WorkerReport {
@@ -224,7 +230,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         worker_starts,
         since: Instant::now(),
     };
-    let ends = FinalWork {
+    let cleanup = Cleanup {
         audit,
         readers: tracking.readers,
         crash_watcher: tracking.crash_watcher,
@@ -233,10 +239,10 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         waiting: waiting.clone(),
         mounter: pinger,
     };
-    let facts = NodeFacts { membership, mount: config.mount.clone(), worker_starts };
+    let info = NodeInfo { membership, mount: config.mount.clone(), worker_starts };
     let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
     let sockets = ListeningSockets { control, credentials, plugins };
-    let parts = AsyncParts { agent, renewal, tasks, reloads, facts, sockets, config, ends };
+    let parts = AsyncComponents { agent, renewal, tasks, reloader, info, sockets, config, cleanup };
     runtime.block_on(async { parts.start() }).map_err(failed("start the thread for reloads"))?;
     report_ready(inherited.reporter, meter, waiting)?;
     metrics.report(report);
@@ -273,15 +279,15 @@ fn start_runtime(
 fn start_audit(
     config: &NodeConfig,
     membership: &Membership,
-    turn: Turn,
+    start_kind: StartKind,
 ) -> Result<Audit, AuditError> {
     let node = audit::AuditedNode {
         cluster: membership.cluster.to_string(),
         id: membership.node.to_string(),
     };
-    match turn {
-        Turn::First => Audit::start(&config.data_dir, node),
-        Turn::Later => Audit::resume(&config.data_dir, node),
+    match start_kind {
+        StartKind::NodeStart => Audit::start(&config.data_dir, node),
+        StartKind::WorkerRestart => Audit::resume(&config.data_dir, node),
     }
 }
 

@@ -51,7 +51,7 @@ pub enum AgentError {
     )]
     Removed { addr: String, message: String },
     #[error("{addr}: {message}")]
-    Copy { addr: String, message: String },
+    DuplicateIdentity { addr: String, message: String },
     #[error("{addr}: {source}")]
     Stream { addr: String, source: StreamError },
     #[error("cannot make a key for the stream of assignments: {0}")]
@@ -63,7 +63,7 @@ pub enum AgentError {
     NoManagers,
     /// This worker is ending.
     #[error(transparent)]
-    Ending(#[from] UpdaterGone),
+    ShuttingDown(#[from] UpdaterGone),
 }
 
 impl AgentError {
@@ -82,7 +82,7 @@ pub enum ClaimError {
     UnknownService(String),
     /// This worker is ending.
     #[error(transparent)]
-    Ending(#[from] UpdaterGone),
+    ShuttingDown(#[from] UpdaterGone),
 }
 
 /// Whether the agent has an open stream of assignments now.
@@ -91,15 +91,15 @@ pub struct AgentStatus {
     /// The address of the manager whose stream is open.
     pub manager: Option<String>,
     /// Why no stream is open. `None` while one is.
-    pub trouble: Option<Arc<str>>,
+    pub last_error: Option<Arc<str>>,
     /// When the last stream ended. `None` while a stream is open, and before the first one.
-    pub ended: Option<Instant>,
+    pub disconnected_at: Option<Instant>,
     /// Why the manager could not decide on the last claim. `None` if it could.
-    pub undecided: Option<String>,
+    pub claim_error: Option<String>,
     /// Whether a manager has said that this node was removed.
     pub is_removed: bool,
     /// A warning that the cluster knows this node by another hostname.
-    pub renamed: Option<String>,
+    pub hostname_warning: Option<String>,
 }
 
 /// The token with which a manager checks a pod. It is only in the memory of this worker.
@@ -148,7 +148,7 @@ pub struct AgentHandle {
     status: watch::Receiver<AgentStatus>,
     managers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<Vec<u8>>,
-    audit_known: watch::Receiver<ChainHead>,
+    confirmed_head: watch::Receiver<ChainHead>,
 }
 
 impl AgentHandle {
@@ -160,7 +160,7 @@ impl AgentHandle {
         self.requests.send(Request::Claim { task, reply: Some(reply) }).map_err(|_| UpdaterGone)?;
         let outcome = answer.await.map_err(|_| UpdaterGone)?;
         if matches!(outcome, Err(ClaimError::UnknownService(_))) {
-            self.unknown_services.note(service);
+            self.unknown_services.record(service);
         }
         outcome
     }
@@ -189,7 +189,7 @@ impl AgentHandle {
 
     /// Tells the managers that a task has ended. Returns at once. The agent repeats the call until
     /// a manager has answered.
-    pub fn end(&self, task: TaskId, reason: &str) {
+    pub fn end_task(&self, task: TaskId, reason: &str) {
         // Sending fails only while this worker ends. The next worker sends the manager a list of
         // the node's live tasks. The ended task is not in that list, so the manager ends this task
         // too.
@@ -203,9 +203,9 @@ impl AgentHandle {
 
     /// Waits until a manager has confirmed this head of the audit log. Returns at once if no
     /// manager is connected.
-    pub async fn audit_known(&self, line: ChainHead) {
+    pub async fn wait_for_audit_head(&self, line: ChainHead) {
         if self.status().manager.is_some() {
-            let mut known = self.audit_known.clone();
+            let mut known = self.confirmed_head.clone();
             let _shutting_down = known.wait_for(|known| *known == line).await;
         }
     }
@@ -240,13 +240,13 @@ pub struct Agent {
     run: u64,
     /// Whether a manager has said that another process with this identity is connected.
     suspected: bool,
-    hearing: SilenceLimits,
+    silence_limits: SilenceLimits,
     task_calls: PendingTaskCalls,
     /// The head of the audit log, to be reported to a manager.
-    audited: watch::Receiver<ChainHead>,
+    audit_head: watch::Receiver<ChainHead>,
     reads: Arc<DailyReads>,
     /// The head that a manager has confirmed.
-    audit_known: watch::Sender<ChainHead>,
+    confirmed_head: watch::Sender<ChainHead>,
     /// A change that is held back, and since when. After a restore of the cluster, the managers may
     /// be missing tasks that run on this node. The change waits while the node claims them again.
     held: Option<(Instant, AssignmentChange)>,
@@ -270,12 +270,12 @@ pub fn agent(
     audit: &Audit,
 ) -> (Agent, AgentHandle) {
     let (requests, receiver) = mpsc::unbounded_channel();
-    let (status, status_out) = watch::channel(AgentStatus::default());
+    let (status, status_rx) = watch::channel(AgentStatus::default());
     let configured = membership.join.clone();
     let known = addresses(&membership.node, &membership.managers, &configured);
-    let (managers, managers_out) = watch::channel(known);
-    let (ca, ca_out) = watch::channel(Vec::new());
-    let (audit_known, audit_known_out) = watch::channel(ChainHead::default());
+    let (managers, managers_rx) = watch::channel(known);
+    let (ca, ca_rx) = watch::channel(Vec::new());
+    let (confirmed_head, confirmed_head_rx) = watch::channel(ChainHead::default());
     let unknown_services = UnknownServices::default();
     let seen = updater.revision();
     // The tasks of the previous worker count as claimed. But a claim may have been lost when that
@@ -293,11 +293,11 @@ pub fn agent(
         hostname,
         run,
         suspected: false,
-        hearing: SilenceLimits::default(),
+        silence_limits: SilenceLimits::default(),
         task_calls,
-        audited: audit.head(),
+        audit_head: audit.head(),
         reads: audit.reads(),
-        audit_known,
+        confirmed_head,
         held: None,
         requests: receiver,
         status,
@@ -307,10 +307,10 @@ pub fn agent(
     let handle = AgentHandle {
         unknown_services,
         requests,
-        status: status_out,
-        managers: managers_out,
-        ca: ca_out,
-        audit_known: audit_known_out,
+        status: status_rx,
+        managers: managers_rx,
+        ca: ca_rx,
+        confirmed_head: confirmed_head_rx,
     };
     (agent, handle)
 }
@@ -329,18 +329,18 @@ impl Agent {
             let (served, error) = match choice::next(&known, last.as_deref()) {
                 Some(addr) => {
                     let (last_addr, served, error) = self.session(addr).await;
-                    self.hearing.ended(&last_addr, started.elapsed());
+                    self.silence_limits.on_stream_closed(&last_addr, started.elapsed());
                     last = Some(last_addr);
                     (served, error)
                 }
                 None => (false, AgentError::NoManagers),
             };
-            if let AgentError::Ending(_) = error {
+            if let AgentError::ShuttingDown(_) = error {
                 return;
             }
             self.updater.detach();
             self.report_disconnect(&error);
-            self.suspected |= matches!(error, AgentError::Copy { .. });
+            self.suspected |= matches!(error, AgentError::DuplicateIdentity { .. });
             if error.is_removal() {
                 self.status.send_modify(|status| status.is_removed = true);
                 // A removed node must not show secrets any longer.
@@ -362,7 +362,7 @@ impl Agent {
         loop {
             tokio::select! {
                 () = &mut sleep => return Ok(()),
-                request = self.requests.recv() => self.task_calls.take(request.ok_or(UpdaterGone)?),
+                request = self.requests.recv() => self.task_calls.enqueue(request.ok_or(UpdaterGone)?),
             }
         }
     }
@@ -372,22 +372,23 @@ impl Agent {
     fn report_disconnect(&self, error: &AgentError) {
         // If the node's certificate is too old to be renewed, no manager can help. Then this is the
         // reason to report, not the connection error.
-        let text: Arc<str> = match self.membership.check_age() {
+        let text: Arc<str> = match self.membership.check_renewable() {
             Err(too_old) if !error.is_removal() => too_old.to_string().into(),
             _ => error.to_string().into(),
         };
         let before = self.status.borrow().clone();
-        if before.trouble.as_ref() != Some(&text) {
+        if before.last_error.as_ref() != Some(&text) {
             tracing::warn!(reason = %text, "cannot receive assignments from a manager");
         }
-        let ended = if before.manager.is_some() { Some(Instant::now()) } else { before.ended };
+        let disconnected_at =
+            if before.manager.is_some() { Some(Instant::now()) } else { before.disconnected_at };
         self.status.send_replace(AgentStatus {
             manager: None,
-            trouble: Some(text),
-            ended,
-            undecided: None,
+            last_error: Some(text),
+            disconnected_at,
+            claim_error: None,
             is_removed: before.is_removed,
-            renamed: before.renamed,
+            hostname_warning: before.hostname_warning,
         });
     }
 }

@@ -123,7 +123,7 @@ impl Membership {
 
     /// Returns an error if the node's certificate expired too long ago to be renewed. The clock of
     /// this machine decides.
-    pub fn check_age(&self) -> Result<(), JoinError> {
+    pub fn check_renewable(&self) -> Result<(), JoinError> {
         let not_after = self.tls.identity().map_or(u64::MAX, |own| own.subject().not_after);
         let expired = now().saturating_sub(not_after);
         if expired > keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {

@@ -24,7 +24,7 @@ pub use watch::{CgroupEnd, CgroupWatch, CgroupWatcher};
 
 pub use keyhole_view::cgroup::{CgroupId, CgroupPath};
 
-use crate::kernel::shortage::{explain, ok_unless_shortage};
+use crate::kernel::shortage::{explain, ok_unless_exhausted};
 use crate::kernel::{mountinfo, sys};
 
 /// The largest depth of a cgroup below the root cgroup. Deeper cgroups are not supported. In
@@ -183,7 +183,7 @@ impl CgroupRoot {
     }
 
     /// The cgroup of a process. `process` is the id of the process, or `self`.
-    pub fn of_process(&self, process: &str) -> Result<CgroupPath, CgroupError> {
+    pub fn process_cgroup(&self, process: &str) -> Result<CgroupPath, CgroupError> {
         let file = PathBuf::from(format!("/proc/{process}/cgroup"));
         let table = std::fs::read(&file).map_err(CgroupError::system("read", &file))?;
         unified_path(&table).ok_or(CgroupError::NoHierarchy)
@@ -234,10 +234,10 @@ fn kill_each(cgroup: &Path) -> io::Result<()> {
 /// The processes in a cgroup and in all cgroups below it. A cgroup that is gone has none. It is an
 /// error if this process lacks descriptors.
 pub(crate) fn processes_below(cgroup: &Path) -> io::Result<Vec<u32>> {
-    let list = ok_unless_shortage(std::fs::read_to_string(cgroup.join("cgroup.procs")))?
+    let list = ok_unless_exhausted(std::fs::read_to_string(cgroup.join("cgroup.procs")))?
         .unwrap_or_default();
     let mut processes: Vec<u32> = list.lines().filter_map(|pid| pid.parse().ok()).collect();
-    for entry in ok_unless_shortage(std::fs::read_dir(cgroup))?.into_iter().flatten().flatten() {
+    for entry in ok_unless_exhausted(std::fs::read_dir(cgroup))?.into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             processes.extend(processes_below(&entry.path())?);
         }
@@ -284,7 +284,7 @@ impl TaskCgroups {
         }
         let id = root.id_of(&parent)?;
         let inside = root.cgroup_of(&parent.join("task"))?;
-        adopt::judge(&root, &inside, id, &[], &[], allow_delegated)?;
+        adopt::check(&root, &inside, id, &[], &[], allow_delegated)?;
         Ok(Self { root, parent })
     }
 
@@ -306,7 +306,7 @@ impl TaskCgroups {
         let parent = self.root.directory_of(service);
         let path = parent.join(format!("keyhole-{name}"));
         let id = self.root.id_of(&parent)?;
-        adopt::judge(&self.root, &self.root.cgroup_of(&path)?, id, &[], &[], false)?;
+        adopt::check(&self.root, &self.root.cgroup_of(&path)?, id, &[], &[], false)?;
         std::fs::create_dir(&path).map_err(CgroupError::system("create", &path))?;
         let id = self.root.id_of(&path)?;
         Ok(OwnedCgroup { path, id })

@@ -18,7 +18,7 @@ pub const TICK_NANOS: u64 = 1_000_000_000 / TICKS_PER_SECOND;
 
 /// A process that can be signalled and waited for.
 #[derive(Debug)]
-pub struct HeldProcess {
+pub struct ProcessHandle {
     /// Always refers to this process, even if its pid is reused.
     pub pidfd: OwnedFd,
     pub id: ProcessId,
@@ -26,9 +26,9 @@ pub struct HeldProcess {
     pub program: String,
 }
 
-impl HeldProcess {
+impl ProcessHandle {
     /// `None` if the process is gone.
-    pub fn hold(id: ProcessId) -> Option<Self> {
+    pub fn open(id: ProcessId) -> Option<Self> {
         let pidfd =
             pidfd_open(Pid::from_raw(id.pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
         let stat = ProcessStat::read(id.pid).ok().filter(|stat| stat.start == id.start)?;

@@ -269,7 +269,7 @@ impl AttachedMount {
     }
 
     /// Checks that the machine's first process sees the mount.
-    pub(crate) fn check_seen(&self) -> Result<(), MountError> {
+    pub(crate) fn check_visible(&self) -> Result<(), MountError> {
         let table = std::fs::read("/proc/1/mountinfo")
             .map_err(failed_io("read the mounts of the machine's first process"))?;
         let ours =
@@ -471,7 +471,7 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
 }
 
 /// The node's mount on this machine. Waits until the supervisor has attached it.
-pub(crate) fn attached(mount: &OwnedFd) -> io::Result<MountEntry> {
+pub(crate) fn wait_until_attached(mount: &OwnedFd) -> io::Result<MountEntry> {
     let id = mountinfo::mount_id_of(mount)?;
     let changes = File::open("/proc/self/mountinfo")?;
     let limit = Instant::now() + ATTACH_TIMEOUT;
@@ -491,10 +491,10 @@ pub(crate) fn attached(mount: &OwnedFd) -> io::Result<MountEntry> {
 
 /// Whether a mount of an earlier node is left: at the path where `mount` is or will be attached, or in
 /// another namespace.
-pub(crate) fn covers_another(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
+pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
     let path = folder.canonicalize()?.join(name);
-    let own = attached(mount)?;
+    let own = wait_until_attached(mount)?;
     let is_other = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
             && entry.minor != own.minor

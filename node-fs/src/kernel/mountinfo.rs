@@ -49,7 +49,7 @@ pub fn read() -> io::Result<Vec<MountEntry>> {
 }
 
 /// All mounts that a process sees.
-pub fn of_process(pid: u32) -> io::Result<Vec<MountEntry>> {
+pub fn read_for(pid: u32) -> io::Result<Vec<MountEntry>> {
     Ok(parse(&super::processes::read(pid, "mountinfo")?))
 }
 

@@ -5,14 +5,14 @@ use std::fmt;
 use std::io;
 
 /// Whether this process lacks descriptors or memory.
-pub fn is_shortage(error: &io::Error) -> bool {
+pub fn is_exhaustion(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
 /// Like [`Result::ok`], but resource exhaustion stays an error, because the object may well exist.
-pub fn ok_unless_shortage<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn ok_unless_exhausted<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if is_shortage(&error) => Err(error),
+        Err(error) if is_exhaustion(&error) => Err(error),
         result => Ok(result.ok()),
     }
 }

@@ -26,7 +26,7 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 use super::inheritance::{InheritGuard, NamedFds};
 use super::supervisor::listener::{ListenerError, listen};
 use super::supervisor::succession::{KEEPER, StartCommand};
-use super::supervisor::{LEAVE, RestartPace};
+use super::supervisor::{HAND_OVER, RestartThrottle};
 use crate::kernel::sys;
 
 /// What one keeper asks of another: to hand over, or to be waited for.
@@ -36,13 +36,13 @@ const STAND_BY: u8 = b'S';
 const MAX_FDS: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the worker of a killed supervisor may take to end.
-const WORKER_END_TIMEOUT: Duration = Duration::from_secs(10);
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 type KeptFds = Vec<(String, OwnedFd)>;
 
 /// Whether a keeper has started this process.
-pub fn is_kept() -> bool {
+pub fn has_keeper() -> bool {
     std::env::var_os(KEEPER_VARIABLE).is_some()
 }
 
@@ -54,8 +54,8 @@ const KEEPER_VARIABLE: &str = "SUPERVISOR_HAS_KEEPER";
 /// printed the reason.
 pub fn run(socket: &Path, lock: &Path) -> io::Result<bool> {
     // The supervisor inherits the mask, so no signal can kill it before it is ready.
-    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, LEAVE.as_raw()])?;
-    let start = StartCommand::of_this_process()?;
+    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, HAND_OVER.as_raw()])?;
+    let start = StartCommand::current()?;
     let mut keeper = Keeper { signals, start, kept: Vec::new(), standing_by: Vec::new() };
     let mut request = TAKE_OVER;
     loop {
@@ -114,7 +114,7 @@ struct RunningSupervisor {
 
 impl Keeper {
     fn supervise(&mut self, listener: UnixListener, lock: &Path) -> io::Result<SupervisionOutcome> {
-        let mut pace = RestartPace::default();
+        let mut throttle = RestartThrottle::default();
         let mut supervisor = self.start_supervisor(lock)?;
         loop {
             let sources = [
@@ -129,7 +129,7 @@ impl Keeper {
                     matches!(readable([other.as_fd()], Some(Duration::ZERO)), Ok([false]))
                 };
                 let signal =
-                    if self.standing_by.iter().any(is_waiting) { LEAVE } else { Signal::TERM };
+                    if self.standing_by.iter().any(is_waiting) { HAND_OVER } else { Signal::TERM };
                 return Ok(SupervisionOutcome::Stopped {
                     is_clean: self.stop(supervisor, signal)?,
                 });
@@ -142,13 +142,13 @@ impl Keeper {
                     return Ok(SupervisionOutcome::Stopped { is_clean: status.success() });
                 }
                 tracing::warn!(%status, "the supervisor died; starting another");
-                std::thread::sleep(pace.after_death(Instant::now()));
+                std::thread::sleep(throttle.after_death(Instant::now()));
                 supervisor = self.start_supervisor(lock)?;
             } else if has_connection {
                 match accept(&listener) {
                     Ok((TAKE_OVER, successor)) => {
                         tracing::info!("handing the mount over to the next pod");
-                        self.stop(supervisor, LEAVE)?;
+                        self.stop(supervisor, HAND_OVER)?;
                         drop(listener);
                         // If the successor has exited meanwhile, this keeper notices and takes over
                         // again.
@@ -209,7 +209,7 @@ fn wait_until_unlocked(lock: &Path) {
     let Ok(file) = std::fs::File::open(lock) else { return };
     let began = Instant::now();
     while rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err()
-        && began.elapsed() < WORKER_END_TIMEOUT
+        && began.elapsed() < WORKER_EXIT_TIMEOUT
     {
         std::thread::sleep(CHECK_INTERVAL);
     }

@@ -47,7 +47,7 @@ impl RequestMeter {
 
     /// From now on, each service thread stops when it has answered its request. Returns when no
     /// request is in service any more, or after the time `limit`.
-    pub fn finish(&self, limit: Duration) {
+    pub fn drain(&self, limit: Duration) {
         self.draining.store(true, Ordering::Relaxed);
         let deadline = Instant::now() + limit;
         let is_busy = || self.in_flight.lock().iter().any(Option::is_some);
@@ -59,7 +59,7 @@ impl RequestMeter {
     }
 
     /// The number of service threads that have stopped for good. A thread that had nothing to do when
-    /// [`RequestMeter::finish`] was called stops only after one more request.
+    /// [`RequestMeter::drain`] was called stops only after one more request.
     pub fn stopped(&self) -> usize {
         self.stopped.load(Ordering::Relaxed)
     }
@@ -140,7 +140,7 @@ mod tests {
             std::thread::yield_now();
         }
         assert_eq!(meter.stopped(), 0);
-        meter.finish(Duration::from_secs(10));
+        meter.drain(Duration::from_secs(10));
         assert_eq!(meter.stopped(), 1);
         let last = taken.load(Ordering::Relaxed);
         assert_eq!(meter.read(), MeterReading { completed: last, ..MeterReading::default() });

@@ -54,7 +54,7 @@ impl Reporter {
     }
 
     /// Sends heartbeats while awaiting startup work that may take very long.
-    pub async fn while_alive<T>(&self, work: impl Future<Output = T>) -> T {
+    pub async fn with_heartbeat<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {

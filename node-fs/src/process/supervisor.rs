@@ -13,9 +13,9 @@
 mod connection;
 mod inherited_fds;
 pub mod listener;
-mod pace;
 pub mod succession;
 mod systemd;
+mod throttle;
 mod watchdog;
 mod worker;
 
@@ -35,21 +35,21 @@ use crate::process::inheritance::{self, NamedFds, OutgoingManifest};
 use crate::process::report::{self, Report};
 use connection::FuseConnection;
 use inherited_fds::InheritedFds;
-pub(super) use pace::RestartPace;
 use succession::{KEEPER, ReceivedFds, StartCommand};
 use systemd::StoredFdNames;
+pub(super) use throttle::RestartThrottle;
 use worker::Worker;
 
 /// The exit code of a worker that can never serve, for example because its token was refused. The
 /// worker has already printed the reason. If no worker has served before, the supervisor ends too.
 /// The number is EX_CONFIG of sysexits(3).
-pub const EXIT_HOPELESS: u8 = 78;
+pub const EXIT_FATAL: u8 = 78;
 /// The exit code of a worker whose FUSE connection was aborted. The supervisor then makes a new
 /// mount.
 pub const EXIT_CONNECTION_LOST: u8 = 79;
 
 /// The keeper's signal to exit, but to leave the mount and the sockets to the next supervisor.
-pub(super) const LEAVE: Signal = Signal::USR1;
+pub(super) const HAND_OVER: Signal = Signal::USR1;
 
 /// How long systemd may wait for the node when it starts other units. If the node takes longer, it waits
 /// for a manager, and so do the units that need secrets. The others must start.
@@ -112,7 +112,7 @@ pub struct SupervisorConfig {
 /// the path of this one. Must be called on the main thread of a process that has no other threads.
 pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     // Block the signals first. Otherwise, one could kill this process and leave a mount behind.
-    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, LEAVE.as_raw()])
+    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, HAND_OVER.as_raw()])
         .map_err(failed("block signals"))?;
     harden()?;
     let started = Instant::now();
@@ -123,7 +123,7 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
             .map_err(|error| failed("follow the keeper")(error.into()))?;
     }
     let fd_store = StoredFdNames::new(inherited.names());
-    let start = StartCommand::of_this_process().map_err(failed("find the working directory"))?;
+    let start = StartCommand::current().map_err(failed("find the working directory"))?;
     let mount_point = mount::resolve(&config.mount_point)?;
     let socket =
         std::path::absolute(&config.control_socket).map_err(failed("resolve --control-socket"))?;
@@ -150,7 +150,7 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
         start,
         signals,
         worker: None,
-        pace: RestartPace::default(),
+        throttle: RestartThrottle::default(),
         restart_at: None,
         has_served: false,
         fd_store,
@@ -180,7 +180,7 @@ struct Supervisor {
     inherited_fds: InheritedFds,
     start: StartCommand,
     worker: Option<Worker>,
-    pace: RestartPace,
+    throttle: RestartThrottle,
     restart_at: Option<Instant>,
     /// Whether any worker has ever served.
     has_served: bool,
@@ -204,7 +204,7 @@ impl Supervisor {
                 sys::read_signal(&self.signals).map_err(failed("read signals"))?
             {
                 if signal != libc::SIGHUP {
-                    self.is_handing_over = signal == LEAVE.as_raw() && self.keeper.is_some();
+                    self.is_handing_over = signal == HAND_OVER.as_raw() && self.keeper.is_some();
                     tracing::info!(signal, "ending");
                     return Ok(());
                 }
@@ -295,7 +295,7 @@ impl Supervisor {
         }
         if !self.has_served {
             if !self.config.own_namespaces {
-                self.connection.check_seen()?;
+                self.connection.check_visible()?;
             }
             self.has_served = true;
             eprintln!("ready: serving {}", self.mount_point.path().display());
@@ -305,7 +305,7 @@ impl Supervisor {
 
     fn notify_systemd_when_due(&mut self) {
         if self.starting.is_some_and(|at| self.has_served || at.elapsed() >= START_TIMEOUT) {
-            systemd::ready();
+            systemd::notify_ready();
             self.starting = None;
         }
     }
@@ -324,12 +324,12 @@ impl Supervisor {
 
     /// If the worker has exited, schedules the next one.
     fn reap_worker(&mut self) -> Result<(), SupervisorError> {
-        let Some(status) = self.worker.as_mut().and_then(Worker::ended) else {
+        let Some(status) = self.worker.as_mut().and_then(Worker::try_wait) else {
             return Ok(());
         };
         let pid = self.worker.take().map(|worker| worker.pid());
         let code = status.code();
-        if code == Some(EXIT_HOPELESS.into()) && !self.has_served {
+        if code == Some(EXIT_FATAL.into()) && !self.has_served {
             return Err(SupervisorError::Hopeless);
         }
         if code == Some(EXIT_CONNECTION_LOST.into()) || self.connection.is_aborted() {
@@ -337,7 +337,7 @@ impl Supervisor {
             self.remount()?;
         }
         let now = Instant::now();
-        let pause = self.pace.after_death(now);
+        let pause = self.throttle.after_death(now);
         tracing::warn!(pid, %status, pause_ms = pause.as_millis(), "worker died; starting another");
         self.restart_at = Some(now + pause);
         Ok(())
@@ -354,7 +354,7 @@ impl Supervisor {
         let Some(worker) = self.worker.as_mut() else {
             return;
         };
-        let Some(stuck) = worker.judge(waiting) else { return };
+        let Some(stuck) = worker.check(waiting) else { return };
         match worker.kill() {
             None => tracing::error!(pid = worker.pid(), %stuck, "killing the worker"),
             Some(ago) if ago >= KILL_TIMEOUT => self.connection.abort(&self.control),
@@ -363,10 +363,10 @@ impl Supervisor {
     }
 
     /// Stops the worker, if there is one, and waits until it is gone. `signal` is as for
-    /// [`Worker::end_within`].
+    /// [`Worker::stop_within`].
     fn stop_worker(&mut self, signal: Signal) {
         let Some(mut worker) = self.worker.take() else { return };
-        if !worker.end_within(STOP_TIMEOUT, signal) && !worker.dies_within(KILL_TIMEOUT) {
+        if !worker.stop_within(STOP_TIMEOUT, signal) && !worker.kill_within(KILL_TIMEOUT) {
             self.connection.abort(&self.control);
         }
         worker.wait();
@@ -380,7 +380,7 @@ impl Supervisor {
         if let Err(error) = self.start_worker() {
             // The machine may be out of descriptors, memory or processes for a while. Readers then
             // wait until a later attempt works.
-            let pause = self.pace.after_death(Instant::now()).max(CHECK_INTERVAL);
+            let pause = self.throttle.after_death(Instant::now()).max(CHECK_INTERVAL);
             tracing::error!(%error, "cannot start a worker; trying again");
             self.restart_at = Some(Instant::now() + pause);
         }
@@ -389,7 +389,7 @@ impl Supervisor {
     /// Executes the program that is now at this one's path. The new program takes over everything
     /// that this process holds. If it cannot, the old one keeps running.
     fn upgrade(&mut self) {
-        if let Err(error) = self.start.try_out(&self.named_fds()) {
+        if let Err(error) = self.start.dry_run(&self.named_fds()) {
             tracing::error!(%error, "the node goes on with the old program");
             return;
         }
@@ -408,10 +408,10 @@ impl Supervisor {
     fn shut_down(mut self, result: Result<(), SupervisorError>) -> Result<(), SupervisorError> {
         // Even after a failure, the keeper of the previous pod may continue with what it has handed over.
         let is_kept = self.is_handing_over || (self.keeper.is_some() && result.is_err());
-        if is_kept || (result.is_ok() && self.has_served && systemd::restarts()) {
+        if is_kept || (result.is_ok() && self.has_served && systemd::is_restarting()) {
             tracing::info!("the next node continues: the mount stays");
             self.stop_worker(Signal::TERM);
-            self.inherited_fds.leave();
+            self.inherited_fds.keep_files();
             return result;
         }
         // Detach the mount first. From then on, no new caller can enter the mount. The worker still

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::kernel::cgroups::{CgroupRoot, unified_path};
 use crate::kernel::processes;
-use crate::kernel::shortage::{is_shortage, ok_unless_shortage};
+use crate::kernel::shortage::{is_exhaustion, ok_unless_exhausted};
 use crate::kernel::sys;
 
 pub use keyhole_view::readers::{Process, ProcessId};
@@ -138,8 +138,8 @@ impl CallerResolver {
             IdentitySource::Auto => cgroup_by_pidfd(&mut cache.threads, tid, pid),
             IdentitySource::Proc => self.cgroup_by_proc(cache, tid),
         };
-        ok_unless_shortage(match find(&mut cache) {
-            Err(error) if is_shortage(&error) => {
+        ok_unless_exhausted(match find(&mut cache) {
+            Err(error) if is_exhaustion(&error) => {
                 *cache = Cache::new();
                 find(&mut cache)
             }
@@ -156,7 +156,7 @@ impl CallerResolver {
             return Ok(cached.clone());
         }
         let lineage = match self.root.lineage(id) {
-            Err(error) if is_shortage(&error) => {
+            Err(error) if is_exhaustion(&error) => {
                 *self.cache.lock() = Cache::new();
                 self.root.lineage(id)?
             }
@@ -176,7 +176,7 @@ impl CallerResolver {
     /// or memory. Then the caller may well have a task.
     pub fn task_of(&self, tid: u32) -> io::Result<Option<TaskId>> {
         let Some(cgroup) = self.cgroup_of(tid)? else { return Ok(None) };
-        let lineage = ok_unless_shortage(self.lineage(cgroup))?;
+        let lineage = ok_unless_exhausted(self.lineage(cgroup))?;
         Ok(lineage.and_then(|lineage| nearest(&lineage, &self.registered.load())))
     }
 

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::mountinfo;
-use crate::kernel::shortage::ok_unless_shortage;
+use crate::kernel::shortage::ok_unless_exhausted;
 use crate::serve::caller::CallerResolver;
 
 /// The cache is cleared when it reaches this size.
@@ -74,13 +74,13 @@ impl VolumeUsers {
         if let Some(container) = self.seen.lock().admitted.get(&key) {
             return Ok(Some(container.clone()));
         }
-        let entries = ok_unless_shortage(mountinfo::of_process(thread))?.unwrap_or_default();
+        let entries = ok_unless_exhausted(mountinfo::read_for(thread))?.unwrap_or_default();
         let mounts =
             entries.iter().map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
         if !mounts.into_iter().any(|mount| mounted_for(mount) == Some(volume)) {
             return Ok(None);
         }
-        let path = ok_unless_shortage(self.cgroups.path_of(cgroup))?;
+        let path = ok_unless_exhausted(self.cgroups.path_of(cgroup))?;
         let path = path.as_deref().and_then(|path| path.strip_prefix(self.cgroups.path()).ok());
         let Some(path) = path else { return Ok(None) };
         let container: Arc<str> = Path::new("/").join(path).to_string_lossy().into();

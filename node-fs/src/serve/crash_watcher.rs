@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout_at};
 pub use self::file::SavedTrials;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::{HeldProcess, TICK_NANOS, started_at};
+use crate::kernel::held_process::{ProcessHandle, TICK_NANOS, started_at};
 use crate::serve::exits::ExitLog;
 use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
@@ -111,7 +111,7 @@ impl CrashWatcher {
         watch.watchers += 1;
         drop(table);
         // The main process may be dead before anybody has searched for it. Most likely, it is this one.
-        let candidate = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
+        let candidate = ProcessHandle::open(reader.ancestors.last().copied().unwrap_or(reader.id));
         let registered = self.updater.tasks().get(&file.task).cloned();
         let cgroup: Option<PathBuf> = match container {
             Some(path) => Some(self.cgroups.path().join(path.trim_start_matches('/'))),
@@ -140,7 +140,7 @@ impl CrashWatcher {
         self: &Arc<Self>,
         task: TaskId,
         values: &[ValueKey],
-        programs: Vec<HeldProcess>,
+        programs: Vec<ProcessHandle>,
         is_restart: bool,
     ) {
         let view = self.updater.published_view().view();
@@ -230,7 +230,7 @@ impl CrashWatcher {
 
     /// Waits until the process exits or the watch expires. The caller has already counted this
     /// watcher.
-    async fn watch(self: Arc<Self>, task: TaskId, process: Option<HeldProcess>) {
+    async fn watch(self: Arc<Self>, task: TaskId, process: Option<ProcessHandle>) {
         // Another watcher may have the same process already.
         let process = process.filter(|process| {
             self.table.lock().running.get_mut(&task).is_some_and(|watch| {
@@ -264,8 +264,8 @@ impl CrashWatcher {
 /// The oldest process in `cgroup`, or `candidate` if no older one is alive.
 fn find_main_process(
     cgroup: Option<PathBuf>,
-    candidate: Option<HeldProcess>,
-) -> Option<HeldProcess> {
+    candidate: Option<ProcessHandle>,
+) -> Option<ProcessHandle> {
     let members = cgroup.map(|path| TaskMembers::in_cgroup(&path)).unwrap_or_default();
     members
         .roots()
@@ -274,13 +274,13 @@ fn find_main_process(
         .filter(|oldest| {
             candidate.as_ref().is_none_or(|other| oldest.birth_order() < other.id.birth_order())
         })
-        .and_then(HeldProcess::hold)
+        .and_then(ProcessHandle::open)
         .or(candidate)
 }
 
 impl Table {
     /// Stops watching one process. The task's crash watch finishes with the last one.
-    fn finish(&mut self, task: TaskId, process: Option<&HeldProcess>, has_exited: bool) {
+    fn finish(&mut self, task: TaskId, process: Option<&ProcessHandle>, has_exited: bool) {
         if has_exited && let Some(process) = process {
             self.record_exit(task, process.id, process.program.clone(), process.exit_status());
         }

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 pub use self::file::SavedExits;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::{HeldProcess, started_at};
+use crate::kernel::held_process::{ProcessHandle, started_at};
 use crate::memory::registry::Task;
 use crate::serve::view_updater::UpdaterHandle;
 use crate::serve::workload::Workload;
@@ -85,7 +85,7 @@ pub struct ExitLog {
 #[derive(Debug, Default)]
 struct Table {
     receipts: BTreeMap<TaskId, Receipt>,
-    watched: BTreeMap<WatchKey, (Run, Option<Arc<HeldProcess>>)>,
+    watched: BTreeMap<WatchKey, (Run, Option<Arc<ProcessHandle>>)>,
     /// The oldest comes first.
     exits: Vec<Exit>,
     /// When the node found that its file was lost.
@@ -122,8 +122,8 @@ impl ExitLog {
     }
 
     /// Describes a process of a task. `container` is its cgroup, in case the process is gone already.
-    pub fn describe(&self, task: &Task, process: &HeldProcess, container: Option<&str>) -> Run {
-        let cgroup = self.cgroups.of_process(&process.id.pid.to_string()).ok();
+    pub fn describe(&self, task: &Task, process: &ProcessHandle, container: Option<&str>) -> Run {
+        let cgroup = self.cgroups.process_cgroup(&process.id.pid.to_string()).ok();
         let cgroup = container.or(cgroup.as_ref().map(|path| path.as_str()));
         let service =
             self.updater.assignment().find(task.id).map(|assigned| assigned.service.to_string());
@@ -138,7 +138,7 @@ impl ExitLog {
     }
 
     /// Watches a run until it exits. If it is already watched, only its description is updated.
-    pub fn watch(self: &Arc<Self>, run: Run, process: &HeldProcess) {
+    pub fn watch(self: &Arc<Self>, run: Run, process: &ProcessHandle) {
         let key = (run.task, run.process);
         let mut table = self.table.lock();
         if let Some((known, _)) = table.watched.get_mut(&key) {
@@ -206,7 +206,7 @@ impl ExitLog {
         (revision.incarnation, revision.index)
     }
 
-    async fn wait_for(self: Arc<Self>, key: WatchKey, process: Arc<HeldProcess>) {
+    async fn wait_for(self: Arc<Self>, key: WatchKey, process: Arc<ProcessHandle>) {
         // After an error, `recent` still finds the exit.
         if process.exited().await.is_ok() {
             self.record(key, process.exit_status());

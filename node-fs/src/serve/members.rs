@@ -196,7 +196,7 @@ impl TaskMembers {
 
 /// The volumes that a process has mounted.
 pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
-    let entries = mountinfo::of_process(pid)?;
+    let entries = mountinfo::read_for(pid)?;
     let mounts =
         entries.iter().map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
     Ok(mounts.filter_map(mounted_for).collect())

@@ -179,8 +179,8 @@ impl Mounter {
     }
 
     /// Whether containers may still have the mount that an earlier node had at this path.
-    pub fn covers_another(&self, at: &Path) -> bool {
-        mount::covers_another(&self.mount, at).unwrap_or(true)
+    pub fn has_stale_mounts(&self, at: &Path) -> bool {
+        mount::has_stale_mounts(&self.mount, at).unwrap_or(true)
     }
 
     /// Mounts the filesystem again wherever containers and tasks have the dead one of an earlier node.

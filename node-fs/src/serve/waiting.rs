@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::kernel::processes::read_text;
-use crate::kernel::shortage::ok_unless_shortage;
+use crate::kernel::shortage::ok_unless_exhausted;
 use crate::serve::answers::{attributes, errno};
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
@@ -124,11 +124,11 @@ impl WaitingRequests {
 /// Whether a signal has to interrupt a waiting thread. If this process is out of descriptors, a
 /// later check decides.
 fn is_interrupted(tid: u32) -> bool {
-    match ok_unless_shortage(read_text(tid, "status")) {
+    match ok_unless_exhausted(read_text(tid, "status")) {
         Ok(Some(status)) => has_termination_signal(&status),
         // Without the file, the thread is dead.
         Ok(None) => true,
-        Err(_shortage) => false,
+        Err(_exhausted) => false,
     }
 }
 

@@ -42,7 +42,7 @@ const MAX_REQUEST: usize = 64 << 10;
 
 /// Facts about the node that the gRPC service `Control` reports.
 #[derive(Debug, Clone)]
-pub struct NodeFacts {
+pub struct NodeInfo {
     pub membership: Membership,
     pub mount: PathBuf,
     /// The number of workers that were started since the node started.
@@ -53,11 +53,11 @@ pub struct NodeFacts {
 #[derive(Debug, Clone)]
 pub struct ControlApi {
     tasks: Arc<TaskControl>,
-    info: Arc<NodeFacts>,
+    info: Arc<NodeInfo>,
 }
 
 impl ControlApi {
-    pub fn new(tasks: Arc<TaskControl>, info: NodeFacts) -> Self {
+    pub fn new(tasks: Arc<TaskControl>, info: NodeInfo) -> Self {
         Self { tasks, info: Arc::new(info) }
     }
 
@@ -70,7 +70,7 @@ impl ControlApi {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
         let service = ControlServer::new(self).max_decoding_message_size(MAX_REQUEST);
-        let service = tonic::service::interceptor::InterceptedService::new(service, only_root);
+        let service = tonic::service::interceptor::InterceptedService::new(service, require_root);
         Server::builder()
             .layer(InterceptorLayer::new(format::check))
             .add_service(service)
@@ -84,7 +84,7 @@ impl ControlApi {
         let (state, reason) = match task_outcome(&view, task.id) {
             Some(Ok(())) => ("Running", String::new()),
             Some(Err(refusal)) => ("Rejected", refusal.to_string()),
-            None => ("Pending", self.tasks.why_pending()),
+            None => ("Pending", self.tasks.pending_reason()),
         };
         let files: BTreeSet<_> = view.files(task.id).map(|file| file.target.to_string()).collect();
         v1::NodeTask {
@@ -122,7 +122,7 @@ pub enum ServeError {
 
 /// Refuses every peer except root. The kernel recorded the peer's uid when the peer connected
 /// (SO_PEERCRED).
-fn only_root(request: Request<()>) -> Result<Request<()>, Status> {
+fn require_root(request: Request<()>) -> Result<Request<()>, Status> {
     let peer = request.extensions().get::<UdsConnectInfo>().and_then(|info| info.peer_cred);
     match peer.map(|peer| peer.uid()) {
         Some(0) => Ok(request),
@@ -134,12 +134,12 @@ fn only_root(request: Request<()>) -> Result<Request<()>, Status> {
 }
 
 /// The process that made the request. The kernel recorded it when the process connected.
-fn caller<T>(request: &Request<T>) -> Option<u32> {
+fn peer_pid<T>(request: &Request<T>) -> Option<u32> {
     let peer = request.extensions().get::<UdsConnectInfo>()?.peer_cred?;
     peer.pid().and_then(|pid| u32::try_from(pid).ok())
 }
 
-fn wait(millis: u32) -> Duration {
+fn files_timeout(millis: u32) -> Duration {
     match millis {
         0 => DEFAULT_FILES_TIMEOUT,
         millis => Duration::from_millis(millis.into()).min(MAX_FILES_TIMEOUT),
@@ -152,9 +152,10 @@ impl Control for ControlApi {
         &self,
         request: Request<v1::RunTaskRequest>,
     ) -> Result<Response<v1::NodeTask>, Status> {
-        let caller = caller(&request);
+        let caller = peer_pid(&request);
         let request = request.into_inner();
-        let task = self.tasks.run(request.service, caller, wait(request.wait_millis)).await?;
+        let task =
+            self.tasks.run(request.service, caller, files_timeout(request.wait_millis)).await?;
         Ok(Response::new(self.describe(&task)))
     }
 
@@ -170,7 +171,7 @@ impl Control for ControlApi {
             None => return Err(Status::invalid_argument("give a cgroup's directory or a pid")),
         };
         let delegated = request.allow_delegated;
-        let wait = wait(request.wait_millis);
+        let wait = files_timeout(request.wait_millis);
         let task = self.tasks.add(request.service, selector, delegated, wait).await?;
         Ok(Response::new(self.describe(&task)))
     }
@@ -179,7 +180,7 @@ impl Control for ControlApi {
         &self,
         request: Request<v1::MountDirectoryRequest>,
     ) -> Result<Response<v1::NodeTask>, Status> {
-        let pid = caller(&request);
+        let pid = peer_pid(&request);
         let pid = pid.ok_or_else(|| Status::internal("the node cannot determine your pid"))?;
         let task = self.tasks.mount_directory(&request.into_inner().id, pid).await?;
         Ok(Response::new(self.describe(&task)))
@@ -205,7 +206,7 @@ impl Control for ControlApi {
         &self,
         _: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusReply>, Status> {
-        let NodeFacts { membership, mount, worker_starts } = &*self.info;
+        let NodeInfo { membership, mount, worker_starts } = &*self.info;
         let expires = membership.tls.identity().map_or(0, |id| id.subject().not_after);
         let updater = self.tasks.updater();
         let agent = self.tasks.agent().status();
@@ -219,8 +220,8 @@ impl Control for ControlApi {
             worker_starts: *worker_starts,
             // The certificate has this time in seconds, but the reply has it in nanoseconds.
             certificate_expires_at: expires.saturating_mul(1_000_000_000),
-            trouble: agent.trouble.map(|reason| reason.to_string()).unwrap_or_default(),
-            warning: agent.renamed.unwrap_or_default(),
+            trouble: agent.last_error.map(|reason| reason.to_string()).unwrap_or_default(),
+            warning: agent.hostname_warning.unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }))
     }
@@ -255,7 +256,7 @@ impl From<TaskError> for Status {
             | TaskError::SecondService(_)
             | TaskError::Moved { .. } => Self::failed_precondition(message),
             TaskError::TimedOut { .. } => Self::deadline_exceeded(message),
-            TaskError::Ending(_) => Self::unavailable(message),
+            TaskError::ShuttingDown(_) => Self::unavailable(message),
             TaskError::Registry(RegistryError::File { .. } | RegistryError::NewerFormat { .. })
             | TaskError::Cgroup(_)
             | TaskError::Random(_)

@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 
 use crate::tasks::control::TaskControl;
-use crate::tasks::servers::{ShutdownSignal, answer_each};
+use crate::tasks::servers::{ShutdownSignal, accept_loop};
 
 /// systemd refuses a credential of more than 1 MiB, and then does not start the unit. There is no other
 /// way to tell it that something is wrong.
@@ -29,7 +29,7 @@ pub async fn serve(
     shutdown: ShutdownSignal,
 ) -> io::Result<()> {
     let greeting = format!("The secrets are in {}.\n", mount.display());
-    answer_each(listener, shutdown, |connection| {
+    accept_loop(listener, shutdown, |connection| {
         let tasks = tasks.clone();
         let greeting = greeting.clone();
         async move {

@@ -54,7 +54,7 @@ impl CsiDriver {
             .add_service(registration::registration_server::RegistrationServer::new(self.clone()))
             .add_service(csi::identity_server::IdentityServer::new(self.clone()))
             .add_service(csi::node_server::NodeServer::new(self))
-            .serve_with_incoming_shutdown(connections.map_ok(authority::corrected), shutdown)
+            .serve_with_incoming_shutdown(connections.map_ok(authority::rewrite), shutdown)
             .await?;
         Ok(())
     }
@@ -143,7 +143,8 @@ impl csi::node_server::Node for CsiDriver {
         &self,
         request: Request<csi::PublishRequest>,
     ) -> Reply<csi::Empty> {
-        let volume = PodVolume::of(request.into_inner()).map_err(Status::invalid_argument)?;
+        let volume =
+            PodVolume::from_request(request.into_inner()).map_err(Status::invalid_argument)?;
         self.run_exclusive(volume.target.clone(), self.clone().publish(volume)).await
     }
 

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::agent::AgentHandle;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::HeldProcess;
+use crate::kernel::held_process::ProcessHandle;
 use crate::memory::registry::Task;
 use crate::memory::reload_history::{LastReload, ReloadHistory};
 use crate::serve::crash_watcher::CrashWatcher;
@@ -55,7 +55,7 @@ pub struct Reloader {
     shown: Mutex<Arc<Assignment>>,
     /// The tasks to notify, by service. A service has an entry while [`Self::notify_service`] runs for
     /// it.
-    due: Mutex<BTreeMap<ServiceName, BTreeSet<TaskId>>>,
+    queues: Mutex<BTreeMap<ServiceName, BTreeSet<TaskId>>>,
 }
 
 impl Reloader {
@@ -68,8 +68,8 @@ impl Reloader {
         agent: AgentHandle,
     ) -> Arc<Self> {
         let shown = Mutex::default();
-        let due = Mutex::default();
-        Arc::new(Self { root, updater, history, reads, crash_watcher, agent, shown, due })
+        let queues = Mutex::default();
+        Arc::new(Self { root, updater, history, reads, crash_watcher, agent, shown, queues })
     }
 
     /// Compares each assignment with what the programs know, on a thread of its own. Call this before the
@@ -106,12 +106,12 @@ impl Reloader {
     }
 
     fn enqueue(self: &Arc<Self>, task: &AssignedTask, runtime: &Handle) {
-        let mut due = self.due.lock();
-        if let Some(tasks) = due.get_mut(&task.service) {
+        let mut queues = self.queues.lock();
+        if let Some(tasks) = queues.get_mut(&task.service) {
             tasks.insert(task.id);
             return;
         }
-        due.insert(task.service.clone(), BTreeSet::from([task.id]));
+        queues.insert(task.service.clone(), BTreeSet::from([task.id]));
         runtime.spawn(self.clone().notify_service(task.service.clone()));
     }
 
@@ -123,21 +123,21 @@ impl Reloader {
     }
 
     fn dequeue(&self, service: &ServiceName) -> Option<TaskId> {
-        let mut due = self.due.lock();
-        let next = due.get_mut(service).and_then(BTreeSet::pop_first);
+        let mut queues = self.queues.lock();
+        let next = queues.get_mut(service).and_then(BTreeSet::pop_first);
         if next.is_none() {
-            due.remove(service);
+            queues.remove(service);
         }
         next
     }
 
     /// Finds a task's main processes, and waits for them to finish starting. `None` if the task has
     /// no `--on-rotate` any more.
-    async fn wait_until_started(&self, task: &Arc<Task>) -> Option<(OnRotate, Vec<HeldProcess>)> {
+    async fn wait_until_started(&self, task: &Arc<Task>) -> Option<(OnRotate, Vec<ProcessHandle>)> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let how = self.assigned(task.id)?.on_rotate?;
-            let processes = self.find(task).await;
+            let processes = self.main_processes(task).await;
             let is_starting = |process| match how {
                 OnRotate::Signal(signal) => program::is_starting(process, signal),
                 OnRotate::Reload => false,
@@ -167,15 +167,15 @@ impl Reloader {
         let versions = self.history.pending(&assigned);
         let is_restart = signal.is_some_and(|signal| signal.number() == libc::SIGTERM);
         let watched =
-            processes.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
+            processes.iter().filter_map(|process| ProcessHandle::open(process.id)).collect();
         self.crash_watcher.start_on_signal(id, &versions, watched, is_restart);
-        let read = self.reads.next(id, versions);
+        let read = self.reads.wait_for_read(id, versions);
         let result = match signal {
             Some(signal) => program::signal(&processes, signal),
             None => self
-                .in_background(&task, program::reload_unit)
+                .run_blocking(&task, program::reload_unit)
                 .await
-                .unwrap_or(Err(ReloadError::Nobody)),
+                .unwrap_or(Err(ReloadError::NoProcess)),
         };
         // After a failure, too: the next attempt would fail in the same way.
         self.history.record(&assigned, LastReload { how, at: now() });
@@ -188,7 +188,7 @@ impl Reloader {
                     tracing::warn!(task = %id, service, %how, whom = recipients, waited, "the program was told of a new version, and has not read it");
                 }
             }
-            Err(ReloadError::Nobody) => {
+            Err(ReloadError::NoProcess) => {
                 tracing::debug!(task = %id, service, "no program runs that knows an old version");
             }
             Err(error) => {
@@ -201,12 +201,12 @@ impl Reloader {
         self.shown.lock().find(task).cloned()
     }
 
-    async fn find(&self, task: &Arc<Task>) -> Vec<HeldProcess> {
-        self.in_background(task, program::find).await.unwrap_or_default()
+    async fn main_processes(&self, task: &Arc<Task>) -> Vec<ProcessHandle> {
+        self.run_blocking(task, program::main_processes).await.unwrap_or_default()
     }
 
     /// Runs work that reads `/proc` or waits for systemd. `None` if it panicked.
-    async fn in_background<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         task: &Arc<Task>,
         work: impl FnOnce(&CgroupRoot, &Task) -> T + Send + 'static,

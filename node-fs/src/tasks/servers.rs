@@ -32,7 +32,7 @@ impl Servers {
     }
 
     /// Accepts no more connections, and returns when all requests are answered.
-    pub async fn finish(mut self) {
+    pub async fn shut_down(mut self) {
         self.shutdown.notify_waiters();
         while self.running.join_next().await.is_some() {}
     }
@@ -42,7 +42,7 @@ impl Servers {
 pub type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Accepts connections until `shutdown`, and returns when all of them are answered.
-pub async fn answer_each<F>(
+pub async fn accept_loop<F>(
     listener: UnixListener,
     mut shutdown: ShutdownSignal,
     handler: impl Fn(UnixStream) -> F,

@@ -80,14 +80,14 @@ impl Volumes {
 
     /// Ends the tasks that no container has any more, for as long as this process runs. If the list of
     /// volumes could not be written, this also writes the list later.
-    pub async fn end_unused(self: Arc<Self>) {
+    pub async fn maintain(self: Arc<Self>) {
         tokio::join!(self.scan_periodically(), self.retry_saves());
     }
 
     async fn retry_saves(&self) {
-        let behind = self.store.lock().await.behind.clone();
+        let save_failed = self.store.lock().await.save_failed.clone();
         loop {
-            behind.notified().await;
+            save_failed.notified().await;
             tokio::time::sleep(RETRY_DELAY).await;
             self.store.lock().await.save();
         }
@@ -115,7 +115,7 @@ impl Volumes {
         }
     }
 
-    fn look_soon(&self) {
+    fn request_scan(&self) {
         self.scan_requested.notify_one();
     }
 
@@ -157,7 +157,7 @@ impl Volumes {
         let mut store = self.store.lock().await;
         let live: BTreeSet<TaskId> =
             self.tasks.updater().tasks().values().map(|task| task.id).collect();
-        store.keep_mounts(|task| live.contains(&task));
+        store.retain_mounts(|task| live.contains(&task));
     }
 
     async fn add(
@@ -198,7 +198,11 @@ impl Volumes {
     }
 
     /// Where a volume is mounted, if it is. It is an error if this engine has not created the volume.
-    async fn place(&self, engine: ContainerEngine, name: &str) -> Result<Option<PathBuf>, String> {
+    async fn mount_point(
+        &self,
+        engine: ContainerEngine,
+        name: &str,
+    ) -> Result<Option<PathBuf>, String> {
         let store = self.store.lock().await;
         store.service(engine, name).ok_or_else(|| not_found(name))?;
         let task = store.tasks(engine, name).next();
@@ -218,12 +222,12 @@ impl Volumes {
         &self,
         engine: ContainerEngine,
         name: &str,
-        number: &str,
+        mount_id: &str,
     ) -> Result<PathBuf, String> {
-        let key = (name.to_owned(), number.to_owned());
+        let key = (name.to_owned(), mount_id.to_owned());
         let lock = self.mount_locks.lock().await.entry(key.clone()).or_default().clone();
         let guard = lock.lock().await;
-        let result = self.mount_locked(engine, name, number).await;
+        let result = self.mount_locked(engine, name, mount_id).await;
         drop(guard);
         let mut mount_locks = self.mount_locks.lock().await;
         if Arc::strong_count(&lock) == 2 {
@@ -236,7 +240,7 @@ impl Volumes {
         &self,
         engine: ContainerEngine,
         name: &str,
-        number: &str,
+        mount_id: &str,
     ) -> Result<PathBuf, String> {
         let (service, file, known) = {
             let store = self.store.lock().await;
@@ -244,7 +248,7 @@ impl Volumes {
             (
                 service.to_owned(),
                 store.file(engine, name).map(str::to_owned),
-                store.find(name, number),
+                store.find(name, mount_id),
             )
         };
         if let Some(task) = known
@@ -255,8 +259,8 @@ impl Volumes {
         let started = self.tasks.new_volume(service.clone(), &self.folder).await;
         let task = started.map_err(|error| refusal(name, &service, &error))?;
         let volume = name.to_owned();
-        let number = number.to_owned();
-        self.store.lock().await.mount(VolumeMount { volume, number, task: task.to_string() });
+        let mount_id = mount_id.to_owned();
+        self.store.lock().await.mount(VolumeMount { volume, mount_id, task: task.to_string() });
         self.mark_in_use(task).await;
         Ok(self.path_of(task, file.as_deref()))
     }
@@ -275,8 +279,8 @@ impl Volumes {
         is_live
     }
 
-    async fn unmount(&self, name: &str, number: &str) {
-        let task = self.store.lock().await.find(name, number);
+    async fn unmount(&self, name: &str, mount_id: &str) {
+        let task = self.store.lock().await.find(name, mount_id);
         if let Some(task) = task {
             self.release(task).await;
         }
@@ -285,7 +289,7 @@ impl Volumes {
     /// Ends a task soon, unless a container has it then.
     async fn release(&self, task: TaskId) {
         self.times.lock().await.released.insert(task, Instant::now());
-        self.look_soon();
+        self.request_scan();
     }
 }
 

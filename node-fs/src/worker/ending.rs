@@ -20,7 +20,7 @@ use crate::tasks::volumes::Volumes;
 
 /// How long a worker that is shutting down may take to answer the socket requests that it has
 /// begun.
-pub(super) const LAST_REQUESTS_TIMEOUT: Duration = Duration::from_millis(3500);
+pub(super) const SOCKET_DRAIN_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How long the worker then lingers. The node's tasks often end at the same moment, and the worker
 /// uses this time to report that to a manager.
 const EXIT_DELAY: Duration = Duration::from_millis(200);
@@ -28,16 +28,16 @@ const EXIT_DELAY: Duration = Duration::from_millis(200);
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the worker may then take to finish the requests that it is answering. Before Linux 6.9, the
 /// kernel cannot send them to the next worker.
-const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);
+const FUSE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for SIGTERM or SIGINT, and exits shortly afterwards. Meanwhile, running requests are
 /// answered, and ended tasks can still be reported. SIGINT means that the whole node is stopping.
-pub(super) async fn end_on_signal(
+pub(super) async fn exit_on_signal(
     servers: Servers,
     volumes: Option<Arc<Volumes>>,
     tasks: Arc<TaskControl>,
     data_dir: PathBuf,
-    ends: FinalWork,
+    cleanup: Cleanup,
 ) {
     use tokio::signal::unix::{SignalKind, signal};
     let (mut sigterm, mut sigint) = match (
@@ -54,7 +54,7 @@ pub(super) async fn end_on_signal(
         _ = sigterm.recv() => false,
         _ = sigint.recv() => true,
     };
-    if tokio::time::timeout(LAST_REQUESTS_TIMEOUT, servers.finish()).await.is_err() {
+    if tokio::time::timeout(SOCKET_DRAIN_TIMEOUT, servers.shut_down()).await.is_err() {
         tracing::warn!("a request was not answered in time");
     }
     if is_node_stopping {
@@ -63,31 +63,33 @@ pub(super) async fn end_on_signal(
         }
         let agent = tasks.agent();
         let confirmed = async {
-            if let Some(last) = ends.audit.report().await {
-                agent.audit_known(last).await;
+            if let Some(last) = cleanup.audit.report().await {
+                agent.wait_for_audit_head(last).await;
             }
         };
-        let _late = tokio::time::timeout(LAST_REPORT_TIMEOUT, confirmed).await;
+        let _timed_out = tokio::time::timeout(LAST_REPORT_TIMEOUT, confirmed).await;
     }
     tokio::time::sleep(EXIT_DELAY).await;
     let _paused = tasks.updater().published_view().pause();
     if is_node_stopping && let Err(error) = write_legacy_list(&data_dir, &tasks.updater().tasks()) {
         tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");
     }
-    ends.meter.finish(LAST_ANSWERS_TIMEOUT);
-    if is_node_stopping && let Err(error) = ends.readers.persist(&data_dir, ends.node.as_str()) {
+    cleanup.meter.drain(FUSE_DRAIN_TIMEOUT);
+    if is_node_stopping
+        && let Err(error) = cleanup.readers.persist(&data_dir, cleanup.node.as_str())
+    {
         tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
     }
-    ends.audit.reads().save();
-    ends.crash_watcher.save(&data_dir);
-    ends.crash_watcher.exits.save(&data_dir);
-    ends.readers.save_service_reads();
-    ends.requeue_in_kernel();
+    cleanup.audit.reads().save();
+    cleanup.crash_watcher.save(&data_dir);
+    cleanup.crash_watcher.exits.save(&data_dir);
+    cleanup.readers.save_service_reads();
+    cleanup.requeue_in_kernel();
     std::process::exit(0);
 }
 
 /// What has to be finished before this worker ends.
-pub(super) struct FinalWork {
+pub(super) struct Cleanup {
     pub(super) audit: Audit,
     pub(super) readers: ReaderTracker,
     pub(super) crash_watcher: Arc<CrashWatcher>,
@@ -98,7 +100,7 @@ pub(super) struct FinalWork {
     pub(super) mounter: Option<Arc<Mounter>>,
 }
 
-impl FinalWork {
+impl Cleanup {
     /// Gives the requests that wait for files back to the kernel, if it would lose them with this worker.
     fn requeue_in_kernel(self) {
         let Some(mounter) = self.mounter else { return };
@@ -108,7 +110,7 @@ impl FinalWork {
         // Each idle thread still reads one request, which must not be a requeued one. So feed it a
         // ping. When no thread is left, the ping goes unanswered, and this worker exits.
         std::thread::spawn(move || while mounter.ping().is_ok() {});
-        let deadline = Instant::now() + LAST_ANSWERS_TIMEOUT;
+        let deadline = Instant::now() + FUSE_DRAIN_TIMEOUT;
         while self.meter.stopped() < service_threads() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }

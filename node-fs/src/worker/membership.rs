@@ -5,8 +5,8 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
 
-use super::ending::LAST_REQUESTS_TIMEOUT;
-use super::{Turn, WorkerError, failed};
+use super::ending::SOCKET_DRAIN_TIMEOUT;
+use super::{StartKind, WorkerError, failed};
 use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
 use crate::memory::registry;
@@ -21,11 +21,11 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(super) async fn load_or_join(
     config: &NodeConfig,
     store: &IdentityStore,
-    turn: Turn,
+    start_kind: StartKind,
     plugins: &[UnixListener],
     reporter: &Reporter,
 ) -> Result<Membership, WorkerError> {
-    if let Some(membership) = stored_membership(config, store, turn)? {
+    if let Some(membership) = stored_membership(config, store, start_kind)? {
         return Ok(membership);
     }
     let copies = plugins
@@ -36,13 +36,16 @@ pub(super) async fn load_or_join(
     let mut engines = Servers::default();
     socket::refuse(&mut engines, copies, "the node has not joined a cluster yet");
     let membership = join(config, store, reporter).await;
-    let _late = tokio::time::timeout(LAST_REQUESTS_TIMEOUT, engines.finish()).await;
+    let _timed_out = tokio::time::timeout(SOCKET_DRAIN_TIMEOUT, engines.shut_down()).await;
     membership
 }
 
-pub(super) fn open_store(data_dir: &Path, turn: Turn) -> Result<IdentityStore, StoreError> {
+pub(super) fn open_store(
+    data_dir: &Path,
+    start_kind: StartKind,
+) -> Result<IdentityStore, StoreError> {
     match IdentityStore::open(data_dir) {
-        Err(error) if turn == Turn::Later => {
+        Err(error) if start_kind == StartKind::WorkerRestart => {
             tracing::warn!(%error, "continuing with the data folder as it is");
             Ok(IdentityStore::at(data_dir))
         }
@@ -77,17 +80,17 @@ pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
 fn stored_membership(
     config: &NodeConfig,
     store: &IdentityStore,
-    turn: Turn,
+    start_kind: StartKind,
 ) -> Result<Option<Membership>, WorkerError> {
     let Some(mut membership) = Membership::load(store)? else { return Ok(None) };
     if !config.join.is_empty() {
         membership.join.clone_from(&config.join);
     }
-    if config.kubernetes.is_some() && membership.check_age().is_err() {
+    if config.kubernetes.is_some() && membership.check_renewable().is_err() {
         return Ok(None);
     }
-    if turn == Turn::First {
-        membership.check_age()?;
+    if start_kind == StartKind::NodeStart {
+        membership.check_renewable()?;
     }
     Ok(Some(membership))
 }
@@ -102,7 +105,7 @@ async fn join(
         return Err(JoinError::NotJoined { identity: store.path().to_owned() }.into());
     };
     registry::renumber(&config.data_dir)?;
-    let membership = reporter.while_alive(join_with_retries(config, token, store)).await?;
+    let membership = reporter.with_heartbeat(join_with_retries(config, token, store)).await?;
     tracing::info!(node = %membership.node, cluster = %membership.cluster, "joined");
     Ok(membership)
 }
@@ -160,7 +163,8 @@ mod tests {
         store.save(&stored.identity, &stored.roots, &managers, &[]).unwrap();
 
         let config = NodeConfig { join: managers.to_vec(), ..NodeConfig::default() };
-        let membership = stored_membership(&config, &store, Turn::Later).unwrap().unwrap();
+        let membership =
+            stored_membership(&config, &store, StartKind::WorkerRestart).unwrap().unwrap();
         assert_eq!(membership.managers, managers);
         assert_eq!(silent.accept().unwrap_err().kind(), WouldBlock, "nobody called");
     }

@@ -99,7 +99,7 @@ impl ReadTracking {
             let process = callers.process_of(opened.tid);
             if opened.refused.is_none() {
                 readers.record_open(file, process.as_deref(), opened.container, &updater);
-                reads.opened(file.task, file.value);
+                reads.on_open(file.task, file.value);
             }
             audit.record(OpenAttempt {
                 at: now(),

@@ -3,11 +3,11 @@
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
-use super::ending::{FinalWork, end_on_signal};
+use super::ending::{Cleanup, exit_on_signal};
 use crate::cluster::agent::Agent;
 use crate::cluster::join::CertificateRenewal;
 use crate::config::NodeConfig;
-use crate::tasks::control::{ControlApi, NodeFacts, TaskControl};
+use crate::tasks::control::{ControlApi, NodeInfo, TaskControl};
 use crate::tasks::credentials;
 use crate::tasks::csi::CsiDriver;
 use crate::tasks::reload::Reloader;
@@ -15,15 +15,15 @@ use crate::tasks::servers::Servers;
 use crate::tasks::volumes::{Volumes, engines, socket};
 
 /// Everything except the threads that answer the kernel, which do not run on the runtime.
-pub(super) struct AsyncParts {
+pub(super) struct AsyncComponents {
     pub(super) agent: Agent,
     pub(super) renewal: CertificateRenewal,
     pub(super) tasks: Arc<TaskControl>,
-    pub(super) reloads: Arc<Reloader>,
-    pub(super) facts: NodeFacts,
+    pub(super) reloader: Arc<Reloader>,
+    pub(super) info: NodeInfo,
     pub(super) sockets: ListeningSockets,
     pub(super) config: NodeConfig,
-    pub(super) ends: FinalWork,
+    pub(super) cleanup: Cleanup,
 }
 
 /// The sockets that the supervisor holds.
@@ -33,17 +33,17 @@ pub(super) struct ListeningSockets {
     pub(super) plugins: Vec<UnixListener>,
 }
 
-impl AsyncParts {
+impl AsyncComponents {
     pub(super) fn start(self) -> std::io::Result<()> {
         let mut servers = Servers::default();
         let volumes =
             serve_volumes(&mut servers, &self.config, self.sockets.plugins, self.tasks.clone());
-        let is_first_worker = self.facts.worker_starts == 1;
+        let is_first_worker = self.info.worker_starts == 1;
         self.tasks.watch_all(is_first_worker);
-        self.reloads.run(self.tasks.restore_directories(is_first_worker, &self.config.mount))?;
+        self.reloader.run(self.tasks.restore_directories(is_first_worker, &self.config.mount))?;
         let updater = self.tasks.updater().clone();
         let tasks = self.tasks.clone();
-        tokio::spawn(self.ends.waiting.clone().run(updater, move || tasks.why_pending()));
+        tokio::spawn(self.cleanup.waiting.clone().run(updater, move || tasks.pending_reason()));
         let tasks = self.tasks.clone();
         let mount = self.config.mount.clone();
         servers.start(|shutdown| async move {
@@ -60,13 +60,19 @@ impl AsyncParts {
                 }
             });
         }
-        let control = ControlApi::new(self.tasks.clone(), self.facts);
+        let control = ControlApi::new(self.tasks.clone(), self.info);
         servers.start(|shutdown| async move {
             if let Err(error) = control.serve(self.sockets.control, shutdown).await {
                 tracing::error!(%error, "`keyhole run` and `keyhole task` do not work");
             }
         });
-        tokio::spawn(end_on_signal(servers, volumes, self.tasks, self.config.data_dir, self.ends));
+        tokio::spawn(exit_on_signal(
+            servers,
+            volumes,
+            self.tasks,
+            self.config.data_dir,
+            self.cleanup,
+        ));
         tokio::spawn(self.agent.run());
         tokio::spawn(self.renewal.run());
         Ok(())
@@ -90,10 +96,10 @@ fn serve_volumes(
             return None;
         }
     };
-    tokio::spawn(volumes.clone().end_unused());
+    tokio::spawn(volumes.clone().maintain());
     socket::serve(servers, sockets, volumes.clone());
     if let Some(plugin) = config.volume_plugin.clone() {
-        tokio::spawn(engines::introduce(plugin));
+        tokio::spawn(engines::announce_plugin(plugin));
     }
     Some(volumes)
 }

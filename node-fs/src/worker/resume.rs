@@ -10,7 +10,7 @@ use keyhole_secmem::SecretFd;
 use keyhole_view::readers::{Readers, ReadersChange};
 use keyhole_view::{MountFacts, View};
 
-use super::{Turn, WorkerError};
+use super::{StartKind, WorkerError};
 use crate::cluster::join::Membership;
 use crate::config::NodeConfig;
 use crate::kernel::cgroups::CgroupRoot;
@@ -28,7 +28,7 @@ use crate::serve::view_updater::{UpdaterHandle, UpdaterStart, ViewUpdater};
 /// What outlives a worker, in the memory of the supervisor.
 pub(super) struct InheritedMemory {
     pub(super) state: StateMemory,
-    pub(super) found: LoadedState,
+    pub(super) loaded: LoadedState,
     pub(super) values: File,
     pub(super) readers: File,
     pub(super) handles: HandleCounts,
@@ -51,30 +51,30 @@ pub(super) fn view(
     memory: InheritedMemory,
     config: &NodeConfig,
     membership: &Membership,
-    turn: Turn,
+    start_kind: StartKind,
     root: &CgroupRoot,
     callers: Arc<CallerResolver>,
 ) -> Result<ResumedView, WorkerError> {
-    let found = memory.found.unwrap_or_else(|error| {
+    let loaded = memory.loaded.unwrap_or_else(|error| {
         tracing::error!(%error, "starting without the state of the last worker");
         None
     });
     // Somebody may have removed the identity, so that the node joins another cluster.
-    let found =
-        found.filter(|saved| saved.node.is_empty() || saved.node == membership.node.as_str());
+    let loaded =
+        loaded.filter(|saved| saved.node.is_empty() || saved.node == membership.node.as_str());
     // Every worker removes the file, but only the first may trust it.
     let persisted = JournaledReaders::take_persisted(&config.data_dir, membership.node.as_str());
-    let persisted = if turn == Turn::First { persisted } else { None };
-    let registry = registry(&config.data_dir, found.as_ref(), root)?;
-    let mut saved = start_from(found, membership);
+    let persisted = if start_kind == StartKind::NodeStart { persisted } else { None };
+    let registry = registry(&config.data_dir, loaded.as_ref(), root)?;
+    let mut saved = start_from(loaded, membership);
     let readers = resume_readers(memory.readers, persisted, &saved, &registry);
     let older_than_mount =
         registry.iter().filter(|task| task.since <= saved.mounted).map(|task| task.id).collect();
     let worker_starts = saved.worker_starts;
     let held = saved.values.iter().map(|(key, extent)| (*key, *extent));
     let values = SealedValues::open_in(&memory.key, memory.values, held)?;
-    let facts = MountFacts { mounted: saved.mounted };
-    let view = View::resume(facts, std::mem::take(&mut saved.record));
+    let info = MountFacts { mounted: saved.mounted };
+    let view = View::resume(info, std::mem::take(&mut saved.record));
     let published = PublishedView::new(view, memory.handles, values);
     let (updater, handle) = ViewUpdater::resume(UpdaterStart {
         saved,
@@ -91,19 +91,19 @@ pub(super) fn view(
 /// If there is no such state, they are the stored tasks whose cgroup still exists.
 fn registry(
     data_dir: &Path,
-    found: Option<&SavedState>,
+    loaded: Option<&SavedState>,
     root: &CgroupRoot,
 ) -> Result<TaskRegistry, RegistryError> {
     let boot = boot_id()?;
-    match found {
+    match loaded {
         Some(saved) => Ok(TaskRegistry::resume(data_dir, boot, saved.registered.iter().cloned())),
         None => TaskRegistry::restore(data_dir, boot, root),
     }
 }
 
 /// The state from which this worker starts. `worker_starts` already counts this worker.
-fn start_from(found: Option<SavedState>, membership: &Membership) -> SavedState {
-    let mut saved = found.unwrap_or_default();
+fn start_from(loaded: Option<SavedState>, membership: &Membership) -> SavedState {
+    let mut saved = loaded.unwrap_or_default();
     saved.node = membership.node.to_string();
     if saved.mounted == Timestamp::default() {
         saved.mounted = now();

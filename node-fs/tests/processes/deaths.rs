@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::node::{Folder, Node, PATIENCE, abort, in_folder, is_alive, is_stopped, within};
+use crate::node::{Folder, Node, TIMEOUT, abort, count_mounts_at, is_alive, is_stopped, wait_for};
 use crate::served::content;
 
 const READERS: usize = 100;
@@ -48,7 +48,7 @@ impl Readers {
     /// Waits until all readers together have read the file `by` more times.
     fn advance(&self, by: u64) {
         let target = self.cycles.load(Ordering::Relaxed) + by;
-        within(PATIENCE, "readers advance", || {
+        wait_for(TIMEOUT, "readers advance", || {
             (self.cycles.load(Ordering::Relaxed) >= target).then_some(())
         });
     }
@@ -56,7 +56,7 @@ impl Readers {
     fn finish(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
-            within(PATIENCE, "a reader ends", || thread.is_finished().then_some(()));
+            wait_for(TIMEOUT, "a reader ends", || thread.is_finished().then_some(()));
             assert_eq!(thread.join().unwrap(), Ok(()), "a reader got an error");
         }
         self.cycles.load(Ordering::Relaxed)
@@ -80,7 +80,7 @@ fn read_in_pieces(path: &Path) -> io::Result<Vec<u8>> {
 fn read_within(path: &Path, limit: Duration) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
     let thread = std::thread::spawn(move || std::fs::read(path));
-    within(limit, "a read returns", || thread.is_finished().then_some(()));
+    wait_for(limit, "a read returns", || thread.is_finished().then_some(()));
     thread.join().unwrap()
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn sigterm_leaves_nothing_behind() {
         // The C library blocks all signals while it starts a thread. So `SigBlk`, the mask of
         // blocked signals, may not be 0 at first.
         let status = format!("/proc/{}/status", worker.as_raw_nonzero());
-        within(PATIENCE, "the worker blocks no signal", || {
+        wait_for(TIMEOUT, "the worker blocks no signal", || {
             let status = std::fs::read_to_string(&status).unwrap();
             status.contains("\nSigBlk:\t0000000000000000\n").then_some(())
         });
@@ -138,7 +138,7 @@ pub(crate) fn sigterm_leaves_nothing_behind() {
         assert!(folder.mounts().is_empty() && !folder.socket().exists() && !is_alive(worker));
         assert!(folder.path().join("mount").read_dir().unwrap().next().is_none());
         drop(open);
-        assert_eq!(node.rest(), Vec::<String>::new(), "one line, `ready`, and no more");
+        assert_eq!(node.remaining_lines(), Vec::<String>::new(), "one line, `ready`, and no more");
     }
 }
 
@@ -147,16 +147,16 @@ pub(crate) fn a_dead_supervisor_takes_its_worker_along_and_the_next_cleans_up() 
     let node = Node::start(&folder);
     let worker = node.worker(None);
     node.signal(Signal::KILL);
-    within(PATIENCE, "the worker ends too", || (!is_alive(worker)).then_some(()));
+    wait_for(TIMEOUT, "the worker ends too", || (!is_alive(worker)).then_some(()));
     drop(node);
     assert_eq!(folder.mounts().len(), 1, "a crash leaves its mount");
     // The dead worker had the last descriptor of `/dev/fuse`. While this descriptor is being
     // closed, a request may get ECONNABORTED. Every later request gets ENOTCONN.
-    let dead = || read_within(&folder.file("plain"), PATIENCE).unwrap_err().raw_os_error();
-    within(PATIENCE, "the mount to be dead", || (dead() == Some(libc::ENOTCONN)).then_some(()));
+    let dead = || read_within(&folder.file("plain"), TIMEOUT).unwrap_err().raw_os_error();
+    wait_for(TIMEOUT, "the mount to be dead", || (dead() == Some(libc::ENOTCONN)).then_some(()));
 
     let mut node = Node::start(&folder);
-    assert_eq!(in_folder(&folder.mounts(), &folder.path().join("mount")), 1);
+    assert_eq!(count_mounts_at(&folder.mounts(), &folder.path().join("mount")), 1);
     assert_eq!(std::fs::read(folder.file("plain")).unwrap(), content());
     node.signal(Signal::TERM);
     assert!(node.wait().success());
@@ -167,7 +167,7 @@ pub(crate) fn a_request_that_kills_workers_is_given_up() {
     let mut node = Node::start(&folder);
     let readers = Readers::start(&folder.file("plain"));
     readers.advance(10);
-    let error = read_within(&folder.file("poison"), PATIENCE).unwrap_err();
+    let error = read_within(&folder.file("poison"), TIMEOUT).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     readers.advance(100);
     readers.finish();
@@ -179,7 +179,7 @@ pub(crate) fn a_stuck_worker_is_replaced_and_its_callers_are_served() {
     let folder = Folder::new();
     let node = Node::start(&folder);
     let start = Instant::now();
-    assert_eq!(read_within(&folder.file("stuck"), PATIENCE).unwrap(), content());
+    assert_eq!(read_within(&folder.file("stuck"), TIMEOUT).unwrap(), content());
     assert!(start.elapsed() > Duration::from_secs(9), "{:?}", start.elapsed());
     drop(node);
 }
@@ -187,8 +187,8 @@ pub(crate) fn a_stuck_worker_is_replaced_and_its_callers_are_served() {
 pub(crate) fn a_worker_that_cannot_even_be_killed_is_replaced() {
     let folder = Folder::new();
     let mut node = Node::start(&folder);
-    assert!(read_within(&folder.file("jammed"), PATIENCE).is_err());
-    within(PATIENCE, "the next worker serves", || std::fs::read(folder.file("plain")).ok());
+    assert!(read_within(&folder.file("jammed"), TIMEOUT).is_err());
+    wait_for(TIMEOUT, "the next worker serves", || std::fs::read(folder.file("plain")).ok());
     node.signal(Signal::TERM);
     assert!(node.wait().success());
 }
@@ -202,8 +202,8 @@ pub(crate) fn a_stopped_worker_is_replaced() {
     std::thread::sleep(Duration::from_millis(1500));
     rustix::process::kill_process(worker, Signal::STOP).unwrap();
     // Wait until all threads have stopped. Otherwise one of them could still answer the read below.
-    within(PATIENCE, "each thread of it stops", || is_stopped(worker).then_some(()));
-    assert_eq!(read_within(&folder.file("plain"), PATIENCE).unwrap(), content());
+    wait_for(TIMEOUT, "each thread of it stops", || is_stopped(worker).then_some(()));
+    assert_eq!(read_within(&folder.file("plain"), TIMEOUT).unwrap(), content());
     assert_ne!(node.worker(None), worker);
     drop(node);
 }
@@ -213,7 +213,7 @@ pub(crate) fn a_worker_that_cannot_serve_ends_the_node_before_it_mounts() {
     let mut node = Node::launch(&folder, &serde_json::json!({ "mode": "hopeless" }));
     assert!(!node.wait().success());
     assert!(folder.mounts().is_empty() && !folder.socket().exists());
-    let [worker, supervisor] = &node.rest()[..] else { panic!("two lines") };
+    let [worker, supervisor] = &node.remaining_lines()[..] else { panic!("two lines") };
     assert_eq!(worker, "keyhole: the join token was refused");
     assert!(supervisor.contains("could not start"), "{supervisor}");
 }
@@ -224,12 +224,12 @@ pub(crate) fn an_aborted_connection_is_mounted_afresh() {
     let before = folder.mounts();
     let worker = node.worker(None);
     abort(before[0].minor);
-    within(PATIENCE, "another mount is there", || {
+    wait_for(TIMEOUT, "another mount is there", || {
         let now = folder.mounts();
         (now.len() == 1 && now[0].id != before[0].id).then_some(())
     });
     node.worker(Some(worker));
-    assert_eq!(read_within(&folder.file("plain"), PATIENCE).unwrap(), content());
+    assert_eq!(read_within(&folder.file("plain"), TIMEOUT).unwrap(), content());
     node.signal(Signal::TERM);
     assert!(node.wait().success());
     assert!(folder.mounts().is_empty());
@@ -264,11 +264,11 @@ pub(crate) fn a_second_node_is_refused_and_harms_nothing() {
         &["unshare", "--pid", "--mount", "--fork", "--mount-proc"],
     ];
     for by in namespaces {
-        let mut second = Node::launch_by(by, &folder, &serde_json::json!({ "mode": "plain" }));
+        let mut second = Node::launch_with(by, &folder, &serde_json::json!({ "mode": "plain" }));
         assert!(!second.wait().success());
-        let [line] = &second.rest()[..] else { panic!("one line") };
+        let [line] = &second.remaining_lines()[..] else { panic!("one line") };
         assert!(line.contains("another Keyhole node"), "{line}");
-        assert_eq!(read_within(&folder.file("plain"), PATIENCE).unwrap(), content());
+        assert_eq!(read_within(&folder.file("plain"), TIMEOUT).unwrap(), content());
         assert!(folder.socket().exists());
         assert_eq!(folder.mounts(), mounts);
     }

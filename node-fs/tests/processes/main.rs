@@ -16,7 +16,7 @@ mod views;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use keyhole_node_fs::process::supervisor::succession::{TRIAL, try_state};
+use keyhole_node_fs::process::supervisor::succession::{DRY_RUN_FLAG, try_state};
 
 type Test = (&'static str, fn());
 
@@ -79,12 +79,12 @@ fn main() -> ExitCode {
         tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     }
     match args.first().map(String::as_str) {
-        Some("supervise") if args.last().is_some_and(|last| last == TRIAL) => {
+        Some("supervise") if args.last().is_some_and(|last| last == DRY_RUN_FLAG) => {
             ExitCode::from(u8::from(try_state().is_err()))
         }
         Some("supervise") => node::supervise(PathBuf::from(&args[1]), &args[2]),
-        Some("worker") => served::work(args[1].parse().unwrap()),
-        Some("reader") => views::read_until_told(args[1].parse().unwrap()),
+        Some("worker") => served::run_worker(args[1].parse().unwrap()),
+        Some("reader") => views::read_until_eof(args[1].parse().unwrap()),
         _ => run_tests(&args),
     }
 }

@@ -12,7 +12,7 @@ use keyhole_node_fs::process::supervisor::{self, SupervisorConfig};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the supervisor of a node. This binary does so if its first argument is `supervise`.
 pub(crate) fn supervise(folder: PathBuf, app: &str) -> ExitCode {
@@ -102,11 +102,11 @@ impl Node {
     }
 
     pub(crate) fn launch(folder: &Folder, app: &serde_json::Value) -> Self {
-        Self::launch_by(&["env"], folder, app)
+        Self::launch_with(&["env"], folder, app)
     }
 
     /// As [`Self::launch`], by a command that starts another one, such as `unshare`.
-    pub(crate) fn launch_by(by: &[&str], folder: &Folder, app: &serde_json::Value) -> Self {
+    pub(crate) fn launch_with(by: &[&str], folder: &Folder, app: &serde_json::Value) -> Self {
         // People may give a path that leads through a link, such as /var/run.
         let link = folder.path().join("link");
         if !link.exists() {
@@ -126,14 +126,14 @@ impl Node {
     }
 
     /// The next line that the supervisor or its worker writes to standard error. The test fails if
-    /// no line comes within [`PATIENCE`].
+    /// no line comes within [`TIMEOUT`].
     pub(crate) fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).unwrap()
+        self.lines.recv_timeout(TIMEOUT).unwrap()
     }
 
     /// Waits until the supervisor has ended. Returns the lines that [`Self::line`] has not returned
     /// yet.
-    pub(crate) fn rest(self) -> Vec<String> {
+    pub(crate) fn remaining_lines(self) -> Vec<String> {
         self.lines.iter().collect()
     }
 
@@ -142,13 +142,13 @@ impl Node {
     }
 
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        within(PATIENCE, "the supervisor ends", || self.child.try_wait().unwrap())
+        wait_for(TIMEOUT, "the supervisor ends", || self.child.try_wait().unwrap())
     }
 
     /// Waits until a worker other than `not` runs. Returns the pid of this worker.
     pub(crate) fn worker(&self, not: Option<Pid>) -> Pid {
         let pid = self.child.id();
-        within(PATIENCE, "a worker is there", || {
+        wait_for(TIMEOUT, "a worker is there", || {
             let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
             let first = children.unwrap().split_whitespace().next()?.parse().ok();
             first.and_then(Pid::from_raw).filter(|found| Some(*found) != not)
@@ -174,11 +174,11 @@ fn follow(stderr: ChildStderr) -> Receiver<String> {
     lines
 }
 
-/// Calls `ask` until it returns a value. The test fails if that takes longer than `limit`.
-pub(crate) fn within<T>(limit: Duration, what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
+/// Calls `poll` until it returns a value. The test fails if that takes longer than `limit`.
+pub(crate) fn wait_for<T>(limit: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + limit;
     loop {
-        if let Some(answer) = ask() {
+        if let Some(answer) = poll() {
             return answer;
         }
         assert!(Instant::now() < deadline, "not within {limit:?}: {what}");
@@ -200,6 +200,6 @@ pub(crate) fn is_stopped(pid: Pid) -> bool {
     })
 }
 
-pub(crate) fn in_folder(entries: &[MountEntry], at: &Path) -> usize {
+pub(crate) fn count_mounts_at(entries: &[MountEntry], at: &Path) -> usize {
     entries.iter().filter(|entry| entry.mount_point == at).count()
 }

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 /// The secrets that the worker must show. Each key of `tasks` is the id of a task's cgroup. Its
 /// value is the version of the task's secret.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Show {
+pub(crate) struct Scenario {
     pub(crate) tasks: BTreeMap<u64, u64>,
     pub(crate) identity: IdentitySource,
 }
@@ -40,14 +40,14 @@ pub(crate) fn value(cgroup: u64, version: u64) -> Vec<u8> {
     format!("task {cgroup} version {version}\n").repeat(500).into_bytes()
 }
 
-/// Runs the worker in tests that pass a [`Show`] in the supervisor's settings.
+/// Runs the worker in tests that pass a [`Scenario`] in the supervisor's settings.
 pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
     harden::install_panic_hook();
     harden::forbid_dumps().unwrap();
-    let show: Show = serde_json::from_value(inheritance.app["show"].clone()).unwrap();
+    let scenario: Scenario = serde_json::from_value(inheritance.app["show"].clone()).unwrap();
     let root = Arc::new(CgroupRoot::find().unwrap());
-    let callers = CallerResolver::new(root.clone(), show.identity);
-    assert_eq!(callers.source(), show.identity);
+    let callers = CallerResolver::new(root.clone(), scenario.identity);
+    assert_eq!(callers.source(), scenario.identity);
     let callers = Arc::new(callers);
     let values = SealedValues::open_in(&inheritance.key, inheritance.values, []).unwrap();
     let view = View::empty(MountFacts { mounted: Timestamp(1) });
@@ -72,17 +72,17 @@ pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
     let mut state = &inheritance.state;
     std::io::Seek::rewind(&mut state).unwrap();
     std::io::Read::read_to_string(&mut state, &mut text).unwrap();
-    let show = serde_json::from_str(&text).unwrap_or(show);
-    publish(&published_view, &callers, &show);
+    let scenario = serde_json::from_str(&text).unwrap_or(scenario);
+    publish(&published_view, &callers, &scenario);
     let reporter = Arc::new(inheritance.reporter);
     let listener = inheritance.listener;
     let state = inheritance.state;
     std::thread::spawn(move || {
-        obey(&listener, |show| {
-            let text = serde_json::to_string(show).unwrap();
+        serve_control(&listener, |scenario| {
+            let text = serde_json::to_string(scenario).unwrap();
             std::os::unix::fs::FileExt::write_all_at(&state, text.as_bytes(), 0).unwrap();
             state.set_len(text.len() as u64).unwrap();
-            publish(&published_view, &callers, show);
+            publish(&published_view, &callers, scenario);
         })
     });
     reporter.ready().unwrap();
@@ -91,8 +91,8 @@ pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Reads a [`Show`] from each connection, publishes it, and then answers.
-fn obey(listener: &UnixListener, publish: impl Fn(&Show)) {
+/// Reads a [`Scenario`] from each connection, publishes it, and then answers.
+fn serve_control(listener: &UnixListener, publish: impl Fn(&Scenario)) {
     for connection in listener.incoming() {
         let mut connection = connection.unwrap();
         let mut line = String::new();
@@ -102,17 +102,18 @@ fn obey(listener: &UnixListener, publish: impl Fn(&Show)) {
     }
 }
 
-fn publish(published_view: &PublishedView, callers: &CallerResolver, show: &Show) {
+fn publish(published_view: &PublishedView, callers: &CallerResolver, scenario: &Scenario) {
     let tasks: Vec<AssignedTask> =
-        show.tasks.iter().map(|(cgroup, version)| assigned(*cgroup, *version)).collect();
-    for (cgroup, version) in &show.tasks {
+        scenario.tasks.iter().map(|(cgroup, version)| assigned(*cgroup, *version)).collect();
+    for (cgroup, version) in &scenario.tasks {
         for grant in assigned(*cgroup, *version).grants.iter() {
             let bytes = SecretBytes::copy_from(&mut value(*cgroup, *version)).unwrap();
             let shown = ShownValue { incarnation: 1, key: grant.value };
             published_view.values().insert(shown, bytes).unwrap();
         }
     }
-    callers.register(show.tasks.keys().map(|cgroup| (CgroupId(*cgroup), task(*cgroup))).collect());
+    callers
+        .register(scenario.tasks.keys().map(|cgroup| (CgroupId(*cgroup), task(*cgroup))).collect());
     let live: BTreeSet<TaskId> = tasks.iter().map(|task| task.id).collect();
     let assignment = Assignment { revision: Revision { incarnation: 1, index: 1 }, tasks };
     published_view.publish(&assignment, &live, Timestamp(2_000_000_000));

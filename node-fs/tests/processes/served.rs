@@ -31,18 +31,18 @@ const JAMMED: u64 = 5;
 
 /// Runs the worker of a node. This binary does so if its first argument is `worker`. From the
 /// descriptor `manifest`, the worker reads what it inherits from the supervisor.
-pub(crate) fn work(manifest: i32) -> ExitCode {
+pub(crate) fn run_worker(manifest: i32) -> ExitCode {
     let inheritance = WorkerInheritance::receive(manifest).unwrap();
     if !inheritance.app["show"].is_null() {
         return crate::secrets::serve(inheritance);
     }
     if inheritance.app["mode"] == "hopeless" {
         eprintln!("keyhole: the join token was refused");
-        return ExitCode::from(supervisor::EXIT_HOPELESS);
+        return ExitCode::from(supervisor::EXIT_FATAL);
     }
     let meter = Arc::new(RequestMeter::default());
     let notifier = Arc::new(OnceLock::new());
-    let served = Served {
+    let served = TestFilesystem {
         content: content(),
         resend_counts: inheritance.resend_counts,
         meter: meter.clone(),
@@ -58,14 +58,14 @@ pub(crate) fn work(manifest: i32) -> ExitCode {
     ExitCode::from(supervisor::EXIT_CONNECTION_LOST)
 }
 
-struct Served {
+struct TestFilesystem {
     content: Vec<u8>,
     resend_counts: ResendCounts,
     meter: Arc<RequestMeter>,
     notifier: Arc<OnceLock<Notifier>>,
 }
 
-impl Served {
+impl TestFilesystem {
     fn attributes(&self, ino: u64) -> FileAttr {
         let directory = ino == 1;
         FileAttr {
@@ -88,7 +88,7 @@ impl Served {
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for TestFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS).unwrap();
         Ok(())

@@ -12,7 +12,7 @@ use keyhole_node_fs::serve::caller::IdentitySource;
 use rustix::process::Signal;
 
 use crate::node::{Folder, Node};
-use crate::secrets::{Show, value};
+use crate::secrets::{Scenario, value};
 
 /// Cgroups that are made for a test and removed at its end.
 struct Cgroups {
@@ -49,7 +49,7 @@ impl Drop for Cgroups {
 struct Fixture {
     folder: Folder,
     node: Node,
-    show: Show,
+    scenario: Scenario,
     one: OwnedCgroup,
     two: OwnedCgroup,
     // A cgroup can be removed only when no process is left in it. So this must be the last field,
@@ -63,16 +63,16 @@ impl Fixture {
         let one = cgroups.create("one");
         let two = cgroups.create("two");
         let tasks = [(one.id().0, 1), (two.id().0, 1)].into();
-        let show = Show { tasks, identity };
+        let scenario = Scenario { tasks, identity };
         let folder = Folder::new();
-        let node = Node::start_with(&folder, &serde_json::json!({ "show": show }));
-        Self { folder, node, show, one, two, cgroups }
+        let node = Node::start_with(&folder, &serde_json::json!({ "show": scenario }));
+        Self { folder, node, scenario, one, two, cgroups }
     }
 
-    fn publish(&mut self, change: impl FnOnce(&mut Show)) {
-        change(&mut self.show);
+    fn publish(&mut self, change: impl FnOnce(&mut Scenario)) {
+        change(&mut self.scenario);
         let mut socket = UnixStream::connect(self.folder.socket()).unwrap();
-        writeln!(socket, "{}", serde_json::to_string(&self.show).unwrap()).unwrap();
+        writeln!(socket, "{}", serde_json::to_string(&self.scenario).unwrap()).unwrap();
         let mut answer = String::new();
         socket.read_to_string(&mut answer).unwrap();
         assert_eq!(answer, "published\n");
@@ -181,14 +181,14 @@ pub(crate) fn an_open_file_keeps_its_version_until_it_is_revoked() {
     let mut lines = BufReader::new(reader.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().unwrap(), format!("task {one} version 1"));
 
-    fixture.publish(|show| *show.tasks.get_mut(&one).unwrap() = 2);
+    fixture.publish(|scenario| *scenario.tasks.get_mut(&one).unwrap() = 2);
     writeln!(input, "go").unwrap();
     assert_eq!(lines.next().unwrap(), format!("task {one} version 1"), "as it was opened");
     assert_eq!(lines.next().unwrap(), "0", "no name means it any more");
     assert_eq!(lines.next().unwrap(), format!("task {one} version 2"), "the next open");
 
-    fixture.publish(|show| {
-        show.tasks.remove(&one);
+    fixture.publish(|scenario| {
+        scenario.tasks.remove(&one);
     });
     writeln!(input, "go").unwrap();
     let refused = lines.next().unwrap();
@@ -214,7 +214,8 @@ pub(crate) fn rotation_is_never_seen_torn_mixed_or_late() {
     while Instant::now() < deadline {
         for _ in 0..20 {
             version += 1;
-            fixture.publish(|show| show.tasks.values_mut().for_each(|shown| *shown = version));
+            fixture
+                .publish(|scenario| scenario.tasks.values_mut().for_each(|shown| *shown = version));
             std::thread::sleep(Duration::from_millis(2));
         }
         // After `publish` has returned, the next open must give the new version.
@@ -239,7 +240,7 @@ fn reader(fixture: &Fixture, cgroup: &OwnedCgroup) -> Child {
 
 /// Reads the file `password` again and again until standard input ends. Then prints how often it
 /// has read the file. This binary calls the function if its first argument is `reader`.
-pub(crate) fn read_until_told(cgroup: u64) -> ExitCode {
+pub(crate) fn read_until_eof(cgroup: u64) -> ExitCode {
     let stdin_closed = std::thread::spawn(|| std::io::stdin().read(&mut [0]).unwrap());
     let mut cycles = 0_u64;
     let mut last = 0;
@@ -260,7 +261,7 @@ pub(crate) fn read_until_told(cgroup: u64) -> ExitCode {
 pub(crate) fn tasks_keep_their_secrets_through_the_workers_death() {
     let mut fixture = Fixture::new(IdentitySource::Auto);
     let one = fixture.one.id().0;
-    fixture.publish(|show| *show.tasks.get_mut(&one).unwrap() = 5);
+    fixture.publish(|scenario| *scenario.tasks.get_mut(&one).unwrap() = 5);
     let mut reader = reader(&fixture, &fixture.one);
     let mut worker = fixture.node.worker(None);
     for _ in 0..5 {

@@ -27,7 +27,7 @@ pub enum StreamError {
     #[error(
         "the manager offers revision {offered}, but this node has already seen {seen}: it accepts no older revision"
     )]
-    WentBack { offered: Revision, seen: Revision },
+    OlderRevision { offered: Revision, seen: Revision },
     #[error("the manager sent a part of revision {found} within the change to {expected}")]
     Mixed { found: Revision, expected: Revision },
     #[error("the stream's key {0}")]
@@ -61,7 +61,7 @@ pub fn follow(
     values: &SealedValues,
 ) -> Result<(), StreamError> {
     let mut assembly = ChangeAssembly::new(keys, info, Revision::default(), Arc::default());
-    chunks.into_iter().try_for_each(|chunk| assembly.take(chunk, values).map(drop))
+    chunks.into_iter().try_for_each(|chunk| assembly.push(chunk, values).map(drop))
 }
 
 /// Builds complete changes from the parts of one stream.
@@ -101,7 +101,7 @@ impl ChangeAssembly {
     }
 
     /// Adds the next chunk. Returns the change if this chunk completes it.
-    pub(super) fn take(
+    pub(super) fn push(
         &mut self,
         chunk: v1::AssignmentPart,
         values: &SealedValues,
@@ -177,7 +177,7 @@ impl ChangeAssembly {
             };
         }
         if !results_in.may_follow(self.seen) {
-            return Err(StreamError::WentBack { offered: results_in, seen: self.seen });
+            return Err(StreamError::OlderRevision { offered: results_in, seen: self.seen });
         }
         let delta = AssignmentDelta { applies_to, results_in, ..AssignmentDelta::default() };
         Ok(Partial { delta, values: BTreeMap::new(), revoked: Vec::new() })

@@ -44,7 +44,7 @@ pub(super) fn next<'a>(known: &'a [String], last: Option<&str>) -> Option<&'a St
 }
 
 /// The managers that the node prefers to the manager at the address `current`, best first.
-pub(super) fn better<'a>(known: &'a [String], current: &str) -> &'a [String] {
+pub(super) fn preferred<'a>(known: &'a [String], current: &str) -> &'a [String] {
     let at = known.iter().position(|addr| addr == current);
     known.get(..at.unwrap_or(known.len())).unwrap_or(known)
 }
@@ -61,15 +61,15 @@ pub(super) struct SilenceLimits {
 impl SilenceLimits {
     /// Must be called when a stream with `manager` has ended, or when it could not be opened.
     /// `lasted` is the time since the node called the manager.
-    pub(super) fn ended(&mut self, manager: &str, lasted: Duration) {
+    pub(super) fn on_stream_closed(&mut self, manager: &str, lasted: Duration) {
         let longer = (self.silence(manager) * 2).min(MAX_SILENCE_TIMEOUT);
         self.silence.insert(manager.to_owned(), longer);
-        self.lasts(manager, lasted);
+        self.on_stream_alive(manager, lasted);
     }
 
     /// Must be called while a stream with `manager` is open. `lasted` is the time since the stream
     /// was opened. When this time reaches [`STABLE_STREAM_DELAY`], the manager has the limit [`QUICK_SILENCE_TIMEOUT`] again.
-    pub(super) fn lasts(&mut self, manager: &str, lasted: Duration) {
+    pub(super) fn on_stream_alive(&mut self, manager: &str, lasted: Duration) {
         if lasted >= STABLE_STREAM_DELAY {
             self.silence.remove(manager);
         }
@@ -141,30 +141,34 @@ mod tests {
     #[test]
     fn a_node_prefers_the_managers_before_its_own() {
         let known = ["a:1", "b:1", "c:1"].map(str::to_owned);
-        assert_eq!(better(&known, "a:1"), &known[..0]);
-        assert_eq!(better(&known, "c:1"), &known[..2]);
-        assert_eq!(better(&known, "gone:1"), &known[..], "one that is no manager any more");
+        assert_eq!(preferred(&known, "a:1"), &known[..0]);
+        assert_eq!(preferred(&known, "c:1"), &known[..2]);
+        assert_eq!(preferred(&known, "gone:1"), &known[..], "one that is no manager any more");
     }
 
     #[test]
     fn the_silence_limit_doubles_after_each_short_stream() {
-        let mut hearing = SilenceLimits::default();
-        let timeouts = hearing.timeouts("a:1", 3);
+        let mut silence_limits = SilenceLimits::default();
+        let timeouts = silence_limits.timeouts("a:1", 3);
         assert!(timeouts.ask + timeouts.answer <= Duration::from_millis(800));
-        assert_eq!(hearing.timeouts("a:1", 1).answer, MAX_SILENCE_TIMEOUT, "there is no other");
+        assert_eq!(
+            silence_limits.timeouts("a:1", 1).answer,
+            MAX_SILENCE_TIMEOUT,
+            "there is no other"
+        );
         for wanted in [1_000, 2_000, 4_000, 5_000, 5_000] {
-            hearing.ended("a:1", Duration::from_secs(59));
-            let timeouts = hearing.timeouts("a:1", 3);
+            silence_limits.on_stream_closed("a:1", Duration::from_secs(59));
+            let timeouts = silence_limits.timeouts("a:1", 3);
             assert_eq!(timeouts.answer, Duration::from_millis(wanted));
             assert!(timeouts.connect <= MAX_SILENCE_TIMEOUT);
         }
-        hearing.lasts("a:1", Duration::from_secs(59));
-        assert_eq!(hearing.timeouts("a:1", 2).answer, MAX_SILENCE_TIMEOUT);
-        hearing.lasts("a:1", STABLE_STREAM_DELAY);
-        assert_eq!(hearing.timeouts("a:1", 2).answer, QUICK_SILENCE_TIMEOUT);
-        hearing.ended("a:1", STABLE_STREAM_DELAY);
+        silence_limits.on_stream_alive("a:1", Duration::from_secs(59));
+        assert_eq!(silence_limits.timeouts("a:1", 2).answer, MAX_SILENCE_TIMEOUT);
+        silence_limits.on_stream_alive("a:1", STABLE_STREAM_DELAY);
+        assert_eq!(silence_limits.timeouts("a:1", 2).answer, QUICK_SILENCE_TIMEOUT);
+        silence_limits.on_stream_closed("a:1", STABLE_STREAM_DELAY);
         assert_eq!(
-            hearing.timeouts("a:1", 2).answer,
+            silence_limits.timeouts("a:1", 2).answer,
             QUICK_SILENCE_TIMEOUT,
             "it was lost, but had lasted"
         );
@@ -172,12 +176,12 @@ mod tests {
 
     #[test]
     fn each_manager_has_its_own_silence_limit() {
-        let mut hearing = SilenceLimits::default();
-        hearing.ended("a:1", Duration::from_secs(3));
-        assert_eq!(hearing.timeouts("b:1", 3).answer, QUICK_SILENCE_TIMEOUT);
-        hearing.ended("b:1", Duration::from_secs(3));
-        hearing.lasts("c:1", STABLE_STREAM_DELAY);
-        let slower = ["a:1", "b:1"].map(|addr| hearing.timeouts(addr, 3).answer);
+        let mut silence_limits = SilenceLimits::default();
+        silence_limits.on_stream_closed("a:1", Duration::from_secs(3));
+        assert_eq!(silence_limits.timeouts("b:1", 3).answer, QUICK_SILENCE_TIMEOUT);
+        silence_limits.on_stream_closed("b:1", Duration::from_secs(3));
+        silence_limits.on_stream_alive("c:1", STABLE_STREAM_DELAY);
+        let slower = ["a:1", "b:1"].map(|addr| silence_limits.timeouts(addr, 3).answer);
         assert_eq!(slower, [QUICK_SILENCE_TIMEOUT * 2; 2], "each until a stream with it lasts");
     }
 }

@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::assembly::ChangeAssembly;
-use super::task_calls::{CallAnswer, CallOutcome, TaskCall, claimed_in};
+use super::task_calls::{CallOutcome, CallResult, TaskCall, claimed_in};
 use super::{Agent, AgentError, AgentStatus, addresses, choice};
 use crate::cluster::join::Membership;
 use crate::serve::audit::DailyReads;
@@ -85,7 +85,7 @@ struct Link {
 
 /// The result of a call that the node made while it was reading the stream.
 enum FinishedCall {
-    TaskCall(CallAnswer),
+    TaskCall(CallResult),
     /// A report of the revision that the node shows. The fields are the number of the stream and
     /// the reported revision. The revision is `None` if the report failed.
     Reported(u64, Option<Revision>),
@@ -106,7 +106,7 @@ impl Agent {
         let mut current_addr = addr.to_owned();
         let mut served = false;
         let Err(error) = self.run_session(&mut current_addr, &mut served).await;
-        self.task_calls.recall();
+        self.task_calls.reset_in_flight();
         self.held = None;
         (current_addr, served, error)
     }
@@ -136,7 +136,7 @@ impl Agent {
         loop {
             current_addr.clone_from(&link.addr);
             self.spawn_task_calls(&link.client, &mut work);
-            let known = *self.audit_known.borrow();
+            let known = *self.confirmed_head.borrow();
             tokio::select! {
                 chunk = link.chunks.message() => match chunk {
                     Ok(Some(v1::AssignmentPart { question: Some(question), .. })) => {
@@ -148,12 +148,12 @@ impl Agent {
                     Ok(Some(chunk)) => *served |= self.on_chunk(&mut link, chunk)?,
                     result => return Err(closed_error(&link.addr, result)),
                 },
-                request = self.requests.recv() => self.task_calls.take(request.ok_or(UpdaterGone)?),
+                request = self.requests.recv() => self.task_calls.enqueue(request.ok_or(UpdaterGone)?),
                 shown = updater.next_revision(reported), if *served && !reporting => {
                     reporting = true;
                     work.spawn(report(link.client.clone(), stream, shown?));
                 }
-                Ok(last) = unconfirmed_head(&mut self.audited, known), if *served && !reporting_audit => {
+                Ok(last) = unconfirmed_head(&mut self.audit_head, known), if *served && !reporting_audit => {
                     reporting_audit = true;
                     work.spawn(report_audit(link.client.clone(), updater.revision(), last));
                 }
@@ -173,7 +173,7 @@ impl Agent {
                     Ok(FinishedCall::Audited(known)) => {
                         reporting_audit = false;
                         if let Some(known) = known {
-                            self.audit_known.send_replace(known);
+                            self.confirmed_head.send_replace(known);
                         }
                     }
                     Ok(FinishedCall::ReadsReported) => reporting_reads = false,
@@ -207,9 +207,9 @@ impl Agent {
                 }
                 () = &mut failback => {
                     failback.set(sleep(failback_delay()));
-                    let better = self.better(&link);
-                    if !is_connecting && *served && !better.is_empty() {
-                        let connector = self.connector(better);
+                    let preferred = self.preferred(&link);
+                    if !is_connecting && *served && !preferred.is_empty() {
+                        let connector = self.connector(preferred);
                         work.spawn(async { FinishedCall::Connected(Box::new(connector.run().await)) });
                         is_connecting = true;
                     }
@@ -228,26 +228,26 @@ impl Agent {
 
     /// The managers that the node prefers to the manager of `link`. The manager of `link` is also
     /// in the list if a new connection to it would have shorter timeouts.
-    fn better(&mut self, link: &Link) -> Vec<String> {
-        self.hearing.lasts(&link.addr, link.since.elapsed());
+    fn preferred(&mut self, link: &Link) -> Vec<String> {
+        self.silence_limits.on_stream_alive(&link.addr, link.since.elapsed());
         let known = self.managers.borrow();
-        let mut better = choice::better(&known, &link.addr).to_vec();
-        if self.hearing.timeouts(&link.addr, known.len()).answer < link.timeouts.answer {
-            better.push(link.addr.clone());
+        let mut preferred = choice::preferred(&known, &link.addr).to_vec();
+        if self.silence_limits.timeouts(&link.addr, known.len()).answer < link.timeouts.answer {
+            preferred.push(link.addr.clone());
         }
-        better
+        preferred
     }
 
-    fn connector(&self, addrs: Vec<String>) -> Call {
+    fn connector(&self, addrs: Vec<String>) -> Connector {
         let managers = self.managers.borrow().len();
         let addrs = addrs
             .into_iter()
             .map(|addr| {
-                let timeouts = self.hearing.timeouts(&addr, managers);
+                let timeouts = self.silence_limits.timeouts(&addr, managers);
                 (addr, timeouts)
             })
             .collect();
-        Call { addrs, membership: self.membership.clone() }
+        Connector { addrs, membership: self.membership.clone() }
     }
 
     /// Opens a stream on a connection. After a success, the manager knows which tasks are live on this
@@ -305,13 +305,13 @@ impl Agent {
             });
         }
         if !chunk.hostname.is_empty() && chunk.hostname != self.hostname {
-            let renamed = format!(
+            let hostname_warning = format!(
                 "this machine is called {}, but the cluster and its constraints still know it as {}; to change \
                  that, join it again",
                 self.hostname, chunk.hostname
             );
-            tracing::warn!("{renamed}");
-            self.status.send_modify(|status| status.renamed = Some(renamed));
+            tracing::warn!("{hostname_warning}");
+            self.status.send_modify(|status| status.hostname_warning = Some(hostname_warning));
         }
         if !chunk.ca.is_empty() {
             self.ca.send_replace(chunk.ca.to_vec());
@@ -323,11 +323,11 @@ impl Agent {
         self.update_cluster_info(&chunk);
         let change = link
             .assembly
-            .take(chunk, self.updater.published_view().values())
+            .push(chunk, self.updater.published_view().values())
             .map_err(|source| AgentError::Stream { addr: link.addr.clone(), source })?;
         let Some(change) = change else { return Ok(false) };
         self.seen = change.assignment.revision;
-        let lost = self.task_calls.compare(&change.assignment, &self.updater.tasks());
+        let lost = self.task_calls.reconcile(&change.assignment, &self.updater.tasks());
         for task in lost {
             self.drop_task(task, "the managers no longer have the task".to_owned());
         }
@@ -349,7 +349,7 @@ impl Agent {
         let shown = self.updater.revision().incarnation;
         let next = change.assignment.revision;
         let is_restored = shown != 0 && shown != next.incarnation;
-        if is_restored && self.task_calls.misses_some() && since.elapsed() < HOLD_TIMEOUT {
+        if is_restored && self.task_calls.is_reclaiming() && since.elapsed() < HOLD_TIMEOUT {
             self.held = Some((since, change));
             return Ok(false);
         }
@@ -381,8 +381,8 @@ impl Agent {
         });
     }
 
-    fn on_call_result(&mut self, answer: CallAnswer) {
-        if let Some((task, reason)) = self.task_calls.answered(answer) {
+    fn on_call_result(&mut self, answer: CallResult) {
+        if let Some((task, reason)) = self.task_calls.complete(answer) {
             self.drop_task(task, reason);
         }
     }
@@ -396,7 +396,7 @@ impl Agent {
 
     /// Starts all calls in `task_calls` that have to be made now.
     fn spawn_task_calls(&mut self, client: &Client, work: &mut JoinSet<FinishedCall>) {
-        for task_call in self.task_calls.due() {
+        for task_call in self.task_calls.take_due() {
             work.spawn(run_task_call(
                 client.clone(),
                 self.updater.clone(),
@@ -438,12 +438,12 @@ fn failback_delay() -> Duration {
 }
 
 /// An attempt to connect to a manager, with the addresses to try.
-struct Call {
+struct Connector {
     addrs: Vec<(String, Timeouts)>,
     membership: Membership,
 }
 
-impl Call {
+impl Connector {
     /// Connects to the first manager that answers.
     async fn run(self) -> Result<ConnectedManager, AgentError> {
         let mut last_error = AgentError::NoManagers;
@@ -497,7 +497,9 @@ fn status_error(addr: &str, status: &Status) -> AgentError {
     let addr = addr.to_owned();
     let message = format!("{} ({})", status.message(), status.code());
     match status.code() {
-        Code::AlreadyExists => AgentError::Copy { addr, message: status.message().to_owned() },
+        Code::AlreadyExists => {
+            AgentError::DuplicateIdentity { addr, message: status.message().to_owned() }
+        }
         Code::PermissionDenied => AgentError::Removed { addr, message },
         _ => AgentError::Status { addr, message },
     }
@@ -519,10 +521,10 @@ async fn report(mut client: Client, stream: u64, revision: Revision) -> Finished
 
 /// Waits until the head of the audit log differs from `known`, which a manager has confirmed.
 async fn unconfirmed_head(
-    audited: &mut watch::Receiver<ChainHead>,
+    audit_head: &mut watch::Receiver<ChainHead>,
     known: ChainHead,
 ) -> Result<ChainHead, RecvError> {
-    audited.wait_for(|last| *last != known).await.map(|last| *last)
+    audit_head.wait_for(|last| *last != known).await.map(|last| *last)
 }
 
 /// Reports the head of the audit log. Older managers ignore it.
@@ -565,14 +567,14 @@ async fn run_task_call(
     let answer = match task_call {
         TaskCall::Claim(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.claim_task(request)).await;
-            let undecided = match &call {
+            let claim_error = match &call {
                 Ok(Err(error)) if error.code() == Code::Unavailable => {
                     Some(error.message().to_owned())
                 }
                 _ => None,
             };
             status.send_if_modified(|status| {
-                std::mem::replace(&mut status.undecided, undecided) != status.undecided
+                std::mem::replace(&mut status.claim_error, claim_error) != status.claim_error
             });
             let outcome = call_outcome(call, |reply| {
                 if let Ok(service) = reply.service_id.parse() {
@@ -580,16 +582,16 @@ async fn run_task_call(
                 }
                 claim_outcome(&reply)
             });
-            CallAnswer::Claim(task, outcome)
+            CallResult::Claim(task, outcome)
         }
         TaskCall::End(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.end_task(request)).await;
-            CallAnswer::End(task, call_outcome(call, |_| CallOutcome::Done(())))
+            CallResult::End(task, call_outcome(call, |_| CallOutcome::Done(())))
         }
     };
     if matches!(
         answer,
-        CallAnswer::Claim(_, CallOutcome::Lost) | CallAnswer::End(_, CallOutcome::Lost)
+        CallResult::Claim(_, CallOutcome::Lost) | CallResult::End(_, CallOutcome::Lost)
     ) {
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -42,7 +42,7 @@ pub(super) enum TaskCall {
 
 /// A call that was made, with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum CallAnswer {
+pub(super) enum CallResult {
     Claim(TaskId, CallOutcome<Revision>),
     End(TaskId, CallOutcome<()>),
 }
@@ -105,7 +105,7 @@ impl PendingTaskCalls {
     }
 
     /// Adds a claim or an end.
-    pub(super) fn take(&mut self, request: Request) {
+    pub(super) fn enqueue(&mut self, request: Request) {
         match request {
             Request::Token { task, token } => drop(self.tokens.insert(task, token)),
             Request::Restarting { service, task: Some(task) } => {
@@ -144,13 +144,13 @@ impl PendingTaskCalls {
 
     /// The session that sent the calls has ended. So all calls without an answer have to be sent
     /// again.
-    pub(super) fn recall(&mut self) {
+    pub(super) fn reset_in_flight(&mut self) {
         self.claims.values_mut().for_each(|claim| claim.in_flight = false);
         self.ends.values_mut().for_each(|end| end.in_flight = false);
     }
 
     /// Returns the calls that have to be made now. From this moment on, these calls count as sent.
-    pub(super) fn due(&mut self) -> Vec<TaskCall> {
+    pub(super) fn take_due(&mut self) -> Vec<TaskCall> {
         let mut due = Vec::new();
         // Drop a claim if its caller does not wait for the answer any more. Such a caller also ends
         // the task.
@@ -189,33 +189,33 @@ impl PendingTaskCalls {
 
     /// Handles the result of a call. If the managers have lost a task and refuse to accept it
     /// again, the task has to end, so it is returned with their reason.
-    pub(super) fn answered(&mut self, answer: CallAnswer) -> Option<(TaskId, String)> {
+    pub(super) fn complete(&mut self, answer: CallResult) -> Option<(TaskId, String)> {
         match answer {
-            CallAnswer::Claim(task, CallOutcome::Lost) => {
+            CallResult::Claim(task, CallOutcome::Lost) => {
                 if let Some(claim) = self.claims.get_mut(&task) {
                     claim.in_flight = false;
                 }
                 None
             }
-            CallAnswer::Claim(task, CallOutcome::Done(revision)) => {
+            CallResult::Claim(task, CallOutcome::Done(revision)) => {
                 let claim = self.claims.remove(&task)?;
                 self.claimed.insert(task, revision);
                 answer_claim(claim, Ok(()));
                 None
             }
-            CallAnswer::Claim(task, CallOutcome::Refused(reason)) => {
+            CallResult::Claim(task, CallOutcome::Refused(reason)) => {
                 self.refused(task, ClaimError::Refused(reason.clone()))?.then_some((task, reason))
             }
-            CallAnswer::Claim(task, CallOutcome::NotFound(reason)) => self
+            CallResult::Claim(task, CallOutcome::NotFound(reason)) => self
                 .refused(task, ClaimError::UnknownService(reason))?
                 .then(|| (task, NO_SERVICE.to_owned())),
-            CallAnswer::End(task, CallOutcome::Lost) => {
+            CallResult::End(task, CallOutcome::Lost) => {
                 if let Some(end) = self.ends.get_mut(&task) {
                     end.in_flight = false;
                 }
                 None
             }
-            CallAnswer::End(task, answer) => {
+            CallResult::End(task, answer) => {
                 if let CallOutcome::Refused(reason) | CallOutcome::NotFound(reason) = answer {
                     tracing::warn!(%task, reason, "the managers did not record a task's end");
                 }
@@ -238,7 +238,7 @@ impl PendingTaskCalls {
     }
 
     /// Whether the node is claiming tasks again that the managers are missing.
-    pub(super) fn misses_some(&self) -> bool {
+    pub(super) fn is_reclaiming(&self) -> bool {
         !self.reclaiming.is_empty()
     }
 
@@ -248,7 +248,7 @@ impl PendingTaskCalls {
     /// - If they lost the same task a second time, the task is returned, because it has to end.
     /// - If a task is in the assignment but not live on this node, its end is reported to the
     ///   managers.
-    pub(super) fn compare(&mut self, assignment: &Assignment, live: &LiveTasks) -> Vec<TaskId> {
+    pub(super) fn reconcile(&mut self, assignment: &Assignment, live: &LiveTasks) -> Vec<TaskId> {
         let revision = assignment.revision;
         let assigned = |task: &TaskId| assignment.find(*task).is_some();
         // After a restore from a backup, the managers may again have tasks that have already ended.
@@ -380,37 +380,37 @@ mod tests {
         n: u8,
     ) -> oneshot::Receiver<Result<(), ClaimError>> {
         let (reply, answer) = oneshot::channel();
-        task_calls.take(Request::Claim { task: task(n), reply: Some(reply) });
+        task_calls.enqueue(Request::Claim { task: task(n), reply: Some(reply) });
         answer
     }
 
     fn end(task_calls: &mut PendingTaskCalls, n: u8) {
-        task_calls.take(Request::End { task: task(n).id, reason: "over".to_owned() });
+        task_calls.enqueue(Request::End { task: task(n).id, reason: "over".to_owned() });
     }
 
     #[test]
     fn a_claim_is_repeated_until_it_is_answered_and_answered_once() {
         let mut task_calls = PendingTaskCalls::default();
         let mut answer = claim(&mut task_calls, 1);
-        let first = task_calls.due();
+        let first = task_calls.take_due();
         assert!(matches!(first.as_slice(), [TaskCall::Claim(..)]));
-        assert_eq!(task_calls.due(), [], "not twice at a time");
-        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Lost));
-        assert_eq!(task_calls.due(), first);
-        task_calls.recall();
-        assert_eq!(task_calls.due(), first, "the session ended");
-        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(3))));
+        assert_eq!(task_calls.take_due(), [], "not twice at a time");
+        task_calls.complete(CallResult::Claim(task(1).id, CallOutcome::Lost));
+        assert_eq!(task_calls.take_due(), first);
+        task_calls.reset_in_flight();
+        assert_eq!(task_calls.take_due(), first, "the session ended");
+        task_calls.complete(CallResult::Claim(task(1).id, CallOutcome::Done(at(3))));
         assert_eq!(answer.try_recv().unwrap(), Ok(()));
-        assert_eq!(task_calls.due(), []);
+        assert_eq!(task_calls.take_due(), []);
     }
 
     #[test]
     fn a_refused_claim_says_why() {
         let mut task_calls = PendingTaskCalls::default();
         let mut answer = claim(&mut task_calls, 1);
-        task_calls.due();
+        task_calls.take_due();
         let ended = task_calls
-            .answered(CallAnswer::Claim(task(1).id, CallOutcome::Refused("no".to_owned())));
+            .complete(CallResult::Claim(task(1).id, CallOutcome::Refused("no".to_owned())));
         assert_eq!(ended, None, "who asked for it undoes it");
         assert_eq!(answer.try_recv().unwrap(), Err(ClaimError::Refused("no".to_owned())));
     }
@@ -418,10 +418,10 @@ mod tests {
     #[test]
     fn a_task_whose_service_was_removed_says_how_to_get_the_new_one() {
         let mut task_calls = PendingTaskCalls::new([task(1).id]);
-        task_calls.compare(&assignment(6, &[]), &live(&[1]));
-        assert_eq!(task_calls.due().len(), 1);
+        task_calls.reconcile(&assignment(6, &[]), &live(&[1]));
+        assert_eq!(task_calls.take_due().len(), 1);
         let unknown = CallOutcome::NotFound("service x not found".to_owned());
-        let (lost, reason) = task_calls.answered(CallAnswer::Claim(task(1).id, unknown)).unwrap();
+        let (lost, reason) = task_calls.complete(CallResult::Claim(task(1).id, unknown)).unwrap();
         assert_eq!(lost, task(1).id);
         assert!(reason.contains("restart"), "{reason}");
     }
@@ -430,42 +430,45 @@ mod tests {
     fn an_end_waits_for_the_claim_in_flight() {
         let mut task_calls = PendingTaskCalls::default();
         let _answer = claim(&mut task_calls, 1);
-        task_calls.due();
+        task_calls.take_due();
         end(&mut task_calls, 1);
-        assert_eq!(task_calls.due(), []);
-        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(3))));
-        assert!(matches!(task_calls.due().as_slice(), [TaskCall::End(..)]));
-        task_calls.answered(CallAnswer::End(task(1).id, CallOutcome::Lost));
-        assert!(matches!(task_calls.due().as_slice(), [TaskCall::End(..)]), "until acknowledged");
-        task_calls.answered(CallAnswer::End(task(1).id, CallOutcome::Done(())));
-        assert_eq!(task_calls.due(), []);
+        assert_eq!(task_calls.take_due(), []);
+        task_calls.complete(CallResult::Claim(task(1).id, CallOutcome::Done(at(3))));
+        assert!(matches!(task_calls.take_due().as_slice(), [TaskCall::End(..)]));
+        task_calls.complete(CallResult::End(task(1).id, CallOutcome::Lost));
+        assert!(
+            matches!(task_calls.take_due().as_slice(), [TaskCall::End(..)]),
+            "until acknowledged"
+        );
+        task_calls.complete(CallResult::End(task(1).id, CallOutcome::Done(())));
+        assert_eq!(task_calls.take_due(), []);
     }
 
     #[test]
     fn a_claim_whose_caller_gave_up_is_not_made() {
         let mut task_calls = PendingTaskCalls::default();
         drop(claim(&mut task_calls, 1));
-        assert_eq!(task_calls.due(), []);
+        assert_eq!(task_calls.take_due(), []);
     }
 
     #[test]
     fn a_task_that_the_managers_lost_is_claimed_once_more_and_then_dropped() {
         let mut task_calls = PendingTaskCalls::new([task(1).id]);
         let live = live(&[1]);
-        assert_eq!(task_calls.compare(&assignment(5, &[1]), &live), []);
-        assert_eq!(task_calls.due(), []);
-        assert_eq!(task_calls.compare(&assignment(6, &[]), &live), []);
-        assert!(matches!(task_calls.due().as_slice(), [TaskCall::Claim(..)]));
-        assert_eq!(task_calls.compare(&assignment(7, &[]), &live), [], "its claim is on its way");
-        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(8))));
-        assert_eq!(task_calls.compare(&assignment(7, &[]), &live), [], "older than the claim");
-        assert_eq!(task_calls.compare(&assignment(9, &[]), &live), [task(1).id]);
+        assert_eq!(task_calls.reconcile(&assignment(5, &[1]), &live), []);
+        assert_eq!(task_calls.take_due(), []);
+        assert_eq!(task_calls.reconcile(&assignment(6, &[]), &live), []);
+        assert!(matches!(task_calls.take_due().as_slice(), [TaskCall::Claim(..)]));
+        assert_eq!(task_calls.reconcile(&assignment(7, &[]), &live), [], "its claim is on its way");
+        task_calls.complete(CallResult::Claim(task(1).id, CallOutcome::Done(at(8))));
+        assert_eq!(task_calls.reconcile(&assignment(7, &[]), &live), [], "older than the claim");
+        assert_eq!(task_calls.reconcile(&assignment(9, &[]), &live), [task(1).id]);
         // The managers can also refuse the second claim.
         let mut task_calls = PendingTaskCalls::new([task(1).id]);
-        task_calls.compare(&assignment(6, &[]), &live);
-        task_calls.due();
+        task_calls.reconcile(&assignment(6, &[]), &live);
+        task_calls.take_due();
         let ended = task_calls
-            .answered(CallAnswer::Claim(task(1).id, CallOutcome::Refused("no".to_owned())));
+            .complete(CallResult::Claim(task(1).id, CallOutcome::Refused("no".to_owned())));
         assert_eq!(ended, Some((task(1).id, "no".to_owned())));
     }
 
@@ -477,21 +480,21 @@ mod tests {
     fn a_task_that_only_the_managers_have_is_ended() {
         let mut task_calls = PendingTaskCalls::default();
         let _answer = claim(&mut task_calls, 1);
-        assert_eq!(task_calls.due().len(), 1);
-        task_calls.compare(&assignment(5, &[1, 2, 3]), &live(&[1, 3]));
-        let due = task_calls.due();
+        assert_eq!(task_calls.take_due().len(), 1);
+        task_calls.reconcile(&assignment(5, &[1, 2, 3]), &live(&[1, 3]));
+        let due = task_calls.take_due();
         let [TaskCall::End(ended, request)] = due.as_slice() else { panic!("{due:?}") };
         assert_eq!((*ended, request.reason.as_str()), (task(2).id, "the node no longer has it"));
-        task_calls.compare(&assignment(6, &[1, 2, 3]), &live(&[1, 3]));
-        assert_eq!(task_calls.due(), [], "it is on its way");
-        // This worker has claimed task 1 itself. So `compare` does not report the end of task 1.
+        task_calls.reconcile(&assignment(6, &[1, 2, 3]), &live(&[1, 3]));
+        assert_eq!(task_calls.take_due(), [], "it is on its way");
+        // This worker has claimed task 1 itself. So `reconcile` does not report the end of task 1.
         // Only `end` reports it, with the real reason.
-        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(7))));
-        task_calls.compare(&assignment(7, &[1, 3]), &live(&[3]));
-        assert_eq!(task_calls.due(), []);
+        task_calls.complete(CallResult::Claim(task(1).id, CallOutcome::Done(at(7))));
+        task_calls.reconcile(&assignment(7, &[1, 3]), &live(&[3]));
+        assert_eq!(task_calls.take_due(), []);
         end(&mut task_calls, 1);
-        task_calls.compare(&assignment(7, &[1, 3]), &live(&[3]));
-        let due = task_calls.due();
+        task_calls.reconcile(&assignment(7, &[1, 3]), &live(&[3]));
+        let due = task_calls.take_due();
         let [TaskCall::End(ended, request)] = due.as_slice() else { panic!("{due:?}") };
         assert_eq!((*ended, request.reason.as_str()), (task(1).id, "over"));
     }
@@ -502,29 +505,29 @@ mod tests {
     fn a_confirmed_end_is_not_reported_again() {
         let mut task_calls = PendingTaskCalls::default();
         let _answer = claim(&mut task_calls, 1);
-        task_calls.due();
-        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(5))));
+        task_calls.take_due();
+        task_calls.complete(CallResult::Claim(task(1).id, CallOutcome::Done(at(5))));
         end(&mut task_calls, 1);
-        assert_eq!(task_calls.due().len(), 1);
-        task_calls.compare(&assignment(3, &[]), &live(&[]));
-        task_calls.answered(CallAnswer::End(task(1).id, CallOutcome::Done(())));
+        assert_eq!(task_calls.take_due().len(), 1);
+        task_calls.reconcile(&assignment(3, &[]), &live(&[]));
+        task_calls.complete(CallResult::End(task(1).id, CallOutcome::Done(())));
         for (index, tasks) in [(4, [].as_slice()), (5, &[1]), (6, &[1]), (7, &[])] {
-            task_calls.compare(&assignment(index, tasks), &live(&[]));
-            assert_eq!(task_calls.due(), [], "revision {index}");
+            task_calls.reconcile(&assignment(index, tasks), &live(&[]));
+            assert_eq!(task_calls.take_due(), [], "revision {index}");
         }
         assert!(task_calls.reported_ends.is_empty(), "nothing is kept for ever");
         // Now the cluster is restored from a backup that was made before the task's end.
         task_calls.reported_ends.insert(task(1).id, at(5));
         let mut restored = assignment(6, &[1]);
         restored.revision.incarnation += 1;
-        task_calls.compare(&restored, &live(&[]));
-        assert!(matches!(task_calls.due().as_slice(), [TaskCall::End(..)]));
+        task_calls.reconcile(&restored, &live(&[]));
+        assert!(matches!(task_calls.take_due().as_slice(), [TaskCall::End(..)]));
     }
 
     #[test]
     fn an_unclaimed_task_does_not_count_as_lost() {
         let mut task_calls = PendingTaskCalls::default();
-        assert_eq!(task_calls.compare(&assignment(6, &[]), &live(&[1])), []);
-        assert_eq!(task_calls.due(), [], "it is registered, and its claim will come");
+        assert_eq!(task_calls.reconcile(&assignment(6, &[]), &live(&[1])), []);
+        assert_eq!(task_calls.take_due(), [], "it is registered, and its claim will come");
     }
 }

@@ -15,7 +15,7 @@ const MAX_NAMES: usize = 100;
 pub(super) struct UnknownServices(Arc<Mutex<BTreeMap<String, Instant>>>);
 
 impl UnknownServices {
-    pub(super) fn note(&self, service: String) {
+    pub(super) fn record(&self, service: String) {
         if self.recent().len() < MAX_NAMES {
             self.0.lock().insert(service, Instant::now());
         }

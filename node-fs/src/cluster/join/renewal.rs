@@ -86,7 +86,7 @@ impl CertificateRenewal {
                     tokio::time::sleep(MIN_RETRY_DELAY).await;
                 }
                 Err(error) => {
-                    let pause = match self.membership.check_age() {
+                    let pause = match self.membership.check_renewable() {
                         Ok(()) => retry_after(&subject, now()),
                         // By this machine's clock, the certificate is too old to be renewed. But
                         // the clock may be wrong, and somebody may set it right. So check again

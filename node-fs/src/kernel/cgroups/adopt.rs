@@ -9,7 +9,7 @@ use keyhole_domain::TaskId;
 use keyhole_view::cgroup::{self, CgroupId, CgroupPath};
 
 use super::{CgroupError, CgroupRoot};
-use crate::kernel::shortage::ok_unless_shortage;
+use crate::kernel::shortage::ok_unless_exhausted;
 
 /// The kernel's overflow uid. The rules need the uid of a user who may move processes. If a group
 /// or all users may move processes, this uid stands for them.
@@ -52,14 +52,14 @@ impl CgroupRoot {
         let directory = directory.canonicalize().map_err(CgroupError::system("open", directory))?;
         let id = self.id_of(&directory)?;
         let path = self.cgroup_of(&directory)?;
-        judge(self, &path, id, tasks, runtimes, allow_delegated)?;
+        check(self, &path, id, tasks, runtimes, allow_delegated)?;
         Ok(AdoptedCgroup { directory, path, id })
     }
 }
 
 /// Applies the rules to `cgroup`, which may not exist yet. `lowest` is the id of `cgroup` if it
 /// exists, and otherwise the id of its parent.
-pub(super) fn judge(
+pub(super) fn check(
     root: &CgroupRoot,
     cgroup: &CgroupPath,
     lowest: CgroupId,
@@ -69,9 +69,9 @@ pub(super) fn judge(
 ) -> Result<(), AdoptError> {
     // The supervisor may be in another cgroup than this worker. Both cgroups belong to the node.
     let supervisor = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().to_string());
-    let mut node = vec![root.of_process("self")?];
+    let mut node = vec![root.process_cgroup("self")?];
     if let Some(pid) = supervisor {
-        node.extend(existing(root, root.of_process(&pid))?);
+        node.extend(existing(root, root.process_cgroup(&pid))?);
     }
     let mut inside = Vec::new();
     for (task, id) in tasks {
@@ -111,7 +111,7 @@ fn existing<T>(
     root: &CgroupRoot,
     found: Result<T, impl Into<io::Error>>,
 ) -> Result<Option<T>, CgroupError> {
-    ok_unless_shortage(found.map_err(Into::into))
+    ok_unless_exhausted(found.map_err(Into::into))
         .map_err(CgroupError::system("search", root.path()))
 }
 

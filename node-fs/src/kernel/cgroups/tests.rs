@@ -101,7 +101,7 @@ fn root_and_whatever_holds_the_node_or_a_task_is_not_adopted() {
 #[ignore = "needs root"]
 fn the_cgroup_the_node_is_in_is_refused() {
     let scratch = scratch();
-    let own = scratch.root.directory_of(&scratch.root.of_process("self").unwrap());
+    let own = scratch.root.directory_of(&scratch.root.process_cgroup("self").unwrap());
     let refused = scratch.root.adopt(&own, &[], &[], true);
     assert!(matches!(
         refused,

@@ -116,12 +116,12 @@ impl CgroupWatcher {
 
     /// Waits until the cgroup at `path` ends, as [`CgroupWatch::ended`] does. If the cgroup cannot be
     /// watched, tries again until it can.
-    pub async fn end_of(&self, path: &Path, id: CgroupId, age: Duration) -> CgroupEnd {
-        end_of(|| self.open(path, id), age).await
+    pub async fn wait_for_end(&self, path: &Path, id: CgroupId, age: Duration) -> CgroupEnd {
+        wait_for_end(|| self.open(path, id), age).await
     }
 }
 
-async fn end_of(
+async fn wait_for_end(
     mut open: impl FnMut() -> Result<CgroupWatch, CgroupError>,
     age: Duration,
 ) -> CgroupEnd {
@@ -390,7 +390,7 @@ mod tests {
                 watcher.open(&path, id)
             }
         };
-        let ended = tokio::spawn(super::end_of(open, Duration::ZERO));
+        let ended = tokio::spawn(super::wait_for_end(open, Duration::ZERO));
         assert_eq!(is_open.recv().await, Some(()), "it is tried until it can be");
         drop(sleeper);
         assert_eq!(ended.await.unwrap(), CgroupEnd::Emptied);

@@ -249,9 +249,9 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
     TaskRegistry::empty(folder.path(), boot.clone()).add(one.clone()).unwrap();
     renumber(folder.path()).unwrap();
     let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
-    let renamed = again.iter().next().unwrap();
-    assert_ne!(renamed.id, one.id);
-    assert_eq!(*renamed, Task { id: renamed.id, ..one });
+    let renumbered = again.iter().next().unwrap();
+    assert_ne!(renumbered.id, one.id);
+    assert_eq!(*renumbered, Task { id: renumbered.id, ..one });
 }
 
 /// When two `keyhole task add` run at the same time, both check the cgroup against the same list of

@@ -115,9 +115,9 @@ impl FuseConnection {
     }
 
     /// Checks that the machine's first process sees the mount. If it does not, no task does.
-    pub(super) fn check_seen(&self) -> Result<(), MountError> {
+    pub(super) fn check_visible(&self) -> Result<(), MountError> {
         match &self.mount {
-            Mount::Attached(mount) => mount.check_seen(),
+            Mount::Attached(mount) => mount.check_visible(),
             Mount::Detached(_) | Mount::Gone => Ok(()),
         }
     }

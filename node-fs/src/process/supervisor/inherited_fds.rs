@@ -21,7 +21,7 @@ use crate::process::inheritance::{
 pub(super) const FROM_SYSTEMD: [&str; 2] = [CREDENTIALS, PLUGIN];
 
 /// How long the worker of a killed supervisor may take to end.
-const WORKER_END_TIMEOUT: Duration = Duration::from_secs(1);
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct InheritedFds {
@@ -55,7 +55,7 @@ impl AsFd for HeldSocket {
 }
 
 impl HeldSocket {
-    fn is_systemds(&self) -> bool {
+    fn is_from_systemd(&self) -> bool {
         matches!(self, Self::FromSystemd(_))
     }
 }
@@ -108,11 +108,10 @@ impl InheritedFds {
     /// The descriptors for the next supervisor.
     pub(super) fn named(&self) -> NamedFds<'_> {
         let credentials =
-            if self.credentials.is_systemds() { CREDENTIALS } else { OWN_CREDENTIALS };
-        let plugins = self
-            .plugins
-            .iter()
-            .map(|socket| (if socket.is_systemds() { PLUGIN } else { OWN_PLUGIN }, socket.as_fd()));
+            if self.credentials.is_from_systemd() { CREDENTIALS } else { OWN_CREDENTIALS };
+        let plugins = self.plugins.iter().map(|socket| {
+            (if socket.is_from_systemd() { PLUGIN } else { OWN_PLUGIN }, socket.as_fd())
+        });
         let all = [
             (STATE, self.state.as_fd()),
             (VALUES, self.values.as_fd()),
@@ -125,11 +124,11 @@ impl InheritedFds {
     }
 
     /// Leaves the files of the sockets to the next supervisor.
-    pub(super) fn leave(self) {
-        self.listener.leave();
+    pub(super) fn keep_files(self) {
+        self.listener.keep_files();
         for socket in self.plugins.into_iter().chain([self.credentials]) {
             if let HeldSocket::Own(listener) = socket {
-                listener.leave();
+                listener.keep_files();
             }
         }
     }
@@ -141,7 +140,7 @@ fn open_control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener
     let begin = Instant::now();
     loop {
         match ControlListener::open(path, own.take()) {
-            Err(ListenerError::InUse { .. }) if begin.elapsed() < WORKER_END_TIMEOUT => {
+            Err(ListenerError::InUse { .. }) if begin.elapsed() < WORKER_EXIT_TIMEOUT => {
                 std::thread::sleep(CHECK_INTERVAL);
             }
             opened => return opened,
@@ -230,7 +229,7 @@ mod tests {
             let next = scope.spawn(|| open_control(&path, None));
             std::thread::sleep(10 * CHECK_INTERVAL);
             assert!(!next.is_finished());
-            left.leave();
+            left.keep_files();
             next.join().unwrap().unwrap();
         });
         let _serves = open_control(&path, None).unwrap();

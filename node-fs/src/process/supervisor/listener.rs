@@ -55,7 +55,7 @@ impl ControlListener {
     }
 
     /// Closes the socket, but leaves its file.
-    pub(super) fn leave(mut self) {
+    pub(super) fn keep_files(mut self) {
         // No file has this number.
         self.inode = 0;
     }

@@ -29,7 +29,7 @@ use crate::memory::state_memfd;
 use crate::process::inheritance::InheritGuard;
 
 /// The last argument of a dry run. The program must then call [`try_state`], and do nothing else.
-pub const TRIAL: &str = "--trial";
+pub const DRY_RUN_FLAG: &str = "--trial";
 /// The name of the connection to the keeper. It also stands in place of the supervisor's process id, which
 /// the keeper cannot know before the start.
 pub(in crate::process) const KEEPER: &str = "keeper";
@@ -90,7 +90,7 @@ pub(in crate::process) struct StartCommand {
 }
 
 impl StartCommand {
-    pub(in crate::process) fn of_this_process() -> io::Result<Self> {
+    pub(in crate::process) fn current() -> io::Result<Self> {
         let folder = env::current_dir()?;
         let mut arguments = env::args_os();
         let first = arguments.next().map(PathBuf::from).unwrap_or_default();
@@ -111,10 +111,11 @@ impl StartCommand {
 
     /// Starts the program that is now at the same path, and lets it read the node's state. It is an
     /// error if it cannot continue the node.
-    pub(super) fn try_out(&self, fds: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
+    pub(super) fn dry_run(&self, fds: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
         let _inheritable = InheritGuard::set(fds.to_vec())?;
         let mut command = self.command(fds, "trial");
-        let mut child = command.arg(TRIAL).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+        let mut child =
+            command.arg(DRY_RUN_FLAG).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         let pidfd = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
         let limit = Timespec { tv_sec: DRY_RUN_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
         if rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&limit))? == 0 {

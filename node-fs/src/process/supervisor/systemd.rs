@@ -51,7 +51,7 @@ impl StoredFdNames {
 }
 
 /// Tells systemd that the node has started. Then the units that are ordered after it start.
-pub(super) fn ready() {
+pub(super) fn notify_ready() {
     if let Err(error) = sd_notify::notify(&[Ready]) {
         tracing::warn!(%error, "cannot tell systemd that the node is ready");
     }
@@ -59,7 +59,7 @@ pub(super) fn ready() {
 
 /// Whether systemd is restarting this service rather than stopping it. The signal is the same for
 /// both.
-pub(super) fn restarts() -> bool {
+pub(super) fn is_restarting() -> bool {
     let Some(unit) = std::env::var_os("NOTIFY_SOCKET").and_then(|_| own_unit()) else {
         return false;
     };

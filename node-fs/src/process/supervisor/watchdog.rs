@@ -53,7 +53,7 @@ impl Watchdog {
     }
 
     /// Must be called for each heartbeat, with the numbers in it.
-    pub(super) fn alive(&mut self, reading: MeterReading, now: Instant) {
+    pub(super) fn on_heartbeat(&mut self, reading: MeterReading, now: Instant) {
         if reading.completed != self.reading.completed {
             self.progress = now;
         }
@@ -61,9 +61,9 @@ impl Watchdog {
         self.heartbeat = Some(now);
     }
 
-    /// Decides whether the worker is stuck. First call [`Watchdog::alive`] for all heartbeats that
+    /// Decides whether the worker is stuck. First call [`Watchdog::on_heartbeat`] for all heartbeats that
     /// have arrived. `waiting` is the number of requests that wait in the kernel for an answer.
-    pub(super) fn judge(&mut self, waiting: u64, now: Instant) -> Option<StuckReason> {
+    pub(super) fn check(&mut self, waiting: u64, now: Instant) -> Option<StuckReason> {
         let Some(heartbeat) = self.heartbeat else {
             return (now.duration_since(self.started) > START_TIMEOUT)
                 .then_some(StuckReason::Silent);
@@ -103,21 +103,21 @@ mod tests {
     fn a_worker_that_stops_beating_is_stuck_and_a_starting_one_gets_longer() {
         let start = Instant::now();
         let mut watchdog = Watchdog::new(start);
-        assert_eq!(watchdog.judge(BUSY, start + seconds(59)), None);
-        assert_eq!(watchdog.judge(IDLE, start + seconds(61)), Some(StuckReason::Silent));
-        watchdog.alive(MeterReading::default(), start + seconds(61));
-        assert_eq!(watchdog.judge(IDLE, start + seconds(70)), None);
-        assert_eq!(watchdog.judge(IDLE, start + seconds(72)), Some(StuckReason::NoHeartbeat));
+        assert_eq!(watchdog.check(BUSY, start + seconds(59)), None);
+        assert_eq!(watchdog.check(IDLE, start + seconds(61)), Some(StuckReason::Silent));
+        watchdog.on_heartbeat(MeterReading::default(), start + seconds(61));
+        assert_eq!(watchdog.check(IDLE, start + seconds(70)), None);
+        assert_eq!(watchdog.check(IDLE, start + seconds(72)), Some(StuckReason::NoHeartbeat));
     }
 
     #[test]
     fn one_old_request_is_enough_although_others_get_through() {
         let start = Instant::now();
         let mut watchdog = Watchdog::new(start);
-        watchdog.alive(reading(5, 9), start);
-        assert_eq!(watchdog.judge(BUSY, start), None);
-        watchdog.alive(reading(50, 11), start + seconds(1));
-        assert_eq!(watchdog.judge(BUSY, start + seconds(1)), Some(StuckReason::OldRequest));
+        watchdog.on_heartbeat(reading(5, 9), start);
+        assert_eq!(watchdog.check(BUSY, start), None);
+        watchdog.on_heartbeat(reading(50, 11), start + seconds(1));
+        assert_eq!(watchdog.check(BUSY, start + seconds(1)), Some(StuckReason::OldRequest));
     }
 
     #[test]
@@ -125,22 +125,25 @@ mod tests {
         let start = Instant::now();
         let mut watchdog = Watchdog::new(start);
         for second in 0..=10 {
-            watchdog.alive(reading(5, 0), start + seconds(second));
-            assert_eq!(watchdog.judge(BUSY, start + seconds(second)), None);
+            watchdog.on_heartbeat(reading(5, 0), start + seconds(second));
+            assert_eq!(watchdog.check(BUSY, start + seconds(second)), None);
         }
-        watchdog.alive(reading(5, 0), start + seconds(11));
-        assert_eq!(watchdog.judge(BUSY, start + seconds(11)), Some(StuckReason::NoProgress));
+        watchdog.on_heartbeat(reading(5, 0), start + seconds(11));
+        assert_eq!(watchdog.check(BUSY, start + seconds(11)), Some(StuckReason::NoProgress));
 
         let mut watchdog = Watchdog::new(start);
         for second in 0..60 {
-            watchdog.alive(reading(second, 0), start + seconds(second));
-            assert_eq!(watchdog.judge(BUSY, start + seconds(second)), None, "others get through");
+            watchdog.on_heartbeat(reading(second, 0), start + seconds(second));
+            assert_eq!(watchdog.check(BUSY, start + seconds(second)), None, "others get through");
         }
 
         let mut watchdog = Watchdog::new(start);
         for second in 0..60 {
-            watchdog.alive(MeterReading { held: BUSY, ..reading(5, 0) }, start + seconds(second));
-            assert_eq!(watchdog.judge(BUSY, start + seconds(second)), None, "they wait for files");
+            watchdog.on_heartbeat(
+                MeterReading { held: BUSY, ..reading(5, 0) },
+                start + seconds(second),
+            );
+            assert_eq!(watchdog.check(BUSY, start + seconds(second)), None, "they wait for files");
         }
     }
 }

@@ -53,18 +53,18 @@ impl Worker {
         let reports = self.reports.read();
         for report in &reports {
             if let Report::Alive(reading) = report {
-                self.watchdog.alive(*reading, Instant::now());
+                self.watchdog.on_heartbeat(*reading, Instant::now());
             }
         }
         reports
     }
 
-    pub(super) fn judge(&mut self, waiting: u64) -> Option<StuckReason> {
-        self.watchdog.judge(waiting, Instant::now())
+    pub(super) fn check(&mut self, waiting: u64) -> Option<StuckReason> {
+        self.watchdog.check(waiting, Instant::now())
     }
 
     /// The exit status, if the worker has ended.
-    pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+    pub(super) fn try_wait(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
@@ -82,19 +82,19 @@ impl Worker {
 
     /// Asks the worker to exit: with SIGTERM if another worker follows, with SIGINT if the node is
     /// stopping. Returns whether it exited within `limit`.
-    pub(super) fn end_within(&mut self, limit: Duration, signal: Signal) -> bool {
+    pub(super) fn stop_within(&mut self, limit: Duration, signal: Signal) -> bool {
         let _dead = rustix::process::pidfd_send_signal(&self.pidfd, signal);
-        self.ends_within(limit)
+        self.exits_within(limit)
     }
 
     /// Kills the worker. Returns whether it exited within `limit`.
-    pub(super) fn dies_within(&mut self, limit: Duration) -> bool {
+    pub(super) fn kill_within(&mut self, limit: Duration) -> bool {
         tracing::warn!(pid = self.pid(), "the worker does not end: killing it");
         self.kill();
-        self.ends_within(limit)
+        self.exits_within(limit)
     }
 
-    fn ends_within(&self, limit: Duration) -> bool {
+    fn exits_within(&self, limit: Duration) -> bool {
         let timeout = Timespec {
             tv_sec: limit.as_secs().cast_signed(),
             tv_nsec: limit.subsec_nanos().into(),

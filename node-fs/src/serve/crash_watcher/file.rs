@@ -14,7 +14,7 @@ use keyhole_view::readers::ProcessId;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{CrashWatcher, HeldProcess, RETENTION_NANOS};
+use super::{CrashWatcher, ProcessHandle, RETENTION_NANOS};
 use crate::kernel::clock::now;
 use crate::memory::state_file::{StateContent, StateFile, Stored, decode_exact};
 
@@ -82,7 +82,7 @@ impl CrashWatcher {
             // This loop counts as one more watcher, so that the watch outlasts it.
             watch.watchers += processes.len() + 1;
             for (id, program) in processes {
-                match HeldProcess::hold(id) {
+                match ProcessHandle::open(id) {
                     Some(held) => drop(self.runtime.spawn(self.clone().watch(task, Some(held)))),
                     None => {
                         table.record_exit(task, id, program, None);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Exit, ExitLog, Receipt, Run};
 use crate::kernel::clock::now;
-use crate::kernel::held_process::HeldProcess;
+use crate::kernel::held_process::ProcessHandle;
 use crate::kernel::processes::boot_id;
 use crate::memory::state_file::{StateContent, StateFile, Stored};
 
@@ -63,7 +63,7 @@ impl ExitLog {
             // In the background, because readers wait for this worker.
             let exits = self.clone();
             self.runtime.spawn(async move {
-                let Some(process) = HeldProcess::hold(key.1).map(Arc::new) else {
+                let Some(process) = ProcessHandle::open(key.1).map(Arc::new) else {
                     return exits.record(key, None);
                 };
                 exits

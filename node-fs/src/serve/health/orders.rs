@@ -16,7 +16,7 @@ use super::platforms::{Platforms, WorkloadState};
 use super::replicas::Replica;
 use super::{HealthSources, run_key};
 use crate::kernel::engine::Container;
-use crate::kernel::held_process::HeldProcess;
+use crate::kernel::held_process::ProcessHandle;
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::Task;
 use crate::serve::exits::{Exit, Run};
@@ -47,7 +47,7 @@ struct Order {
 enum Action {
     Unit { name: String, verb: &'static str, reset_failed: bool },
     Container(Box<Container>),
-    Signal { processes: Vec<HeldProcess>, kill_on_timeout: bool },
+    Signal { processes: Vec<ProcessHandle>, kill_on_timeout: bool },
 }
 
 impl RestartOrders {
@@ -158,8 +158,8 @@ impl RestartOrders {
     }
 }
 
-fn open_processes(replica: &Replica) -> Vec<HeldProcess> {
-    replica.processes.iter().copied().filter_map(HeldProcess::hold).collect()
+fn open_processes(replica: &Replica) -> Vec<ProcessHandle> {
+    replica.processes.iter().copied().filter_map(ProcessHandle::open).collect()
 }
 
 impl Action {

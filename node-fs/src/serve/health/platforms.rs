@@ -210,7 +210,7 @@ impl Platforms {
             _ => return None,
         };
         candidates.into_iter().find_map(|pid| {
-            let unit = Workload::Unit(service_unit(&root.of_process(&pid.to_string()).ok()?)?);
+            let unit = Workload::Unit(service_unit(&root.process_cgroup(&pid.to_string()).ok()?)?);
             match self.query(&unit) {
                 WorkloadState::Unit(state) if state.number("MainPID") == u64::from(pid) => {
                     Some(unit)

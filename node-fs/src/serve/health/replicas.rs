@@ -11,7 +11,7 @@ use keyhole_view::readers::ProcessId;
 use super::platforms::{Platforms, RunStatus, WorkloadState};
 use super::{HealthSources, run_report};
 use crate::kernel::clock::now;
-use crate::kernel::held_process::{HeldProcess, started_at};
+use crate::kernel::held_process::{ProcessHandle, started_at};
 use crate::memory::registry::{Task, TaskKind};
 use crate::serve::exits::Run;
 use crate::serve::main_processes::{container_main_processes, main_process};
@@ -151,9 +151,9 @@ impl<'a> ReplicaSearch<'a> {
         usage: &VersionUse,
     ) -> Option<Replica> {
         let exits = &self.sources.crash_watcher.exits;
-        let mut held: Vec<HeldProcess> = pids
+        let mut held: Vec<ProcessHandle> = pids
             .iter()
-            .filter_map(|pid| HeldProcess::hold(members.processes.get(pid)?.id(*pid)))
+            .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
             .collect();
         held.sort_by_key(|process| process.id.birth_order());
         let (run, status) = match held.first() {
@@ -162,7 +162,7 @@ impl<'a> ReplicaSearch<'a> {
         };
         let container = match task.kind {
             TaskKind::Volume(_) => {
-                self.sources.cgroups.of_process(&run.process.pid.to_string()).ok()
+                self.sources.cgroups.process_cgroup(&run.process.pid.to_string()).ok()
             }
             TaskKind::Cgroup(_) | TaskKind::Pod(..) => None,
         };
@@ -194,7 +194,7 @@ impl<'a> ReplicaSearch<'a> {
     }
 
     /// `None` if the process is only a helper of its container, or a leftover.
-    fn describe(&mut self, task: &Task, main: &HeldProcess) -> Option<(Run, RunStatus)> {
+    fn describe(&mut self, task: &Task, main: &ProcessHandle) -> Option<(Run, RunStatus)> {
         let mut run = self.sources.crash_watcher.exits.describe(task, main, None);
         let is_own_cgroup = task.cgroup().is_some_and(|cgroup| cgroup.own);
         match self.platforms.query(&run.workload) {

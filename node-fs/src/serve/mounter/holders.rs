@@ -19,10 +19,7 @@ pub(super) fn holders(task: &Task) -> Vec<u32> {
         let is_new =
             mountinfo::namespace_id(pid).is_some_and(|namespace| namespaces.insert(namespace));
         is_new
-            && mountinfo::of_process(*pid)
-                .unwrap_or_default()
-                .iter()
-                .any(|entry| entry.root == root)
+            && mountinfo::read_for(*pid).unwrap_or_default().iter().any(|entry| entry.root == root)
     });
     processes
 }

@@ -25,7 +25,7 @@ use super::inner_mounts::InnerMount;
 use super::repair::{self, DeadMount, cover};
 use super::{Outcome, Rename, Request};
 use crate::kernel::cgroups::processes_below;
-use crate::kernel::mount::{FS_TYPE, attached};
+use crate::kernel::mount::{FS_TYPE, wait_until_attached};
 use crate::kernel::mountinfo::{self, MountEntry};
 use crate::kernel::processes;
 use crate::kernel::sys;
@@ -93,7 +93,7 @@ impl Process {
         let outcome = |result: io::Result<()>| result.err().map(|error| error.to_string());
         Ok(match request {
             Request::Mount { directory, pid } => {
-                let mount_point = attached(&self.mount)?.mount_point;
+                let mount_point = wait_until_attached(&self.mount)?.mount_point;
                 let result = match self.tree(directory)? {
                     Ok(tree) => self.in_namespace_of(*pid, || match keyhole_at(&mount_point)? {
                         Some(_) => cover(&mount_point, &tree),
@@ -104,7 +104,7 @@ impl Process {
                 vec![outcome(result)]
             }
             Request::Unmount { directory, pid } => {
-                let mount_point = attached(&self.mount)?.mount_point;
+                let mount_point = wait_until_attached(&self.mount)?.mount_point;
                 vec![outcome(self.in_namespace_of(*pid, || uncover(&mount_point, directory))?)]
             }
             Request::Publish { directory, at } => vec![outcome(self.publish(directory, at)?)],
@@ -155,7 +155,7 @@ impl Process {
         has_files: bool,
     ) -> io::Result<io::Result<()>> {
         let (own, machine) =
-            match attached(&self.mount).and_then(|own| Ok((own, mountinfo::read()?))) {
+            match wait_until_attached(&self.mount).and_then(|own| Ok((own, mountinfo::read()?))) {
                 Ok(found) => found,
                 Err(error) => return Ok(Err(error)),
             };
@@ -286,7 +286,7 @@ impl Process {
     }
 
     fn create_scratch(&self) -> io::Result<io::Result<ScratchNamespace>> {
-        let own = match attached(&self.mount) {
+        let own = match wait_until_attached(&self.mount) {
             Ok(own) => own,
             Err(error) => return Ok(Err(error)),
         };

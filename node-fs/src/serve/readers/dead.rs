@@ -47,7 +47,7 @@ fn mapped_minor(line: &str, names: &BTreeSet<&[u8]>) -> Option<u32> {
 fn live_mounts(pid: u32, mount: &Path) -> io::Result<Vec<MountEntry>> {
     let mut mounts = mountinfo::read()?;
     let own = mountinfo::top_mount_at(&mounts, mount).map(|entry| entry.minor);
-    mounts.extend(mountinfo::of_process(pid)?);
+    mounts.extend(mountinfo::read_for(pid)?);
     mounts.retain(|entry| entry.fs_type != "fuse.keyhole" || Some(entry.minor) == own);
     Ok(mounts)
 }

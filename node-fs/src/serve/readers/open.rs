@@ -73,7 +73,7 @@ impl FileReferences {
 
     /// Adds the mounts that a process sees. It is enough to ask one process of each namespace.
     pub(super) fn add_mounts(&mut self, pid: u32) -> io::Result<()> {
-        let ours = default_if_exited(mountinfo::of_process(pid))?
+        let ours = default_if_exited(mountinfo::read_for(pid))?
             .into_iter()
             .filter(|entry| entry.fs_type == "fuse.keyhole");
         for mount in ours {

@@ -29,7 +29,7 @@ impl VersionUse {
     pub fn is_outdated(&self, container: Option<&CgroupPath>, cgroups: &CgroupRoot) -> bool {
         let is_inside = |pid: &u32| {
             container.is_none_or(|container| {
-                cgroups.of_process(&pid.to_string()).is_ok_and(|own| container.contains(&own))
+                cgroups.process_cgroup(&pid.to_string()).is_ok_and(|own| container.contains(&own))
             })
         };
         self.has_old_read || self.holders.iter().any(is_inside)

@@ -67,7 +67,7 @@ impl WorkloadNames {
         process: Option<u32>,
         reader: Option<&str>,
     ) -> Option<String> {
-        let cgroup = process.and_then(|pid| self.cgroups.of_process(&pid.to_string()).ok());
+        let cgroup = process.and_then(|pid| self.cgroups.process_cgroup(&pid.to_string()).ok());
         let cgroup = cgroup.as_ref().map(CgroupPath::as_str).or(reader);
         let (Workload::Docker(id) | Workload::Podman(id)) =
             Workload::identify(&self.cgroups, task, cgroup)

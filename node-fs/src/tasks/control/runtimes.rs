@@ -10,7 +10,7 @@ use keyhole_view::cgroup::CgroupPath;
 
 use crate::kernel::cgroups::{CgroupRoot, processes_below};
 use crate::kernel::processes::read_text;
-use crate::kernel::shortage::ok_unless_shortage;
+use crate::kernel::shortage::ok_unless_exhausted;
 
 /// Process names (`/proc/PID/comm`, at most 15 bytes) of programs that start workloads for others.
 const NAMES: [&str; 8] =
@@ -21,10 +21,10 @@ const NAMES: [&str; 8] =
 pub(super) fn inside(root: &CgroupRoot, cgroup: &Path) -> io::Result<Vec<(String, CgroupPath)>> {
     let mut found = Vec::new();
     for pid in processes_below(cgroup)? {
-        let comm = ok_unless_shortage(read_text(pid, "comm"))?.unwrap_or_default();
+        let comm = ok_unless_exhausted(read_text(pid, "comm"))?.unwrap_or_default();
         if let Some(name) = NAMES.iter().find(|name| **name == comm.trim_end())
             && let Some(cgroup) =
-                ok_unless_shortage(root.of_process(&pid.to_string()).map_err(Into::into))?
+                ok_unless_exhausted(root.process_cgroup(&pid.to_string()).map_err(Into::into))?
         {
             found.push(((*name).to_owned(), cgroup));
         }

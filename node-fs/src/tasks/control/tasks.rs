@@ -70,7 +70,7 @@ pub enum TaskError {
     Directory(std::io::Error),
     /// This worker is ending.
     #[error(transparent)]
-    Ending(#[from] UpdaterGone),
+    ShuttingDown(#[from] UpdaterGone),
     #[error("the kernel gave no random bytes: {0}")]
     Random(#[from] getrandom::Error),
     #[error("the task could not be made; the node's log says more")]
@@ -82,7 +82,7 @@ impl From<ClaimError> for TaskError {
         match error {
             ClaimError::Refused(reason) => Self::Refused(reason),
             ClaimError::UnknownService(reason) => Self::UnknownService(reason),
-            ClaimError::Ending(ending) => Self::Ending(ending),
+            ClaimError::ShuttingDown(ending) => Self::ShuttingDown(ending),
         }
     }
 }
@@ -176,7 +176,7 @@ impl TaskControl {
         let tasks = self.clone();
         let work = async move {
             let id = random_task_id()?;
-            let unit = caller.and_then(|pid| tasks.root.of_process(&pid.to_string()).ok());
+            let unit = caller.and_then(|pid| tasks.root.process_cgroup(&pid.to_string()).ok());
             let cgroup = match unit.filter(is_service) {
                 Some(unit) => tasks.cgroups.create_in(&unit, id.as_str())?,
                 None => tasks.cgroups.create(id.as_str())?,
@@ -242,10 +242,10 @@ impl TaskControl {
     /// of this service stays the same task.
     pub async fn add_unit(self: &Arc<Self>, service: String, pid: u32) -> Result<(), TaskError> {
         let cgroup_path =
-            self.root.of_process(&pid.to_string()).map_err(|_| TaskError::NoProcess { pid })?;
+            self.root.process_cgroup(&pid.to_string()).map_err(|_| TaskError::NoProcess { pid })?;
         // When systemd 260 reloads a unit, it asks again from its own cgroup. The unit is a task already.
         if !cgroup_path.is_root()
-            && self.root.of_process("1").is_ok_and(|first| first == cgroup_path)
+            && self.root.process_cgroup("1").is_ok_and(|first| first == cgroup_path)
         {
             return Ok(());
         }
@@ -376,7 +376,7 @@ impl TaskControl {
     pub async fn end_volume(&self, task: TaskId, reason: &str) {
         if let Ok(Some(task)) = self.updater.end_task(task).await {
             tracing::info!(task = %task.id, service = task.service, reason, "task ended");
-            self.agent.end(task.id, reason);
+            self.agent.end_task(task.id, reason);
             self.containers.forget(task.id);
         }
     }
@@ -385,10 +385,10 @@ impl TaskControl {
     /// characters. When this returns, the task sees no secrets, but its processes continue. If the
     /// node made the task's cgroup, the node removes the cgroup after the last process has ended.
     pub async fn remove(&self, prefix: &str) -> Result<Arc<Task>, TaskError> {
-        let id = to_remove(&self.updater.tasks(), prefix)?;
+        let id = resolve_for_removal(&self.updater.tasks(), prefix)?;
         let unknown = || RegistryError::Unknown { prefix: prefix.to_owned() };
         let task = self.updater.end_task(id).await?.ok_or_else(unknown)?;
-        self.agent.end(id, "removed by `keyhole task rm`");
+        self.agent.end_task(id, "removed by `keyhole task rm`");
         tracing::info!(task = %id, "task removed");
         Ok(task)
     }
@@ -414,7 +414,7 @@ impl TaskControl {
         tokio::task::spawn_blocking(move || {
             // Usually, the first start of a node needs no mounter.
             let is_due =
-                is_new && (!is_first_worker || !tasks.is_empty() || mounter.covers_another(&at));
+                is_new && (!is_first_worker || !tasks.is_empty() || mounter.has_stale_mounts(&at));
             if !is_due || mounter.repair(&tasks, false).is_ok() {
                 return;
             }
@@ -423,10 +423,10 @@ impl TaskControl {
     }
 
     /// Why a task's files are not there yet.
-    pub fn why_pending(&self) -> String {
+    pub fn pending_reason(&self) -> String {
         let status = self.agent.status();
-        match (status.manager, status.trouble) {
-            (Some(manager), _) => match status.undecided {
+        match (status.manager, status.last_error) {
+            (Some(manager), _) => match status.claim_error {
                 Some(reason) => format!("the manager at {manager} answers: {reason}"),
                 None => format!("the manager at {manager} has not assigned the task yet"),
             },
@@ -460,7 +460,7 @@ impl TaskControl {
                     Ok(())
                 }
                 (Err(_elapsed), OnTimeout::Fail(waited)) => {
-                    Err(TaskError::TimedOut { waited, reason: self.why_pending() })
+                    Err(TaskError::TimedOut { waited, reason: self.pending_reason() })
                 }
             },
             started = self.start_offline(task) => Ok(started?),
@@ -486,7 +486,7 @@ impl TaskControl {
         // This fails only while this worker ends. If the node made a cgroup for this task, no
         // process has entered that cgroup. So the next worker soon ends the task.
         let _ended = self.updater.end_task(task.id).await;
-        self.agent.end(task.id, &format!("not started: {error}"));
+        self.agent.end_task(task.id, &format!("not started: {error}"));
     }
 
     /// Watches the task's cgroup. When the cgroup is empty or gone, ends the task. `watch` is a watch
@@ -497,13 +497,13 @@ impl TaskControl {
         tokio::spawn(async move {
             let mut end = match watch {
                 Some(watch) => watch.ended(age).await,
-                None => tasks.watcher.end_of(&cgroup.path, cgroup.id, age).await,
+                None => tasks.watcher.wait_for_end(&cgroup.path, cgroup.id, age).await,
             };
             // A unit may be empty between two of its commands. systemd removes the cgroup at its end.
             while end != CgroupEnd::Removed
                 && tasks.root.cgroup_of(&cgroup.path).is_ok_and(|path| is_service(&path))
             {
-                end = tasks.watcher.end_of(&cgroup.path, cgroup.id, Duration::ZERO).await;
+                end = tasks.watcher.wait_for_end(&cgroup.path, cgroup.id, Duration::ZERO).await;
             }
             tasks.on_cgroup_end(&task, end).await;
         });
@@ -517,7 +517,7 @@ impl TaskControl {
         };
         if let Ok(Some(_)) = self.updater.end_task(task.id).await {
             tracing::info!(task = %task.id, service = task.service, reason, "task ended");
-            self.agent.end(task.id, reason);
+            self.agent.end_task(task.id, reason);
         }
         if let Some(cgroup) = task.cgroup()
             && cgroup.own
@@ -554,7 +554,7 @@ pub(crate) fn age(task: &Task) -> Duration {
     Duration::from_nanos(now().0.saturating_sub(task.since.0))
 }
 
-fn to_remove(tasks: &LiveTasks, prefix: &str) -> Result<TaskId, TaskError> {
+fn resolve_for_removal(tasks: &LiveTasks, prefix: &str) -> Result<TaskId, TaskError> {
     let task = registry::find(tasks, prefix)?;
     if prefix.len() < SHORT_ID_LEN {
         return Err(TaskError::ShortId(prefix.to_owned()));
@@ -579,10 +579,10 @@ fn adopt(
             // the time.
             let process = open_pidfd(*pid)?;
             let cgroup_path = root
-                .of_process(&pid.to_string())
+                .process_cgroup(&pid.to_string())
                 .map_err(|_| TaskError::NoProcess { pid: *pid })?;
             let adopted = adopt(&root.directory_of(&cgroup_path))?;
-            let again = root.of_process(&pid.to_string()).ok();
+            let again = root.process_cgroup(&pid.to_string()).ok();
             if !is_alive(&process) {
                 return Err(TaskError::NoProcess { pid: *pid });
             }

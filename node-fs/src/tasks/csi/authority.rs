@@ -23,7 +23,7 @@ const AUTHORITY: usize = 1;
 const REPLACEMENT: [u8; 2] = [1, b'k'];
 
 /// Wraps a connection, so that each request has a valid authority.
-pub(super) fn corrected(mut kubelet: UnixStream) -> DuplexStream {
+pub(super) fn rewrite(mut kubelet: UnixStream) -> DuplexStream {
     let (served, server) = tokio::io::duplex(MAX_FRAME_BYTES);
     tokio::spawn(async move {
         let (from_kubelet, mut to_kubelet) = kubelet.split();

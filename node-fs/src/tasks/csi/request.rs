@@ -34,7 +34,7 @@ pub(super) struct PodVolume {
 }
 
 impl PodVolume {
-    pub(super) fn of(request: csi::PublishRequest) -> Result<Self, String> {
+    pub(super) fn from_request(request: csi::PublishRequest) -> Result<Self, String> {
         let target = target(&request.volume_id, request.target_path)?;
         let access = request.volume_capability.and_then(|capability| capability.access_type);
         if !matches!(access, Some(AccessType::Mount(_))) {

@@ -8,7 +8,7 @@ use keyhole_view::cgroup::{Runtime, identify};
 use rustix::process::{Signal, pidfd_send_signal};
 
 use crate::kernel::cgroups::CgroupRoot;
-use crate::kernel::held_process::HeldProcess;
+use crate::kernel::held_process::ProcessHandle;
 use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::{Task, TaskKind};
@@ -24,7 +24,7 @@ const UNCATCHABLE: [Signal; 2] = [Signal::KILL, Signal::STOP];
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
     #[error("the task has no process")]
-    Nobody,
+    NoProcess,
     #[error("cannot signal process {pid}: {source}")]
     Signal { pid: u32, source: std::io::Error },
     #[error(
@@ -36,7 +36,7 @@ pub(super) enum ReloadError {
 }
 
 /// The main processes of a task: usually one, but a volume may be in several containers.
-pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
+pub(super) fn main_processes(root: &CgroupRoot, task: &Task) -> Vec<ProcessHandle> {
     let members = MemberSearch::default().members(task);
     let main = match task.kind {
         TaskKind::Volume(_) | TaskKind::Pod(..) => container_main_processes(&members),
@@ -46,7 +46,7 @@ pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
             .collect(),
     };
     main.iter()
-        .filter_map(|pid| HeldProcess::hold(members.processes.get(pid)?.id(*pid)))
+        .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
         .filter(|process| is_in_task(root, task, process.id.pid))
         .collect()
 }
@@ -56,17 +56,21 @@ fn is_in_task(root: &CgroupRoot, task: &Task, pid: u32) -> bool {
         TaskKind::Volume(_) => volumes_of(pid).is_ok_and(|volumes| volumes.contains(&task.id)),
         TaskKind::Pod(_, pod) => pod_of(pid).is_ok_and(|uid| uid.as_ref() == Some(&pod.uid)),
         TaskKind::Cgroup(cgroup) => root
-            .of_process(&pid.to_string())
+            .process_cgroup(&pid.to_string())
             .is_ok_and(|path| root.directory_of(&path).starts_with(&cgroup.path)),
     }
 }
 
 /// Sends a signal to each program. Returns the programs' names for the log.
-pub(super) fn signal(programs: &[HeldProcess], signal: SignalName) -> Result<String, ReloadError> {
+pub(super) fn signal(
+    programs: &[ProcessHandle],
+    signal: SignalName,
+) -> Result<String, ReloadError> {
     let number = to_kernel(signal);
     let mut signalled = Vec::new();
     // The signal would kill the runtime. The application reads the new version when it starts.
-    for HeldProcess { pidfd, id, program } in programs.iter().filter(|process| !is_runtime(process))
+    for ProcessHandle { pidfd, id, program } in
+        programs.iter().filter(|process| !is_runtime(process))
     {
         match number.map(|signal| pidfd_send_signal(pidfd, signal)) {
             Some(Ok(())) => signalled.push(format!("{program} ({})", id.pid)),
@@ -77,38 +81,38 @@ pub(super) fn signal(programs: &[HeldProcess], signal: SignalName) -> Result<Str
             }
         }
     }
-    if signalled.is_empty() { Err(ReloadError::Nobody) } else { Ok(signalled.join(", ")) }
+    if signalled.is_empty() { Err(ReloadError::NoProcess) } else { Ok(signalled.join(", ")) }
 }
 
 /// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit, which
 /// may read its secrets while it reloads.
 pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, ReloadError> {
-    ask_systemd("reload", unit_of(root, task).ok_or(ReloadError::NoUnit)?)
+    enqueue_unit_job("reload", unit_of(root, task).ok_or(ReloadError::NoUnit)?)
 }
 
 /// What restarts a program.
 #[derive(Debug)]
-pub(super) enum RestartWay {
+pub(super) enum RestartMethod {
     Unit(String),
     Container,
 }
 
 /// `None` if nothing would restart it. A unit counts only if the task contains its main process:
 /// somebody may have typed `keyhole run` in a shell that belongs to `ssh.service`.
-pub(super) fn restart_way(root: &CgroupRoot, task: &Task) -> Option<RestartWay> {
-    let Some(cgroup) = task.cgroup() else { return Some(RestartWay::Container) };
+pub(super) fn restart_method(root: &CgroupRoot, task: &Task) -> Option<RestartMethod> {
+    let Some(cgroup) = task.cgroup() else { return Some(RestartMethod::Container) };
     match identify(&root.cgroup_of(&cgroup.path).ok()?).ok()?? {
         Runtime::Unit { name } => main_pid_among(&name, &MemberSearch::default().members(task))
-            .map(|_| RestartWay::Unit(name)),
+            .map(|_| RestartMethod::Unit(name)),
         Runtime::Docker { .. } | Runtime::Podman { .. } | Runtime::Pod { .. } if !cgroup.own => {
-            Some(RestartWay::Container)
+            Some(RestartMethod::Container)
         }
         _ => None,
     }
 }
 
 /// Runs `systemctl VERB` without waiting for the job, and returns the unit's name.
-pub(super) fn ask_systemd(verb: &'static str, unit: String) -> Result<String, ReloadError> {
+pub(super) fn enqueue_unit_job(verb: &'static str, unit: String) -> Result<String, ReloadError> {
     match systemctl(&[verb, "--no-block", "--", &unit]) {
         Ok(_) => Ok(unit),
         Err(error) => Err(ReloadError::Systemctl { verb, unit, reason: error.to_string() }),
@@ -143,13 +147,13 @@ fn main_pid_among(unit: &str, members: &TaskMembers) -> Option<u32> {
     members.processes.contains_key(&pid).then_some(pid)
 }
 
-pub(super) fn is_runtime(process: &HeldProcess) -> bool {
+pub(super) fn is_runtime(process: &ProcessHandle) -> bool {
     process.program.starts_with(RUNTIME)
 }
 
 /// Whether the process has started within the last seconds and does not handle the signal yet, or is
 /// still the container runtime.
-pub(super) fn is_starting(process: &HeldProcess, signal: SignalName) -> bool {
+pub(super) fn is_starting(process: &ProcessHandle, signal: SignalName) -> bool {
     let is_young =
         tick().saturating_sub(process.id.start) < super::START_TIMEOUT.as_secs() * TICKS_PER_SECOND;
     let can_handle = to_kernel(signal).is_some_and(|signal| !UNCATCHABLE.contains(&signal));

@@ -28,7 +28,7 @@ struct AwaitedRead {
 
 impl AwaitedReads {
     /// Call this when a process of the task has opened a file with this value.
-    pub fn opened(&self, task: TaskId, value: ValueKey) {
+    pub fn on_open(&self, task: TaskId, value: ValueKey) {
         if self.watcher_count.load(Ordering::Relaxed) != 0 {
             let mut watchers = self.watchers.lock();
             watchers.retain(|(secrets, sender)| {
@@ -54,7 +54,7 @@ impl AwaitedReads {
     }
 
     /// The tasks that open one of these secrets from now on, once for each open.
-    pub(super) fn readers_of(&self, secrets: BTreeSet<SecretId>) -> UnboundedReceiver<TaskId> {
+    pub(super) fn subscribe(&self, secrets: BTreeSet<SecretId>) -> UnboundedReceiver<TaskId> {
         let (sender, receiver) = unbounded_channel();
         let mut watchers = self.watchers.lock();
         watchers.push((secrets, sender));
@@ -63,7 +63,7 @@ impl AwaitedReads {
     }
 
     /// Waits until the task opens a file with one of these values, from now on.
-    pub(super) fn next(
+    pub(super) fn wait_for_read(
         &self,
         task: TaskId,
         values: Vec<ValueKey>,

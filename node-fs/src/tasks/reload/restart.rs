@@ -15,9 +15,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 
 use super::Reloader;
-use super::program::{self, RestartWay};
+use super::program::{self, RestartMethod};
 use crate::kernel::clock::now;
-use crate::kernel::held_process::HeldProcess;
+use crate::kernel::held_process::ProcessHandle;
 use crate::memory::registry::Task;
 use crate::memory::reload_history::LastReload;
 
@@ -35,10 +35,10 @@ impl Reloader {
         self: &Arc<Self>,
         task: &Arc<Task>,
         assigned: &AssignedTask,
-        processes: Vec<HeldProcess>,
+        processes: Vec<ProcessHandle>,
     ) {
         let service = &assigned.service;
-        let method = self.in_background(task, program::restart_way).await.flatten();
+        let method = self.run_blocking(task, program::restart_method).await.flatten();
         if processes.is_empty() {
             return self.history.record_skipped(assigned, None);
         }
@@ -55,10 +55,9 @@ impl Reloader {
             .map(|other| other.id)
             .filter(|id| *id != task.id)
             .collect();
-        let mut readers =
-            self.reads.readers_of(versions.iter().map(|value| value.secret).collect());
+        let mut readers = self.reads.subscribe(versions.iter().map(|value| value.secret).collect());
         let watched =
-            processes.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
+            processes.iter().filter_map(|process| ProcessHandle::open(process.id)).collect();
         self.crash_watcher.start_on_signal(task.id, &versions, watched, true);
         self.history.record(assigned, LastReload { how: OnRotate::Restart, at: now() });
         tracing::info!(task = %task.id, %service, "restarting a program for a new version");
@@ -101,7 +100,7 @@ impl Reloader {
     }
 
     fn skip_remaining(&self, service: &ServiceName, reason: String) {
-        let remaining = self.due.lock().get_mut(service).map(std::mem::take).unwrap_or_default();
+        let remaining = self.queues.lock().get_mut(service).map(std::mem::take).unwrap_or_default();
         for other in remaining.into_iter().filter_map(|id| self.assigned(id)) {
             self.history.record_skipped(&other, Some("the restart of another one has failed"));
         }
@@ -112,8 +111,8 @@ impl Reloader {
     async fn stop(
         &self,
         task: &Arc<Task>,
-        method: RestartWay,
-        processes: &[HeldProcess],
+        method: RestartMethod,
+        processes: &[ProcessHandle],
     ) -> Result<(), String> {
         let send = |signal| {
             for process in processes {
@@ -127,13 +126,13 @@ impl Reloader {
             std::io::Result::Ok(())
         };
         match method {
-            RestartWay::Unit(unit) => {
-                self.in_background(task, move |_, _| program::ask_systemd("try-restart", unit))
+            RestartMethod::Unit(unit) => {
+                self.run_blocking(task, move |_, _| program::enqueue_unit_job("try-restart", unit))
                     .await
                     .transpose()
                     .map_err(|error| error.to_string())?;
             }
-            RestartWay::Container => {
+            RestartMethod::Container => {
                 send(Signal::TERM);
                 // The first process of a container ignores a signal for which it has no handler.
                 if timeout(STOP_TIMEOUT, all_exited()).await.is_err() {
@@ -160,7 +159,7 @@ impl Reloader {
                     || self
                         .assigned(task.id)
                         .is_some_and(|other| other.service == restarted.service))
-                && !self.find(&task).await.is_empty()
+                && !self.main_processes(&task).await.is_empty()
             {
                 return;
             }

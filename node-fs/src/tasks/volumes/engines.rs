@@ -23,7 +23,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST: &[u8] = b"GET /volumes HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
 
 /// Asks each engine that can see the plugin's socket, for as long as this process runs.
-pub async fn introduce(plugin: PathBuf) {
+pub async fn announce_plugin(plugin: PathBuf) {
     // The pids of the engines, and whether each has answered.
     let mut asked: BTreeMap<u32, bool> = BTreeMap::new();
     loop {

@@ -91,14 +91,14 @@ pub(super) fn routes(volumes: Arc<Volumes>) -> Router {
 }
 
 /// The routes of a node that cannot serve volumes.
-pub(super) fn refusals(why: &'static str) -> Router {
+pub(super) fn refusals(reason: &'static str) -> Router {
     Router::new()
         .route("/Plugin.Activate", post(|| async { ok(json!({ "Implements": ["VolumeDriver"] })) }))
-        .fallback(move || async move { PluginError(why.to_owned()) })
+        .fallback(move || async move { PluginError(reason.to_owned()) })
 }
 
 async fn activate(State(volumes): State<Arc<Volumes>>) -> Reply {
-    volumes.look_soon();
+    volumes.request_scan();
     ok(json!({ "Implements": ["VolumeDriver"] }))
 }
 
@@ -117,8 +117,8 @@ async fn remove(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: B
 
 async fn mount(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Reply {
     let call = parse_request(&body)?;
-    let place = volumes.mount(engine(&headers), &call.name, &call.id).await?;
-    ok(json!({ "Mountpoint": place, "Err": "" }))
+    let mount_point = volumes.mount(engine(&headers), &call.name, &call.id).await?;
+    ok(json!({ "Mountpoint": mount_point, "Err": "" }))
 }
 
 async fn unmount(State(volumes): State<Arc<Volumes>>, body: Bytes) -> Reply {
@@ -130,9 +130,9 @@ async fn unmount(State(volumes): State<Arc<Volumes>>, body: Bytes) -> Reply {
 async fn get(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Reply {
     let name = parse_request(&body)?.name;
     // The protocol has an empty path for a volume that is not mounted.
-    let place = volumes.place(engine(&headers), &name).await?.unwrap_or_default();
-    let volume = json!({ "Name": name, "Mountpoint": place });
-    ok(json!({ "Volume": volume, "Mountpoint": place, "Err": "" }))
+    let mount_point = volumes.mount_point(engine(&headers), &name).await?.unwrap_or_default();
+    let volume = json!({ "Name": name, "Mountpoint": mount_point });
+    ok(json!({ "Volume": volume, "Mountpoint": mount_point, "Err": "" }))
 }
 
 async fn list(State(volumes): State<Arc<Volumes>>, headers: HeaderMap) -> Reply {

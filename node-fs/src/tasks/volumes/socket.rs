@@ -11,7 +11,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 
 use super::{Volumes, plugin};
-use crate::tasks::servers::{Servers, ShutdownSignal, answer_each};
+use crate::tasks::servers::{Servers, ShutdownSignal, accept_loop};
 
 /// Starts to serve the sockets.
 pub fn serve(servers: &mut Servers, sockets: Vec<UnixListener>, volumes: Arc<Volumes>) {
@@ -20,8 +20,8 @@ pub fn serve(servers: &mut Servers, sockets: Vec<UnixListener>, volumes: Arc<Vol
 
 /// Answers each request with this error. Without an answer, an engine would wait, also when it starts
 /// containers without secrets.
-pub fn refuse(servers: &mut Servers, sockets: Vec<UnixListener>, why: &'static str) {
-    start_servers(servers, sockets, &plugin::refusals(why));
+pub fn refuse(servers: &mut Servers, sockets: Vec<UnixListener>, reason: &'static str) {
+    start_servers(servers, sockets, &plugin::refusals(reason));
 }
 
 fn start_servers(servers: &mut Servers, sockets: Vec<UnixListener>, routes: &Router) {
@@ -44,7 +44,7 @@ async fn serve_socket(
 ) -> io::Result<()> {
     let mut server = Builder::new(TokioExecutor::new()).http1_only();
     server.http1().keep_alive(false);
-    answer_each(socket, shutdown, |connection| {
+    accept_loop(socket, shutdown, |connection| {
         let server = server.clone();
         let routes = TowerToHyperService::new(routes.clone());
         async move {

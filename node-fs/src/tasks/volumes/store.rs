@@ -58,7 +58,7 @@ pub(super) struct VolumeMount {
     pub(super) volume: String,
     /// The engine's id for this mount. It is unique only together with the volume's name.
     #[serde(rename = "engine")]
-    pub(super) number: String,
+    pub(super) mount_id: String,
     /// The id of the task that has the volume.
     pub(super) task: String,
 }
@@ -69,7 +69,7 @@ impl VolumeMount {
     }
 
     pub(super) fn engine(&self) -> ContainerEngine {
-        if self.number == PODMAN_MOUNT_ID {
+        if self.mount_id == PODMAN_MOUNT_ID {
             ContainerEngine::Podman
         } else {
             ContainerEngine::Docker
@@ -86,9 +86,9 @@ pub(super) struct VolumeStore {
     path: PathBuf,
     stored: VolumeFile,
     /// Whether the file is missing a change.
-    is_behind: bool,
+    is_dirty: bool,
     /// Notified when a change could not be written. Call [`VolumeStore::save`] a little later.
-    pub(super) behind: Arc<Notify>,
+    pub(super) save_failed: Arc<Notify>,
 }
 
 impl VolumeStore {
@@ -108,7 +108,7 @@ impl VolumeStore {
             let each = [ContainerEngine::Docker, ContainerEngine::Podman];
             stored.engines = each.map(|engine| (engine, stored.volumes.clone())).into();
         }
-        Ok(Self { path, stored, is_behind: false, behind: Arc::default() })
+        Ok(Self { path, stored, is_dirty: false, save_failed: Arc::default() })
     }
 
     /// The names of an engine's volumes, and their services.
@@ -146,11 +146,11 @@ impl VolumeStore {
             .filter_map(VolumeMount::task)
     }
 
-    pub(super) fn find(&self, volume: &str, number: &str) -> Option<TaskId> {
+    pub(super) fn find(&self, volume: &str, mount_id: &str) -> Option<TaskId> {
         self.stored
             .mounts
             .iter()
-            .find(|mount| mount.volume == volume && mount.number == number)?
+            .find(|mount| mount.volume == volume && mount.mount_id == mount_id)?
             .task()
     }
 
@@ -168,13 +168,15 @@ impl VolumeStore {
 
     /// Adds a mount, in place of an older one with the same names.
     pub(super) fn mount(&mut self, mount: VolumeMount) {
-        self.stored.mounts.retain(|old| old.volume != mount.volume || old.number != mount.number);
+        self.stored
+            .mounts
+            .retain(|old| old.volume != mount.volume || old.mount_id != mount.mount_id);
         self.stored.mounts.push(mount);
         self.save();
     }
 
     /// Removes the mounts of tasks that have ended.
-    pub(super) fn keep_mounts(&mut self, is_live: impl Fn(TaskId) -> bool) {
+    pub(super) fn retain_mounts(&mut self, is_live: impl Fn(TaskId) -> bool) {
         let before = self.stored.mounts.len();
         self.stored.mounts.retain(|mount| mount.task().is_some_and(&is_live));
         if self.stored.mounts.len() < before {
@@ -190,13 +192,13 @@ impl VolumeStore {
         let text = serde_json::to_vec_pretty(&self.stored).map_err(io::Error::from);
         let written = text.and_then(|text| replace_file(&self.path, &text));
         if let Err(error) = &written {
-            if !self.is_behind {
+            if !self.is_dirty {
                 let path = self.path.display();
                 tracing::warn!(%error, %path, "cannot write the list of volumes, which the next start of this node needs; trying again until it works");
             }
-            self.behind.notify_one();
+            self.save_failed.notify_one();
         }
-        self.is_behind = written.is_err();
+        self.is_dirty = written.is_err();
     }
 }
 
@@ -205,8 +207,12 @@ mod tests {
     use super::ContainerEngine::{Docker, Podman};
     use super::*;
 
-    fn mount(number: &str, task: TaskId) -> VolumeMount {
-        VolumeMount { volume: "web".to_owned(), number: number.to_owned(), task: task.to_string() }
+    fn mount(mount_id: &str, task: TaskId) -> VolumeMount {
+        VolumeMount {
+            volume: "web".to_owned(),
+            mount_id: mount_id.to_owned(),
+            task: task.to_string(),
+        }
     }
 
     #[test]
@@ -215,14 +221,14 @@ mod tests {
         let mut store = VolumeStore::open(folder.path()).unwrap();
         store.create(Docker, "web".to_owned(), "frontend".to_owned());
         let task = TaskId::from_entropy([1; 16]);
-        for number in ["a", "b", "a"] {
-            store.mount(mount(number, task));
+        for mount_id in ["a", "b", "a"] {
+            store.mount(mount(mount_id, task));
         }
         let mut again = VolumeStore::open(folder.path()).unwrap();
         assert_eq!(again.service(Docker, "web").unwrap(), "frontend");
         assert_eq!((again.mounts().len(), again.find("web", "a")), (2, Some(task)));
         assert_eq!(again.find("other", "a"), None);
-        again.keep_mounts(|_| false);
+        again.retain_mounts(|_| false);
         assert!(VolumeStore::open(folder.path()).unwrap().mounts().is_empty());
 
         let path = folder.path().join(FILE);
@@ -282,11 +288,11 @@ mod tests {
         let full = folder.path().join("full");
         let mut store = VolumeStore::open(&full).unwrap();
         store.create(Docker, "web".to_owned(), "web".to_owned());
-        assert!(store.is_behind && store.service(Docker, "web").is_some());
+        assert!(store.is_dirty && store.service(Docker, "web").is_some());
         std::fs::create_dir(&full).unwrap();
         store.save();
         assert!(
-            !store.is_behind && VolumeStore::open(&full).unwrap().service(Docker, "web").is_some()
+            !store.is_dirty && VolumeStore::open(&full).unwrap().service(Docker, "web").is_some()
         );
     }
 }

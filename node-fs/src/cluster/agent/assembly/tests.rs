@@ -104,7 +104,7 @@ impl Stream {
         mut chunk: v1::AssignmentPart,
     ) -> Result<Option<AssignmentChange>, StreamError> {
         chunk.enc = std::mem::take(&mut self.enc).into();
-        self.assembly.take(chunk, &self.values)
+        self.assembly.push(chunk, &self.values)
     }
 
     fn read(&self, change: AssignmentChange, key: ValueKey) -> Vec<u8> {
@@ -198,12 +198,16 @@ fn an_older_revision_is_refused_within_and_across_incarnations() {
         let mut chunk = chunk(0, 1);
         chunk.results_in = Some(records::revision_ref(results_in));
         let result = stream.push(chunk);
-        assert_eq!(matches!(result, Err(StreamError::WentBack { .. })), refused, "{offered:?}");
+        assert_eq!(
+            matches!(result, Err(StreamError::OlderRevision { .. })),
+            refused,
+            "{offered:?}"
+        );
     }
     let mut stream = Stream::new(Revision::default());
     stream.push(chunk(0, 10)).unwrap();
     let error = stream.push(chunk(0, 9)).unwrap_err();
-    assert!(matches!(error, StreamError::WentBack { .. }), "{error}");
+    assert!(matches!(error, StreamError::OlderRevision { .. }), "{error}");
 }
 
 #[test]

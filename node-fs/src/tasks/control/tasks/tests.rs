@@ -104,12 +104,12 @@ fn a_short_id_prefix_removes_no_task() {
     let id = task.id;
     let tasks = [(id, task)].into_iter().collect();
     for text in [id.as_str(), &id.as_str()[..12]] {
-        assert_eq!(to_remove(&tasks, text).unwrap(), id, "{text}");
+        assert_eq!(resolve_for_removal(&tasks, text).unwrap(), id, "{text}");
     }
     for text in [&id.as_str()[..1], &id.as_str()[..11]] {
-        let error = to_remove(&tasks, text).unwrap_err();
+        let error = resolve_for_removal(&tasks, text).unwrap_err();
         assert!(matches!(error, TaskError::ShortId(_)), "{text}: {error}");
     }
-    let error = to_remove(&tasks, "none").unwrap_err();
+    let error = resolve_for_removal(&tasks, "none").unwrap_err();
     assert!(matches!(error, TaskError::Registry(RegistryError::Unknown { .. })), "{error}");
 }

@@ -15,11 +15,11 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// The times when workers died recently.
 #[derive(Debug, Default)]
-pub(in crate::process) struct RestartPace {
+pub(in crate::process) struct RestartThrottle {
     deaths: VecDeque<Instant>,
 }
 
-impl RestartPace {
+impl RestartThrottle {
     /// The pause before the next worker is started. The last worker died at `now`.
     pub(in crate::process) fn after_death(&mut self, now: Instant) -> Duration {
         self.deaths.push_back(now);
@@ -41,13 +41,13 @@ mod tests {
     #[test]
     fn ten_deaths_within_ten_seconds_delay_restarts() {
         let start = Instant::now();
-        let mut pace = RestartPace::default();
+        let mut throttle = RestartThrottle::default();
         for death in 0..9 {
             let now = start + Duration::from_millis(100 * death);
-            assert_eq!(pace.after_death(now), Duration::ZERO);
+            assert_eq!(throttle.after_death(now), Duration::ZERO);
         }
-        assert_eq!(pace.after_death(start + Duration::from_secs(1)), RESTART_DELAY);
-        assert_eq!(pace.after_death(start + Duration::from_secs(2)), RESTART_DELAY);
-        assert_eq!(pace.after_death(start + Duration::from_secs(30)), Duration::ZERO);
+        assert_eq!(throttle.after_death(start + Duration::from_secs(1)), RESTART_DELAY);
+        assert_eq!(throttle.after_death(start + Duration::from_secs(2)), RESTART_DELAY);
+        assert_eq!(throttle.after_death(start + Duration::from_secs(30)), Duration::ZERO);
     }
 }
