@@ -12,6 +12,7 @@
 
 pub mod cluster;
 pub mod config;
+pub mod evidence;
 pub mod kernel;
 pub mod memory;
 mod metrics;

@@ -1,12 +1,11 @@
 //! State that outlives a worker: sealed values, the saved view, tasks and open files.
 
 pub mod handles;
-pub mod reader_journal;
 pub mod registry;
-pub mod reload_history;
 pub mod resend_counts;
-pub mod service_reads;
 pub mod state_file;
 pub mod state_memfd;
 pub mod value_memory;
 pub mod values;
+
+pub use crate::evidence::{reader_journal, service_reads};

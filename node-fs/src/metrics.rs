@@ -11,7 +11,7 @@ use keyhole_wire::metrics::{DaemonReport, MetricsPage};
 use keyhole_wire::tls::LiveTls;
 
 use crate::cluster::agent::AgentStatus;
-use crate::serve::audit::OpenCounts;
+use crate::evidence::audit::OpenCounts;
 use crate::serve::view_updater::task_outcome;
 use crate::serve::waiting::WaitingRequests;
 use crate::tasks::control::TaskControl;

@@ -29,10 +29,10 @@ use task_calls::PendingTaskCalls;
 
 use self::unknown_services::UnknownServices;
 use crate::cluster::join::Membership;
+use crate::evidence::audit::{Audit, DailyReads};
+use crate::evidence::health::HealthHandle;
+use crate::evidence::readers::ReaderTracker;
 use crate::memory::registry::Task;
-use crate::serve::audit::{Audit, DailyReads};
-use crate::serve::health::HealthHandle;
-use crate::serve::readers::ReaderTracker;
 use crate::serve::view_updater::{AssignmentChange, UpdaterGone, UpdaterHandle};
 
 /// Why the node has no stream of assignments now.

@@ -25,7 +25,7 @@ use crate::kernel::shortage::explain;
 /// The folder with the files of the tasks.
 const FOLDER: &str = "tasks";
 /// The file in which earlier versions stored all tasks.
-pub(super) const LEGACY_FILE: &str = "tasks.json";
+pub(crate) const LEGACY_FILE: &str = "tasks.json";
 const FORMAT: u32 = 1;
 
 /// Why the list of tasks could not be read or changed.

@@ -20,10 +20,10 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use self::request::{PodVolume, target};
+use crate::evidence::members::pod_of;
 use crate::kernel::processes;
 use crate::memory::registry::Task;
 use crate::process::supervisor::listener::listen;
-use crate::serve::members::pod_of;
 use crate::tasks::control::{TaskControl, TaskError};
 use crate::tasks::servers::ShutdownSignal;
 

@@ -22,12 +22,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::agent::AgentHandle;
+use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::reload_history::{LastReload, ReloadHistory};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::ProcessHandle;
 use crate::memory::registry::Task;
-use crate::memory::reload_history::{LastReload, ReloadHistory};
-use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::view_updater::UpdaterHandle;
 use program::ReloadError;
 

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use keyhole_domain::NodeId;
 
 use super::service_threads;
+use crate::evidence::audit::Audit;
+use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::readers::ReaderTracker;
 use crate::memory::registry::write_legacy_list;
 use crate::process::meter::RequestMeter;
-use crate::serve::audit::Audit;
-use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::mounter::Mounter;
-use crate::serve::readers::ReaderTracker;
 use crate::serve::waiting::WaitingRequests;
 use crate::tasks::control::TaskControl;
 use crate::tasks::servers::Servers;

@@ -8,17 +8,17 @@ use keyhole_domain::TaskId;
 
 use crate::cluster::agent::AgentHandle;
 use crate::config::NodeConfig;
+use crate::evidence::audit::{Audit, OpenAttempt};
+use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::health::HealthSources;
+use crate::evidence::reader_journal::JournaledReaders;
+use crate::evidence::readers::{ReaderTracker, WorkloadNames};
+use crate::evidence::reload_history::ReloadHistory;
+use crate::evidence::service_reads::ServiceReads;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::memory::reader_journal::JournaledReaders;
-use crate::memory::reload_history::ReloadHistory;
-use crate::memory::service_reads::ServiceReads;
-use crate::serve::audit::{Audit, OpenAttempt};
 use crate::serve::caller::CallerResolver;
-use crate::serve::crash_watcher::CrashWatcher;
 use crate::serve::fuse::{OnOpen, OpenedFile};
-use crate::serve::health::HealthSources;
-use crate::serve::readers::{ReaderTracker, WorkloadNames};
 use crate::serve::view_updater::UpdaterHandle;
 use crate::tasks::reload::{AwaitedReads, Reloader};
 

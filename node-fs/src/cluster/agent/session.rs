@@ -31,7 +31,7 @@ use super::assembly::ChangeAssembly;
 use super::task_calls::{CallOutcome, CallResult, TaskCall, claimed_in};
 use super::{Agent, AgentError, AgentStatus, addresses, choice};
 use crate::cluster::join::Membership;
-use crate::serve::audit::DailyReads;
+use crate::evidence::audit::DailyReads;
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 /// The largest message that the node accepts. The managers split changes into chunks of about 1

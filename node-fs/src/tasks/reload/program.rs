@@ -7,13 +7,13 @@ use keyhole_domain::SignalName;
 use keyhole_view::cgroup::{Runtime, identify};
 use rustix::process::{Signal, pidfd_send_signal};
 
+use crate::evidence::main_processes::{container_main_processes, main_process};
+use crate::evidence::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::held_process::ProcessHandle;
 use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::{Task, TaskKind};
-use crate::serve::main_processes::{container_main_processes, main_process};
-use crate::serve::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 
 /// The name of a container's first process until the container runtime executes the application there.
 const RUNTIME: &str = "runc:[";

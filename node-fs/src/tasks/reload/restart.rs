@@ -1,5 +1,5 @@
 //! `--on-rotate restart` below cluster level 3. From that level on, the leader orders restarts; see
-//! `serve::health`.
+//! `evidence::health`.
 //!
 //! Invariants: a program is stopped only if systemd or a container engine can restart it. Within a
 //! service on this node, the next task is stopped only after the previous one's successor has read
@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 use super::Reloader;
 use super::program::{self, RestartMethod};
+use crate::evidence::reload_history::LastReload;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::ProcessHandle;
 use crate::memory::registry::Task;
-use crate::memory::reload_history::LastReload;
 
 /// How long the successor may take to read the new version. After that, the other tasks are not
 /// restarted.

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use keyhole_domain::SHORT_ID_LEN;
 use keyhole_proto::v1::{Platform, ReplicaHealth};
 
+use crate::evidence::exits::{Exit, Run};
+use crate::evidence::workload::{Workload, service_unit};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::docker_engines;
 use crate::kernel::engine::{self, Container};
 use crate::kernel::processes::{self, ProcessStat};
 use crate::kernel::systemd::{self, UnitState};
-use crate::serve::exits::{Exit, Run};
-use crate::serve::workload::{Workload, service_unit};
 
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 const PODMAN_SOCKET: &str = "/run/podman/podman.sock";

@@ -16,10 +16,10 @@ use prost::Message;
 use super::ReaderTracker;
 use super::dead::has_dead_file;
 use super::open::{self, FileReferences};
+use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
 use crate::memory::registry::{LiveTasks, Task};
-use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::view_updater::{UpdaterHandle, task_outcome};
 
 /// A manager accepts messages of up to 1 MiB. The remainder is for exits, and for tasks without

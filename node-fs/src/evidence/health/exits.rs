@@ -8,9 +8,9 @@ use prost::Message;
 use super::platforms::{Platforms, WorkloadState};
 use super::replicas::Replica;
 use super::run_report;
+use crate::evidence::exits::Exit;
+use crate::evidence::workload::Workload;
 use crate::kernel::systemd::UnitState;
-use crate::serve::exits::Exit;
-use crate::serve::workload::Workload;
 
 /// The position of the exit code in a wait(2) status.
 const EXIT_CODE_SHIFT: u32 = 8;

@@ -13,10 +13,10 @@ use keyhole_view::cgroup::CgroupPath;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
+use crate::evidence::workload::Workload;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::{docker_engines, engine};
 use crate::memory::registry::Task;
-use crate::serve::workload::Workload;
 
 /// A manager waits 800 ms for the whole answer.
 const ENGINE_TIMEOUT: Duration = Duration::from_millis(200);

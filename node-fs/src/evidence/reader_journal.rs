@@ -14,8 +14,8 @@ use keyhole_view::readers::{Readers, ReadersChange};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::registry::LEGACY_FILE;
-use super::state_file::{StateContent, StateFile, Stored, decode_exact};
+use crate::memory::registry::LEGACY_FILE;
+use crate::memory::state_file::{StateContent, StateFile, Stored, decode_exact};
 
 /// The encoding has no field names, so raise this with each change of the types in [`Readers`].
 const FORMAT: u32 = 1;

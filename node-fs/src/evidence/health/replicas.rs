@@ -10,14 +10,14 @@ use keyhole_view::readers::ProcessId;
 
 use super::platforms::{Platforms, RunStatus, WorkloadState};
 use super::{HealthSources, run_report};
+use crate::evidence::exits::Run;
+use crate::evidence::main_processes::{container_main_processes, main_process};
+use crate::evidence::members::{MemberSearch, TaskMembers};
+use crate::evidence::readers::VersionUse;
+use crate::evidence::workload::Workload;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::{ProcessHandle, started_at};
 use crate::memory::registry::{Task, TaskKind};
-use crate::serve::exits::Run;
-use crate::serve::main_processes::{container_main_processes, main_process};
-use crate::serve::members::{MemberSearch, TaskMembers};
-use crate::serve::readers::VersionUse;
-use crate::serve::workload::Workload;
 
 /// After this long without a survey, it is unknown when a replica's health changed.
 const HISTORY_LIFETIME: Duration = Duration::from_secs(180);

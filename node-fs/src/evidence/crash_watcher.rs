@@ -24,11 +24,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 pub use self::file::SavedTrials;
+use crate::evidence::exits::ExitLog;
+use crate::evidence::members::TaskMembers;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::{ProcessHandle, TICK_NANOS, started_at};
-use crate::serve::exits::ExitLog;
-use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// An exit within this time is attributed to the new version.

@@ -25,11 +25,11 @@ use self::orders::RestartOrders;
 pub use self::orders::SetRestarting;
 use self::platforms::Platforms;
 use self::replicas::{HealthHistory, ReplicaSearch};
+use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::exits::Receipt;
+use crate::evidence::readers::ReaderTracker;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::serve::crash_watcher::CrashWatcher;
-use crate::serve::exits::Receipt;
-use crate::serve::readers::ReaderTracker;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// A manager waits 800 ms. If a survey takes longer than this, the reply carries the previous one.

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::state_file::{StateContent, StateFile, Stored, decode_exact};
 use crate::kernel::clock::now;
+use crate::memory::state_file::{StateContent, StateFile, Stored, decode_exact};
 
 /// Changes within this time are written together.
 const SAVE_DELAY: Duration = Duration::from_secs(1);

@@ -8,9 +8,9 @@ use keyhole_view::readers::HeldValue;
 
 use super::ReaderTracker;
 use super::answer::open_files;
+use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::memory::registry::Task;
-use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::view_updater::UpdaterHandle;
 
 /// Which versions of some secrets a task uses.

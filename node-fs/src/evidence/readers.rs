@@ -22,14 +22,14 @@ use parking_lot::Mutex;
 
 pub use self::version_use::VersionUse;
 pub use self::workload_names::WorkloadNames;
+use crate::evidence::crash_watcher::CrashWatcher;
+use crate::evidence::members::{MemberSearch, TaskMembers};
+use crate::evidence::reader_journal::JournaledReaders;
+use crate::evidence::reload_history::ReloadHistory;
+use crate::evidence::service_reads::{ServiceRead, ServiceReads};
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
-use crate::memory::reader_journal::JournaledReaders;
 use crate::memory::registry::{LiveTasks, Task};
-use crate::memory::reload_history::ReloadHistory;
-use crate::memory::service_reads::{ServiceRead, ServiceReads};
-use crate::serve::crash_watcher::CrashWatcher;
-use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::view_updater::UpdaterHandle;
 
 /// How often exited processes and ended tasks are pruned.

@@ -17,12 +17,12 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 pub use self::file::SavedExits;
+use crate::evidence::workload::Workload;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::{ProcessHandle, started_at};
 use crate::memory::registry::Task;
 use crate::serve::view_updater::UpdaterHandle;
-use crate::serve::workload::Workload;
 
 /// A later exit says nothing about a version.
 const WATCH_NANOS: u64 = 600 * 1_000_000_000;

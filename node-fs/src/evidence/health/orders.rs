@@ -15,11 +15,11 @@ use rustix::process::{Signal, pidfd_send_signal};
 use super::platforms::{Platforms, WorkloadState};
 use super::replicas::Replica;
 use super::{HealthSources, run_key};
+use crate::evidence::exits::{Exit, Run};
 use crate::kernel::engine::Container;
 use crate::kernel::held_process::ProcessHandle;
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::Task;
-use crate::serve::exits::{Exit, Run};
 
 /// How long a container may take to exit if no engine restarts it, as with `docker stop`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
