@@ -1,8 +1,8 @@
 //! Serves the filesystem: identifies the caller, and answers from the published view.
 
-mod answers;
 pub mod caller;
 pub mod containers;
+mod convert;
 pub mod fuse;
 pub mod mounter;
 pub mod published_view;

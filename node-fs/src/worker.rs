@@ -4,12 +4,12 @@
 //! Invariant: before a worker serves, it knows every file that earlier workers showed. The only
 //! exception is a saved state that cannot be read.
 
-mod ending;
+mod components;
 mod kubernetes;
 mod membership;
-mod opens;
-mod parts;
+mod read_tracking;
 mod resume;
+mod shutdown;
 
 use std::os::fd::RawFd;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use keyhole_secmem::{MappedKey, harden};
 use keyhole_wire::metrics::MetricsServer;
 use sha2::Sha256;
 
-use self::ending::Cleanup;
-use self::opens::ReadTracking;
-use self::parts::{AsyncComponents, ListeningSockets};
+use self::components::{AsyncComponents, ListeningSockets};
+use self::read_tracking::ReadTracking;
 use self::resume::InheritedMemory;
+use self::shutdown::Cleanup;
 use crate::cluster::agent::{self, AgentHandle};
 use crate::cluster::join::{CertificateRenewal, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;

@@ -8,7 +8,7 @@
 
 mod assembly;
 mod backoff;
-mod choice;
+mod failover;
 mod session;
 mod task_calls;
 mod unknown_services;
@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub use assembly::{StreamError, follow};
 use backoff::Backoff;
-use choice::{SilenceLimits, addresses};
+use failover::{SilenceLimits, addresses};
 use task_calls::PendingTaskCalls;
 
 use self::unknown_services::UnknownServices;
@@ -326,7 +326,7 @@ impl Agent {
         loop {
             let known = self.managers.borrow().clone();
             let started = Instant::now();
-            let (served, error) = match choice::next(&known, last.as_deref()) {
+            let (served, error) = match failover::next(&known, last.as_deref()) {
                 Some(addr) => {
                     let (last_addr, served, error) = self.session(addr).await;
                     self.silence_limits.on_stream_closed(&last_addr, started.elapsed());

@@ -8,8 +8,8 @@
 //! The lines form a hash chain. The node reports the chain's head to a manager at startup, every
 //! hour and at shutdown, so that nobody can rewrite the file unnoticed.
 
+mod daily_reads;
 mod log;
-mod reads;
 mod time;
 
 use std::io;
@@ -25,9 +25,9 @@ use keyhole_wire::chain::{ChainHead, hex};
 use serde::Serialize;
 use tokio::sync::{oneshot, watch};
 
+pub use daily_reads::{DailyReads, UnreportedReads};
 use log::AuditLog;
 pub use log::files;
-pub use reads::{DailyReads, UnreportedReads};
 
 use crate::serve::caller::Process;
 

@@ -6,7 +6,7 @@
 //! Invariant: an exit is recorded before its crash watch finishes. So whoever sees no watch and
 //! then no exit knows that the process has survived.
 
-mod file;
+mod persist;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -23,12 +23,12 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-pub use self::file::SavedTrials;
+pub use self::persist::SavedTrials;
 use crate::evidence::exits::ExitLog;
 use crate::evidence::members::TaskMembers;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::{ProcessHandle, TICK_NANOS, started_at};
+use crate::kernel::process_handle::{ProcessHandle, TICK_NANOS, started_at};
 use crate::serve::view_updater::UpdaterHandle;
 
 /// An exit within this time is attributed to the new version.

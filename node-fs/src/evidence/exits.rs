@@ -3,7 +3,7 @@
 //!
 //! Invariant: a process that a worker has watched is watched by the next one, or is recorded as exited.
 
-mod file;
+mod persist;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-pub use self::file::SavedExits;
+pub use self::persist::SavedExits;
 use crate::evidence::workload::Workload;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::{ProcessHandle, started_at};
+use crate::kernel::process_handle::{ProcessHandle, started_at};
 use crate::memory::registry::Task;
 use crate::serve::view_updater::UpdaterHandle;
 

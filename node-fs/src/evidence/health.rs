@@ -4,9 +4,9 @@
 //! platform that hangs delays no read and no mount.
 
 mod exits;
-mod orders;
 mod platforms;
 mod replicas;
+mod restarts;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,10 +21,10 @@ use keyhole_view::readers::ProcessId;
 use prost::Message;
 use tokio::sync::watch;
 
-use self::orders::RestartOrders;
-pub use self::orders::SetRestarting;
 use self::platforms::Platforms;
 use self::replicas::{HealthHistory, ReplicaSearch};
+use self::restarts::RestartOrders;
+pub use self::restarts::SetRestarting;
 use crate::evidence::crash_watcher::CrashWatcher;
 use crate::evidence::exits::Receipt;
 use crate::evidence::readers::ReaderTracker;

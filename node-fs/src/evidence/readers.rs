@@ -3,9 +3,9 @@
 //! Invariant: the table is never locked while processes are searched. A process that opens a file would
 //! wait for the lock.
 
-mod answer;
-mod dead;
-mod open;
+mod dead_mounts;
+mod open_files;
+mod report;
 mod version_use;
 mod workload_names;
 

@@ -24,7 +24,7 @@ pub use watch::{CgroupEnd, CgroupWatch, CgroupWatcher};
 
 pub use keyhole_view::cgroup::{CgroupId, CgroupPath};
 
-use crate::kernel::shortage::{explain, ok_unless_exhausted};
+use crate::kernel::exhaustion::{explain, ok_unless_exhausted};
 use crate::kernel::{mountinfo, sys};
 
 /// The largest depth of a cgroup below the root cgroup. Deeper cgroups are not supported. In

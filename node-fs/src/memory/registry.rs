@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::exhaustion::explain;
 use crate::kernel::processes;
-use crate::kernel::shortage::explain;
 
 /// The folder with the files of the tasks.
 const FOLDER: &str = "tasks";

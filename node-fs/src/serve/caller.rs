@@ -29,8 +29,8 @@ use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::cgroups::{CgroupRoot, unified_path};
+use crate::kernel::exhaustion::{is_exhaustion, ok_unless_exhausted};
 use crate::kernel::processes;
-use crate::kernel::shortage::{is_exhaustion, ok_unless_exhausted};
 use crate::kernel::sys;
 
 pub use keyhole_view::readers::{Process, ProcessId};

@@ -16,8 +16,8 @@ use keyhole_view::{CallersMount, mounted_for, pod_of_cgroup};
 use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::exhaustion::ok_unless_exhausted;
 use crate::kernel::mountinfo;
-use crate::kernel::shortage::ok_unless_exhausted;
 use crate::serve::caller::CallerResolver;
 
 /// The cache is cleared when it reaches this size.

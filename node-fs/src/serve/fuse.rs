@@ -29,8 +29,8 @@ use keyhole_view::{
 use crate::kernel::processes::read_text;
 use crate::memory::resend_counts::{ResendCounts, ResendVerdict};
 use crate::process::meter::RequestMeter;
-use crate::serve::answers::{attributes, errno, file_type};
 use crate::serve::containers::VolumeUsers;
+use crate::serve::convert::{attributes, errno, file_type};
 use crate::serve::mounter::Mounter;
 use crate::serve::published_view::PublishedView;
 use crate::serve::stale_opens::StaleOpens;

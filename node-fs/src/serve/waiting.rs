@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::kernel::exhaustion::ok_unless_exhausted;
 use crate::kernel::processes::read_text;
-use crate::kernel::shortage::ok_unless_exhausted;
-use crate::serve::answers::{attributes, errno};
+use crate::serve::convert::{attributes, errno};
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);

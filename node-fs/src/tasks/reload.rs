@@ -26,7 +26,7 @@ use crate::evidence::crash_watcher::CrashWatcher;
 use crate::evidence::reload_history::{LastReload, ReloadHistory};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::ProcessHandle;
+use crate::kernel::process_handle::ProcessHandle;
 use crate::memory::registry::Task;
 use crate::serve::view_updater::UpdaterHandle;
 use program::ReloadError;

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
 
-use super::ending::SOCKET_DRAIN_TIMEOUT;
+use super::shutdown::SOCKET_DRAIN_TIMEOUT;
 use super::{StartKind, WorkerError, failed};
 use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;

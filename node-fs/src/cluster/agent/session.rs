@@ -29,7 +29,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::assembly::ChangeAssembly;
 use super::task_calls::{CallOutcome, CallResult, TaskCall, claimed_in};
-use super::{Agent, AgentError, AgentStatus, addresses, choice};
+use super::{Agent, AgentError, AgentStatus, addresses, failover};
 use crate::cluster::join::Membership;
 use crate::evidence::audit::DailyReads;
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
@@ -231,7 +231,7 @@ impl Agent {
     fn preferred(&mut self, link: &Link) -> Vec<String> {
         self.silence_limits.on_stream_alive(&link.addr, link.since.elapsed());
         let known = self.managers.borrow();
-        let mut preferred = choice::preferred(&known, &link.addr).to_vec();
+        let mut preferred = failover::preferred(&known, &link.addr).to_vec();
         if self.silence_limits.timeouts(&link.addr, known.len()).answer < link.timeouts.answer {
             preferred.push(link.addr.clone());
         }

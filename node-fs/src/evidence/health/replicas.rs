@@ -16,7 +16,7 @@ use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::evidence::readers::VersionUse;
 use crate::evidence::workload::Workload;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::{ProcessHandle, started_at};
+use crate::kernel::process_handle::{ProcessHandle, started_at};
 use crate::memory::registry::{Task, TaskKind};
 
 /// After this long without a survey, it is unknown when a replica's health changed.

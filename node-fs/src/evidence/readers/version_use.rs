@@ -7,7 +7,7 @@ use keyhole_view::cgroup::CgroupPath;
 use keyhole_view::readers::HeldValue;
 
 use super::ReaderTracker;
-use super::answer::open_files;
+use super::report::open_file_holders;
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::memory::registry::Task;
@@ -62,7 +62,7 @@ impl ReaderTracker {
         let is_shown = |secret, value| matches!(value, HeldValue::Version { version, .. } if shown.contains(&(secret, version)));
         let own = search.members(task);
         let (mut members, census) = self.take_census(task, None, search);
-        let mut open = open_files(self, &view, task, &mut members, search);
+        let mut open = open_file_holders(self, &view, task, &mut members, search);
         let mut usage = VersionUse::default();
         for (&secret, pattern) in secrets {
             let readers = self.readers.lock();

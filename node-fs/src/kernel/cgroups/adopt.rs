@@ -9,7 +9,7 @@ use keyhole_domain::TaskId;
 use keyhole_view::cgroup::{self, CgroupId, CgroupPath};
 
 use super::{CgroupError, CgroupRoot};
-use crate::kernel::shortage::ok_unless_exhausted;
+use crate::kernel::exhaustion::ok_unless_exhausted;
 
 /// The kernel's overflow uid. The rules need the uid of a user who may move processes. If a group
 /// or all users may move processes, this uid stands for them.

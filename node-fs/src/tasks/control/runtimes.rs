@@ -9,8 +9,8 @@ use std::path::Path;
 use keyhole_view::cgroup::CgroupPath;
 
 use crate::kernel::cgroups::{CgroupRoot, processes_below};
+use crate::kernel::exhaustion::ok_unless_exhausted;
 use crate::kernel::processes::read_text;
-use crate::kernel::shortage::ok_unless_exhausted;
 
 /// Process names (`/proc/PID/comm`, at most 15 bytes) of programs that start workloads for others.
 const NAMES: [&str; 8] =

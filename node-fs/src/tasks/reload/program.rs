@@ -10,7 +10,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use crate::evidence::main_processes::{container_main_processes, main_process};
 use crate::evidence::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 use crate::kernel::cgroups::CgroupRoot;
-use crate::kernel::held_process::ProcessHandle;
+use crate::kernel::process_handle::ProcessHandle;
 use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::{Task, TaskKind};

@@ -18,7 +18,7 @@ use super::Reloader;
 use super::program::{self, RestartMethod};
 use crate::evidence::reload_history::LastReload;
 use crate::kernel::clock::now;
-use crate::kernel::held_process::ProcessHandle;
+use crate::kernel::process_handle::ProcessHandle;
 use crate::memory::registry::Task;
 
 /// How long the successor may take to read the new version. After that, the other tasks are not

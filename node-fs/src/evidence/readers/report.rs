@@ -14,8 +14,8 @@ use keyhole_wire::records::hold_kind_out;
 use prost::Message;
 
 use super::ReaderTracker;
-use super::dead::has_dead_file;
-use super::open::{self, FileReferences};
+use super::dead_mounts::has_dead_file;
+use super::open_files::{self, FileReferences};
 use crate::evidence::members::{MemberSearch, TaskMembers};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
@@ -324,7 +324,7 @@ impl<'a> ReportBuilder<'a> {
         if past.is_empty() && !predates_mount {
             return Ok(());
         }
-        let basename = |file: &'a ShownFile| open::basename(file.target.as_str().as_bytes());
+        let basename = |file: &'a ShownFile| open_files::basename(file.target.as_str().as_bytes());
         let past_names: BTreeSet<&[u8]> = past.iter().map(|(file, _)| basename(file)).collect();
         let files: Vec<&ShownFile> =
             if predates_mount { self.view.files(task.id).collect() } else { Vec::new() };
@@ -436,7 +436,7 @@ impl<'a> ReportBuilder<'a> {
 }
 
 /// The processes of a task that can still read a replaced file, by secret.
-pub(super) fn open_files(
+pub(super) fn open_file_holders(
     tracker: &ReaderTracker,
     view: &View,
     task: &Task,

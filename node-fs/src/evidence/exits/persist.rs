@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Exit, ExitLog, Receipt, Run};
 use crate::kernel::clock::now;
-use crate::kernel::held_process::ProcessHandle;
+use crate::kernel::process_handle::ProcessHandle;
 use crate::kernel::processes::boot_id;
 use crate::memory::state_file::{StateContent, StateFile, Stored};
 

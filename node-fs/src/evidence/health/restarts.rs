@@ -17,7 +17,7 @@ use super::replicas::Replica;
 use super::{HealthSources, run_key};
 use crate::evidence::exits::{Exit, Run};
 use crate::kernel::engine::Container;
-use crate::kernel::held_process::ProcessHandle;
+use crate::kernel::process_handle::ProcessHandle;
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::Task;
 

@@ -3,7 +3,7 @@
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
-use super::ending::{Cleanup, exit_on_signal};
+use super::shutdown::{Cleanup, exit_on_signal};
 use crate::cluster::agent::Agent;
 use crate::cluster::join::CertificateRenewal;
 use crate::config::NodeConfig;

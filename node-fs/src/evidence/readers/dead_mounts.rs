@@ -1,13 +1,13 @@
 //! Finds the processes that still hold a file of the mount from before the node was stopped. The
 //! kernel serves such a file from its cache, and this node does not know its version.
 //!
-//! Invariant: this looks only at `/proc`, as [`super::open`] does.
+//! Invariant: this looks only at `/proc`, as [`super::open_files`] does.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use super::open::{basename, default_if_exited, descriptors, strip_deleted};
+use super::open_files::{basename, default_if_exited, descriptors, strip_deleted};
 use crate::kernel::mountinfo::{self, MountEntry};
 use crate::kernel::processes::read_text;
 
