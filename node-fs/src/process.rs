@@ -1,5 +1,6 @@
 //! The supervisor, and how one worker replaces another without losing a request.
 
+mod fd_passing;
 pub mod inheritance;
 pub mod keeper;
 pub mod meter;

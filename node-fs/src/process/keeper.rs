@@ -7,8 +7,7 @@
 //!
 //! Invariant: as long as one keeper lives, the FUSE connection does, and readers only wait.
 
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -17,12 +16,9 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags,
-};
 use rustix::process::{Pid, PidfdFlags, Signal};
 
+use super::fd_passing::{OwnedFds, receive, send};
 use super::inheritance::{InheritGuard, NamedFds};
 use super::supervisor::listener::{ListenerError, listen};
 use super::supervisor::succession::{KEEPER, StartCommand};
@@ -32,14 +28,10 @@ use crate::kernel::sys;
 /// What one keeper asks of another: to hand over, or to be waited for.
 const TAKE_OVER: u8 = b'T';
 const STAND_BY: u8 = b'S';
-/// A supervisor has about a dozen descriptors.
-const MAX_FDS: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the worker of a killed supervisor may take to end.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-
-type KeptFds = Vec<(String, OwnedFd)>;
 
 /// Whether a keeper has started this process.
 pub fn has_keeper() -> bool {
@@ -95,7 +87,7 @@ fn send_request(socket: &Path, request: u8) -> io::Result<UnixStream> {
 struct Keeper {
     signals: OwnedFd,
     start: StartCommand,
-    kept: KeptFds,
+    kept: OwnedFds,
     /// The keepers that take over if this one exits.
     standing_by: Vec<UnixStream>,
 }
@@ -224,44 +216,4 @@ fn readable<const N: usize>(
     let timeout = timeout.and_then(|time| Timespec::try_from(time).ok());
     rustix::io::retry_on_intr(|| rustix::event::poll(&mut polled, timeout.as_ref()))?;
     Ok(polled.map(|fd| !fd.revents().is_empty()))
-}
-
-/// Sends descriptors in one message. Each name ends with a colon, and an extra colon ensures that
-/// the payload is never empty.
-pub(super) fn send(socket: impl AsFd, named_fds: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
-    let names: String =
-        named_fds.iter().map(|(name, _)| format!("{name}:")).chain([":".to_owned()]).collect();
-    let fds: Vec<BorrowedFd<'_>> = named_fds.iter().map(|(_, fd)| *fd).collect();
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !control.push(SendAncillaryMessage::ScmRights(&fds)) {
-        return Err(io::Error::other("there are too many descriptors"));
-    }
-    rustix::net::sendmsg(
-        socket,
-        &[IoSlice::new(names.as_bytes())],
-        &mut control,
-        SendFlags::NOSIGNAL,
-    )?;
-    Ok(())
-}
-
-/// `None` if the other end is closed.
-fn receive(socket: &UnixStream) -> io::Result<Option<KeptFds>> {
-    let mut names = [0; 4096];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let length = rustix::net::recvmsg(
-        socket,
-        &mut [IoSliceMut::new(&mut names)],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?
-    .bytes;
-    let fds = control.drain().flat_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(fds) => fds.collect(),
-        _ => Vec::new(),
-    });
-    let names = String::from_utf8_lossy(&names[..length]);
-    Ok((length > 0).then(|| names.split(':').map(str::to_owned).zip(fds).collect()))
 }

@@ -31,6 +31,7 @@ use rustix::process::Signal;
 
 use crate::kernel::mount::{self, FuseControl, MountError, MountPoint};
 use crate::kernel::sys;
+use crate::process::fd_passing;
 use crate::process::inheritance::{self, NamedFds, OutgoingManifest};
 use crate::process::report::{self, Report};
 use connection::FuseConnection;
@@ -289,8 +290,7 @@ impl Supervisor {
             if let Some(keeper) = &self.keeper {
                 let mut fds = self.named_fds();
                 fds.retain(|(name, _)| name != KEEPER);
-                super::keeper::send(keeper, &fds)
-                    .map_err(failed("give the mount to the keeper"))?;
+                fd_passing::send(keeper, &fds).map_err(failed("give the mount to the keeper"))?;
             }
         }
         if !self.has_served {
