@@ -22,7 +22,7 @@ use crate::serve::requirements::{self, RequirementError};
 /// The settings of a node. They contain no secret, because the join token is in a separate file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeConfig {
-    /// The folder for the node's identity, its tasks and its audit.
+    /// The folder for the node's identity, its tasks and its audit log.
     pub data_dir: PathBuf,
     /// The mount point where tasks find their files.
     pub mount: PathBuf,
@@ -111,7 +111,7 @@ pub enum NodeError {
     Settings(#[from] serde_json::Error),
     #[error("cannot keep the node's mount: {0}")]
     Keeper(io::Error),
-    /// The supervisor ended with an error.
+    /// The supervisor exited with an error.
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
 }

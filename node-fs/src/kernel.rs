@@ -1,4 +1,5 @@
-//! What the node needs from its machine: system calls, mounts, cgroups, the clock, systemd and container engines.
+//! What the node needs from its machine: system calls, mounts, cgroups, the clock, systemd and
+//! container engines.
 
 pub mod cgroups;
 pub mod clock;

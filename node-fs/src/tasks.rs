@@ -1,5 +1,5 @@
-//! How tasks begin and end: through the control socket, volumes of Docker and Podman, and credentials
-//! of systemd.
+//! How tasks begin and end: through the control socket, volumes of Docker and Podman, and
+//! credentials of systemd.
 
 pub mod control;
 pub mod credentials;

@@ -1,5 +1,5 @@
-//! The worker: starts all parts that serve the filesystem. A worker can be killed at any moment.
-//! Then the next worker continues.
+//! The worker: starts all components that serve the filesystem. A worker can be killed at any
+//! moment. Then the next worker continues.
 //!
 //! Invariant: before a worker serves, it knows every file that earlier workers showed. The only
 //! exception is a saved state that cannot be read.
@@ -77,7 +77,7 @@ pub enum WorkerError {
     /// The list of tasks cannot be restored.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// The audit cannot be written.
+    /// The audit log cannot be written.
     #[error(transparent)]
     Audit(#[from] AuditError),
     /// The values of the secrets cannot be kept in memory.
@@ -301,8 +301,8 @@ fn report_ready(
     reporter.start_heartbeat(meter, move || waiting.count()).map_err(failed("start the heartbeat"))
 }
 
-/// The number of threads that answer the kernel. A few readers are served fastest by one thread. Only
-/// a machine with many processors can have more readers than one thread can serve.
+/// The number of threads that answer the kernel. A few readers are served fastest by one thread.
+/// Only a machine with many processors can have more readers than one thread can serve.
 fn service_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |processors| processors.get() / 4).clamp(1, 4)
 }
@@ -312,8 +312,8 @@ fn harden_process() -> Result<(), WorkerError> {
     harden::forbid_cores().map_err(|error| WorkerError::Harden(error.to_string()))
 }
 
-/// A number for this run of the node, which all its workers share. It comes from the key that is new at
-/// each start of the node.
+/// A number for this run of the node, which all its workers share. It comes from the key that is
+/// new at each start of the node.
 fn run_number(key: &MappedKey) -> u64 {
     let mut number = [0; 8];
     // This never fails, because HKDF can derive far more than 8 bytes.

@@ -61,7 +61,7 @@ pub enum AgentError {
     Seal(#[from] SealError),
     #[error("no address of a manager is known: start the node with --join ADDR")]
     NoManagers,
-    /// This worker is ending.
+    /// This worker is shutting down.
     #[error(transparent)]
     ShuttingDown(#[from] UpdaterGone),
 }
@@ -80,7 +80,7 @@ pub enum ClaimError {
     /// The managers know no service with the task's name or id.
     #[error("{0}")]
     UnknownService(String),
-    /// This worker is ending.
+    /// This worker is shutting down.
     #[error(transparent)]
     ShuttingDown(#[from] UpdaterGone),
 }
@@ -96,7 +96,7 @@ pub struct AgentStatus {
     pub disconnected_at: Option<Instant>,
     /// Why the manager could not decide on the last claim. `None` if it could.
     pub claim_error: Option<String>,
-    /// Whether a manager has said that this node was removed.
+    /// Whether a manager has reported that this node was removed.
     pub is_removed: bool,
     /// A warning that the cluster knows this node by another hostname.
     pub hostname_warning: Option<String>,
@@ -139,8 +139,7 @@ enum Request {
     },
 }
 
-/// A handle to the agent, for the other parts of the worker. All clones of the handle reach the
-/// same agent.
+/// A handle to the agent, for the other components of the worker. Clones share one agent.
 #[derive(Debug, Clone)]
 pub struct AgentHandle {
     unknown_services: UnknownServices,
@@ -168,18 +167,18 @@ impl AgentHandle {
     /// Sets which task of a service is being restarted for a new version, if any. The next new task
     /// with the same [cgroup](crate::memory::registry::TaskKind::workload_cgroup) is its successor.
     pub fn set_restarting(&self, service: &str, task: Option<Task>) {
-        // Sending fails only while this worker ends. The successor then gets the current version.
+        // Sending fails only during shutdown. The successor then gets the current version.
         let _shutting_down =
             self.requests.send(Request::Restarting { service: service.to_owned(), task });
     }
 
     /// Gives the agent the newest token of a pod. The claim of a pod waits until it has one.
     pub fn set_token(&self, task: TaskId, token: PodToken) {
-        // Sending fails only while this worker ends. The kubelet gives the next worker a token, too.
+        // Sending fails only during shutdown. The kubelet gives the next worker a token, too.
         let _shutting_down = self.requests.send(Request::Token { task, token });
     }
 
-    /// Claims a task that has its files already, as soon as a manager is in reach. If the managers
+    /// Claims a task that has its files already, as soon as a manager is reachable. If the managers
     /// refuse the task, it loses them.
     pub fn claim_later(&self, task: Task) {
         // Sending fails only during shutdown. The next worker claims the task if it is missing from
@@ -190,9 +189,8 @@ impl AgentHandle {
     /// Tells the managers that a task has ended. Returns at once. The agent repeats the call until
     /// a manager has answered.
     pub fn end_task(&self, task: TaskId, reason: &str) {
-        // Sending fails only while this worker ends. The next worker sends the manager a list of
-        // the node's live tasks. The ended task is not in that list, so the manager ends this task
-        // too.
+        // Sending fails only during shutdown. The next worker sends the manager a list of the
+        // node's live tasks. The ended task is not in that list, so the manager ends this task too.
         let _shutting_down = self.requests.send(Request::End { task, reason: reason.to_owned() });
     }
 
@@ -238,7 +236,7 @@ pub struct Agent {
     hostname: String,
     /// A number that is new at each start of the node.
     run: u64,
-    /// Whether a manager has said that another process with this identity is connected.
+    /// Whether a manager has reported that another process with this identity is connected.
     suspected: bool,
     silence_limits: SilenceLimits,
     task_calls: PendingTaskCalls,
@@ -256,10 +254,11 @@ pub struct Agent {
     ca: watch::Sender<Vec<u8>>,
 }
 
-/// Creates a node's agent, and the handle through which other parts of the worker use the agent.
+/// Creates a node's agent, and the handle through which other components of the worker use the
+/// agent.
 ///
-/// `run` is a number that is new at each start of the node. From it, the managers can tell the node from
-/// a copy.
+/// `run` is a number that is new at each start of the node. From it, the managers can tell the node
+/// from a copy.
 pub fn agent(
     membership: Membership,
     hostname: String,
@@ -279,7 +278,7 @@ pub fn agent(
     let unknown_services = UnknownServices::default();
     let seen = updater.revision();
     // The tasks of the previous worker count as claimed. But a claim may have been lost when that
-    // worker ended. Then the task is missing in the next assignment, and the agent claims the task
+    // worker exited. Then the task is missing in the next assignment, and the agent claims the task
     // again.
     let task_calls = PendingTaskCalls::new(updater.tasks().values().map(|task| task.id));
     let agent = Agent {
@@ -316,7 +315,7 @@ pub fn agent(
 }
 
 impl Agent {
-    /// Keeps a stream of assignments open until this worker ends.
+    /// Keeps a stream of assignments open until this worker exits.
     pub async fn run(mut self) {
         let mut backoff = Backoff::default();
         let mut last = None;

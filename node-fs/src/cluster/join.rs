@@ -65,7 +65,7 @@ pub enum JoinError {
     Identity(#[from] IdentityError),
     #[error("the manager at {addr} issued a certificate for {found}, not for this node")]
     NotOurs { addr: String, found: String },
-    /// The key or the certificate request could not be made.
+    /// The key or the certificate request could not be created.
     #[error(transparent)]
     Request(#[from] CertificateError),
     /// TLS could not be set up.

@@ -41,7 +41,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// rewritten by anybody with access to the file.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The audit cannot be written in this data folder.
+/// The audit log cannot be written in this data folder.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot keep the audit in {}: {source}; check the data folder and its disk", .path.display())]
 pub struct AuditError {
@@ -49,7 +49,7 @@ pub struct AuditError {
     source: io::Error,
 }
 
-/// The node that writes the audit.
+/// The node that the audit log belongs to.
 #[derive(Debug, Clone)]
 pub struct AuditedNode {
     pub cluster: String,
@@ -86,7 +86,7 @@ pub struct OpenAttempt {
     pub uid: u32,
     /// The id of the thread that opened the file.
     pub pid: u32,
-    /// The process of this thread. `None` if it is not known.
+    /// The process of this thread. `None` if it is unknown.
     pub process: Option<Arc<Process>>,
     /// The cgroup of the task, or of the container that has the task's volume.
     pub cgroup: PathBuf,
@@ -150,7 +150,7 @@ struct UnchainedLine {
     sha256: String,
 }
 
-/// Says that the lines up to this number are about to be removed with the oldest file.
+/// Records that the lines up to this number are about to be removed with the oldest file.
 #[derive(Serialize)]
 struct RemovedLines {
     at: String,
@@ -187,7 +187,7 @@ fn now_rfc3339() -> String {
     time::rfc3339(crate::kernel::clock::now())
 }
 
-/// A handle to the audit. All clones of the handle use the same queue.
+/// A handle to the audit log. Clones share one queue.
 #[derive(Debug, Clone)]
 pub struct Audit {
     queue: SyncSender<Command>,
@@ -203,7 +203,7 @@ pub struct OpenCounts {
     pub allowed: AtomicU64,
     /// Opens that were refused.
     pub refused: AtomicU64,
-    /// Opens without a line in the audit.
+    /// Opens without a line in the audit log.
     pub dropped: AtomicU64,
 }
 

@@ -110,7 +110,8 @@ impl CrashWatcher {
         }
         watch.watchers += 1;
         drop(table);
-        // The main process may be dead before anybody has searched for it. Most likely, it is this one.
+        // The main process may be dead before anybody has searched for it. Most likely, it is this
+        // one.
         let candidate = ProcessHandle::open(reader.ancestors.last().copied().unwrap_or(reader.id));
         let registered = self.updater.tasks().get(&file.task).cloned();
         let cgroup: Option<PathBuf> = match container {
@@ -306,7 +307,8 @@ impl Table {
         if status == Some(0) && !watch.is_restart {
             return;
         }
-        // A watcher that starts late can find a process whose exit another watcher has already noted.
+        // A watcher that starts late can find a process whose exit another watcher has already
+        // noted.
         let task_id = task.to_string();
         if self.exits.iter().any(|(exit, _)| exit.pid == process.pid && exit.task == task_id) {
             return;

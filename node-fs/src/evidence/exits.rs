@@ -1,7 +1,8 @@
 //! Records how the main processes of tasks exit after receiving a version. The managers assess the
 //! exits.
 //!
-//! Invariant: a process that a worker has watched is watched by the next one, or is recorded as exited.
+//! Invariant: a process that a worker has watched is watched by the next one, or is recorded as
+//! exited.
 
 mod persist;
 
@@ -65,7 +66,8 @@ pub struct Exit {
     pub status: Option<i32>,
     /// The task's last receipt before the exit.
     pub receipt: Receipt,
-    /// The encoded report, once the platform has been asked. The platform forgets the exit at the next start.
+    /// The encoded report, once the platform has been asked. The platform forgets the exit at the
+    /// next start.
     pub report: Option<Vec<u8>>,
     /// Whether its unit or container has run since.
     pub is_replaced: bool,
@@ -121,7 +123,8 @@ impl ExitLog {
         self.table.lock().receipts.get(&task).copied()
     }
 
-    /// Describes a process of a task. `container` is its cgroup, in case the process is gone already.
+    /// Describes a process of a task. `container` is its cgroup, in case the process is gone
+    /// already.
     pub fn describe(&self, task: &Task, process: &ProcessHandle, container: Option<&str>) -> Run {
         let cgroup = self.cgroups.process_cgroup(&process.id.pid.to_string()).ok();
         let cgroup = container.or(cgroup.as_ref().map(|path| path.as_str()));

@@ -1,7 +1,8 @@
-//! Reports the health of a service's replicas to the managers, and carries out the leader's restarts.
+//! Reports the health of a service's replicas to the managers, and carries out the leader's
+//! restarts.
 //!
-//! Invariant: only this module's own threads wait for systemd or an engine, and they hold no lock meanwhile. So a
-//! platform that hangs delays no read and no mount.
+//! Invariant: only this module's own threads wait for systemd or an engine, and they hold no lock
+//! meanwhile. So a platform that hangs delays no read and no mount.
 
 mod exits;
 mod platforms;

@@ -33,7 +33,8 @@ pub struct TaskMembers {
     is_volume: bool,
 }
 
-/// Finds the members of several tasks. It searches the whole machine once, for all volumes together.
+/// Finds the members of several tasks. It searches the whole machine once, for all volumes
+/// together.
 #[derive(Debug, Default)]
 pub struct MemberSearch {
     volumes: Option<VolumeSearch>,
@@ -183,8 +184,8 @@ impl TaskMembers {
         Lineage { parent: Some(parent.id(stat.parent)), may_be_orphan }
     }
 
-    /// An orphan stays in its pid namespace. So a process in a container whose parent is outside was put
-    /// there from outside, as by `docker exec`.
+    /// An orphan stays in its pid namespace. So a process in a container whose parent is outside
+    /// was put there from outside, as by `docker exec`.
     fn is_started_by_engine(&self, pid: u32, stat: &ProcessStat) -> bool {
         let own = processes::namespace_pids(pid).unwrap_or_default();
         // In a cgroup task, the first process of a namespace may come from `unshare --fork`.

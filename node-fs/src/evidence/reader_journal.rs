@@ -79,8 +79,8 @@ impl JournaledReaders {
         Some(table)
     }
 
-    /// The table that this node has left when it stopped. `None` if there is none to trust. Call this
-    /// before the tasks are restored.
+    /// The table that this node has left when it stopped. `None` if there is none to trust. Call
+    /// this before the tasks are restored.
     pub fn take_persisted(data_dir: &Path, node: &str) -> Option<Readers> {
         let file = StateFile::<SavedReaders>::new(data_dir);
         let saved = file.load();
@@ -111,7 +111,8 @@ impl JournaledReaders {
         }
     }
 
-    /// Drops the changes from the journal if they have piled up, and repairs a journal that has failed.
+    /// Drops the changes from the journal if they have piled up, and repairs a journal that has
+    /// failed.
     pub fn compact(&mut self) {
         if self.end.is_none_or(|end| end > self.rewrite_at) {
             self.rewrite();

@@ -1,7 +1,7 @@
 //! Tracks who reads which version of a secret, and reports that to the managers.
 //!
-//! Invariant: the table is never locked while processes are searched. A process that opens a file would
-//! wait for the lock.
+//! Invariant: the table is never locked while processes are searched. A process that opens a file
+//! would wait for the lock.
 
 mod dead_mounts;
 mod open_files;
@@ -50,8 +50,8 @@ pub struct ReaderTracker {
 }
 
 impl ReaderTracker {
-    /// `reload_history` has the versions that programs were notified of, and `crash_watcher` whether they
-    /// survived.
+    /// `reload_history` has the versions that programs were notified of, and `crash_watcher`
+    /// whether they survived.
     pub fn new(
         readers: JournaledReaders,
         reload_history: Arc<ReloadHistory>,

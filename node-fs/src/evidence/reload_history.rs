@@ -1,6 +1,6 @@
 //! For each task, the versions that its files had when its program was last notified of a rotation.
 //!
-//! Each task has a file in the subdirectory "told" of the data directory, so that a program is
+//! Each task has a file in the subdirectory `told` of the data directory, so that a program is
 //! notified once, even if the node restarts in between. Invariant: the program of a task without an
 //! entry knows the current versions, because it started with them.
 
@@ -109,7 +109,7 @@ impl ReloadHistory {
         self.write(task.id, entry);
     }
 
-    /// Notes that a task is not restarted for these files. Without a reason, it needs no restart.
+    /// Records that a task is not restarted for these files. Without a reason, it needs no restart.
     pub fn record_skipped(&self, task: &AssignedTask, reason: Option<&str>) {
         let entry =
             Entry { files: files(task).collect(), last: None, left: reason.map(str::to_owned) };

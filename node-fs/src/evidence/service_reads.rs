@@ -1,7 +1,7 @@
 //! Which version of each secret a service has read last on this node, in the file `service-reads`.
 //!
-//! A program may copy a value into a file of its own, and that copy outlives its task and a reboot. So a
-//! rotator asks whether the service has read a newer version since.
+//! A program may copy a value into a file of its own, and that copy outlives its task and a reboot.
+//! So a rotator asks whether the service has read a newer version since.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -89,7 +89,7 @@ impl ServiceReads {
         self.table.lock().reads.values().map(|read| read.at).max()
     }
 
-    /// Notes a read. Another read of the same version changes nothing.
+    /// Records a read. Another read of the same version changes nothing.
     pub fn record(&self, secret: SecretId, service: String, read: ServiceRead) {
         let table = &mut self.table.lock().reads;
         let key = (secret, service);

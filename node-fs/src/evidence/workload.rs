@@ -1,6 +1,7 @@
 //! Derives from a cgroup which unit or container a task's program belongs to.
 //!
-//! Invariant: paths are read from the root down, so a workload cannot pose as another by creating cgroups.
+//! Invariant: paths are read from the root down, so a workload cannot pose as another by creating
+//! cgroups.
 
 use keyhole_view::cgroup::{CgroupPath, Runtime, identify};
 use serde::{Deserialize, Serialize};

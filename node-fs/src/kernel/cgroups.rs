@@ -1,5 +1,5 @@
-//! The cgroup v2 hierarchy: its root, the ids of its cgroups, and the cgroups that this node makes
-//! for tasks.
+//! The cgroup v2 hierarchy: its root, the ids of its cgroups, and the cgroups that this node
+//! creates for tasks.
 //!
 //! Invariant: a cgroup is identified by its id, never by its name. A workload could later create
 //! another cgroup with the same name. The id is the inode number of the cgroup's directory. This
@@ -200,8 +200,8 @@ pub(crate) fn unified_path(table: &[u8]) -> Option<CgroupPath> {
     CgroupPath::from_proc(std::str::from_utf8(line).ok()?).ok()
 }
 
-/// Kills all processes in a cgroup and in all cgroups below it. Before Linux 5.14, the kernel cannot do
-/// this in one step. Then a process that starts meanwhile survives.
+/// Kills all processes in a cgroup and in all cgroups below it. Before Linux 5.14, the kernel
+/// cannot do this in one step. Then a process that starts meanwhile survives.
 pub fn kill_processes(cgroup: &Path) -> io::Result<()> {
     match File::options().write(true).open(cgroup.join("cgroup.kill")) {
         Ok(mut file) => file.write_all(b"1"),
@@ -225,14 +225,14 @@ fn kill_each(cgroup: &Path) -> io::Result<()> {
     // A listed pid may have been reused before its pidfd was opened.
     let still = processes_below(cgroup)?;
     for (_, process) in held.iter().filter(|(pid, _)| still.contains(pid)) {
-        // This fails only if the process has ended.
+        // This fails only if the process has exited.
         let _exited = pidfd_send_signal(process, Signal::KILL);
     }
     Ok(())
 }
 
 /// The processes in a cgroup and in all cgroups below it. A cgroup that is gone has none. It is an
-/// error if this process lacks descriptors.
+/// error if this process is out of descriptors.
 pub(crate) fn processes_below(cgroup: &Path) -> io::Result<Vec<u32>> {
     let list = ok_unless_exhausted(std::fs::read_to_string(cgroup.join("cgroup.procs")))?
         .unwrap_or_default();
@@ -252,7 +252,7 @@ fn open_directory(path: &Path) -> io::Result<(File, Metadata)> {
     Ok((directory, metadata))
 }
 
-/// The parent of the cgroups that the node makes for `keyhole run`. By default, the parent is
+/// The parent of the cgroups that the node creates for `keyhole run`. By default, the parent is
 /// `<root>/keyhole`.
 #[derive(Debug)]
 pub struct TaskCgroups {
@@ -288,7 +288,7 @@ impl TaskCgroups {
         Ok(Self { root, parent })
     }
 
-    /// Makes an empty cgroup for the task whose id is `name`.
+    /// Creates an empty cgroup for the task whose id is `name`.
     pub fn create(&self, name: &str) -> Result<OwnedCgroup, CgroupError> {
         let mut components = Path::new(name).components();
         if !matches!((components.next(), components.next()), (Some(Component::Normal(_)), None)) {
@@ -300,8 +300,8 @@ impl TaskCgroups {
         Ok(OwnedCgroup { path, id })
     }
 
-    /// Makes an empty cgroup for a task inside the cgroup of a systemd service. As for the usual parent,
-    /// only root should be able to move processes there.
+    /// Creates an empty cgroup for a task inside the cgroup of a systemd service. As for the usual
+    /// parent, only root should be able to move processes there.
     pub fn create_in(&self, service: &CgroupPath, name: &str) -> Result<OwnedCgroup, AdoptError> {
         let parent = self.root.directory_of(service);
         let path = parent.join(format!("keyhole-{name}"));
@@ -312,7 +312,8 @@ impl TaskCgroups {
         Ok(OwnedCgroup { path, id })
     }
 
-    /// The cgroup that an earlier process of this node made at `path`, if this cgroup still exists.
+    /// The cgroup that an earlier process of this node created at `path`, if this cgroup still
+    /// exists.
     pub fn reopen(&self, path: &Path, id: CgroupId) -> Option<OwnedCgroup> {
         (self.root.id_of(path).ok()? == id).then(|| OwnedCgroup { path: path.to_owned(), id })
     }
@@ -327,8 +328,8 @@ fn create_if_missing(path: &Path) -> Result<(), CgroupError> {
     }
 }
 
-/// A cgroup that this node made and has to remove later. The cgroup has to outlive this process, so
-/// dropping this value does not remove it. Only [`OwnedCgroup::remove`] removes the cgroup.
+/// A cgroup that this node created and has to remove later. The cgroup has to outlive this process,
+/// so dropping this value does not remove it. Only [`OwnedCgroup::remove`] removes the cgroup.
 #[derive(Debug)]
 pub struct OwnedCgroup {
     path: PathBuf,

@@ -11,8 +11,8 @@ const PLUGIN_DIR: &str = "run/docker/plugins";
 /// The flags of a socket that listens, in `/proc/PID/net/unix`.
 const LISTENING: &str = "00010000";
 
-/// The pids of the engines that find this plugin, each with the path of its socket. An engine in another
-/// container usually has plugins of its own.
+/// The pids of the engines that find this plugin, each with the path of its socket. An engine in
+/// another container usually has plugins of its own.
 pub fn using_plugin(plugin: &Path) -> BTreeMap<u32, PathBuf> {
     let file = |path: &Path| std::fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     let (Some(ours), Some(name)) = (file(plugin), plugin.file_name()) else {
@@ -33,8 +33,8 @@ pub fn using_plugin(plugin: &Path) -> BTreeMap<u32, PathBuf> {
     engines.collect()
 }
 
-/// The path of the unix socket at which an engine serves its API. An engine opens it before its other
-/// sockets, so it has the lowest descriptor of those that listen.
+/// The path of the unix socket at which an engine serves its API. An engine opens it before its
+/// other sockets, so it has the lowest descriptor of those that listen.
 fn api_socket(pid: u32) -> Option<String> {
     let table = processes::read_text(pid, "net/unix").ok()?;
     // The path of each socket that listens, by the target of the links to its descriptors.

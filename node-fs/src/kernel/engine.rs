@@ -77,7 +77,8 @@ struct RestartPolicy {
 }
 
 impl Container {
-    /// `id` has only hexadecimal digits. The error is `NotFound` if there is no such container or socket.
+    /// `id` has only hexadecimal digits. The error is `NotFound` if there is no such container or
+    /// socket.
     pub fn inspect(socket: &Path, id: &str) -> io::Result<Self> {
         let body = call(socket, &format!("GET /containers/{id}/json"), INSPECT_TIMEOUT)?;
         // The parser's error could quote the answer.
@@ -104,7 +105,7 @@ impl Container {
         ["always", "unless-stopped"].contains(&self.host_config.restart_policy.name.as_str())
     }
 
-    /// Whether it has exited, also if it waits for an automatic restart.
+    /// Whether it has exited, even if it waits for an automatic restart.
     pub fn is_down(&self) -> bool {
         ["exited", "stopped", "dead", "restarting"].contains(&self.state.status.as_str())
     }
@@ -126,8 +127,8 @@ impl Container {
     }
 }
 
-/// Whether the engine has signalled a container shortly before its exit, as `docker stop` does. Many programs
-/// then exit with an error.
+/// Whether the engine has signalled a container shortly before its exit, as `docker stop` does.
+/// Many programs then exit with an error.
 pub fn was_stopped(
     socket: &Path,
     id: &str,
@@ -152,7 +153,7 @@ pub fn was_stopped(
 
 /// Sends a method and a path, and returns the body of the answer.
 pub fn call(socket: &Path, request: &str, timeout: Duration) -> io::Result<String> {
-    // A blocking connect would wait for ever if a hung engine's queue is full.
+    // A blocking connect would wait forever if a hung engine's queue is full.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let engine = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     rustix::net::connect(&engine, &SocketAddrUnix::new(socket)?)?;

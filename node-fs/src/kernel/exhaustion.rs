@@ -4,7 +4,7 @@
 use std::fmt;
 use std::io;
 
-/// Whether this process lacks descriptors or memory.
+/// Whether this process is out of descriptors or memory.
 pub fn is_exhaustion(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }

@@ -12,13 +12,13 @@
 //!    that the last worker had taken and not answered.
 //!
 //! Kernels before Linux 6.9 cannot send a request again. There, each worker serves on a descriptor
-//! of its own (FUSE_DEV_IOC_CLONE). When the worker dies, the kernel closes this descriptor. Then the
-//! requests that were taken from it fail, and all others wait for the next worker. On the shared
-//! descriptor, which the supervisor keeps open, their callers would wait for ever.
+//! of its own (FUSE_DEV_IOC_CLONE). When the worker dies, the kernel closes this descriptor. Then
+//! the requests that were taken from it fail, and all others wait for the next worker. On the
+//! shared descriptor, which the supervisor keeps open, their callers would wait forever.
 //!
 //! Invariant: no caller waits for a dead worker. From Linux 6.9 on, a request is lost only if the
-//! supervisor dies. If a request kills workers, [`ResendCounts`](crate::memory::resend_counts) and the supervisor's
-//! pauses limit the damage.
+//! supervisor dies. If a request kills workers, [`ResendCounts`](crate::memory::resend_counts) and
+//! the supervisor's pauses limit the damage.
 
 use std::fs::File;
 use std::io;
@@ -131,9 +131,10 @@ fn clone_device(device: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 
 /// Answers FUSE_INIT. The error `ENOENT` means that an earlier worker has already answered it.
 ///
-/// Before that, refuses all FUSE_INTERRUPT requests. Nothing here takes long, so there is nothing to
-/// interrupt, and errors in this rarely used part of the kernel cannot hurt. The kernel accepts the
-/// refusal for any request that has no answer yet. While this is FUSE_INIT, there is no other request.
+/// Before that, refuses all FUSE_INTERRUPT requests. Nothing here takes long, so there is nothing
+/// to interrupt, and errors in this rarely used part of the kernel cannot hurt. The kernel accepts
+/// the refusal for any request that has no answer yet. While this is FUSE_INIT, there is no other
+/// request.
 fn answer_init(device: BorrowedFd<'_>, reply: &[u8]) -> rustix::io::Result<()> {
     let unique = reply.get(8..16).and_then(|unique| unique.try_into().ok());
     let interrupt = u64::from_ne_bytes(unique.unwrap_or_default()) | INTERRUPT;
@@ -192,7 +193,7 @@ mod tests {
         let mut fds = [PollFd::new(&device, PollFlags::IN)];
         let soon = Timespec { tv_sec: 0, tv_nsec: 300_000_000 };
         assert_eq!(poll(&mut fds, Some(&soon)), Ok(0));
-        // The caller ends when its request is answered.
+        // The caller exits when its request is answered.
         rustix::io::write(device, &header(-libc::ENOENT, unique)).unwrap();
         caller.wait().unwrap();
     }

@@ -29,7 +29,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_millis(900);
 /// cannot come from crashes.
 const MAX_STALE: usize = 64;
 
-/// Why the node's mount could not be made or attached.
+/// Why the node's mount could not be created or attached.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
     #[error("cannot {doing}: {source}")]
@@ -73,15 +73,16 @@ fn failed_io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> MountError {
 #[derive(Debug)]
 pub struct MountPoint {
     path: PathBuf,
-    /// The directory below all mounts. It is locked, and stays locked as long as any process has this
-    /// descriptor.
+    /// The directory below all mounts. It is locked, and stays locked as long as any process has
+    /// this descriptor.
     lock: OwnedFd,
 }
 
 impl MountPoint {
     /// Creates the directory with mode 0755 if it is missing. Removes the mounts that earlier nodes
-    /// left on the directory. It is an error if the path is not a directory, or if the directory is not
-    /// empty. It is also an error if another node has claimed it, or if anything else is mounted there.
+    /// left on the directory. It is an error if the path is not a directory, or if the directory is
+    /// not empty. It is also an error if another node has claimed it, or if anything else is
+    /// mounted there.
     pub fn claim(wanted: &Path) -> Result<Self, MountError> {
         let path = resolve(wanted)?;
         let lock = lock(&path)?;
@@ -177,8 +178,8 @@ pub struct Superblock {
 }
 
 impl Superblock {
-    /// Opens `/dev/fuse`, makes the filesystem for this mount point, and reads the kernel's `FUSE_INIT`
-    /// request.
+    /// Opens `/dev/fuse`, makes the filesystem for this mount point, and reads the kernel's
+    /// `FUSE_INIT` request.
     pub fn create(at: &MountPoint) -> Result<Self, MountError> {
         let device: OwnedFd = File::options()
             .read(true)
@@ -297,7 +298,7 @@ impl AttachedMount {
     }
 
     /// Detaches this mount, even if it was moved to another path. Also detaches everything that is
-    /// mounted on top of it. Processes that already use the mount can go on until they leave.
+    /// mounted on top of it. Processes that already use the mount can continue until they leave.
     pub fn detach(&self) -> Result<(), MountError> {
         let id = mountinfo::mount_id_of(&self.mount)
             .map_err(failed_io("read the number of the mount"))?;
@@ -395,7 +396,7 @@ fn read_init(device: &OwnedFd) -> Result<Vec<u8>, MountError> {
     Ok(buffer)
 }
 
-/// Makes a path absolute, and creates the parent directory if it is missing. Symbolic links are
+/// Creates a path absolute, and creates the parent directory if it is missing. Symbolic links are
 /// replaced by their targets, but the last component is never looked at. It may be a dead mount,
 /// and the lookup could hang.
 pub(crate) fn resolve(wanted: &Path) -> Result<PathBuf, MountError> {
@@ -446,9 +447,9 @@ pub enum StaleMounts {
     Bound,
 }
 
-/// Whether the mount at `path` has to stay after its node has ended, because a container has bound it.
-/// This is so only for mounts of version 0.1.0: the next node finds the container's dead mount only by
-/// the one that is still here.
+/// Whether the mount at `path` has to stay after its node has stopped, because a container has
+/// bound it. This is so only for mounts of version 0.1.0: the next node finds the container's dead
+/// mount only by the one that is still here.
 pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
     let here = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE && entry.minor == connection && entry.root == Path::new("/")
@@ -489,8 +490,8 @@ pub(crate) fn wait_until_attached(mount: &OwnedFd) -> io::Result<MountEntry> {
     }
 }
 
-/// Whether a mount of an earlier node is left: at the path where `mount` is or will be attached, or in
-/// another namespace.
+/// Whether a mount of an earlier node is left: at the path where `mount` is or will be attached, or
+/// in another namespace.
 pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
     let path = folder.canonicalize()?.join(name);
@@ -506,8 +507,8 @@ pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool>
 }
 
 /// Detaches the mounts that a node left at `path`, until one is bound elsewhere. This path must be
-/// absolute and without symbolic links. It is an error if the node still runs, or if something else is
-/// mounted there.
+/// absolute and without symbolic links. It is an error if the node still runs, or if something else
+/// is mounted there.
 pub fn remove_stale(path: &Path) -> Result<StaleMounts, MountError> {
     let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
     if mountinfo::top_mount_at(&entries, path).is_none() {

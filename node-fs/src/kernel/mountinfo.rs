@@ -27,8 +27,8 @@ pub struct MountEntry {
     pub mount_point: PathBuf,
     /// The options of this mount, as text.
     pub options: String,
-    /// The number of the peer group, if the mount is shared. What is mounted on one mount of a group
-    /// appears on all others, also in other namespaces.
+    /// The number of the peer group, if the mount is shared. What is mounted on one mount of a
+    /// group appears on all others, also in other namespaces.
     pub shared: Option<u32>,
     /// The type with its subtype, such as `fuse.keyhole`.
     pub fs_type: String,
@@ -53,7 +53,7 @@ pub fn read_for(pid: u32) -> io::Result<Vec<MountEntry>> {
     Ok(parse(&super::processes::read(pid, "mountinfo")?))
 }
 
-/// Parses the whole file. Lines that cannot be parsed are left out.
+/// Parses the whole file. Lines that cannot be parsed are omitted.
 pub fn parse(table: &[u8]) -> Vec<MountEntry> {
     table.split(|&byte| byte == b'\n').filter_map(parse_line).collect()
 }
@@ -74,7 +74,7 @@ pub fn namespace_id(process: impl std::fmt::Display) -> Option<u64> {
     std::fs::metadata(format!("/proc/{process}/ns/mnt")).map(|file| file.ino()).ok()
 }
 
-/// All mount namespaces except that of this process. A namespace without a process is left out.
+/// All mount namespaces except that of this process. A namespace without a process is skipped.
 pub fn other_namespaces() -> Vec<MountNamespace> {
     let mut seen: BTreeSet<u64> = namespace_id("self").into_iter().collect();
     let mut found = Vec::new();

@@ -40,7 +40,8 @@ pub fn read(pid: u32, file: &str) -> io::Result<Vec<u8>> {
     std::fs::read(path_of(pid, file))
 }
 
-/// Opens a file of a process or a thread. The descriptor stays bound to it, also if another one gets its number.
+/// Opens a file of a process or a thread. The descriptor stays bound to it, even if another one
+/// reuses its pid.
 pub fn open(pid: u32, file: &str) -> io::Result<File> {
     File::open(path_of(pid, file))
 }
@@ -64,7 +65,8 @@ pub fn owner(pid: u32) -> io::Result<u32> {
     Ok(std::fs::metadata(path_of(pid, ""))?.uid())
 }
 
-/// The descriptors of a process, each with what it has open. Those that are closed meanwhile are left out.
+/// The descriptors of a process, each with what it has open. Those that are closed meanwhile are
+/// omitted.
 pub fn descriptors(pid: u32) -> io::Result<impl Iterator<Item = io::Result<(u32, PathBuf)>>> {
     Ok(std::fs::read_dir(path_of(pid, "fd"))?.filter_map(|entry| descriptor(entry).transpose()))
 }
@@ -101,7 +103,7 @@ pub fn boot_id() -> io::Result<String> {
     Ok(std::fs::read_to_string(BOOT_ID_FILE)?.trim().to_owned())
 }
 
-/// Whether an error of a file in `/proc/PID` says that the process has ended.
+/// Whether an error of a file in `/proc/PID` says that the process has exited.
 pub fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
 }
@@ -143,7 +145,7 @@ fn last_pid() -> Option<u32> {
 }
 
 impl ProcessStat {
-    /// Reads the file of a process. The error is `NotFound` if the process has ended.
+    /// Reads the file of a process. The error is `NotFound` if the process has exited.
     pub fn read(pid: u32) -> io::Result<Self> {
         Self::parse(&read_text(pid, "stat")?).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
@@ -168,7 +170,7 @@ impl ProcessStat {
         let fields: Vec<&str> = text.get(rest + 1..)?.split_ascii_whitespace().collect();
         Some(Self {
             program: text.get(program + 1..rest)?.to_owned(),
-            // The state is that of the first thread, which may end before the others.
+            // The state is that of the first thread, which may exit before the others.
             is_dead: ["Z", "X"].contains(fields.first()?) && ["0", "1"].contains(fields.get(17)?),
             exit_status: fields.get(49).and_then(|status| status.parse().ok()),
             // A process that is being removed has the session -1.

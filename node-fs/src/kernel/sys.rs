@@ -77,13 +77,15 @@ fn get_info(pidfd: impl AsFd, mask: u64) -> io::Result<PidfdInfo> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(info) }
 }
 
-/// Maps the ids of a mount that is not attached yet, as this user namespace does (mount_setattr(2)).
+/// Maps the ids of a mount that is not attached yet, as this user namespace does
+/// (mount_setattr(2)).
 pub fn map_ids(tree: impl AsFd, user_namespace: impl AsFd) -> io::Result<()> {
     const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
     let attributes =
         [MOUNT_ATTR_IDMAP, 0, 0, user_namespace.as_fd().as_raw_fd().unsigned_abs().into()];
     let tree = tree.as_fd().as_raw_fd();
-    // SAFETY: the path is a C string, and `attributes` has the layout and the given size of struct mount_attr.
+    // SAFETY: the path is a C string, and `attributes` has the layout and the given size of struct
+    // mount_attr.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -162,8 +164,8 @@ pub fn inherit_fd(number: RawFd) -> io::Result<OwnedFd> {
     owned(number)
 }
 
-/// Numbers in a memfd, mapped into this process. They outlive the process, as long as somebody holds
-/// the memfd.
+/// Numbers in a memfd, mapped into this process. They outlive the process, as long as somebody
+/// holds the memfd.
 #[derive(Debug)]
 pub struct SharedAtomics {
     start: NonNull<AtomicU64>,
@@ -176,7 +178,7 @@ unsafe impl Send for SharedAtomics {}
 unsafe impl Sync for SharedAtomics {}
 
 impl SharedAtomics {
-    /// Makes a memfd with `length` numbers, all 0.
+    /// Creates a memfd with `length` numbers, all 0.
     pub fn create(name: &str, length: usize) -> io::Result<OwnedFd> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let memfd = rustix::fs::memfd_create(name, flags)?;
@@ -185,8 +187,8 @@ impl SharedAtomics {
         Ok(memfd)
     }
 
-    /// Maps the numbers of a memfd from [`SharedAtomics::create`]. If there are fewer than `length`,
-    /// adds zeros.
+    /// Maps the numbers of a memfd from [`SharedAtomics::create`]. If there are fewer than
+    /// `length`, adds zeros.
     pub fn map(memfd: impl AsFd, length: usize) -> io::Result<Self> {
         // A mapping of a file that gets shorter would raise SIGBUS.
         if !rustix::fs::fcntl_get_seals(&memfd)?.contains(SealFlags::SHRINK) {

@@ -28,13 +28,14 @@ impl UnitState {
         self.text("Type") == "oneshot" || has_timer && self.text("Restart") == "no"
     }
 
-    /// Whether the unit has stopped, also if it waits for an automatic restart.
+    /// Whether the unit has stopped, even if it waits for an automatic restart.
     pub fn is_down(&self) -> bool {
         let has_stopped = ["inactive", "failed"].contains(&self.text("ActiveState"));
         has_stopped && self.text("Job").is_empty() || self.text("SubState") == "auto-restart"
     }
 
-    /// Whether the unit is being stopped, or left the active state before its last main process exited, as with `systemctl stop`.
+    /// Whether the unit is being stopped, or left the active state before its last main process
+    /// exited, as with `systemctl stop`.
     pub fn was_stopped(&self) -> bool {
         if self.text("ActiveState") == "deactivating" && !self.text("Job").is_empty() {
             return true;
@@ -55,7 +56,7 @@ impl UnitState {
     }
 }
 
-/// The states of these units by name. Units that do not exist are left out.
+/// The states of these units by name. Units that do not exist are omitted.
 pub fn show(units: &[&str]) -> io::Result<BTreeMap<String, UnitState>> {
     if units.is_empty() {
         return Ok(BTreeMap::new());

@@ -45,7 +45,7 @@ struct Entry {
 }
 
 impl HandleCounts {
-    /// Makes a memfd with an empty table.
+    /// Creates a memfd with an empty table.
     pub fn create() -> io::Result<OwnedFd> {
         SharedAtomics::create("keyhole-handles", 2 * INITIAL_ENTRIES)
     }
@@ -68,8 +68,8 @@ impl HandleCounts {
     }
 
     /// Counts one more reference to the inode. Call this before you ask the view whether the access
-    /// is allowed. If the view refuses, call [`HandleCounts::remove`]. It is an error if there is no memory
-    /// for a larger table.
+    /// is allowed. If the view refuses, call [`HandleCounts::remove`]. It is an error if there is
+    /// no memory for a larger table.
     pub fn add(&self, ino: Ino) -> io::Result<()> {
         let mut table = self.table.lock();
         let entry = match table.entries.get(&ino) {
@@ -108,8 +108,8 @@ impl HandleCounts {
 }
 
 impl Table {
-    /// Finds a free entry and writes the inode number there. The count is still 0, so the entry stays
-    /// free if this process dies now.
+    /// Finds a free entry and writes the inode number there. The count is still 0, so the entry
+    /// stays free if this process dies now.
     fn allocate(&mut self, ino: Ino) -> io::Result<usize> {
         let index = match self.free.pop() {
             Some(index) => index,

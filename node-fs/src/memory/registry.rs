@@ -1,9 +1,9 @@
 //! The list of live tasks on this node, with their cgroups.
 //!
-//! Each task has a file of its own (mode 0600) in the folder `tasks` of the data folder. So a node with
-//! many tasks starts another one as fast as the first. The file also has the boot id, because the
-//! kernel uses cgroup ids again after a reboot. Invariant: a task is restored only for the cgroup for
-//! which it was registered.
+//! Each task has a file of its own (mode 0600) in the folder `tasks` of the data folder. So a node
+//! with many tasks starts another one as fast as the first. The file also has the boot id, because
+//! the kernel uses cgroup ids again after a reboot. Invariant: a task is restored only for the
+//! cgroup for which it was registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -70,8 +70,8 @@ pub struct Task {
 pub enum TaskKind {
     /// They are in this cgroup, or below it.
     Cgroup(RegisteredCgroup),
-    /// They have the task's own directory, which a container engine takes from this mount point. Never
-    /// look up this path in a worker.
+    /// They have the task's own directory, which a container engine takes from this mount point.
+    /// Never look up this path in a worker.
     Volume(PathBuf),
     /// They have such a volume, and are in the cgroup of this pod.
     Pod(PathBuf, Pod),
@@ -159,8 +159,8 @@ struct TaskFile {
     /// earlier builds have no digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sha256: Option<String>,
-    /// The id of the task's service, in a file with one task. It is not in the digest, because earlier
-    /// builds do not know it and check the digest.
+    /// The id of the task's service, in a file with one task. It is not in the digest, because
+    /// earlier builds do not know it and check the digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     service_id: Option<String>,
 }
@@ -249,11 +249,11 @@ impl TaskRegistry {
         }
     }
 
-    /// Loads the tasks that were stored since the last boot. A task is left out if its cgroup does
+    /// Loads the tasks that were stored since the last boot. A task is skipped if its cgroup does
     /// not exist any more.
     ///
-    /// A task whose file is damaged is not restored. Then the operator has to add it again. A file of a
-    /// newer version is an error, and is not changed.
+    /// A task whose file is damaged is not restored. Then the operator has to add it again. A file
+    /// of a newer version is an error, and is not changed.
     pub fn restore(folder: &Path, boot: String, root: &CgroupRoot) -> Result<Self, RegistryError> {
         let mut registry = Self::empty(folder, boot);
         let files = files(folder)?;
@@ -266,8 +266,8 @@ impl TaskRegistry {
             _ => None,
         };
         for mut stored in stored {
-            // A release that knows only the old file ran last. It has ended the other tasks, but it
-            // had no volumes.
+            // A release that knows only the legacy file ran last. It has ended the other tasks, but
+            // it had no volumes.
             stored.tasks.retain(|task| {
                 let is_volume = task.cgroup == NO_CGROUP;
                 listed.as_ref().is_none_or(|listed| is_volume || listed.contains(&task.id))
@@ -333,8 +333,8 @@ impl TaskRegistry {
         self.tasks.insert(task.id, Arc::new(task));
     }
 
-    /// Adds and stores a task. If the task cannot be stored, it is not added. A cgroup can belong to
-    /// only one task.
+    /// Adds and stores a task. If the task cannot be stored, it is not added. A cgroup can belong
+    /// to only one task.
     pub fn add(&mut self, task: Task) -> Result<(), RegistryError> {
         if let Some(cgroup) = task.cgroup()
             && let Some(other) = self.by_cgroup.get(&cgroup.id).filter(|other| **other != task.id)
@@ -352,7 +352,7 @@ impl TaskRegistry {
         self.insert(task);
     }
 
-    /// Notes the id of a task's service. Returns whether it was new.
+    /// Records the id of a task's service. Returns whether it was new.
     pub fn set_service_id(&mut self, id: TaskId, service: ServiceId) -> bool {
         let Some(task) = self.tasks.get(&id).filter(|task| task.service_id.is_none()) else {
             return false;
@@ -371,9 +371,9 @@ impl TaskRegistry {
         Ok(self.unstored.remove(&id))
     }
 
-    /// Removes a task. If its file cannot be removed, the error is only logged. After a restart, the
-    /// node leaves out the task if its cgroup is gone. The manager is told of the task's end in any
-    /// case.
+    /// Removes a task. If its file cannot be removed, the error is only logged. After a restart,
+    /// the node leaves out the task if its cgroup is gone. The manager is told of the task's end in
+    /// any case.
     pub fn remove(&mut self, id: TaskId) -> Option<Arc<Task>> {
         let task = self.tasks.remove(&id)?;
         self.ids.remove(&id);
@@ -434,9 +434,9 @@ impl TaskRegistry {
     }
 }
 
-/// Writes the list of tasks also in the way in which `3df7d90` reads it. Call this when the node ends, so
-/// that the tasks keep their files if the operator goes back to that release. The next start removes
-/// the file.
+/// Also writes the task list in the legacy format, as `3df7d90` reads it. Call this when the node
+/// stops, so that the tasks keep their files if the operator goes back to that release. The next
+/// start removes the file.
 pub fn write_legacy_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
     let tasks = tasks
         .values()
@@ -448,7 +448,7 @@ pub fn write_legacy_list(folder: &Path, tasks: &LiveTasks) -> Result<(), Registr
     write(&folder.join(LEGACY_FILE), stored)
 }
 
-/// The files with tasks in a data folder, with the old file first.
+/// The files with tasks in a data folder, with the legacy file first.
 fn files(folder: &Path) -> Result<Vec<PathBuf>, RegistryError> {
     let old = folder.join(LEGACY_FILE);
     let mut files = Vec::new();
@@ -495,7 +495,7 @@ fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
 /// Gives the stored tasks new ids. A node that joins again needs this, because the old ids belong
 /// to its previous identity.
 pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
-    // A task that is also in the old file has to stay one task.
+    // A task that is also in the legacy file has to stay one task.
     let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.
     'files: for path in files(folder)? {
@@ -505,7 +505,8 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
         };
         for mut task in tasks {
             let boot = boot.clone();
-            // The mounts of a pod have its id, and the managers remove the previous node of its machine.
+            // The mounts of a pod have its id, and the managers remove the previous node of its
+            // machine.
             if task.pod.is_some() {
                 let tasks = vec![task];
                 write(

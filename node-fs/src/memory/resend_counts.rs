@@ -40,7 +40,7 @@ pub struct ResendCounts {
 }
 
 impl ResendCounts {
-    /// Makes an empty table of counts in a new memfd.
+    /// Creates an empty table of counts in a new memfd.
     pub fn create() -> io::Result<Self> {
         let flags = rustix::fs::MemfdFlags::CLOEXEC;
         let file = File::from(rustix::fs::memfd_create("keyhole-attempts", flags)?);

@@ -64,7 +64,7 @@ fn failed(doing: &'static str) -> impl Fn(io::Error) -> StateError {
 pub type LoadedState = Result<Option<SavedState>, StateError>;
 
 /// The header says where the current record is, and how the record is sealed. The record is the
-/// state without the parts of the tasks. It also says where these parts are.
+/// state without the chunks of the tasks. It also says where these chunks are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Header {
     /// The number of the state. Each new state has the next number.
@@ -119,24 +119,24 @@ fn record_aad(number: u64) -> Aad {
     Aad::new().text("keyhole node state").number(FORMAT).number(number)
 }
 
-/// A task's part needs no number. The record has the authentication tag of the part. So no other
-/// part is accepted in its place.
+/// A task's chunk needs no number. The record has the authentication tag of the chunk. So no other
+/// chunk is accepted in its place.
 fn chunk_aad() -> Aad {
     Aad::new().text("keyhole node state part")
 }
 
-/// A sealed part of the saved state, as it was written.
+/// A sealed chunk of the saved state, as it was written.
 #[derive(Debug)]
 struct Chunk {
     /// Keeps the extent allocated.
     _held: HeldBytes,
-    /// The number of the first state that has this part.
+    /// The number of the first state that has this chunk.
     since: u64,
     /// The extent and the seal, encoded for the record.
     entry: Vec<u8>,
 }
 
-/// Some of the tasks. They share one part of the saved state.
+/// Some of the tasks. They share one chunk of the saved state.
 #[derive(Debug, Default)]
 struct Group {
     tasks: BTreeMap<TaskId, TaskState>,
@@ -144,8 +144,8 @@ struct Group {
     chunk: Option<Chunk>,
 }
 
-/// The group of a task: one of 256. So the record is short, and a change of one task writes little, even
-/// if the node has thousands of tasks.
+/// The group of a task: one of 256. So the record is short, and a change of one task writes little,
+/// even if the node has thousands of tasks.
 fn group_of(task: TaskId) -> u8 {
     // The characters of an id are random, but each has only 36 different values.
     task.as_str().bytes().take(4).fold(0, |group, byte| group.wrapping_mul(37).wrapping_add(byte))
@@ -166,10 +166,10 @@ pub struct StateMemory {
     seal: StateSeal,
     /// The number of the current state, or 0 if there is no state.
     number: u64,
-    /// The places in the memory that the current state uses, apart from its parts. The first place is
-    /// that of the header.
+    /// The extents in the memory that the current state uses, apart from its chunks. The first
+    /// extent is that of the header.
     current: Vec<HeldBytes>,
-    /// Parts that the current state still uses, but the next one does not.
+    /// Chunks that the current state still uses, but the next one does not.
     replaced: Vec<Chunk>,
     /// The tasks that this worker has saved.
     groups: BTreeMap<u8, Group>,
@@ -209,8 +209,8 @@ impl StateMemory {
     }
 
     /// Saves the state for the next worker. `changed` has the new state of each task that may have
-    /// changed, or `None` if the task is gone. `rest` has everything that belongs to no task. `extent`
-    /// says where a value is stored.
+    /// changed, or `None` if the task is gone. `rest` has everything that belongs to no task.
+    /// `extent` says where a value is stored.
     ///
     /// After an error, all tasks in `changed` have to be given again.
     pub fn save(
@@ -223,8 +223,8 @@ impl StateMemory {
         let written = self.write(rest, changed, extent);
         let saved = written.and_then(|written| self.commit(written));
         if saved.is_err() {
-            // A part also says where the tasks' values are, and they may be in other places later. So
-            // these parts have to be written again.
+            // A chunk also says where the tasks' values are, and they may be in other extents
+            // later. So these chunks have to be written again.
             for id in ids {
                 self.invalidate_chunk(group_of(id));
             }
@@ -273,7 +273,7 @@ impl StateMemory {
         Ok(WrittenState { header: Header { number, record: record.extent(), seal }, record })
     }
 
-    /// Seals and writes a part.
+    /// Seals and writes a chunk.
     fn write_chunk(&self, mut bytes: Vec<u8>) -> Result<Chunk, StateError> {
         let seal = self.seal.seal(&chunk_aad(), &mut bytes)?;
         let held = self.memory.store(&[&bytes]).map_err(failed("write"))?;
@@ -311,7 +311,7 @@ pub fn check(file: &File, key: MappedKey) -> Result<(), StateError> {
     load(file, &StateSeal::new(key)).map(|_state| ())
 }
 
-/// Loads the state, with its number and all places that it uses.
+/// Loads the state, with its number and all extents that it uses.
 fn load(
     file: &File,
     seal: &StateSeal,
@@ -340,13 +340,13 @@ fn load(
     let mut extents = vec![header.record];
     while let Some(chunk) = state.parts.pop() {
         let (extent, sealed) = record::extent_and_seal(&chunk).map_err(|e| invalid(&e))?;
-        // Each part is an encoded `NodeState` message too, and may name further parts. Protobuf can merge
-        // such a message into `state`.
+        // Each chunk is an encoded `NodeState` message too, and may name further chunks. Protobuf
+        // can merge such a message into `state`.
         state.merge(open(extent, &chunk_aad(), &sealed)?.as_slice()).map_err(|e| invalid(&e))?;
         extents.push(extent);
     }
     let mut state = SavedState::try_from(state).map_err(|e| invalid(&e))?;
-    // The parts come in any order.
+    // The chunks come in any order.
     state.assignment.tasks.sort_by_key(|task| task.id);
     state.registered.sort_by_key(|task| task.id);
     state.record.files.sort_by_key(|(file, _)| file.task);

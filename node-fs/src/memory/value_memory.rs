@@ -30,7 +30,7 @@ impl Extent {
     }
 }
 
-/// The memfd, with what is known about its free space. Everything that holds a place in the memfd
+/// The memfd, with what is known about its free space. Everything that holds an extent in the memfd
 /// shares this value.
 #[derive(Debug)]
 pub struct ValueMemory {
@@ -51,7 +51,7 @@ struct Space {
 }
 
 /// Bytes in the memory. When the last clone of this value is dropped, the bytes are not needed any
-/// more. Their place is free for new data after the next state is saved.
+/// more. Their extent is free for new data after the next state is saved.
 #[derive(Debug, Clone)]
 pub struct HeldBytes(Arc<Allocation>);
 
@@ -67,7 +67,7 @@ impl Drop for Allocation {
     }
 }
 
-/// Two values are equal if they are the same bytes at the same place. Other bytes with the same
+/// Two values are equal if they are the same bytes at the same extent. Other bytes with the same
 /// content are not equal to them.
 impl PartialEq for HeldBytes {
     fn eq(&self, other: &Self) -> bool {
@@ -95,7 +95,7 @@ impl HeldBytes {
 }
 
 impl ValueMemory {
-    /// Opens the memory. Keeps the data at the places in `in_use`, which come from an earlier
+    /// Opens the memory. Keeps the data at the extents in `in_use`, which come from an earlier
     /// worker's state. Frees everything else.
     pub fn open<K: Ord>(
         file: File,
@@ -122,7 +122,7 @@ impl ValueMemory {
     pub fn store(self: &Arc<Self>, buffers: &[&[u8]]) -> io::Result<HeldBytes> {
         let length = buffers.iter().map(|buffer| buffer.len() as u64).sum::<u64>();
         let offset = self.space.lock().allocate(length.next_multiple_of(ALIGNMENT));
-        // If writing fails, `held` is dropped. This gives the place back.
+        // If writing fails, `held` is dropped. This gives the extent back.
         let held = HeldBytes(Arc::new(Allocation {
             memory: self.clone(),
             extent: Extent { offset, length },
@@ -141,7 +141,7 @@ impl ValueMemory {
         std::mem::take(&mut self.space.lock().dropped)
     }
 
-    /// Whether any places were dropped.
+    /// Whether any extents were dropped.
     pub fn has_dropped(&self) -> bool {
         !self.space.lock().dropped.is_empty()
     }
@@ -153,7 +153,7 @@ impl ValueMemory {
         for extent in &dropped {
             space.deallocate(extent.offset, extent.end() - extent.offset);
         }
-        // Keep the lock until the end. Nobody may take a place while it is being cleared.
+        // Keep the lock until the end. Nobody may take an extent while it is being cleared.
         if let Some((offset, length)) = space.free_at(space.end)
             && offset + length == space.end
         {
@@ -161,14 +161,14 @@ impl ValueMemory {
             space.end = offset;
             self.file.set_len(offset)?;
         }
-        // Clear whole free ranges, not single places. Only whole pages can be given back to the
+        // Clear whole free ranges, not single extents. Only whole pages can be given back to the
         // kernel.
         let ranges: BTreeMap<u64, u64> =
             dropped.iter().filter_map(|extent| space.free_at(extent.offset)).collect();
         ranges.into_iter().try_for_each(|(offset, length)| clear(&self.file, offset, length))
     }
 
-    /// Puts the places back on the list of dropped places. Call this if the state could not be
+    /// Puts the extents back on the list of dropped extents. Call this if the state could not be
     /// saved.
     pub fn put_back(&self, dropped: Vec<Extent>) {
         self.space.lock().dropped.extend(dropped);
@@ -258,7 +258,7 @@ mod tests {
         [head, body].concat()
     }
 
-    /// Places in use never overlap, whatever is dropped and saved in between. The fixed seed makes
+    /// Extents in use never overlap, whatever is dropped and saved in between. The fixed seed makes
     /// the test repeatable.
     #[test]
     fn held_and_saved_extents_are_never_overwritten() {

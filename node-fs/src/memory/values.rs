@@ -1,7 +1,7 @@
 //! Keeps the values of the node's secrets. The values are sealed, that is, encrypted. They are in
 //! memory that outlives the worker ([`ValueMemory`]). For each read, the value is decrypted again.
 //!
-//! The values are sealed with AES-256-GCM. The supervisor makes the key for this when the node
+//! The values are sealed with AES-256-GCM. The supervisor generates the key for this when the node
 //! starts, and keeps the key in secret memory. So a later worker can open the values too.
 //! Invariant: the plaintext of a sealed value exists only in a [`Slot`] and in the kernel's pages.
 //! A slot is wiped when it is dropped.
@@ -54,7 +54,7 @@ pub enum ValuesError {
 pub struct SealedInMemory(HeldBytes);
 
 impl SealedInMemory {
-    /// The place of the value, for the saved state.
+    /// The extent of the value, for the saved state.
     pub fn extent(&self) -> Extent {
         self.0.extent()
     }
@@ -127,7 +127,7 @@ impl SealedValues {
         self.sealed.read().get(shown).cloned()
     }
 
-    /// The place of each value, for the saved state.
+    /// The extent of each value, for the saved state.
     pub fn extents(&self) -> Vec<(ShownValue, Extent)> {
         let all = self.sealed.read();
         all.iter().map(|(shown, sealed)| (*shown, sealed.extent())).collect()
@@ -185,7 +185,7 @@ impl SealedValues {
         Ok(SealedInMemory(self.memory.store(&[&nonce, &tag, value.as_slice()])?))
     }
 
-    /// Makes a new cipher for each use. A cipher contains secret round keys, which are wiped only
+    /// Creates a new cipher for each use. A cipher contains secret round keys, which are wiped only
     /// when the cipher is dropped.
     fn cipher(&self) -> Cipher {
         Cipher::new(self.key.expose())

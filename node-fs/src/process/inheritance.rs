@@ -82,8 +82,8 @@ pub enum InheritanceError {
 pub(crate) type NamedFds<'a> = Vec<(String, BorrowedFd<'a>)>;
 
 /// While this value exists, new child processes and programs inherit the descriptors. Call
-/// [`InheritGuard::set`] only in a process without other threads. Another thread could start a child
-/// process, which would then inherit everything.
+/// [`InheritGuard::set`] only in a process without other threads. Another thread could start a
+/// child process, which would then inherit everything.
 #[derive(Debug)]
 pub(super) struct InheritGuard<'a>(NamedFds<'a>);
 
@@ -151,7 +151,7 @@ impl<'a> OutgoingManifest<'a> {
     }
 }
 
-/// Makes a memfd with this content. The descriptor is closed on exec.
+/// Creates a memfd with this content. The descriptor is closed on exec.
 pub(crate) fn memfd_with(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
     let memfd = rustix::fs::memfd_create(name, rustix::fs::MemfdFlags::CLOEXEC)?;
     let file = File::from(memfd);
@@ -179,8 +179,8 @@ pub struct WorkerInheritance {
     pub values: File,
     /// The memory for the journal of readers. This memory outlives the worker.
     pub readers: File,
-    /// The key for the sealed state and the sealed values. The supervisor makes this key when the
-    /// node starts.
+    /// The key for the sealed state and the sealed values. The supervisor generates this key when
+    /// the node starts.
     pub key: SecretFd,
     /// The control socket, which is already listening.
     pub listener: UnixListener,

@@ -29,7 +29,7 @@ use crate::kernel::sys;
 const TAKE_OVER: u8 = b'T';
 const STAND_BY: u8 = b'S';
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the worker of a killed supervisor may take to end.
+/// How long the worker of a killed supervisor may take to exit.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -2,7 +2,7 @@
 //! measured numbers with its heartbeat. Invariant: reading the numbers never waits for a service
 //! thread, even if that thread hangs.
 //!
-//! Also stops these threads before the worker ends, so that no request is left without an answer.
+//! Also stops these threads before the worker exits, so that no request is left without an answer.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -58,14 +58,15 @@ impl RequestMeter {
         }
     }
 
-    /// The number of service threads that have stopped for good. A thread that had nothing to do when
-    /// [`RequestMeter::drain`] was called stops only after one more request.
+    /// The number of service threads that have stopped for good. A thread that had nothing to do
+    /// when [`RequestMeter::drain`] was called stops only after one more request.
     pub fn stopped(&self) -> usize {
         self.stopped.load(Ordering::Relaxed)
     }
 
     pub fn read(&self) -> MeterReading {
-        // If the lock is held, a service thread is taking or finishing a request, so there is progress.
+        // If the lock is held, a service thread is taking or finishing a request, so there is
+        // progress.
         let oldest = self
             .in_flight
             .try_lock()

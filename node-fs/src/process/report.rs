@@ -39,7 +39,7 @@ pub struct ReportReader {
     pipe: OwnedFd,
 }
 
-/// Makes a pipe for reports. Both ends are closed on exec, and neither end ever blocks.
+/// Creates a pipe for reports. Both ends are closed on exec, and neither end ever blocks.
 pub fn channel() -> io::Result<(ReportReader, Reporter)> {
     let (read, write) = io::pipe()?;
     rustix::io::ioctl_fionbio(&read, true)?;
@@ -67,8 +67,8 @@ impl Reporter {
         }
     }
 
-    /// Starts a thread that sends the heartbeat of this worker. `held` returns the number of requests that
-    /// wait for the files of their task.
+    /// Starts a thread that sends the heartbeat of this worker. `held` returns the number of
+    /// requests that wait for the files of their task.
     pub fn start_heartbeat(
         self: Arc<Self>,
         meter: Arc<RequestMeter>,

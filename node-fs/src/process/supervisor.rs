@@ -1,13 +1,13 @@
 //! The supervisor: holds what has to outlive a worker, and makes sure that a worker is always
 //! running.
 //!
-//! The supervisor holds the FUSE connection, the mount and the sockets. It also holds the
-//! sealed state, the sealed values, and the key for both. The supervisor never maps this key into
-//! its own memory. It has one thread with one loop. Invariant: the supervisor reads no secret and
-//! looks up no path under the mount. Such a lookup would wait for a worker, which only the
-//! supervisor can start. Not even SIGKILL ends a process that waits for its own mount.
+//! The supervisor holds the FUSE connection, the mount and the sockets. It also holds the sealed
+//! state, the sealed values, and the key for both. The supervisor never maps this key into its own
+//! memory. It has one thread with one loop. Invariant: the supervisor reads no secret and looks up
+//! no path under the mount. Such a lookup would wait for a worker, which only the supervisor can
+//! start. Not even SIGKILL terminates a process that waits for its own mount.
 //!
-//! Not even SIGKILL ends a worker that waits in the kernel for an answer of its own. Then the
+//! Not even SIGKILL terminates a worker that waits in the kernel for an answer of its own. Then the
 //! supervisor aborts the FUSE connection, and mounts again.
 
 mod connection;
@@ -42,7 +42,7 @@ pub(super) use throttle::RestartThrottle;
 use worker::Worker;
 
 /// The exit code of a worker that can never serve, for example because its token was refused. The
-/// worker has already printed the reason. If no worker has served before, the supervisor ends too.
+/// worker has already printed the reason. If no worker has served before, the supervisor exits too.
 /// The number is EX_CONFIG of sysexits(3).
 pub const EXIT_FATAL: u8 = 78;
 /// The exit code of a worker whose FUSE connection was aborted. The supervisor then makes a new
@@ -52,28 +52,28 @@ pub const EXIT_CONNECTION_LOST: u8 = 79;
 /// The keeper's signal to exit, but to leave the mount and the sockets to the next supervisor.
 pub(super) const HAND_OVER: Signal = Signal::USR1;
 
-/// How long systemd may wait for the node when it starts other units. If the node takes longer, it waits
-/// for a manager, and so do the units that need secrets. The others must start.
+/// How long systemd may wait for the node when it starts other units. If the node takes longer, it
+/// waits for a manager, and so do the units that need secrets. The others must start.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two checks of the worker's health.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a worker may take to exit before it is killed. It first answers the requests that it
 /// has begun, which takes up to 4.2 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a killed worker may take to end. A busy machine needs some time to free its memory. After
-/// this time, the FUSE connection is aborted, and all open files with it.
+/// How long a killed worker may take to exit. A busy machine needs some time to free its memory.
+/// After this time, the FUSE connection is aborted, and all open files with it.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the supervisor exited.
 #[derive(Debug, thiserror::Error)]
 pub enum SupervisorError {
-    /// The mount could not be made or attached.
+    /// The mount could not be created or attached.
     #[error(transparent)]
     Mount(#[from] MountError),
-    /// The control socket could not be made.
+    /// The control socket could not be created.
     #[error(transparent)]
     Listener(#[from] listener::ListenerError),
-    /// The key for the sealed state and values could not be made.
+    /// The key for the sealed state and values could not be created.
     #[error(transparent)]
     Key(#[from] keyhole_secmem::SecretFdError),
     #[error("cannot start a worker: {0}")]
@@ -88,7 +88,7 @@ fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> SupervisorError {
     move |source| SupervisorError::System { doing, source }
 }
 
-/// Makes the command that starts a worker. The argument is the number of the descriptor from which
+/// Builds the command that starts a worker. The argument is the number of the descriptor from which
 /// the worker reads its settings.
 pub type WorkerCommand = Box<dyn Fn(RawFd) -> Command>;
 
@@ -102,15 +102,16 @@ pub struct SupervisorConfig {
     /// Whether all tasks run in the same namespaces as the node. Then the machine need not see the
     /// mount.
     pub own_namespaces: bool,
-    /// Makes the command that starts a worker: `keyhole node worker --config-fd N`.
+    /// Builds the command that starts a worker: `keyhole node worker --config-fd N`.
     pub worker: WorkerCommand,
-    /// The settings for every worker. All paths in them must be absolute. The settings must not
+    /// The settings forevery worker. All paths in them must be absolute. The settings must not
     /// contain a secret.
     pub app: serde_json::Value,
 }
 
-/// Runs a node until SIGTERM or SIGINT. SIGHUP replaces the whole node by the program that is now at
-/// the path of this one. Must be called on the main thread of a process that has no other threads.
+/// Runs a node until SIGTERM or SIGINT. SIGHUP replaces the whole node by the program that is now
+/// at the path of this one. Must be called on the main thread of a process that has no other
+/// threads.
 pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     // Block the signals first. Otherwise, one could kill this process and leave a mount behind.
     let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, HAND_OVER.as_raw()])
@@ -310,8 +311,9 @@ impl Supervisor {
         }
     }
 
-    /// The descriptors that the next supervisor needs, with their names. The next supervisor may be of
-    /// another version. So if the content behind a descriptor changes its meaning, change the name too.
+    /// The descriptors that the next supervisor needs, with their names. The next supervisor may be
+    /// of another version. So if the content behind a descriptor changes its meaning, change the
+    /// name too.
     fn named_fds(&self) -> NamedFds<'_> {
         let mut all = self.inherited_fds.named();
         all.extend(self.keeper.iter().map(|fd| (KEEPER.to_owned(), fd.as_fd())));
@@ -406,7 +408,8 @@ impl Supervisor {
     /// If systemd will start this service again at once, it keeps the descriptors for the next
     /// process. So the mount and the sockets stay.
     fn shut_down(mut self, result: Result<(), SupervisorError>) -> Result<(), SupervisorError> {
-        // Even after a failure, the keeper of the previous pod may continue with what it has handed over.
+        // Even after a failure, the keeper of the previous pod may continue with what it has handed
+        // over.
         let is_kept = self.is_handing_over || (self.keeper.is_some() && result.is_err());
         if is_kept || (result.is_ok() && self.has_served && systemd::is_restarting()) {
             tracing::info!("the next node continues: the mount stays");

@@ -1,10 +1,10 @@
 //! Finds the cgroup and the task of a caller. A caller is a thread that uses the mount. The
 //! kernel's FUSE request has the id of this thread.
 //!
-//! Invariant: the answer is the cgroup of the thread that waits for our reply. In any doubt, the
+//! Invariant: the answer is the cgroup of the thread that waits for our reply. When in doubt, the
 //! answer is `None`, which means "deny". The invariant holds for LOOKUP, OPENDIR, OPEN and xattr
-//! requests, because their caller cannot end before we reply. Never use this module for READ
-//! requests. The caller of a READ may already have ended, and another thread may have the same id
+//! requests, because their caller cannot exit before we reply. Never use this module for READ
+//! requests. The caller of a READ may already have exited, and another thread may have the same id
 //! now.
 
 mod process;
@@ -70,8 +70,8 @@ pub struct CallerResolver {
 /// Cached descriptors: opening a file again takes longer than reading it.
 #[derive(Debug)]
 struct Cache {
-    /// For each thread, its pidfd or its file `/proc/TID/cgroup`. Both belong to this thread for ever,
-    /// also if another thread gets its id.
+    /// For each thread, its pidfd or its file `/proc/TID/cgroup`. Both belong to this thread
+    /// forever, even if another thread gets its id.
     threads: BoundedMap<u32, File>,
     /// For some of these threads, their process.
     processes: BoundedMap<u32, CachedProcess>,
@@ -128,9 +128,9 @@ impl CallerResolver {
         self.source
     }
 
-    /// The cgroup of the thread `tid`. `None` if the thread has ended, and in any doubt. The id 0
+    /// The cgroup of the thread `tid`. `None` if the thread has exited, and when in doubt. The id 0
     /// also gives `None`. It stands for the kernel itself, or for a caller outside our pid
-    /// namespace. It is an error if this process lacks descriptors or memory.
+    /// namespace. It is an error if this process is out of descriptors or memory.
     pub fn cgroup_of(&self, tid: u32) -> io::Result<Option<CgroupId>> {
         let Some(pid) = i32::try_from(tid).ok().and_then(Pid::from_raw) else { return Ok(None) };
         let mut cache = self.cache.lock();
@@ -147,10 +147,10 @@ impl CallerResolver {
         })
     }
 
-    /// The cgroup and its ancestors, nearest first, without the root cgroup. The error is `ESTALE` if
-    /// the cgroup is gone, unless an earlier call has remembered the answer. A remembered answer stays
-    /// correct, because a cgroup cannot move. Also, the kernel uses no cgroup id twice before the
-    /// next boot.
+    /// The cgroup and its ancestors, nearest first, without the root cgroup. The error is `ESTALE`
+    /// if the cgroup is gone, unless an earlier call has remembered the answer. A remembered answer
+    /// stays correct, because a cgroup cannot move. Also, the kernel uses no cgroup id twice before
+    /// the next boot.
     pub fn lineage(&self, id: CgroupId) -> io::Result<Arc<[CgroupId]>> {
         if let Some(cached) = self.lineages.lock().get(&id) {
             return Ok(cached.clone());
@@ -172,16 +172,16 @@ impl CallerResolver {
     }
 
     /// The task of the thread `tid`. If the thread's cgroup is not registered as a task, the answer
-    /// is the task of the nearest registered ancestor. It is an error if this process lacks descriptors
-    /// or memory. Then the caller may well have a task.
+    /// is the task of the nearest registered ancestor. It is an error if this process is out of
+    /// descriptors or memory. Then the caller may well have a task.
     pub fn task_of(&self, tid: u32) -> io::Result<Option<TaskId>> {
         let Some(cgroup) = self.cgroup_of(tid)? else { return Ok(None) };
         let lineage = ok_unless_exhausted(self.lineage(cgroup))?;
         Ok(lineage.and_then(|lineage| nearest(&lineage, &self.registered.load())))
     }
 
-    /// The process of the thread `tid`, which waits for our answer to its `cache`. `None` if `/proc`
-    /// does not show it.
+    /// The process of the thread `tid`, which waits for our answer to its `cache`. `None` if
+    /// `/proc` does not show it.
     pub fn process_of(&self, tid: u32) -> Option<Arc<Process>> {
         let now = Instant::now();
         let pid = {
@@ -218,12 +218,12 @@ impl CallerResolver {
 
     /// Finds the cgroup of a thread through `/proc`, which gives only the path of the cgroup.
     ///
-    /// A path can lead to another cgroup later, but not while the first one exists. So first open the
-    /// directory, then read the path, and then check that this directory still exists.
+    /// A path can lead to another cgroup later, but not while the first one exists. So first open
+    /// the directory, then read the path, and then check that this directory still exists.
     fn cgroup_by_proc(&self, cache: &mut Cache, tid: u32) -> io::Result<CgroupId> {
         let mut table = match cache.threads.get(&tid).map(read_table) {
             Some(Ok(table)) => table,
-            // The thread of this file has ended. Another thread may have the same id now.
+            // The thread of this file has exited. Another thread may have the same id now.
             _ => {
                 let file = processes::open(tid, "cgroup")?;
                 let table = read_table(&file)?;
@@ -267,7 +267,7 @@ fn cgroup_by_pidfd(pidfds: &mut BoundedMap<u32, File>, tid: u32, pid: Pid) -> io
     if let Some(pidfd) = pidfds.get(&tid) {
         match sys::pidfd_info(pidfd) {
             Ok(info) if info.tid == tid => return info.cgroup.map(CgroupId).ok_or_else(gone),
-            // The thread of this pidfd has ended. Another thread may have the same id now.
+            // The thread of this pidfd has exited. Another thread may have the same id now.
             _ => pidfds.remove(&tid),
         }
     }

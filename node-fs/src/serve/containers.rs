@@ -1,9 +1,8 @@
 //! Decides whether a process may open the files of a volume, and which container it is in.
 //!
-//! The rule is [`mounted_for`]: the volume has to be mounted at a path of the container's own. For the
-//! volume of a pod, the container also has to be in this pod.
-//! Invariant: an admission is cached only for one combination of volume, mount namespace and
-//! cgroup.
+//! The rule is [`mounted_for`]: the volume has to be mounted at a path of the container's own. For
+//! the volume of a pod, the container also has to be in this pod. Invariant: an admission is cached
+//! only for one combination of volume, mount namespace and cgroup.
 
 use std::collections::HashMap;
 use std::io;

@@ -36,7 +36,7 @@ use crate::serve::published_view::PublishedView;
 use crate::serve::stale_opens::StaleOpens;
 use crate::serve::waiting::{HeldRequest, WaitingRequests};
 
-/// An open of a file, for the audit.
+/// An open of a file, for the audit log.
 #[derive(Debug, Clone, Copy)]
 pub struct OpenedFile<'a> {
     /// The file, with its task, secret and version.
@@ -119,8 +119,8 @@ impl SecretsFilesystem {
         }
     }
 
-    /// The task whose files this caller may read, at this inode. If the caller is in a container that
-    /// has a volume, also returns the container's cgroup.
+    /// The task whose files this caller may read, at this inode. If the caller is in a container
+    /// that has a volume, also returns the container's cgroup.
     fn reader(
         &self,
         request: &Request,
@@ -284,7 +284,8 @@ impl Filesystem for SecretsFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Without FUSE_PARALLEL_DIROPS, one blocked LOOKUP would block all other lookups in the
         // root directory. FUSE_NO_EXPORT_SUPPORT prevents access to inodes by file handle (S41).
-        // FUSE_ALLOW_IDMAP is for containers in user namespaces. All are optional, because older kernels lack them.
+        // FUSE_ALLOW_IDMAP is for containers in user namespaces. All are optional, because older
+        // kernels lack them.
         for wanted in [
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_NO_EXPORT_SUPPORT,

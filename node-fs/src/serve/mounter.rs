@@ -10,15 +10,15 @@
 //! - It mounts a task's directory in the task's mount namespace, on top of the node's mount. In the
 //!   root of the filesystem, this directory has the name `.keyhole.ID`, which only the mounter can
 //!   look up.
-//! - After a rotation, it renames the new file from a hidden name to that of the old file. The kernel
-//!   then knows the new file, and tells inotify. The renames are done before a manager hears that
-//!   the rotation has arrived. Without them, [`stale_opens`](super::stale_opens) still keeps a
-//!   task from opening the old file.
+//! - After a rotation, it renames the new file from a hidden name to that of the old file. The
+//!   kernel then knows the new file, and notifies inotify watchers. The renames are done before a
+//!   manager learns that the rotation has arrived. Without them,
+//!   [`stale_opens`](super::stale_opens) still keeps a task from opening the old file.
 //! - It replaces the dead mounts of earlier nodes, which it knows by their source.
 //! - It looks up the directory of an ended task, so that the kernel forgets all names in it.
 //!
-//! Invariant: if the mounter dies or hangs, only watchers miss something. No task waits for it, and a
-//! change waits for a limited time.
+//! Invariant: if the mounter dies or hangs, only watchers miss something. No task waits for it, and
+//! a change waits for a limited time.
 
 mod holders;
 mod inner_mounts;
@@ -51,7 +51,7 @@ use crate::{kernel::mountinfo, kernel::sys};
 /// How long the mounter may be silent. During a long request, it sends heartbeats.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Makes the command that starts the mounter: `keyhole node mounter`. This command must call
+/// Builds the command that starts the mounter: `keyhole node mounter`. This command must call
 /// [`process::run`].
 pub type MounterCommand = Box<dyn Fn() -> Command + Send + Sync>;
 
@@ -65,9 +65,9 @@ enum Request {
     Unmount { directory: String, pid: u32 },
     /// Mounts the task directory with this name at a path on the machine.
     Publish { directory: String, at: PathBuf },
-    /// Mounts the filesystem in place of the dead ones of earlier nodes, wherever they are. `tasks` has
-    /// the directories of all live tasks. If the task is a volume, it also has the path on the machine.
-    /// The other tasks have `cgroups`.
+    /// Mounts the filesystem in place of the dead ones of earlier nodes, wherever they are. `tasks`
+    /// has the directories of all live tasks. If the task is a volume, it also has the path on the
+    /// machine. The other tasks have `cgroups`.
     Repair { tasks: BTreeMap<String, Option<PathBuf>>, cgroups: Vec<PathBuf>, has_files: bool },
     /// Removes what is mounted there, and the folder.
     Withdraw { at: PathBuf },
@@ -183,8 +183,9 @@ impl Mounter {
         mount::has_stale_mounts(&self.mount, at).unwrap_or(true)
     }
 
-    /// Mounts the filesystem again wherever containers and tasks have the dead one of an earlier node.
-    /// Until the tasks have their files, it fails where a mount inside a volume would be lost.
+    /// Mounts the filesystem again wherever containers and tasks have the dead one of an earlier
+    /// node. Until the tasks have their files, it fails where a mount inside a volume would be
+    /// lost.
     pub fn repair(&self, tasks: &LiveTasks, has_files: bool) -> io::Result<()> {
         let cgroups = tasks.values().filter_map(|task| Some(task.cgroup()?.path.clone())).collect();
         let tasks = tasks
@@ -204,8 +205,9 @@ impl Mounter {
         self.send_one(&Request::Publish { directory: directory_name(task), at })
     }
 
-    /// Makes the kernel forget the names in the directory of an ended task. Otherwise the kernel and this
-    /// worker would remember each file of each ended task until the machine is short of memory.
+    /// Makes the kernel forget the names in the directory of an ended task. Otherwise the kernel
+    /// and this worker would remember each file of each ended task until the machine is short of
+    /// memory.
     pub(crate) fn forget(&self, task: TaskId) {
         let directory = directory_name(task);
         self.forgetting.lock().insert(directory.clone());
@@ -221,7 +223,8 @@ impl Mounter {
         self.send_one(&Request::Forget { directory: HIDDEN.to_owned() })
     }
 
-    /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's path.
+    /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's
+    /// path.
     pub fn unmount(&self, task: &Task) {
         if let Some(at) = task.volume() {
             if let Err(error) = self.withdraw(at.to_owned()) {
@@ -353,9 +356,9 @@ impl Mounter {
                 return known(change.old, Duration::ZERO).map_err(|_gone| Denial::NoEntry);
             }
         }
-        // The kernel asks twice for the directory of an ended task. First it checks the name that it
-        // knows, and Linux 7.3 keeps this name after an error such as EACCES. Then it looks the name
-        // up again, and after ENOENT it would remember that the task has no directory.
+        // The kernel asks twice for the directory of an ended task. First it checks the name that
+        // it knows, and Linux 7.3 keeps this name after an error such as EACCES. Then it looks the
+        // name up again, and after ENOENT it would remember that the task has no directory.
         let is_first = || text.is_some_and(|name| self.forgetting.lock().remove(name));
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
             Denial::NoEntry if directory == Ino::ROOT && !is_first() => Denial::NotYours,
@@ -397,12 +400,12 @@ impl MounterProcess {
     }
 }
 
-/// Gives this process a mount namespace of its own, if a task directory can be mounted there without
-/// any other difference. Returns whether it did. `mount` is the mount point of the node.
+/// Gives this process a mount namespace of its own, if a task directory can be mounted there
+/// without any other difference. Returns whether it did. `mount` is the mount point of the node.
 ///
 /// All other mounts must stay shared with the host. So `/` has to be shared, as systemd makes it.
-/// Also, the node's mount has to be visible, because only what is mounted on top of it can be hidden
-/// from the host.
+/// Also, the node's mount has to be visible, because only what is mounted on top of it can be
+/// hidden from the host.
 pub fn own_namespace(mount: &Path) -> io::Result<bool> {
     let (Some(folder), Some(name)) = (mount.parent(), mount.file_name()) else { return Ok(false) };
     let mount = folder.canonicalize()?.join(name);

@@ -210,8 +210,8 @@ impl PublishedView {
         Some((before, changes))
     }
 
-    /// Tells the kernel which cached attributes and pages to drop, and what changed in the tasks' own
-    /// directories.
+    /// Tells the kernel which cached attributes and pages to drop, and what changed in the tasks'
+    /// own directories.
     ///
     /// Do not use FUSE_NOTIFY_INVAL_ENTRY to drop names. It waits for all lookups in the directory.
     /// If this worker is killed meanwhile, it cannot exit before they are answered, and nobody
@@ -240,8 +240,8 @@ impl PublishedView {
         self.handles.held(self.view().directory_of(task))
     }
 
-    /// Unmounts the own directory of an ended task, so that its processes see what outsiders see. The
-    /// current view must not have the task any more, because the kernel then forgets its files.
+    /// Unmounts the own directory of an ended task, so that its processes see what outsiders see.
+    /// The current view must not have the task any more, because the kernel then forgets its files.
     pub(crate) fn unmount_directory(&self, task: &Task) {
         if let Some(kernel) = self.kernel.get()
             && (task.volume().is_some() || self.has_own_directory(task.id))

@@ -49,8 +49,8 @@ pub enum RequirementError {
 }
 
 /// Checks the user, the kernel and `/dev/fuse`. The cgroup hierarchy is checked by
-/// [`CgroupRoot::find`](crate::kernel::cgroups::CgroupRoot::find). The error of that function also says how
-/// to fix the problem.
+/// [`CgroupRoot::find`](crate::kernel::cgroups::CgroupRoot::find). The error of that function also
+/// says how to fix the problem.
 pub fn check() -> Result<(), RequirementError> {
     check_user(rustix::process::geteuid().as_raw())?;
     check_kernel(&rustix::system::uname().release().to_string_lossy())?;
@@ -77,8 +77,8 @@ pub fn check_namespaces() -> Result<(), RequirementError> {
     Ok(())
 }
 
-/// The same in Kubernetes, whose machine may itself be a container. There, the pod has to share these
-/// namespaces with the machine's first process.
+/// The same in Kubernetes, whose machine may itself be a container. There, the pod has to share
+/// these namespaces with the machine's first process.
 pub fn check_pod_namespaces() -> Result<(), RequirementError> {
     let inode = |file: io::Result<std::fs::File>| Some(file.ok()?.metadata().ok()?.ino());
     let is_shared = |kind: &str| {

@@ -4,8 +4,8 @@
 //! newer file, the task gets that file. If the task went through a descriptor or a bind mount of
 //! the file, the kernel asks for the same file again, and the task gets it.
 //!
-//! Invariant: the first attempt to open an old version fails, and the second does not. An open(2) that
-//! fails twice would return an error to the task.
+//! Invariant: the first attempt to open an old version fails, and the second does not. An open(2)
+//! that fails twice would return an error to the task.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 //! For each change, this thread
 //!
 //! 1. saves the new state for the next worker,
-//! 2. publishes the next view and tells the kernel,
+//! 2. publishes the next view and notifies the kernel,
 //! 3. wakes everyone who waits for the change.
 //!
 //! The saved state has the new assignment and the files of the previous view. From these two, the
@@ -72,8 +72,8 @@ enum Event {
     Assigned(AssignmentChange),
     /// A task has to be registered. The result is sent through the `Sender`.
     Registered(Task, oneshot::Sender<Result<(), RegistryError>>),
-    /// A registered task has to start although no manager is in reach. The answer says whether it has
-    /// files now.
+    /// A registered task has to start although no manager is reachable. The answer says whether it
+    /// has files now.
     Offline(TaskId, oneshot::Sender<bool>),
     /// A manager has reported the id of a task's service.
     Identified(TaskId, ServiceId),
@@ -90,13 +90,13 @@ enum Event {
     Subscribed(Sender<Arc<Assignment>>),
 }
 
-/// The view updater is gone. This happens only when the worker ends.
+/// The view updater is gone. This happens only during shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node's worker is ending; try again")]
 pub struct UpdaterGone;
 
-/// The assignment and the tasks that are shown now. Other parts of the worker can wait until this
-/// value changes.
+/// The assignment and the tasks that are shown now. Other components of the worker can wait until
+/// this value changes.
 #[derive(Debug, Clone, Default)]
 struct PublishedState {
     /// The assignment that the view was made from.
@@ -105,8 +105,7 @@ struct PublishedState {
     tasks: Arc<LiveTasks>,
 }
 
-/// A handle to the view updater, for the other parts of the worker. All clones of the handle reach
-/// the same updater.
+/// A handle to the view updater, for the other components of the worker. Clones share one updater.
 #[derive(Debug, Clone)]
 pub struct UpdaterHandle {
     events: Sender<Event>,
@@ -128,7 +127,7 @@ impl UpdaterHandle {
     /// Tells the updater that the stream of assignments has ended. The next change will come with
     /// all its values. So the updater drops the values of tasks that are not on this node any more.
     pub fn detach(&self) {
-        // Sending fails only when this worker ends. The next worker calls `detach` when it starts.
+        // Sending fails only during shutdown. The next worker calls `detach` when it starts.
         let _shutting_down = self.events.send(Event::Detached);
     }
 
@@ -147,22 +146,22 @@ impl UpdaterHandle {
         answer.await.map_err(|_| UpdaterGone)
     }
 
-    /// Notes the id of a task's service.
+    /// Records the id of a task's service.
     pub fn set_service_id(&self, task: TaskId, service: ServiceId) {
-        // Sending fails only when this worker ends. Then the task keeps only the name of its service.
+        // Sending fails only during shutdown. Then the task keeps only the name of its service.
         let _shutting_down = self.events.send(Event::Identified(task, service));
     }
 
     /// Revokes all files of a task that the managers refuse. The task stays listed with this reason
     /// until it ends.
     pub fn refuse(&self, task: TaskId, reason: String) {
-        // Sending fails only when this worker ends. The next worker claims the task again, and hears the
+        // Sending fails only during shutdown. The next worker claims the task again, and gets the
         // same reason.
         let _shutting_down = self.events.send(Event::Refused(task, reason));
     }
 
-    /// Gives a registered task the files that another task of its service has, or had until recently.
-    /// Returns false if there is no such task.
+    /// Gives a registered task the files that another task of its service has, or had until
+    /// recently. Returns false if there is no such task.
     pub async fn start_offline(&self, task: TaskId) -> Result<bool, UpdaterGone> {
         let (done, answer) = oneshot::channel();
         self.events.send(Event::Offline(task, done)).map_err(|_| UpdaterGone)?;
@@ -171,7 +170,7 @@ impl UpdaterHandle {
 
     /// Revokes the files of all tasks, because the node was removed from its cluster.
     pub fn revoke_all(&self, reason: String) {
-        // Sending fails only when this worker ends. The next worker hears of the removal, too.
+        // Sending fails only during shutdown. The next worker learns of the removal, too.
         let _shutting_down = self.events.send(Event::Removed(reason));
     }
 
@@ -182,8 +181,9 @@ impl UpdaterHandle {
         ViewWatch(published)
     }
 
-    /// Each assignment that callers see, beginning with the current one. Unlike [`Self::changes`], this
-    /// leaves out none, even if they change quickly. Only one part of the worker can call this.
+    /// Each assignment that callers see, beginning with the current one. Unlike [`Self::changes`],
+    /// this leaves out none, even if they change quickly. Only one component of the worker can call
+    /// this.
     pub fn subscribe(&self) -> Receiver<Arc<Assignment>> {
         let (subscriber, shown) = channel();
         // Sending fails only during shutdown, which also closes the receiver.
@@ -267,7 +267,7 @@ pub struct UpdaterStart {
     pub offline_grace: Duration,
 }
 
-/// The only part of a worker that changes what callers see.
+/// The only component of a worker that changes what callers see.
 #[derive(Debug)]
 pub struct ViewUpdater {
     published_view: Arc<PublishedView>,
@@ -290,7 +290,7 @@ pub struct ViewUpdater {
     last_maintenance: Instant,
     /// Whether some tasks may have to be stored, and the disk has not failed since the last check.
     storing: bool,
-    /// The live tasks, for the other parts of the worker. `None` if they have changed.
+    /// The live tasks, for the other components of the worker. `None` if they have changed.
     tasks: Option<Arc<LiveTasks>>,
     /// The tasks whose saved state may be out of date.
     unsaved: Selection<BTreeSet<TaskId>>,
@@ -365,7 +365,8 @@ impl ViewUpdater {
             Err(TryRecvError::Empty) => {}
         }
         loop {
-            // Each check looks at all tasks. So if events come quickly, not every event has a check.
+            // Each check looks at all tasks. So if events come quickly, not every event has a
+            // check.
             let remaining = MAINTENANCE_INTERVAL.saturating_sub(self.last_maintenance.elapsed());
             if remaining.is_zero() {
                 self.maintain();
@@ -411,8 +412,8 @@ impl ViewUpdater {
                     added => added,
                 };
                 self.show_task(id);
-                // Sending fails only when this worker ends. The saved state already has the task,
-                // so the next worker will watch the task's cgroup.
+                // Sending fails only during shutdown. The saved state already has the task, so the
+                // next worker will watch the task's cgroup.
                 drop(done.send(added));
             }
             Event::Offline(task, done) => {
@@ -424,7 +425,8 @@ impl ViewUpdater {
             }
             Event::Removed(reason) => {
                 self.offline = OfflineTasks::default();
-                // All tasks lose their files at once. So no new task can get the files of another one.
+                // All tasks lose their files at once. So no new task can get the files of another
+                // one.
                 for task in self.registry.ids().clone() {
                     self.refuse(task, reason.clone());
                 }
@@ -476,8 +478,8 @@ impl ViewUpdater {
         }
     }
 
-    /// Gives a task the files that another task of its service has, or had until recently. Returns false
-    /// if there is no such task.
+    /// Gives a task the files that another task of its service has, or had until recently. Returns
+    /// false if there is no such task.
     fn start_offline(&mut self, task: TaskId) -> bool {
         if self.offline_grace.is_zero() {
             return false;
@@ -490,7 +492,7 @@ impl ViewUpdater {
         let source = self.offline.start(task, &service, &self.assignment, &live, account_of);
         let Some(source) = source else { return false };
         // The new task belongs to the service of these files, even if another service gets its name
-        // before the managers hear of the task.
+        // before the managers learn of the task.
         let id = match self.registry.get(source) {
             Some(source) => source.service_id,
             None => self.offline.service_id(&service),
@@ -554,7 +556,7 @@ impl ViewUpdater {
     /// Shows a new assignment.
     ///
     /// All assigned values are kept, even those of a task that has just ended. The reason is that a
-    /// later change may use these values without sending them again. When the managers hear of the
+    /// later change may use these values without sending them again. When the managers learn of the
     /// task's end, they send a change without the task. Then the task's values are dropped. If no
     /// manager can be reached, [`UpdaterHandle::detach`] drops them.
     ///
@@ -615,8 +617,8 @@ impl ViewUpdater {
             }
             (Selection::All, _) | (_, None) => Selection::All,
         };
-        // The saved state of these tasks has to change now. It has to change again when the new view is
-        // there.
+        // The saved state of these tasks has to change now. It has to change again when the new
+        // view is there.
         match (&mut self.unsaved, &touched) {
             (Selection::Only(unsaved), Selection::Only(touched)) => unsaved.extend(touched),
             (unsaved, _) => *unsaved = Selection::All,

@@ -1,8 +1,8 @@
 //! Processes that wait for the files of their task.
 //!
 //! When a machine boots before a manager answers, the node lets a task begin without its files. The
-//! task's first access to its directory then waits here until the files are there. Which access that is,
-//! and who waits, is decided in the crate `keyhole-view`.
+//! task's first access to its directory then waits here until the files are there. Which access
+//! that is, and who waits, is decided in the crate `keyhole-view`.
 //!
 //! The kernel does not report signals to the node (see [`handover`](crate::kernel::handover)), and
 //! a process cannot exit before it has its reply. So the node polls the signals of the waiting
@@ -70,8 +70,8 @@ impl WaitingRequests {
         self.held.lock().len()
     }
 
-    /// Answers each request once its files have arrived. Returns at shutdown. `pending_reason` explains for
-    /// the log why files are missing.
+    /// Answers each request once its files have arrived. Returns at shutdown. `pending_reason`
+    /// explains for the log why files are missing.
     pub async fn run(
         self: Arc<Self>,
         updater: UpdaterHandle,

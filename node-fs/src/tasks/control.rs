@@ -61,7 +61,8 @@ impl ControlApi {
         Self { tasks, info: Arc::new(info) }
     }
 
-    /// Serves the control socket `listener`, which the supervisor has made, until this worker ends.
+    /// Serves the control socket `listener`, which the supervisor has made, until this worker
+    /// exits.
     pub async fn serve(
         self,
         listener: UnixListener,

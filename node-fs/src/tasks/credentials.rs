@@ -17,11 +17,11 @@ use tokio::net::UnixStream;
 use crate::tasks::control::TaskControl;
 use crate::tasks::servers::{ShutdownSignal, accept_loop};
 
-/// systemd refuses a credential of more than 1 MiB, and then does not start the unit. There is no other
-/// way to tell it that something is wrong.
+/// systemd refuses a credential of more than 1 MiB, and then does not start the unit. There is no
+/// other way to tell it that something is wrong.
 const OVERSIZED_CREDENTIAL_BYTES: usize = (1 << 20) + 1;
 
-/// Serves the socket until this worker ends.
+/// Serves the socket until this worker exits.
 pub async fn serve(
     listener: UnixListener,
     tasks: Arc<TaskControl>,

@@ -1,5 +1,5 @@
-//! The CSI driver: how a pod of Kubernetes gets the secrets of a service. One socket serves the kubelet's
-//! registration and its requests.
+//! The CSI driver: how a pod of Kubernetes gets the secrets of a service. One socket serves the
+//! kubelet's registration and its requests.
 //!
 //! Invariants: a pod's volume is mounted only once its files have arrived, so the pod waits until
 //! then. It stays until the kubelet unpublishes it, even if no container uses it.
@@ -44,8 +44,8 @@ impl CsiDriver {
         Self { tasks, hostname, busy: Arc::default() }
     }
 
-    /// Serves until this worker ends. Each worker makes a new socket, and the kubelet registers it again.
-    /// The file stays, because it may be that of the next pod by then.
+    /// Serves until this worker exits. Each worker makes a new socket, and the kubelet registers it
+    /// again. The file stays, because it may be that of the next pod by then.
     pub async fn serve(self, socket: &Path, shutdown: ShutdownSignal) -> anyhow::Result<()> {
         let listener = listen(socket)?;
         listener.set_nonblocking(true)?;
@@ -95,7 +95,8 @@ impl CsiDriver {
             self.tasks.end_volume(task.id, "its start was interrupted").await;
         }
         let PodVolume { service, target, pod, token } = volume;
-        // A new task would look healthy, while the pod's containers have the directory of a lost one.
+        // A new task would look healthy, while the pod's containers have the directory of a lost
+        // one.
         if is_pod_running(pod.uid.clone()).await {
             return Err(Status::failed_precondition(format!(
                 "pod {pod} has lost its files with the data folder of its machine's node: delete the pod"
@@ -117,7 +118,8 @@ impl CsiDriver {
     }
 }
 
-/// Whether a process is in the pod with this uid. The kubelet starts none before all volumes are there.
+/// Whether a process is in the pod with this uid. The kubelet starts none before all volumes are
+/// there.
 async fn is_pod_running(uid: String) -> bool {
     tokio::task::spawn_blocking(move || {
         processes::all()

@@ -53,8 +53,8 @@ pub struct Reloader {
     agent: AgentHandle,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
-    /// The tasks to notify, by service. A service has an entry while [`Self::notify_service`] runs for
-    /// it.
+    /// The tasks to notify, by service. A service has an entry while [`Self::notify_service`] runs
+    /// for it.
     queues: Mutex<BTreeMap<ServiceName, BTreeSet<TaskId>>>,
 }
 
@@ -72,9 +72,9 @@ impl Reloader {
         Arc::new(Self { root, updater, history, reads, crash_watcher, agent, shown, queues })
     }
 
-    /// Compares each assignment with what the programs know, on a thread of its own. Call this before the
-    /// agent starts, so that the first assignment is that of the previous worker. After a stop of the
-    /// node, no program can read its files before `readable`.
+    /// Compares each assignment with what the programs know, on a thread of its own. Call this
+    /// before the agent starts, so that the first assignment is that of the previous worker. After
+    /// a stop of the node, no program can read its files before `readable`.
     pub fn run(self: Arc<Self>, readable: JoinHandle<()>) -> io::Result<()> {
         let shown = self.updater.subscribe();
         let runtime = Handle::current();

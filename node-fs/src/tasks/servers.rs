@@ -1,4 +1,4 @@
-//! The parts of a worker that answer requests on the supervisor's sockets.
+//! The components of a worker that answer requests on the supervisor's sockets.
 //!
 //! Invariant: on a graceful shutdown, a worker answers each request that it has begun. New
 //! connections wait in the sockets for the next worker. Not every client can retry: a container

@@ -4,9 +4,9 @@
 //! answer. The node starts a task for it, waits for the task's files, and mounts the task's own
 //! directory at a path on the machine. The engine binds this path into the container.
 //!
-//! Invariant: a task ends, and a volume is removed, only when no container has its directory mounted.
-//! The engines are not reliable here: they repeat requests, and sometimes forget to say that a volume
-//! is free.
+//! Invariant: a task ends, and a volume is removed, only when no container has its directory
+//! mounted. The engines are not reliable here: they repeat requests, and sometimes forget to say
+//! that a volume is free.
 
 pub mod engines;
 mod plugin;
@@ -78,8 +78,8 @@ impl Volumes {
         }))
     }
 
-    /// Ends the tasks that no container has any more, for as long as this process runs. If the list of
-    /// volumes could not be written, this also writes the list later.
+    /// Ends the tasks that no container has any more, for as long as this process runs. If the list
+    /// of volumes could not be written, this also writes the list later.
     pub async fn maintain(self: Arc<Self>) {
         tokio::join!(self.scan_periodically(), self.retry_saves());
     }
@@ -104,8 +104,9 @@ impl Volumes {
         }
     }
 
-    /// Unmounts the volumes that no container has, because the node ends. The others stay mounted. The
-    /// next node mounts the new directories on top of them, and so they appear in the containers.
+    /// Unmounts the volumes that no container has, because the node stops. The others stay mounted.
+    /// The next node mounts the new directories on top of them, and so they appear in the
+    /// containers.
     pub async fn withdraw_unused(&self) {
         let Ok(used) = tokio::task::spawn_blocking(mounted_in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
@@ -153,7 +154,8 @@ impl Volumes {
     }
 
     async fn forget_ended(&self) {
-        // Lock first: a mount that is added meanwhile belongs to a task that is not in an older list.
+        // Lock first: a mount that is added meanwhile belongs to a task that is not in an older
+        // list.
         let mut store = self.store.lock().await;
         let live: BTreeSet<TaskId> =
             self.tasks.updater().tasks().values().map(|task| task.id).collect();
@@ -197,7 +199,8 @@ impl Volumes {
         self.store.lock().await.volumes(engine).map(|(name, _service)| name.clone()).collect()
     }
 
-    /// Where a volume is mounted, if it is. It is an error if this engine has not created the volume.
+    /// Where a volume is mounted, if it is. It is an error if this engine has not created the
+    /// volume.
     async fn mount_point(
         &self,
         engine: ContainerEngine,
@@ -216,8 +219,8 @@ impl Volumes {
         path
     }
 
-    /// Starts a task for a container, and returns the path of its directory. If the engine has asked
-    /// for the same mount before, it gets the same task again.
+    /// Starts a task for a container, and returns the path of its directory. If the engine has
+    /// asked for the same mount before, it gets the same task again.
     async fn mount(
         &self,
         engine: ContainerEngine,
@@ -265,8 +268,9 @@ impl Volumes {
         Ok(self.path_of(task, file.as_deref()))
     }
 
-    /// Notes that an engine needs this task now. Returns whether the task is still there, and the managers
-    /// have not refused it. It cannot end in between, because tasks are ended under the same lock.
+    /// Records that an engine needs this task now. Returns whether the task is still there, and the
+    /// managers have not refused it. It cannot end in between, because tasks are ended under the
+    /// same lock.
     async fn mark_in_use(&self, task: TaskId) -> bool {
         let mut times = self.times.lock().await;
         let updater = self.tasks.updater();

@@ -79,7 +79,8 @@ impl AsyncComponents {
     }
 }
 
-/// Starts the volume plugin for container engines. Without it, the node still serves its other tasks.
+/// Starts the volume plugin for container engines. Without it, the node still serves its other
+/// tasks.
 fn serve_volumes(
     servers: &mut Servers,
     config: &NodeConfig,

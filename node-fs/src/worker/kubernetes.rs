@@ -12,7 +12,8 @@ use crate::cluster::join::Membership;
 use crate::config::KubernetesPaths;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// While the root CA changes, one manager may look foreign for a moment. So several probes have to agree.
+/// While the root CA changes, one manager may look foreign for a moment. So several probes have to
+/// agree.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBES: u32 = 5;
 

@@ -17,7 +17,8 @@ use crate::tasks::volumes::socket;
 /// The pause between attempts to join.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The stored identity, or a new one. While this waits for a manager, container engines are told why.
+/// The stored identity, or a new one. While this waits for a manager, container engines are told
+/// why.
 pub(super) async fn load_or_join(
     config: &NodeConfig,
     store: &IdentityStore,
@@ -53,7 +54,8 @@ pub(super) fn open_store(
     }
 }
 
-/// Locks the data folder. The kernel releases the lock when this process ends, however it ends.
+/// Locks the data folder. The kernel releases the lock when this process exits, for whatever
+/// reason.
 pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
     use std::os::unix::fs::OpenOptionsExt;
     let path = data_dir.join("lock");
@@ -74,9 +76,9 @@ pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
 
 /// Loads the stored identity. `None` if the node has not joined a cluster yet.
 ///
-/// With a stored identity, a worker starts without asking a manager, because engines and readers wait for
-/// it. [`CertificateRenewal`] renews an expired certificate. But if the certificate is too old for that, the first
-/// worker of a node does not start.
+/// With a stored identity, a worker starts without asking a manager, because engines and readers
+/// wait for it. [`CertificateRenewal`] renews an expired certificate. But if the certificate is too
+/// old for that, the first worker of a node does not start.
 fn stored_membership(
     config: &NodeConfig,
     store: &IdentityStore,

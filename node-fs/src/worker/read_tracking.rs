@@ -22,7 +22,7 @@ use crate::serve::fuse::{OnOpen, OpenedFile};
 use crate::serve::view_updater::UpdaterHandle;
 use crate::tasks::reload::{AwaitedReads, Reloader};
 
-/// The parts that know who has read what.
+/// The components that track who has read what.
 pub(super) struct ReadTracking {
     pub(super) readers: ReaderTracker,
     pub(super) crash_watcher: Arc<CrashWatcher>,
@@ -88,8 +88,8 @@ impl ReadTracking {
         }
     }
 
-    /// The callback for each open. It runs on the threads that answer the kernel, so it only records
-    /// the open in memory and queues it for the audit log.
+    /// The callback for each open. It runs on the threads that answer the kernel, so it only
+    /// records the open in memory and queues it for the audit log.
     pub(super) fn on_open(&self, audit: Audit, callers: Arc<CallerResolver>) -> OnOpen {
         let updater = self.updater.clone();
         let readers = self.readers.clone();

@@ -112,8 +112,8 @@ fn start_from(loaded: Option<SavedState>, membership: &Membership) -> SavedState
     saved
 }
 
-/// Restores the table of readers. `persisted` comes from the node's previous run. If no record can be
-/// trusted, each process of a running task may have read anything.
+/// Restores the table of readers. `persisted` comes from the node's previous run. If no record can
+/// be trusted, each process of a running task may have read anything.
 fn resume_readers(
     memory: File,
     persisted: Option<Readers>,

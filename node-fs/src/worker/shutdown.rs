@@ -26,8 +26,8 @@ pub(super) const SOCKET_DRAIN_TIMEOUT: Duration = Duration::from_millis(3500);
 const EXIT_DELAY: Duration = Duration::from_millis(200);
 /// How long a stopping node waits for a manager to confirm the head of the audit log.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the worker may then take to finish the requests that it is answering. Before Linux 6.9, the
-/// kernel cannot send them to the next worker.
+/// How long the worker may then take to finish the requests that it is answering. Before Linux 6.9,
+/// the kernel cannot send them to the next worker.
 const FUSE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Waits for SIGTERM or SIGINT, and exits shortly afterwards. Meanwhile, running requests are
@@ -88,7 +88,7 @@ pub(super) async fn exit_on_signal(
     std::process::exit(0);
 }
 
-/// What has to be finished before this worker ends.
+/// What has to be finished before this worker exits.
 pub(super) struct Cleanup {
     pub(super) audit: Audit,
     pub(super) readers: ReaderTracker,
@@ -101,7 +101,8 @@ pub(super) struct Cleanup {
 }
 
 impl Cleanup {
-    /// Gives the requests that wait for files back to the kernel, if it would lose them with this worker.
+    /// Gives the requests that wait for files back to the kernel, if it would lose them with this
+    /// worker.
     fn requeue_in_kernel(self) {
         let Some(mounter) = self.mounter else { return };
         if self.waiting.count() == 0 {

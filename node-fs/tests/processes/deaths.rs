@@ -131,7 +131,7 @@ pub(crate) fn sigterm_leaves_nothing_behind() {
             let status = std::fs::read_to_string(&status).unwrap();
             status.contains("\nSigBlk:\t0000000000000000\n").then_some(())
         });
-        // An open file keeps the filesystem busy. The node must end anyway.
+        // An open file keeps the filesystem busy. The node must stop anyway.
         let open = File::open(folder.file("plain")).unwrap();
         node.signal(signal);
         assert!(node.wait().success());

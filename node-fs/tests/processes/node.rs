@@ -131,8 +131,8 @@ impl Node {
         self.lines.recv_timeout(TIMEOUT).unwrap()
     }
 
-    /// Waits until the supervisor has ended. Returns the lines that [`Self::line`] has not returned
-    /// yet.
+    /// Waits until the supervisor has exited. Returns the lines that [`Self::line`] has not
+    /// returned yet.
     pub(crate) fn remaining_lines(self) -> Vec<String> {
         self.lines.iter().collect()
     }

@@ -1,6 +1,6 @@
 //! A worker that serves a small filesystem with four files. `plain` is an ordinary file. Opening
-//! `poison` makes the worker crash, and opening `stuck` makes it hang. Reading `jammed` makes it hang in
-//! the kernel, so that not even SIGKILL ends it.
+//! `poison` makes the worker crash, and opening `stuck` makes it hang. Reading `jammed` makes it
+//! hang in the kernel, so that not even SIGKILL terminates it.
 
 use std::ffi::OsStr;
 use std::process::ExitCode;

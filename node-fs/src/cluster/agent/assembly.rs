@@ -40,7 +40,7 @@ pub enum StreamError {
     /// A value cannot be stored.
     #[error(transparent)]
     Values(#[from] ValuesError),
-    /// A part contains a record that is not valid.
+    /// A chunk contains a record that is not valid.
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error("task {task} is granted secret {} version {}, but the manager did not send it", key.secret, key.version)]
@@ -53,7 +53,7 @@ pub enum StreamError {
 ///
 /// # Errors
 ///
-/// The error of the first part that is not valid.
+/// The error of the first chunk that is not valid.
 pub fn follow(
     chunks: impl IntoIterator<Item = v1::AssignmentPart>,
     keys: EdgeKeyPair,
@@ -64,7 +64,7 @@ pub fn follow(
     chunks.into_iter().try_for_each(|chunk| assembly.push(chunk, values).map(drop))
 }
 
-/// Builds complete changes from the parts of one stream.
+/// Builds complete changes from the chunks of one stream.
 #[derive(Debug)]
 pub(super) struct ChangeAssembly {
     keys: EdgeKeyPair,
@@ -89,8 +89,8 @@ struct Partial {
 }
 
 impl ChangeAssembly {
-    /// `seen` is the newest revision that this node has ever seen. `previous` is the assignment that the
-    /// node shows now.
+    /// `seen` is the newest revision that this node has ever seen. `previous` is the assignment
+    /// that the node shows now.
     pub(super) fn new(
         keys: EdgeKeyPair,
         info: SealInfo,

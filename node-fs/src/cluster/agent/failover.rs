@@ -68,7 +68,8 @@ impl SilenceLimits {
     }
 
     /// Must be called while a stream with `manager` is open. `lasted` is the time since the stream
-    /// was opened. When this time reaches [`STABLE_STREAM_DELAY`], the manager has the limit [`QUICK_SILENCE_TIMEOUT`] again.
+    /// was opened. When this time reaches [`STABLE_STREAM_DELAY`], the manager has the limit
+    /// [`QUICK_SILENCE_TIMEOUT`] again.
     pub(super) fn on_stream_alive(&mut self, manager: &str, lasted: Duration) {
         if lasted >= STABLE_STREAM_DELAY {
             self.silence.remove(manager);

@@ -1,10 +1,10 @@
 //! Follows one stream of assignments, from its opening to its end.
 //!
 //! Each stream is opened with the node's certificate. When this certificate expires, the manager
-//! ends the stream. So a node with a new certificate first opens another stream, and then leaves the
-//! current one. The node does the same to return to a manager that it prefers. While another stream
-//! opens, changes wait, normally for a few milliseconds. Invariant: the node leaves a working stream
-//! only when the next one is open.
+//! ends the stream. So a node with a new certificate first opens another stream, and then leaves
+//! the current one. The node does the same to return to a manager that it prefers. While another
+//! stream opens, changes wait, normally for a few milliseconds. Invariant: the node leaves a
+//! working stream only when the next one is open.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ struct Link {
     since: Instant,
 }
 
-/// The result of a call that the node made while it was reading the stream.
+/// The result of a call that the node created while it was reading the stream.
 enum FinishedCall {
     TaskCall(CallResult),
     /// A report of the revision that the node shows. The fields are the number of the stream and
@@ -250,8 +250,8 @@ impl Agent {
         Connector { addrs, membership: self.membership.clone() }
     }
 
-    /// Opens a stream on a connection. After a success, the manager knows which tasks are live on this
-    /// node.
+    /// Opens a stream on a connection. After a success, the manager knows which tasks are live on
+    /// this node.
     async fn open(&self, connected: ConnectedManager, limit: Duration) -> Result<Link, AgentError> {
         let ConnectedManager { addr, connection, identity, timeouts } = connected;
         let ManagerConnection { channel, exporter, manager } = connection;
@@ -407,11 +407,13 @@ impl Agent {
     }
 }
 
-/// Opens the stream for answers. The sender is closed when the stream has ended, whatever the reason.
+/// Opens the stream for answers. The sender is closed when the stream has ended, whatever the
+/// reason.
 fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
     let (answers, mut waiting) = mpsc::channel(4);
     tokio::spawn(async move {
-        // The connection may keep the body of an ended request, so the request gets a channel of its own.
+        // The connection may keep the body of an ended request, so the request gets a channel of
+        // its own.
         let (body, sent) = mpsc::channel(1);
         let forward = async move {
             while let Some(answer) = waiting.recv().await
@@ -479,7 +481,7 @@ impl Connector {
     }
 }
 
-/// The error to report when a stream gives no further part.
+/// The error to report when a stream gives no further chunk.
 fn closed_error(addr: &str, result: Result<Option<v1::AssignmentPart>, Status>) -> AgentError {
     match result {
         Ok(_) => stream_error(addr, "the manager closed the stream".to_owned()),

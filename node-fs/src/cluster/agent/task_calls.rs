@@ -87,7 +87,8 @@ pub(super) struct PendingTaskCalls {
 fn claim_request(task: &Task) -> v1::ClaimTaskRequest {
     v1::ClaimTaskRequest {
         id: task.id.to_string(),
-        // Another service may have the same name by now. A pod may use that one, if `--pods` allows it.
+        // Another service may have the same name by now. A pod may use that one, if `--pods` allows
+        // it.
         service: match task.service_id {
             Some(id) if task.pod().is_none() => id.to_string(),
             _ => task.service.clone(),
@@ -226,8 +227,8 @@ impl PendingTaskCalls {
         }
     }
 
-    /// Answers a refused claim. Returns whether the node itself has made it. `None` if there is no such
-    /// claim any more.
+    /// Answers a refused claim. Returns whether the node itself has made it. `None` if there is no
+    /// such claim any more.
     fn refused(&mut self, task: TaskId, error: ClaimError) -> Option<bool> {
         let claim = self.claims.remove(&task)?;
         let lost = claim.reply.is_none();

@@ -100,7 +100,8 @@ impl CertificateRenewal {
         }
     }
 
-    /// Saves the managers' new addresses. Without them, the node could find no manager after a reboot.
+    /// Saves the managers' new addresses. Without them, the node could find no manager after a
+    /// reboot.
     fn save_managers(&mut self) {
         let known = self.managers.borrow_and_update().clone();
         let join = &self.membership.join;
@@ -155,7 +156,7 @@ async fn renew_once(
 }
 
 /// Whether a certificate comes from another root CA than the managers' current root CA. `ca` is the
-/// id of the current root CA's key. If this id is not known, `ca` is empty, and the answer is no.
+/// id of the current root CA's key. If this id is unknown, `ca` is empty, and the answer is no.
 fn is_from_another_ca(subject: &PeerIdentity, ca: &[u8]) -> bool {
     !ca.is_empty() && subject.authority != ca
 }

@@ -1,7 +1,7 @@
 //! The audit log's files: the current one and four rotated ones, each of at most 64 MiB.
 //!
 //! Invariant: a line is never split between two files. If writing fails, lines are lost, but the
-//! audit's thread continues. Each line has a hash, which depends on the previous line
+//! writer thread continues. Each line has a hash, which depends on the previous line
 //! ([`keyhole_wire::chain`]). A lost line gets no number, so it leaves no gap in the chain.
 
 use std::fs::{self, File};
@@ -22,7 +22,7 @@ const BUFFER_BYTES: usize = 8 << 10;
 /// How much of a file's tail is searched for the last line, before falling back to a full scan.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// The current file of the audit.
+/// The current file of the audit log.
 #[derive(Debug)]
 pub(super) struct AuditLog {
     folder: PathBuf,
@@ -198,8 +198,8 @@ impl AuditLog {
         Ok(())
     }
 
-    /// Continues in a new file. Before the oldest file is removed, a line says so. Otherwise it would
-    /// look as if somebody else had removed it.
+    /// Continues in a new file. Before the oldest file is removed, a line says so. Otherwise it
+    /// would look as if somebody else had removed it.
     fn rotate(&mut self) -> io::Result<()> {
         self.try_flush()?;
         let oldest = path(&self.folder, ROTATED_FILES);
@@ -239,7 +239,7 @@ impl AuditLog {
     }
 }
 
-/// The files of a node's audit in its folder, oldest first.
+/// The files of a node's audit log in its folder, oldest first.
 ///
 /// # Errors
 /// The folder cannot be read.

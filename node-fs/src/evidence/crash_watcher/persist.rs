@@ -1,4 +1,4 @@
-//! Persists crash watches and their results for the next worker, in the file "trials" of the data
+//! Persists crash watches and their results for the next worker, in the file `trials` of the data
 //! directory.
 //!
 //! Invariant: a watched process is watched again by the next worker, or else counts as exited.
@@ -23,7 +23,7 @@ const SAVE_DELAY: Duration = Duration::from_millis(50);
 
 type Values = BTreeMap<SecretId, Version>;
 
-/// The content of the file "trials".
+/// The content of the file `trials`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedTrials {
     at: Timestamp,

@@ -14,7 +14,8 @@ use crate::kernel::process_handle::ProcessHandle;
 use crate::kernel::processes::boot_id;
 use crate::memory::state_file::{StateContent, StateFile, Stored};
 
-/// Changes within this time are written together. Each watched process adds a millisecond, because the file grows.
+/// Changes within this time are written together. Each watched process adds a millisecond, because
+/// the file grows.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
 /// A task may end before the search for its main process has finished.
 const RECEIPT_GRACE_NANOS: u64 = 10_000_000_000;

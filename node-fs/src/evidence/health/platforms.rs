@@ -92,7 +92,8 @@ impl WorkloadState {
             (Self::Unit(_) | Self::Unresponsive, Workload::Unit(name)) => {
                 (name.clone(), Platform::Unit)
             }
-            // The name identifies a replica, so it must not change when Podman's socket comes or goes.
+            // The name identifies a replica, so it must not change when Podman's socket comes or
+            // goes.
             (Self::Container(container), Workload::Podman(id)) => {
                 (short(id), container_platform(container))
             }
@@ -191,7 +192,8 @@ impl Platforms {
         })
     }
 
-    /// The unit that runs a container. Its main process is Podman's monitor, or a client that names the container.
+    /// The unit that runs a container. Its main process is Podman's monitor, or a client that names
+    /// the container.
     pub(super) fn unit_of_container(
         &mut self,
         root: &CgroupRoot,

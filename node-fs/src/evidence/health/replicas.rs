@@ -118,7 +118,8 @@ impl<'a> ReplicaSearch<'a> {
         replicas
     }
 
-    /// The main processes of each replica in a task. Podman's containers share one volume, and so one task.
+    /// The main processes of each replica in a task. Podman's containers share one volume, and so
+    /// one task.
     fn main_processes(
         &mut self,
         task: &Task,

@@ -1,7 +1,7 @@
 //! Carries out the restarts that the leader orders.
 //!
-//! Invariant: an order names only a run of one of this node's tasks. The node itself knows which unit or container
-//! that is, so no manager can make it restart anything else.
+//! Invariant: an order names only a run of one of this node's tasks. The node itself knows which
+//! unit or container that is, so no manager can make it restart anything else.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -163,7 +163,8 @@ fn open_processes(replica: &Replica) -> Vec<ProcessHandle> {
 }
 
 impl Action {
-    /// `replica` is the run that is to be replaced, if it still runs. `None` if nothing can or need be done now.
+    /// `replica` is the run that is to be replaced, if it still runs. `None` if nothing can or need
+    /// be done now.
     fn choose(state: WorkloadState, replica: Option<&Replica>, only_term: bool) -> Option<Self> {
         let is_down = state.down_reason().is_some();
         // The leader has checked this too, but an engine may have gone since.
@@ -210,7 +211,8 @@ impl Action {
     fn run(self) -> io::Result<()> {
         match self {
             Self::Unit { name, verb, reset_failed } => {
-                // A crash loop may have used up the unit's start limit. An inactive unit may not be loaded.
+                // A crash loop may have used up the unit's start limit. An inactive unit may not be
+                // loaded.
                 if reset_failed {
                     let _not_loaded = systemctl(&["reset-failed", "--", &name]);
                 }

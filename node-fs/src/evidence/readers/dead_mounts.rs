@@ -1,7 +1,7 @@
 //! Finds the processes that still hold a file of the mount from before the node was stopped. The
 //! kernel serves such a file from its cache, and this node does not know its version.
 //!
-//! Invariant: this looks only at `/proc`, as [`super::open_files`] does.
+//! Invariant: this reads only `/proc`, as [`super::open_files`] does.
 
 use std::collections::BTreeSet;
 use std::io;

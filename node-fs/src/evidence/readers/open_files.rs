@@ -1,5 +1,5 @@
-//! Finds the processes that can still read a replaced file, through a descriptor, a mapping or a mount.
-//! They may have inherited these, and need not have opened the file.
+//! Finds the processes that can still read a replaced file, through a descriptor, a mapping or a
+//! mount. They may have inherited these, and need not have opened the file.
 //!
 //! Invariant: this reads only `/proc`. A system call on a file of the mount could deadlock the
 //! worker.
@@ -32,7 +32,8 @@ pub(super) struct FileReferences {
 }
 
 impl FileReferences {
-    /// Looks for descriptors only of files with these names. A process that has ended refers to nothing.
+    /// Looks for descriptors only of files with these names. A process that has exited refers to
+    /// nothing.
     pub(super) fn scan(pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<Self> {
         let mut found = Self::default();
         default_if_exited(found.scan_process(pid, names)).map(|()| found)
@@ -88,8 +89,8 @@ impl FileReferences {
     }
 }
 
-/// Calls `visit` with the path of each descriptor of a process. For files with these names, it also gets
-/// the text of `/proc/PID/fdinfo`.
+/// Calls `visit` with the path of each descriptor of a process. For files with these names, it also
+/// gets the text of `/proc/PID/fdinfo`.
 pub(super) fn descriptors(
     pid: u32,
     names: &BTreeSet<&[u8]>,

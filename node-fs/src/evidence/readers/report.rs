@@ -289,8 +289,8 @@ impl<'a> ReportBuilder<'a> {
         if has_read || is_unrecorded || !self.view.shows(task) { vec![secret] } else { Vec::new() }
     }
 
-    /// The pod as a holder, if its last read was of a version that it no longer shows, and a container
-    /// that made this read has exited. Without a record of the containers, one may have.
+    /// The pod as a holder, if its last read was of a version that it no longer shows, and a
+    /// container that made this read has exited. Without a record of the containers, one may have.
     fn init_container(&self, task: &Task, secret: SecretId, shown: &[HeldValue]) -> Option<Holder> {
         task.pod()?;
         let last = self.tracker.readers.lock().table().last(task.id, secret)?.clone();
@@ -311,8 +311,8 @@ impl<'a> ReportBuilder<'a> {
         })
     }
 
-    /// Adds the processes that can still read replaced files. `predates_mount` says that they may have files of an
-    /// earlier mount. If a task has none of those, it never gets any again.
+    /// Adds the processes that can still read replaced files. `predates_mount` says that they may
+    /// have files of an earlier mount. If a task has none of those, it never gets any again.
     fn add_open_files(
         &mut self,
         task: &Task,

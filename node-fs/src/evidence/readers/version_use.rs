@@ -20,7 +20,8 @@ pub struct VersionUse {
     holders: BTreeSet<u32>,
     /// Whether the last read was of another version. A helper that has exited may have left a copy.
     has_old_read: bool,
-    /// The containers that have read a shown version. Empty if they are unknown, and `None` if nobody has.
+    /// The containers that have read a shown version. Empty if they are unknown, and `None` if
+    /// nobody has.
     readers: Option<BTreeSet<String>>,
 }
 

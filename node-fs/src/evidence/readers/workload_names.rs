@@ -46,7 +46,8 @@ struct Container {
 }
 
 impl WorkloadNames {
-    /// `plugin` is the socket of the volume plugin, by which the node recognises its Docker engines.
+    /// `plugin` is the socket of the volume plugin, by which the node recognises its Docker
+    /// engines.
     pub fn new(cgroups: Arc<CgroupRoot>, plugin: Option<PathBuf>) -> Self {
         Self { cgroups, plugin, containers: Mutex::default() }
     }

@@ -13,7 +13,7 @@ pub(crate) struct Scratch {
     path: PathBuf,
 }
 
-/// Makes a parent cgroup that no other test uses.
+/// Creates a parent cgroup that no other test uses.
 pub(crate) fn scratch() -> Scratch {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let root = Arc::new(CgroupRoot::find().unwrap());

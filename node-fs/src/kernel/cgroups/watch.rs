@@ -5,7 +5,8 @@
 //! time.
 //!
 //! One inotify descriptor watches all cgroups. The kernel reports each change of a file
-//! `cgroup.events` as a change of this file, and the removal of a cgroup as a deletion in its parent.
+//! `cgroup.events` as a change of this file, and the removal of a cgroup as a deletion in its
+//! parent.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -114,8 +115,8 @@ impl CgroupWatcher {
         Ok(watch)
     }
 
-    /// Waits until the cgroup at `path` ends, as [`CgroupWatch::ended`] does. If the cgroup cannot be
-    /// watched, tries again until it can.
+    /// Waits until the cgroup at `path` ends, as [`CgroupWatch::ended`] does. If the cgroup cannot
+    /// be watched, tries again until it can.
     pub async fn wait_for_end(&self, path: &Path, id: CgroupId, age: Duration) -> CgroupEnd {
         wait_for_end(|| self.open(path, id), age).await
     }
@@ -255,7 +256,8 @@ impl CgroupWatch {
 
     fn has_emptied(&mut self, now: Events, has_changed: bool) -> bool {
         let before = std::mem::replace(&mut self.seen, now);
-        // A change that cannot be seen means that a process entered and left the cgroup very quickly.
+        // A change that cannot be seen means that a process entered and left the cgroup very
+        // quickly.
         let unseen_visit = has_changed && !now.populated && now == before;
         self.populated_once |= now.populated || unseen_visit;
         self.populated_once && !now.populated

@@ -82,7 +82,8 @@ fn a_list_of_format_1_is_restored() {
     assert_eq!(digest.len(), 64 + "\"\n}".len(), "with its digest");
 }
 
-/// An operator goes back to an older program, which reads only the old file, and later upgrades again.
+/// An operator goes back to an older program, which reads only the old file, and later upgrades
+/// again.
 #[test]
 #[ignore = "needs root"]
 fn a_downgrade_and_upgrade_keep_the_tasks() {
@@ -124,8 +125,8 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
     assert_eq!(ids(&again), []);
 }
 
-/// When a node restarts, it may lack descriptors or memory, so that it cannot check a cgroup. If
-/// the node then dropped the task, the task would never get its secrets back.
+/// When a node restarts, it may be out of descriptors or memory, so that it cannot check a cgroup.
+/// If the node then dropped the task, the task would never get its secrets back.
 #[test]
 #[ignore = "needs root"]
 fn a_task_whose_cgroup_cannot_be_inspected_is_restored() {

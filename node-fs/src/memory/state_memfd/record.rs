@@ -20,7 +20,7 @@ use crate::memory::value_memory::Extent;
 
 use super::seal::RecordSeal;
 
-/// The place of each sealed value.
+/// The extent of each sealed value.
 pub type SavedValues = BTreeMap<ShownValue, Extent>;
 
 /// Everything that the next worker needs. A single task's chunk has the same type, but uses only
@@ -48,12 +48,13 @@ pub struct SavedState {
 }
 
 /// Everything that is saved about one task. If this value has not changed since the last saved
-/// state, the task's part is not written again.
+/// state, the task's chunk is not written again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TaskState {
     /// The task on this node. `None` if it has ended.
     pub registered: Option<Arc<Task>>,
-    /// The task's entry in the assignment. There is none while the managers do not know the task yet.
+    /// The task's entry in the assignment. There is none while the managers do not know the task
+    /// yet.
     pub assigned: Option<AssignedTask>,
     /// The incarnation of the cluster from which the grants in `assigned` come. A restore of the
     /// cluster begins a new incarnation. In a new incarnation, the same version of a secret may
@@ -64,7 +65,7 @@ pub struct TaskState {
 }
 
 impl TaskState {
-    /// The task's part of the state, with the places of its values.
+    /// The task's chunk of the state, with the extents of its values.
     pub(super) fn state(&self, extent: impl Fn(&ShownValue) -> Option<Extent>) -> SavedState {
         let record = self.shown.as_ref().map(TaskView::record).unwrap_or_default();
         let incarnation = self.incarnation;

@@ -1,8 +1,8 @@
 //! Seals the saved state with AES-256-GCM, with a new key for each record.
 //!
-//! The supervisor makes one key when the node starts. From this key and 32 new random bytes, a new
-//! key is derived for each record. So no nonce is ever used twice with the same key, however often
-//! the state is written. Invariant: a derived key exists only during one call.
+//! The supervisor generates one key when the node starts. From this key and 32 new random bytes, a
+//! new key is derived for each record. So no nonce is ever used twice with the same key, however
+//! often the state is written. Invariant: a derived key exists only during one call.
 
 use hkdf::Hkdf;
 use keyhole_secmem::{Key32, LockError, MappedKey};

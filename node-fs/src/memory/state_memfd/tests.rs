@@ -157,7 +157,7 @@ fn state(n: u8) -> Snapshot {
     }
 }
 
-/// The place of each task's part, in the order of the tasks.
+/// The extent of each task's chunk, in the order of the tasks.
 fn extents(memory: &StateMemory) -> Vec<Extent> {
     let tasks: BTreeSet<TaskId> = memory.tasks().collect();
     let group = |task: &TaskId| memory.groups.get(&group_of(*task)).unwrap();
@@ -197,8 +197,8 @@ fn a_task_is_written_again_only_when_it_changed() {
     assert_eq!((before[0], before[2]), (after[0], after[2]));
     assert_ne!(before[1], after[1]);
     assert_eq!(load(&file, &run), Some(state.whole()));
-    // The part of a task says where the task's values are. In another incarnation, the values are
-    // in other places. So the part has to be written again.
+    // The chunk of a task says where the task's values are. In another incarnation, the values are
+    // in other extents. So the chunk has to be written again.
     state.tasks.values_mut().for_each(|task| task.incarnation = 2);
     state.save(&mut memory);
     assert!(extents(&memory).iter().all(|extent| !after.contains(extent)));
@@ -290,7 +290,7 @@ fn a_task_that_was_gone_in_a_state_that_failed_is_written_again() {
     let too_large = state(20).rest;
     let gone = memory.tasks().map(|id| (id, None)).collect();
     memory.save(&too_large, gone, |_| None).unwrap_err();
-    // The manager has sent the task's values again, and they are in other places now.
+    // The manager has sent the task's values again, and they are in other extents now.
     snapshot.values.values_mut().for_each(|extent| extent.offset += 1 << 20);
     snapshot.save(&mut memory);
     assert_eq!(load(&file, &run), Some(snapshot.whole()));
@@ -352,8 +352,8 @@ fn the_memory_does_not_grow_with_the_number_of_changes() {
     assert!(in_memory < record + 4 * 4096, "the old record's memory was given back: {in_memory}");
 }
 
-/// What a worker of version 0.1.0 left in the first build that can hand its state on: the key, then the
-/// memory of values, then the state. Later versions have to read it.
+/// What a worker of version 0.1.0 left in the first build that can hand its state on: the key, then
+/// the memory of values, then the state. Later versions have to read it.
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/node-state");
 const GOLDEN_VALUES_LEN: usize = 64;
 

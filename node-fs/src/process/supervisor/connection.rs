@@ -55,8 +55,8 @@ impl FuseConnection {
         })
     }
 
-    /// The connection and the mount point of the last supervisor. `None` if there was none, or if its
-    /// mount is not at `path`. In this case, its mount is removed.
+    /// The connection and the mount point of the last supervisor. `None` if there was none, or if
+    /// its mount is not at `path`. In this case, its mount is removed.
     pub(super) fn inherit(
         inherited: &mut ReceivedFds,
         path: &Path,
@@ -122,8 +122,8 @@ impl FuseConnection {
         }
     }
 
-    /// Detaches the mount, unless a container has bound it. The next mount reaches the container only
-    /// on top of this one.
+    /// Detaches the mount, unless a container has bound it. The next mount reaches the container
+    /// only on top of this one.
     pub(super) fn detach(&self) -> Result<(), MountError> {
         match &self.mount {
             Mount::Attached(mount)
@@ -154,7 +154,7 @@ impl FuseConnection {
         self.aborted
     }
 
-    /// The number of requests that wait for an answer, or 0 if this number is not known.
+    /// The number of requests that wait for an answer, or 0 if this number is unknown.
     pub(super) fn waiting(&self, control: &FuseControl) -> u64 {
         let Mount::Attached(mount) = &self.mount else { return 0 };
         let waiting = mount.connection().map(|connection| control.waiting(connection));

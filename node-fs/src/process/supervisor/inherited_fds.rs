@@ -20,7 +20,7 @@ use crate::process::inheritance::{
 /// The descriptors that systemd gives to each process of the node, so that it need not store them.
 pub(super) const FROM_SYSTEMD: [&str; 2] = [CREDENTIALS, PLUGIN];
 
-/// How long the worker of a killed supervisor may take to end.
+/// How long the worker of a killed supervisor may take to exit.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -61,8 +61,8 @@ impl HeldSocket {
 }
 
 impl InheritedFds {
-    /// Takes over what the last supervisor has left, and makes what is missing. `plugin` is the path of
-    /// the socket for container engines.
+    /// Takes over what the last supervisor has left, and makes what is missing. `plugin` is the
+    /// path of the socket for container engines.
     pub(super) fn open(
         inherited: &mut ReceivedFds,
         control_socket: &Path,
@@ -172,8 +172,8 @@ fn own_credentials(
     }
 }
 
-/// The socket that systemd holds for container engines, and one at `path` if that is another path. A
-/// node without such a socket still serves its other tasks.
+/// The socket that systemd holds for container engines, and one at `path` if that is another path.
+/// A node without such a socket still serves its other tasks.
 fn plugins(inherited: &mut ReceivedFds, path: Option<&Path>) -> Vec<HeldSocket> {
     let from_systemd = inherited.take(PLUGIN).map(UnixListener::from);
     let address = from_systemd.as_ref().and_then(|listener| listener.local_addr().ok());

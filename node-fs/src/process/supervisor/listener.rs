@@ -15,7 +15,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 /// How many connections may wait until they are accepted.
 const BACKLOG: i32 = 128;
 
-/// Why the control socket could not be made.
+/// Why the control socket could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenerError {
     /// A process listens there.
@@ -60,7 +60,7 @@ impl ControlListener {
         self.inode = 0;
     }
 
-    /// Makes the socket at `path`, with mode 0600, and listens on it. If an earlier node left its
+    /// Creates the socket at `path`, with mode 0600, and listens on it. If an earlier node left its
     /// socket there, the old socket is removed first.
     pub(super) fn bind(path: &Path) -> Result<Self, ListenerError> {
         let failed = |source| ListenerError::System { path: path.to_owned(), source };
@@ -70,7 +70,7 @@ impl ControlListener {
     }
 }
 
-/// Makes a socket with mode 0600 at `path`, and the folders above it, and listens on it.
+/// Creates a socket with mode 0600 at `path`, and the folders above it, and listens on it.
 pub fn listen(path: &Path) -> Result<UnixListener, ListenerError> {
     let failed = |source| ListenerError::System { path: path.to_owned(), source };
     if let Some(folder) = path.parent() {
@@ -107,8 +107,8 @@ impl AsFd for ControlListener {
     }
 }
 
-/// Removes the socket of a process that has ended. It is an error if a process still listens there, or
-/// if the file is not a socket.
+/// Removes the socket of a process that has exited. It is an error if a process still listens
+/// there, or if the file is not a socket.
 fn remove_stale(path: &Path) -> Result<(), ListenerError> {
     let failed = |source| ListenerError::System { path: path.to_owned(), source };
     match std::fs::symlink_metadata(path) {

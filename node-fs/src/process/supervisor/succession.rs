@@ -1,11 +1,11 @@
 //! How the descriptors of a supervisor reach the next supervisor, which may be of another version.
 //!
 //! Either systemd keeps them in its descriptor store between two processes of the service. Or the
-//! supervisor executes the new program in its own place. In both cases, the new program finds them by
-//! name, through the variables of sd_listen_fds(3).
+//! supervisor executes the new program in its own place. In both cases, the new program finds them
+//! by name, through the variables of sd_listen_fds(3).
 //!
-//! If you change what is behind a descriptor, give it a new name. A newer program has to read the state
-//! of the previous version, and `tests/golden/node-state` has such a state.
+//! If you change what is behind a descriptor, give it a new name. A newer program has to read the
+//! state of the previous version, and `tests/golden/node-state` has such a state.
 //!
 //! Invariant: the old program keeps running until a dry run of the new program has read the node's
 //! state.
@@ -30,8 +30,8 @@ use crate::process::inheritance::InheritGuard;
 
 /// The last argument of a dry run. The program must then call [`try_state`], and do nothing else.
 pub const DRY_RUN_FLAG: &str = "--trial";
-/// The name of the connection to the keeper. It also stands in place of the supervisor's process id, which
-/// the keeper cannot know before the start.
+/// The name of the connection to the keeper. It also stands in place of the supervisor's process
+/// id, which the keeper cannot know before the start.
 pub(in crate::process) const KEEPER: &str = "keeper";
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of the first descriptor in `LISTEN_FDNAMES`.
@@ -94,8 +94,8 @@ impl StartCommand {
         let folder = env::current_dir()?;
         let mut arguments = env::args_os();
         let first = arguments.next().map(PathBuf::from).unwrap_or_default();
-        // The path that was typed may be a link, which an upgrade points to the new program. If it was
-        // found through PATH, only the kernel knows the path.
+        // The path that was typed may be a link, which an upgrade points to the new program. If it
+        // was found through PATH, only the kernel knows the path.
         let program = match first.components().count() {
             0 | 1 => env::current_exe()?,
             _ => folder.join(first),
@@ -130,7 +130,8 @@ impl StartCommand {
         }
     }
 
-    /// Executes the program that is now at the same path, in this process. Returns only if that fails.
+    /// Executes the program that is now at the same path, in this process. Returns only if that
+    /// fails.
     pub(super) fn execute(&self, fds: &[(String, BorrowedFd<'_>)]) -> io::Error {
         let _inheritable = match InheritGuard::set(fds.to_vec()) {
             Ok(inheritable) => inheritable,

@@ -12,12 +12,12 @@ use super::inherited_fds::FROM_SYSTEMD;
 
 use crate::kernel::processes;
 
-/// systemd must not watch the descriptors that it keeps. It would wake up at each request to the FUSE
-/// device. So it also does not notice when one of them is dead.
+/// systemd must not watch the descriptors that it keeps. It would wake up at each request to the
+/// FUSE device. So it also does not notice when one of them is dead.
 const UNWATCHED: &str = "FDPOLL=0";
 
-/// The names of the descriptors that systemd keeps when this process ends, and gives to the next one,
-/// unless the service is stopped. The unit needs `FileDescriptorStoreMax=`.
+/// The names of the descriptors that systemd keeps when this process exits, and gives to the next
+/// one, unless the service is stopped. The unit needs `FileDescriptorStoreMax=`.
 #[derive(Debug, Default)]
 pub(super) struct StoredFdNames(BTreeSet<String>);
 

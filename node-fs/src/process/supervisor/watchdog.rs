@@ -1,7 +1,8 @@
 //! Decides whether a worker is stuck. The supervisor passes the time and the measured numbers.
 //!
-//! Processes that wait for a stuck worker hang for ever. Not even SIGKILL ends these processes. If
-//! the stuck worker is killed, the next worker answers them. So in doubt, the worker is killed.
+//! Processes that wait for a stuck worker hang forever. Not even SIGKILL terminates these
+//! processes. If the stuck worker is killed, the next worker answers them. So when in doubt, the
+//! worker is killed.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -61,14 +62,15 @@ impl Watchdog {
         self.heartbeat = Some(now);
     }
 
-    /// Decides whether the worker is stuck. First call [`Watchdog::on_heartbeat`] for all heartbeats that
-    /// have arrived. `waiting` is the number of requests that wait in the kernel for an answer.
+    /// Decides whether the worker is stuck. First call [`Watchdog::on_heartbeat`] for all
+    /// heartbeats that have arrived. `waiting` is the number of requests that wait in the kernel
+    /// for an answer.
     pub(super) fn check(&mut self, waiting: u64, now: Instant) -> Option<StuckReason> {
         let Some(heartbeat) = self.heartbeat else {
             return (now.duration_since(self.started) > START_TIMEOUT)
                 .then_some(StuckReason::Silent);
         };
-        // A request that waits for files may wait for ever.
+        // A request that waits for files may wait forever.
         if waiting <= self.reading.held {
             self.progress = now;
         }

@@ -44,7 +44,7 @@ impl Worker {
         self.child.id()
     }
 
-    /// The descriptors that become readable when the worker ends or sends a report.
+    /// The descriptors that become readable during shutdown or sends a report.
     pub(super) fn sources(&self) -> [BorrowedFd<'_>; 2] {
         [self.pidfd.as_fd(), self.reports.as_fd()]
     }
@@ -63,15 +63,16 @@ impl Worker {
         self.watchdog.check(waiting, Instant::now())
     }
 
-    /// The exit status, if the worker has ended.
+    /// The exit status, if the worker has exited.
     pub(super) fn try_wait(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
     /// Kills the worker. Returns how long ago it was killed before, if it was.
     ///
-    /// A killed worker cannot end while one of its threads waits in the kernel for an answer that this
-    /// worker should have given. Only [`FuseConnection::abort`](super::FuseConnection::abort) helps then.
+    /// A killed worker cannot exit while one of its threads waits in the kernel for an answer that
+    /// this worker should have given. Only [`FuseConnection::abort`](super::FuseConnection::abort)
+    /// helps then.
     pub(super) fn kill(&mut self) -> Option<Duration> {
         // This fails only if the worker is already dead.
         let _dead = self.child.kill();
@@ -103,7 +104,7 @@ impl Worker {
         matches!(rustix::event::poll(&mut fds, Some(&timeout)), Ok(1))
     }
 
-    /// Waits until the worker has ended.
+    /// Waits until the worker has exited.
     pub(super) fn wait(mut self) {
         if let Err(error) = self.child.wait() {
             tracing::warn!(%error, "cannot wait for the worker");

@@ -33,7 +33,7 @@ pub fn inspect_process(pid: u32) -> io::Result<Process> {
     Ok(Process { id: ProcessId { pid, start }, program, ancestors })
 }
 
-/// The name of the program that a process runs now. `None` if the process has ended.
+/// The name of the program that a process runs now. `None` if the process has exited.
 pub fn program_of(id: ProcessId) -> Option<String> {
     let stat = ProcessStat::read(id.pid).ok()?;
     (stat.start == id.start && !stat.is_dead).then_some(stat.program)

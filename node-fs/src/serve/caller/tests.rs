@@ -96,7 +96,8 @@ fn invalid_and_exited_threads_are_denied() {
     assert!(callers.iter().all(|callers| callers.cgroup_of(pid).unwrap().is_none()));
 }
 
-/// On a kernel without PIDFD_GET_INFO, most callers are known: their threads have opened files before.
+/// On a kernel without PIDFD_GET_INFO, most callers are known: their threads have opened files
+/// before.
 #[test]
 #[ignore = "needs root"]
 fn a_known_caller_is_found_through_its_cached_descriptor() {
@@ -118,7 +119,8 @@ fn a_known_caller_is_found_through_its_cached_descriptor() {
     assert_eq!(first.len(), 1);
     assert_eq!(cached_after_lookup(), first);
 
-    // With another process's file in its place, the answer shows that the kept file is what is read.
+    // With another process's file in its place, the answer shows that the kept file is what is
+    // read.
     let other_cgroup = scratch.create("other");
     let other = Sleeper::inside(other_cgroup.path());
     let other_file = processes::open(other.pid(), "cgroup").unwrap();

@@ -15,7 +15,7 @@ pub(super) fn holders(task: &Task) -> Vec<u32> {
     let mut processes =
         task.cgroup().and_then(|cgroup| processes_below(&cgroup.path).ok()).unwrap_or_default();
     processes.retain(|pid| {
-        // If the process has ended, both files are gone.
+        // If the process has exited, both files are gone.
         let is_new =
             mountinfo::namespace_id(pid).is_some_and(|namespace| namespaces.insert(namespace));
         is_new

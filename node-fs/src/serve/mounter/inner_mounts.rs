@@ -1,5 +1,5 @@
-//! Carries the mounts inside a dead volume over to the live one. A pod with its volume at `/run/secrets` has
-//! its token there.
+//! Carries the mounts inside a dead volume over to the live one. A pod with its volume at
+//! `/run/secrets` has its token there.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,8 +21,9 @@ pub(super) struct InnerMount<'a> {
 }
 
 impl<'a> InnerMount<'a> {
-    /// Call this in the node's namespace, whose mounts are `machine`. The kernel may no longer know the path
-    /// through the dead volume, so this takes a copy of the same files from the machine, if they are there.
+    /// Call this in the node's namespace, whose mounts are `machine`. The kernel may no longer know
+    /// the path through the dead volume, so this takes a copy of the same files from the machine,
+    /// if they are there.
     pub(super) fn new(
         entry: &'a MountEntry,
         volume: &Path,
@@ -61,7 +62,8 @@ impl<'a> InnerMount<'a> {
         };
         rustix::mount::move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE)?;
-        // A copy from the machine has the machine's options, and must not give the container more rights.
+        // A copy from the machine has the machine's options, and must not give the container more
+        // rights.
         let restrictions = [
             ("ro", MountFlags::RDONLY),
             ("nosuid", MountFlags::NOSUID),

@@ -35,7 +35,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// A repair enters each namespace through one of its processes, which may exit meanwhile.
 const REPAIR_ATTEMPTS: usize = 3;
 
-/// Runs the mounter until the worker ends. Call this in a process without other threads.
+/// Runs the mounter until the worker exits. Call this in a process without other threads.
 pub fn run() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut mounter = Process {
@@ -53,7 +53,7 @@ pub fn run() -> io::Result<()> {
         let mut reply = serde_json::to_vec(&outcomes)?;
         reply.push(b'\n');
         match mounter.replies.write_all(&reply) {
-            // The worker has ended meanwhile.
+            // The worker has exited meanwhile.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
             written => written?,
         }
@@ -145,9 +145,9 @@ impl Process {
         }
     }
 
-    /// Mounts the filesystem in place of the dead ones of earlier nodes, in all namespaces, and mounts the
-    /// volumes that are missing. The outer error means that this process cannot return to its own
-    /// namespace.
+    /// Mounts the filesystem in place of the dead ones of earlier nodes, in all namespaces, and
+    /// mounts the volumes that are missing. The outer error means that this process cannot return
+    /// to its own namespace.
     fn repair(
         &mut self,
         tasks: &BTreeMap<String, Option<PathBuf>>,
@@ -160,8 +160,8 @@ impl Process {
                 Err(error) => return Ok(Err(error)),
             };
         let directories: BTreeSet<&str> = tasks.keys().map(String::as_str).collect();
-        // Search everywhere first. What is removed in one namespace can vanish from another, which then
-        // still needs the new mount.
+        // Search everywhere first. What is removed in one namespace can vanish from another, which
+        // then still needs the new mount.
         let others = mountinfo::other_namespaces();
         let all = iter::once((None, machine.as_slice()))
             .chain(others.iter().map(|other| (Some(other), other.mounts.as_slice())));
@@ -251,8 +251,8 @@ impl Process {
         }))
     }
 
-    /// Makes a mount of one directory of the filesystem, which is attached to no path and belongs to no
-    /// peer group. Like the node's mount, it is read-only. An empty name stands for the root.
+    /// Creates a mount of one directory of the filesystem, which is attached to no path and belongs
+    /// to no peer group. Like the node's mount, it is read-only. An empty name stands for the root.
     fn tree(&mut self, directory: &str) -> io::Result<io::Result<OwnedFd>> {
         self.in_scratch(|mount_point| open_tree(&mount_point.join(directory)))
     }
@@ -332,8 +332,8 @@ impl Process {
         Ok(result)
     }
 
-    /// The kernel asks the node for the directory. If it is gone, the kernel drops it with all names in
-    /// it. Only this process waits for that, and no other lookup does.
+    /// The kernel asks the node for the directory. If it is gone, the kernel drops it with all
+    /// names in it. Only this process waits for that, and no other lookup does.
     fn forget(&self, directory: &str) -> io::Result<()> {
         match rustix::fs::statat(&self.mount, directory, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::ACCESS | Errno::NOENT) => Ok(()),

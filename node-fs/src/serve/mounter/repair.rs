@@ -5,8 +5,8 @@
 //! on it fails. Once it is unmounted everywhere, the kernel notifies inotify watchers that their
 //! watches are gone.
 //!
-//! Invariant: a mount is removed only while it is on top of its path. A change in one mount namespace
-//! can appear in another, so what was found may be gone already.
+//! Invariant: a mount is removed only while it is on top of its path. A change in one mount
+//! namespace can appear in another, so what was found may be gone already.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
@@ -31,9 +31,9 @@ pub(super) struct DeadMount<'a> {
     pub(super) inner: Vec<&'a MountEntry>,
 }
 
-/// Finds the dead mounts in the table of a namespace. `own` is the mount of this node, `machine` has
-/// the mounts of the machine, and `tasks` the directories of all live tasks. `has_task` says whether a
-/// task of this node runs in the namespace.
+/// Finds the dead mounts in the table of a namespace. `own` is the mount of this node, `machine`
+/// has the mounts of the machine, and `tasks` the directories of all live tasks. `has_task` says
+/// whether a task of this node runs in the namespace.
 pub(super) fn find_dead<'a>(
     mounts: &'a [MountEntry],
     own: &MountEntry,
@@ -48,8 +48,8 @@ pub(super) fn find_dead<'a>(
                 Some(id) => mount_point_id(own) == Some(id),
                 // The source of a 0.1.0 mount does not identify the mount point.
                 None => match directory(entry) {
-                    // A node that was killed has left its mount on the machine, below ours. A node that
-                    // was stopped has left none.
+                    // A node that was killed has left its mount on the machine, below ours. A node
+                    // that was stopped has left none.
                     Some("") => {
                         let mut leftovers =
                             machine.iter().filter(|mount| mount.minor == entry.minor).peekable();
@@ -182,11 +182,11 @@ fn exchange(at: &Path, tree: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Mounts `tree` over the mount of a node, only in the current mount namespace. This uses no file in
-/// `/proc`, because a container may have none, or one in which this process does not exist.
+/// Mounts `tree` over the mount of a node, only in the current mount namespace. This uses no file
+/// in `/proc`, because a container may have none, or one in which this process does not exist.
 pub(super) fn cover(at: &Path, tree: &OwnedFd) -> io::Result<()> {
-    // If the mount below were shared, the new mount would appear in other namespaces too. And if the
-    // new mount were shared, what the task mounts in it would.
+    // If the mount below were shared, the new mount would appear in other namespaces too. And if
+    // the new mount were shared, what the task mounts in it would.
     let make_private = || rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE);
     make_private()?;
     rustix::mount::move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;

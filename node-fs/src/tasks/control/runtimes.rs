@@ -16,8 +16,8 @@ use crate::kernel::processes::read_text;
 const NAMES: [&str; 8] =
     ["systemd", "dockerd", "containerd", "crio", "podman", "kubelet", "nomad", "lxd"];
 
-/// The runtimes that run in a cgroup or below it, with their cgroups. A runtime that ends during the
-/// search is left out. It is an error if this process lacks descriptors.
+/// The runtimes that run in a cgroup or below it, with their cgroups. A runtime that exits during
+/// the search is skipped. It is an error if this process is out of descriptors.
 pub(super) fn inside(root: &CgroupRoot, cgroup: &Path) -> io::Result<Vec<(String, CgroupPath)>> {
     let mut found = Vec::new();
     for pid in processes_below(cgroup)? {

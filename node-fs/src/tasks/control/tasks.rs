@@ -30,8 +30,8 @@ use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 /// How long a new task waits for a manager before the node looks for files that it has already.
 const OFFLINE_DELAY: Duration = Duration::from_secs(1);
-/// How long a container engine or systemd waits for the files of a new task. After this time, the task
-/// begins without them, and its own processes wait. Podman gives up after 5 s.
+/// How long a container engine or systemd waits for the files of a new task. After this time, the
+/// task begins without them, and its own processes wait. Podman gives up after 5 s.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a task cannot be started, added or removed.
@@ -68,7 +68,7 @@ pub enum TaskError {
     SecondService(String),
     #[error("the task keeps the directory that all processes share: {0}")]
     Directory(std::io::Error),
-    /// This worker is ending.
+    /// This worker is shutting down.
     #[error(transparent)]
     ShuttingDown(#[from] UpdaterGone),
     #[error("the kernel gave no random bytes: {0}")]
@@ -100,9 +100,9 @@ pub enum CgroupSelector {
     Cgroup(PathBuf),
     /// The cgroup of the process with this id.
     Process(u32),
-    /// The cgroup of the systemd unit that this process prepares. So systemd itself says that the unit's
-    /// processes belong together, even if they start containers. Before systemd 255, the process is a
-    /// copy of systemd, and would count as one that starts the workloads of others.
+    /// The cgroup of the systemd unit that this process prepares. So systemd itself says that the
+    /// unit's processes belong together, even if they start containers. Before systemd 255, the
+    /// process is a copy of systemd, and would count as one that starts the workloads of others.
     Unit(u32),
 }
 
@@ -153,19 +153,19 @@ impl TaskControl {
         &self.containers
     }
 
-    /// Begins to watch the cgroups of all tasks that earlier workers registered. `is_first_worker` means
-    /// that the whole node has just started, not only this worker. In this case, an empty cgroup
-    /// shows that its task ended while no node was running. So the watch does not wait for a first
-    /// process.
+    /// Begins to watch the cgroups of all tasks that earlier workers registered. `is_first_worker`
+    /// means that the whole node has just started, not only this worker. In this case, an empty
+    /// cgroup shows that its task ended while no node was running. So the watch does not wait for a
+    /// first process.
     pub fn watch_all(self: &Arc<Self>, is_first_worker: bool) {
         for task in self.updater.tasks().values() {
             self.watch(task.clone(), None, if is_first_worker { Duration::MAX } else { age(task) });
         }
     }
 
-    /// Makes a new cgroup and a task for it. After a success, the task has its files. If the process
-    /// `caller` is in a systemd service, the cgroup is inside the service's own. So the service's limits
-    /// hold for the task, and systemd ends it with the service.
+    /// Creates a new cgroup and a task for it. After a success, the task has its files. If the
+    /// process `caller` is in a systemd service, the cgroup is inside the service's own. So the
+    /// service's limits hold for the task, and systemd stops it with the service.
     pub async fn run(
         self: &Arc<Self>,
         service: String,
@@ -243,7 +243,8 @@ impl TaskControl {
     pub async fn add_unit(self: &Arc<Self>, service: String, pid: u32) -> Result<(), TaskError> {
         let cgroup_path =
             self.root.process_cgroup(&pid.to_string()).map_err(|_| TaskError::NoProcess { pid })?;
-        // When systemd 260 reloads a unit, it asks again from its own cgroup. The unit is a task already.
+        // When systemd 260 reloads a unit, it asks again from its own cgroup. The unit is a task
+        // already.
         if !cgroup_path.is_root()
             && self.root.process_cgroup("1").is_ok_and(|first| first == cgroup_path)
         {
@@ -270,9 +271,9 @@ impl TaskControl {
         }
     }
 
-    /// Starts a task for a container that does not exist yet. Returns within a few seconds, when its
-    /// directory is mounted in `folder`. If the task's files are not there by then, the container's
-    /// processes wait for them.
+    /// Starts a task for a container that does not exist yet. Returns within a few seconds, when
+    /// its directory is mounted in `folder`. If the task's files are not there by then, the
+    /// container's processes wait for them.
     pub async fn new_volume(
         self: &Arc<Self>,
         service: String,
@@ -303,8 +304,8 @@ impl TaskControl {
         tokio::spawn(work).await.map_err(|_panicked| TaskError::Failed)?
     }
 
-    /// Starts the task of a pod, and mounts its directory at `target`. It is an error if the files do not come
-    /// within a few seconds, because the kubelet tries again.
+    /// Starts the task of a pod, and mounts its directory at `target`. It is an error if the files
+    /// do not come within a few seconds, because the kubelet tries again.
     pub async fn new_pod(
         self: &Arc<Self>,
         service: String,
@@ -347,7 +348,7 @@ impl TaskControl {
         if is_refused && self.updater.assignment().find(task.id).is_none() {
             self.agent.claim_later(task.clone());
         }
-        // In doubt, a running pod must keep its task.
+        // When in doubt, a running pod must keep its task.
         mountinfo::read()
             .map_or(true, |all| mountinfo::top_mount_at(&all, task.location()).is_some())
     }
@@ -383,7 +384,8 @@ impl TaskControl {
 
     /// Ends the task whose id begins with `prefix`. `prefix` needs at least [`SHORT_ID_LEN`]
     /// characters. When this returns, the task sees no secrets, but its processes continue. If the
-    /// node made the task's cgroup, the node removes the cgroup after the last process has ended.
+    /// node created the task's cgroup, the node removes the cgroup after the last process has
+    /// exited.
     pub async fn remove(&self, prefix: &str) -> Result<Arc<Task>, TaskError> {
         let id = resolve_for_removal(&self.updater.tasks(), prefix)?;
         let unknown = || RegistryError::Unknown { prefix: prefix.to_owned() };
@@ -401,9 +403,10 @@ impl TaskControl {
         Ok(task)
     }
 
-    /// Does nothing if this worker took over the mount of the previous worker. Otherwise, containers and
-    /// tasks still have a dead mount, and this mounts the new one over it. `is_first_worker` means that the
-    /// whole node has just started. When the result is ready, the tasks can read their files again.
+    /// Does nothing if this worker took over the mount of the previous worker. Otherwise,
+    /// containers and tasks still have a dead mount, and this mounts the new one over it.
+    /// `is_first_worker` means that the whole node has just started. When the result is ready, the
+    /// tasks can read their files again.
     pub fn restore_directories(&self, is_first_worker: bool, at: &Path) -> JoinHandle<()> {
         let is_new = self.updater.published_view().is_new();
         let tasks = self.updater.tasks();
@@ -483,14 +486,14 @@ impl TaskControl {
 
     async fn roll_back(&self, task: &Task, error: &TaskError) {
         tracing::warn!(task = %task.id, service = task.service, %error, "the task is not started");
-        // This fails only while this worker ends. If the node made a cgroup for this task, no
-        // process has entered that cgroup. So the next worker soon ends the task.
+        // This fails only during shutdown. If the node created a cgroup for this task, no process
+        // has entered that cgroup. So the next worker soon ends the task.
         let _ended = self.updater.end_task(task.id).await;
         self.agent.end_task(task.id, &format!("not started: {error}"));
     }
 
-    /// Watches the task's cgroup. When the cgroup is empty or gone, ends the task. `watch` is a watch
-    /// that was opened already.
+    /// Watches the task's cgroup. When the cgroup is empty or gone, ends the task. `watch` is a
+    /// watch that was opened already.
     fn watch(self: &Arc<Self>, task: Arc<Task>, watch: Option<CgroupWatch>, age: Duration) {
         let Some(cgroup) = task.cgroup().cloned() else { return };
         let tasks = self.clone();
@@ -499,7 +502,8 @@ impl TaskControl {
                 Some(watch) => watch.ended(age).await,
                 None => tasks.watcher.wait_for_end(&cgroup.path, cgroup.id, age).await,
             };
-            // A unit may be empty between two of its commands. systemd removes the cgroup at its end.
+            // A unit may be empty between two of its commands. systemd removes the cgroup at its
+            // end.
             while end != CgroupEnd::Removed
                 && tasks.root.cgroup_of(&cgroup.path).is_ok_and(|path| is_service(&path))
             {
@@ -574,7 +578,7 @@ fn adopt(
     let adopted = match selector {
         CgroupSelector::Cgroup(path) => adopt(path)?,
         CgroupSelector::Process(pid) | CgroupSelector::Unit(pid) => {
-            // When a process ends, the kernel may give its id to another process. So check at the
+            // When a process exits, the kernel may give its id to another process. So check at the
             // end that the process still runs. If it does, the id has meant the same process all
             // the time.
             let process = open_pidfd(*pid)?;
@@ -603,7 +607,8 @@ fn adopt_directory(
     allow_delegated: bool,
 ) -> Result<AdoptedCgroup, AdoptError> {
     let directory = path.canonicalize().map_err(CgroupError::system("open", path))?;
-    // Only what is inside this cgroup matters. A cgroup keeps its path, so look only at these tasks.
+    // Only what is inside this cgroup matters. A cgroup keeps its path, so look only at these
+    // tasks.
     let bytes = directory.as_os_str().as_encoded_bytes();
     let mut inside = Vec::new();
     for task in tasks.values() {
@@ -653,7 +658,7 @@ fn open_pidfd(pid: u32) -> Result<std::os::fd::OwnedFd, TaskError> {
     rustix::process::pidfd_open(number, PidfdFlags::empty()).map_err(|_| no_process())
 }
 
-/// Whether the process still runs. A pidfd becomes readable when its process ends.
+/// Whether the process still runs. A pidfd becomes readable when its process exits.
 fn is_alive(process: &std::os::fd::OwnedFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec};
     let mut fds = [PollFd::new(process, PollFlags::IN)];

@@ -1,8 +1,10 @@
-//! Corrects the kubelet's requests before the HTTP/2 library sees them. When the kubelet registers a driver,
-//! it sends the socket's path as `:authority`, and `h2` refuses such a request (hyperium/h2, pull request 487).
+//! Corrects the kubelet's requests before the HTTP/2 library sees them. When the kubelet registers
+//! a driver, it sends the socket's path as `:authority`, and `h2` refuses such a request
+//! (hyperium/h2, pull request 487).
 //!
-//! Invariant: the new value is never longer than the old one. So the server's table of earlier headers keeps
-//! each entry at least as long as the kubelet's does, and later requests can refer to it (RFC 7541, 4.4).
+//! Invariant: the new value is never longer than the old one. So the server's table of earlier
+//! headers keeps each entry at least as long as the kubelet's does, and later requests can refer to
+//! it (RFC 7541, 4.4).
 
 use std::io;
 use std::ops::Range;

@@ -18,7 +18,8 @@ use crate::cluster::agent::PodToken;
 /// The attributes that the kubelet adds begin with this.
 const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
-/// In the attribute `service`, this stands for the pod's namespace. No service can have it in its name.
+/// In the attribute `service`, this stands for the pod's namespace. No service can have it in its
+/// name.
 const NAMESPACE: &str = "$(NAMESPACE)";
 /// A manager accepts no longer path.
 const MAX_PATH_BYTES: usize = 4096;

@@ -1,7 +1,7 @@
 //! Finds the main processes of a task, and notifies them of a new version.
 //!
-//! Invariant: a signal reaches only a process that was in the task when the signal was sent. A pidfd stands
-//! for one process for ever, also if another process gets its number.
+//! Invariant: a signal reaches only a process that was in the task when the signal was sent. A
+//! pidfd stands for one process forever, even if another process reuses its pid.
 
 use keyhole_domain::SignalName;
 use keyhole_view::cgroup::{Runtime, identify};
@@ -15,7 +15,8 @@ use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
 use crate::kernel::systemd::systemctl;
 use crate::memory::registry::{Task, TaskKind};
 
-/// The name of a container's first process until the container runtime executes the application there.
+/// The name of a container's first process until the container runtime executes the application
+/// there.
 const RUNTIME: &str = "runc:[";
 /// Signals that no program can handle.
 const UNCATCHABLE: [Signal; 2] = [Signal::KILL, Signal::STOP];
@@ -84,8 +85,8 @@ pub(super) fn signal(
     if signalled.is_empty() { Err(ReloadError::NoProcess) } else { Ok(signalled.join(", ")) }
 }
 
-/// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit, which
-/// may read its secrets while it reloads.
+/// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit,
+/// which may read its secrets while it reloads.
 pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, ReloadError> {
     enqueue_unit_job("reload", unit_of(root, task).ok_or(ReloadError::NoUnit)?)
 }
@@ -151,8 +152,8 @@ pub(super) fn is_runtime(process: &ProcessHandle) -> bool {
     process.program.starts_with(RUNTIME)
 }
 
-/// Whether the process has started within the last seconds and does not handle the signal yet, or is
-/// still the container runtime.
+/// Whether the process has started within the last seconds and does not handle the signal yet, or
+/// is still the container runtime.
 pub(super) fn is_starting(process: &ProcessHandle, signal: SignalName) -> bool {
     let is_young =
         tick().saturating_sub(process.id.start) < super::START_TIMEOUT.as_secs() * TICKS_PER_SECOND;

@@ -1,8 +1,8 @@
 //! Makes Docker engines discover the volume plugin before somebody uses it.
 //!
-//! A Swarm starts a service with Keyhole's volume only on machines whose engine reports the plugin. But an
-//! engine looks for plugins only when it lists volumes or needs one. So the node asks each new engine for
-//! its volumes once.
+//! A Swarm starts a service with Keyhole's volume only on machines whose engine reports the plugin.
+//! But an engine looks for plugins only when it lists volumes or needs one. So the node asks each
+//! new engine for its volumes once.
 //!
 //! Invariant: an engine that does not answer costs a line in the log, and nothing waits for it.
 
@@ -18,7 +18,8 @@ use crate::kernel::docker_engines;
 
 /// The time between two searches for new engines.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
-/// How long an engine may take to answer. It asks all its plugins, and those of other vendors may be slow.
+/// How long an engine may take to answer. It asks all its plugins, and those of other vendors may
+/// be slow.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST: &[u8] = b"GET /volumes HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
 

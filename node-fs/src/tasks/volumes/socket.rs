@@ -1,5 +1,5 @@
-//! The sockets on which container engines call the volume plugin. The supervisor holds them, so that
-//! requests wait while no worker runs.
+//! The sockets on which container engines call the volume plugin. The supervisor holds them, so
+//! that requests wait while no worker runs.
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -18,8 +18,8 @@ pub fn serve(servers: &mut Servers, sockets: Vec<UnixListener>, volumes: Arc<Vol
     start_servers(servers, sockets, &plugin::routes(volumes));
 }
 
-/// Answers each request with this error. Without an answer, an engine would wait, also when it starts
-/// containers without secrets.
+/// Answers each request with this error. Without an answer, an engine would wait, also when it
+/// starts containers without secrets.
 pub fn refuse(servers: &mut Servers, sockets: Vec<UnixListener>, reason: &'static str) {
     start_servers(servers, sockets, &plugin::refusals(reason));
 }

@@ -33,8 +33,8 @@ pub(super) enum ContainerEngine {
 /// The [`content`] of each volume.
 type Services = BTreeMap<String, String>;
 
-/// `SERVICE`, or `SERVICE/FILE` for a volume that is one file. Older nodes find no such service, so they
-/// never mount all files in the place of one.
+/// `SERVICE`, or `SERVICE/FILE` for a volume that is one file. Older nodes find no such service, so
+/// they never mount all files in the place of one.
 pub(super) fn content(service: String, file: Option<Target>) -> String {
     file.map_or_else(|| service.clone(), |file| format!("{service}/{file}"))
 }

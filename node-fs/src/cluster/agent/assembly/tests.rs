@@ -1,4 +1,4 @@
-//! Tests how the parts of a stream become changes, and how wrong parts are refused.
+//! Tests how the chunks of a stream become changes, and how wrong chunks are refused.
 
 use keyhole_domain::{ClusterId, SecretId, Version};
 use keyhole_secmem::{SecretBytes, SecretFd};
