@@ -242,8 +242,11 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let info = NodeInfo { membership, mount: config.mount.clone(), worker_starts };
     let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
     let sockets = ListeningSockets { control, credentials, plugins };
-    let parts = AsyncComponents { agent, renewal, tasks, reloader, info, sockets, config, cleanup };
-    runtime.block_on(async { parts.start() }).map_err(failed("start the thread for reloads"))?;
+    let components =
+        AsyncComponents { agent, renewal, tasks, reloader, info, sockets, config, cleanup };
+    runtime
+        .block_on(async { components.start() })
+        .map_err(failed("start the thread for reloads"))?;
     report_ready(inherited.reporter, meter, waiting)?;
     metrics.report(report);
     tracing::info!(worker_starts, "serving");

@@ -88,10 +88,10 @@ impl MountPoint {
         let lock = lock(&path)?;
         detach_stale(&path)?;
         let files = rustix::fs::Dir::read_from(&lock).map_err(failed(describe("list", &path)))?;
-        let is_file = |entry: rustix::io::Result<rustix::fs::DirEntry>| {
+        let has_files = files.into_iter().any(|entry| {
             entry.is_ok_and(|entry| !matches!(entry.file_name().to_bytes(), b"." | b".."))
-        };
-        if files.into_iter().any(is_file) {
+        });
+        if has_files {
             return Err(MountError::NotEmpty { path });
         }
         Ok(Self { path, lock })

@@ -280,20 +280,21 @@ fn die_with(supervisor: u32, life: OwnedFd) -> Result<(), InheritanceError> {
     if parent.and_then(|pid| u32::try_from(pid).ok()) != Some(supervisor) {
         return Err(orphan());
     }
-    let wait = move || {
-        let mut byte = [0];
-        loop {
-            match rustix::io::read(&life, &mut byte) {
-                Err(rustix::io::Errno::INTR) => {}
-                _ => kill_self(),
-            }
-        }
-    };
     std::thread::Builder::new()
         .name("life-line".to_owned())
-        .spawn(wait)
+        .spawn(move || die_when_closed(&life))
         .map_err(|source| InheritanceError::Descriptor { what: LIFE, source })?;
     Ok(())
+}
+
+fn die_when_closed(life: &OwnedFd) {
+    let mut byte = [0];
+    loop {
+        match rustix::io::read(life, &mut byte) {
+            Err(rustix::io::Errno::INTR) => {}
+            _ => kill_self(),
+        }
+    }
 }
 
 /// Raises the limit of open files to its maximum. Each connection needs a descriptor. Each caller

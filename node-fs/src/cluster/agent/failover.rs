@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_silence_limit_doubles_after_each_short_stream() {
+    fn a_node_fails_over_within_a_second_unless_earlier_streams_were_short() {
         let mut silence_limits = SilenceLimits::default();
         let timeouts = silence_limits.timeouts("a:1", 3);
         assert!(timeouts.ask + timeouts.answer <= Duration::from_millis(800));

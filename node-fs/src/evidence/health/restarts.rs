@@ -149,12 +149,14 @@ impl RestartOrders {
             return Ok(());
         }
         let processes = open_processes(canary);
-        let wait = move || {
-            if processes.iter().all(|process| process.exits_within(ORDER_LIFETIME)) {
-                set_restarting(&task);
-            }
-        };
-        Builder::new().name("canary".to_owned()).spawn(wait).map(drop)
+        Builder::new()
+            .name("canary".to_owned())
+            .spawn(move || {
+                if processes.iter().all(|process| process.exits_within(ORDER_LIFETIME)) {
+                    set_restarting(&task);
+                }
+            })
+            .map(drop)
     }
 }
 

@@ -20,8 +20,9 @@ pub(super) fn has_dead_file(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> 
 fn scan_process(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> io::Result<bool> {
     let mut mount_ids: Vec<u64> = Vec::new();
     descriptors(pid, names, |_, info| {
-        let id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse::<u64>().ok();
-        mount_ids.extend(info.and_then(|info| info.lines().find_map(id)));
+        mount_ids.extend(info.and_then(|info| {
+            info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse::<u64>().ok())
+        }));
     })?;
     let maps = read_text(pid, "maps")?;
     let minors: Vec<u32> = maps.lines().filter_map(|line| mapped_minor(line, names)).collect();

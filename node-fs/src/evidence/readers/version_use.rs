@@ -28,12 +28,14 @@ pub struct VersionUse {
 impl VersionUse {
     /// Whether the task, or one of its containers, may have another version than the files.
     pub fn is_outdated(&self, container: Option<&CgroupPath>, cgroups: &CgroupRoot) -> bool {
-        let is_inside = |pid: &u32| {
-            container.is_none_or(|container| {
-                cgroups.process_cgroup(&pid.to_string()).is_ok_and(|own| container.contains(&own))
+        self.has_old_read
+            || self.holders.iter().any(|pid| {
+                container.is_none_or(|container| {
+                    cgroups
+                        .process_cgroup(&pid.to_string())
+                        .is_ok_and(|own| container.contains(&own))
+                })
             })
-        };
-        self.has_old_read || self.holders.iter().any(is_inside)
     }
 
     /// Whether the task, or one of its containers, has read a shown version.

@@ -90,7 +90,6 @@ fn namespaces(cgroups: &[PathBuf]) -> BTreeSet<u64> {
 impl Process {
     /// Fails only if this process cannot continue.
     fn handle(&mut self, request: &Request) -> io::Result<Vec<Outcome>> {
-        let outcome = |result: io::Result<()>| result.err().map(|error| error.to_string());
         Ok(match request {
             Request::Mount { directory, pid } => {
                 let mount_point = wait_until_attached(&self.mount)?.mount_point;
@@ -119,20 +118,7 @@ impl Process {
                 }
                 vec![outcome(repaired)]
             }
-            Request::Rename(renames) => {
-                if self.writable.is_none() {
-                    match self.writable_root()? {
-                        Ok(root) => self.writable = Some(root),
-                        Err(error) => return Ok(vec![Some(error.to_string()); renames.len()]),
-                    }
-                }
-                let mut outcomes = Vec::with_capacity(renames.len());
-                for rename in renames {
-                    outcomes.push(outcome(self.rename(rename)));
-                    self.heartbeat();
-                }
-                outcomes
-            }
+            Request::Rename(renames) => self.rename_all(renames)?,
         })
     }
 
@@ -341,6 +327,21 @@ impl Process {
         }
     }
 
+    fn rename_all(&mut self, renames: &[Rename]) -> io::Result<Vec<Outcome>> {
+        if self.writable.is_none() {
+            match self.writable_root()? {
+                Ok(root) => self.writable = Some(root),
+                Err(error) => return Ok(vec![Some(error.to_string()); renames.len()]),
+            }
+        }
+        let mut outcomes = Vec::with_capacity(renames.len());
+        for rename in renames {
+            outcomes.push(outcome(self.rename(rename)));
+            self.heartbeat();
+        }
+        Ok(outcomes)
+    }
+
     fn rename(&self, rename: &Rename) -> io::Result<()> {
         let Some(root) = &self.writable else { return Err(io::ErrorKind::NotFound.into()) };
         let remove = |path, flags| match rustix::fs::unlinkat(root, path, flags) {
@@ -354,6 +355,10 @@ impl Process {
         }
         Ok(())
     }
+}
+
+fn outcome(result: io::Result<()>) -> Outcome {
+    result.err().map(|error| error.to_string())
 }
 
 /// Moves this process to another mount namespace.

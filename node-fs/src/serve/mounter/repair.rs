@@ -46,21 +46,7 @@ pub(super) fn find_dead<'a>(
             && entry.minor != own.minor
             && match mount_point_id(entry) {
                 Some(id) => mount_point_id(own) == Some(id),
-                // The source of a 0.1.0 mount does not identify the mount point.
-                None => match directory(entry) {
-                    // A node that was killed has left its mount on the machine, below ours. A node
-                    // that was stopped has left none.
-                    Some("") => {
-                        let mut leftovers =
-                            machine.iter().filter(|mount| mount.minor == entry.minor).peekable();
-                        match leftovers.peek() {
-                            Some(_) => leftovers.any(|mount| mount.mount_point == own.mount_point),
-                            None => has_task(),
-                        }
-                    }
-                    Some(root) => tasks.contains(task_of(root)),
-                    None => false,
-                },
+                None => is_dead_legacy_mount(entry, own, machine, tasks, has_task),
             }
     };
     if !mounts.iter().any(is_dead) {
@@ -90,6 +76,31 @@ pub(super) fn find_dead<'a>(
             DeadMount { at: &top.mount_point, stack, below: next, inner: inner.collect() }
         })
         .collect()
+}
+
+/// The source of a 0.1.0 mount does not identify its mount point, so other signs must show that it
+/// belonged to this node's predecessor.
+fn is_dead_legacy_mount(
+    entry: &MountEntry,
+    own: &MountEntry,
+    machine: &[MountEntry],
+    tasks: &BTreeSet<&str>,
+    has_task: &dyn Fn() -> bool,
+) -> bool {
+    match directory(entry) {
+        // A node that was killed has left its mount on the machine, below ours. A node
+        // that was stopped has left none.
+        Some("") => {
+            let mut leftovers =
+                machine.iter().filter(|mount| mount.minor == entry.minor).peekable();
+            match leftovers.peek() {
+                Some(_) => leftovers.any(|mount| mount.mount_point == own.mount_point),
+                None => has_task(),
+            }
+        }
+        Some(root) => tasks.contains(task_of(root)),
+        None => false,
+    }
 }
 
 /// The mounted path, relative to the filesystem's root. The kernel appends `//deleted` to a file

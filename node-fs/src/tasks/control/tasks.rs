@@ -433,7 +433,7 @@ impl TaskControl {
                 Some(reason) => format!("the manager at {manager} answers: {reason}"),
                 None => format!("the manager at {manager} has not assigned the task yet"),
             },
-            (None, Some(trouble)) => format!("no manager in reach: {trouble}"),
+            (None, Some(error)) => format!("no manager in reach: {error}"),
             (None, None) => "no manager in reach yet".to_owned(),
         }
     }
