@@ -3,22 +3,21 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::binary::keyhole_binary;
 use crate::clock::{Clock, move_clock};
-use crate::daemon::{Daemon, code, die_with_parent};
+use crate::command::{Ran, command_on, plain_command, run};
+use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::Ground;
 use crate::network::Network;
-use crate::node::{Node, NodeOptions};
+pub(crate) use crate::network::free_address;
 use crate::operate::fill;
 use crate::tap::Tap;
 use crate::wait;
@@ -72,17 +71,6 @@ fn all_vote(managers: &[Cluster]) {
         let roles = managers[0].ok(["manager", "ls", "--format", "{{.Role}}"]);
         if roles == "Voter\n".repeat(managers.len()) { Ok(()) } else { Err(roles) }
     });
-}
-
-/// The result of a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran {
-    /// The exit code, or 128 + N if signal N ended the command.
-    pub code: i32,
-    /// The standard output.
-    pub stdout: String,
-    /// The standard error.
-    pub stderr: String,
 }
 
 impl Cluster {
@@ -296,16 +284,6 @@ impl Cluster {
         self.manager = Daemon::start(&self.ground, "manager", command);
     }
 
-    /// Joins a node and waits until it is ready.
-    pub fn node(&self) -> Node {
-        self.node_with(NodeOptions::default())
-    }
-
-    /// Joins a node with these options, and waits until it is ready.
-    pub fn node_with(&self, options: NodeOptions) -> Node {
-        Node::join(self, options)
-    }
-
     /// Returns a join token for a new node.
     pub fn node_token(&self) -> String {
         self.ok(["cluster", "join-token", "-q", "worker"]).trim().to_owned()
@@ -387,30 +365,6 @@ impl Drop for Cluster {
     }
 }
 
-/// A command that runs `keyhole` without the `KEYHOLE_*` variables of the test's environment.
-pub fn plain_command() -> Command {
-    command_on(&[])
-}
-
-/// As [`plain_command`], but runs `keyhole` on the host of this command prefix ([`Network::on`]).
-/// With an empty prefix, `keyhole` runs on this machine.
-pub fn command_on(on: &[String]) -> Command {
-    let mut command = match on {
-        [] => Command::new(keyhole_binary()),
-        [first, rest @ ..] => {
-            let mut command = Command::new(first);
-            command.args(rest).arg(keyhole_binary());
-            command
-        }
-    };
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("KEYHOLE_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
 /// `keyhole manager run` with a data folder, the address to listen on, the address for others, and
 /// the operator socket.
 fn manager_command(
@@ -426,32 +380,4 @@ fn manager_command(
         command.arg("--advertise").arg(address.to_string());
     }
     command
-}
-
-/// Runs a command to its end, with these bytes on standard input.
-pub fn run(mut command: Command, stdin: &[u8]) -> Ran {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the keyhole binary runs");
-    let mut input = child.stdin.take().expect("it is piped");
-    let bytes = stdin.to_vec();
-    // Write in another thread, and read the output at the same time. Otherwise the command could
-    // wait until its output is read, while the test still writes the input. Ignore errors, because
-    // the command may end before it has read its input.
-    let feeder = std::thread::spawn(move || drop(input.write_all(&bytes)));
-    let output = child.wait_with_output().expect("our own child");
-    feeder.join().expect("it does not panic");
-    Ran {
-        code: code(output.status),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    }
-}
-
-/// A loopback address that no other test process uses, because the IP address contains this
-/// process's pid.
-pub fn free_address() -> SocketAddr {
-    let pid = std::process::id();
-    let host = Ipv4Addr::new(127, 64 | (pid >> 16) as u8, (pid >> 8) as u8, pid as u8);
-    let listener = TcpListener::bind((host, 0)).expect("a loopback address");
-    listener.local_addr().expect("it is bound")
 }

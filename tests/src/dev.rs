@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cgroup::cgroup_root;
-use crate::cluster::{Ran, plain_command, run};
+use crate::command::{Ran, plain_command, run};
 use crate::daemon::Daemon;
 use crate::ground::Ground;
 use crate::mounts::mounts;

@@ -11,10 +11,12 @@ use std::process::Command;
 use rustix::mount::MountFlags;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Ran, free_address, run};
+use crate::cluster::Cluster;
+use crate::command::{Ran, run};
 use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::Ground;
 use crate::machine::Machine;
+use crate::network::free_address;
 use crate::node::NodeOptions;
 use crate::wait;
 

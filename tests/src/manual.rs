@@ -9,7 +9,7 @@ use std::fs;
 
 use regex::Regex;
 
-use crate::cluster::Ran;
+use crate::command::Ran;
 use crate::ground::Ground;
 use crate::systemd::Systemd;
 

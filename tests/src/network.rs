@@ -4,7 +4,7 @@
 //! A namespace lives as long as the process that holds it, and these processes end with the test. A
 //! cut is a blackhole route: packets disappear, and the connections see only silence.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
 
 use crate::daemon::die_with_parent;
@@ -153,4 +153,13 @@ impl Network {
 
 fn address(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, u8::try_from(host + 1).expect("few hosts"))
+}
+
+/// A loopback address that no other test process uses, because the IP address contains this
+/// process's pid.
+pub fn free_address() -> SocketAddr {
+    let pid = std::process::id();
+    let host = Ipv4Addr::new(127, 64 | (pid >> 16) as u8, (pid >> 8) as u8, pid as u8);
+    let listener = TcpListener::bind((host, 0)).expect("a loopback address");
+    listener.local_addr().expect("it is bound")
 }

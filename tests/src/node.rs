@@ -13,7 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::binary::probe_binary;
 use crate::clock::move_clock;
-use crate::cluster::{Cluster, Ran, plain_command, run};
+use crate::cluster::Cluster;
+use crate::command::{Ran, command_on, plain_command, run};
 use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::Ground;
 use crate::mounts;
@@ -49,8 +50,20 @@ pub struct Node {
     ground: Arc<Ground>,
 }
 
+impl Cluster {
+    /// Joins a node and waits until it is ready.
+    pub fn node(&self) -> Node {
+        self.node_with(NodeOptions::default())
+    }
+
+    /// Joins a node with these options, and waits until it is ready.
+    pub fn node_with(&self, options: NodeOptions) -> Node {
+        Node::join(self, options)
+    }
+}
+
 impl Node {
-    pub(crate) fn join(cluster: &Cluster, options: NodeOptions) -> Self {
+    fn join(cluster: &Cluster, options: NodeOptions) -> Self {
         let ground = Arc::clone(cluster.ground());
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let folder = ground.folder().join(format!("n{number}"));
@@ -203,7 +216,7 @@ fn data(folder: &Path, options: &NodeOptions) -> PathBuf {
 
 /// `keyhole node run` for a node with this folder.
 fn command(folder: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) -> Command {
-    let mut command = crate::command_on(&options.on);
+    let mut command = command_on(&options.on);
     command.args(["node", "run", "--data-dir"]).arg(data(folder, options));
     command.arg("--mount").arg(folder.join("secrets"));
     command.arg("--control-socket").arg(folder.join("n.sock"));

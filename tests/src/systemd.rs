@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::binary::keyhole_binary;
 use crate::cgroup::TestCgroup;
-use crate::cluster::{Ran, run};
+use crate::command::{Ran, run};
 use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::{Ground, SmallDisk};
 use crate::wait;

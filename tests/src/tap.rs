@@ -14,7 +14,7 @@ use std::sync::{Arc, RwLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cluster::free_address;
+use crate::network::free_address;
 
 /// The relay holds at most this many pieces of data in one direction. After that, the sender has to
 /// wait.

@@ -22,10 +22,10 @@ use keyhole_manager::audit::{Verifier, files};
 use keyhole_proto::v1;
 use keyhole_tests::disk::{
     Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, asked_for, block_on, each,
-    faults_of, is_soak, losses, sample,
+    faults_of, losses, sample,
 };
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{free_address, wait};
+use keyhole_tests::{free_address, is_soak, wait};
 use tonic::Status;
 
 /// Every start has the option `--init`, also the starts after a fault. The option must not create a

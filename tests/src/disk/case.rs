@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{Fault, FaultKind, Left, Operation, WatchedFolder};
 use crate::operate::Operator;
-use crate::{Daemon, Ground, free_address, plain_command};
+use crate::{Daemon, Ground, free_address, is_soak, plain_command};
 
 /// The names of secrets, with their current versions.
 pub type Secrets = BTreeMap<String, u64>;
@@ -81,11 +81,6 @@ impl Case {
         let last = log.lines().last().unwrap_or_default();
         assert!(last.contains(&self.data.display().to_string()), "{what}: names no file: {last}");
     }
-}
-
-/// Whether to try all cases, even if that takes hours (`KEYHOLE_SOAK`).
-pub fn is_soak() -> bool {
-    std::env::var_os("KEYHOLE_SOAK").is_some()
 }
 
 /// Whether to try this case. `KEYHOLE_FAULT` can limit a run to one case.
