@@ -49,7 +49,9 @@ impl Board {
     pub fn create(path: &Path, slots: usize) -> Self {
         let file = OpenOptions::new().create_new(true).read(true).write(true).open(path);
         let board = Self { file: file.expect("the test's own folder"), path: path.to_owned() };
-        (0..slots).for_each(|slot| board.set(slot, 0));
+        for slot in 0..slots {
+            board.set(slot, 0);
+        }
         board
     }
 
@@ -75,15 +77,13 @@ impl Board {
     /// Reads a number.
     pub fn get(&self, slot: usize) -> u64 {
         loop {
-            let mut bytes = [0; SLOT];
-            self.file.read_exact_at(&mut bytes, (slot * SLOT) as u64).expect("the slot exists");
-            let word = |at: usize| {
-                let mut word = [0; 8];
-                word.copy_from_slice(&bytes[at..at + 8]);
-                u64::from_le_bytes(word)
-            };
-            if word(0) == !word(8) {
-                return word(0);
+            let mut halves = [[0; 8]; 2];
+            self.file
+                .read_exact_at(halves.as_flattened_mut(), (slot * SLOT) as u64)
+                .expect("the slot exists");
+            let [number, complement] = halves.map(u64::from_le_bytes);
+            if number == !complement {
+                return number;
             }
         }
     }

@@ -78,9 +78,11 @@ impl Drop for TestCgroup {
 
 /// The root of the cgroup v2 hierarchy.
 pub fn cgroup_root() -> PathBuf {
-    let all = mounts();
-    let root = all.into_iter().find(|mount| mount.fs_type == "cgroup2");
-    root.expect("a cgroup v2 hierarchy is mounted").at
+    mounts()
+        .into_iter()
+        .find(|mount| mount.fs_type == "cgroup2")
+        .expect("a cgroup v2 hierarchy is mounted")
+        .at
 }
 
 /// Removes a cgroup and its children, the children first.

@@ -157,10 +157,15 @@ impl Cluster {
     pub fn leader(managers: &[Self]) -> usize {
         wait::until("a leader", || {
             let args = ["manager", "ls", "-f", "status=leader", "--format", "{{.Address}}"];
-            let told = managers.iter().map(|by| by.keyhole(args).stdout);
-            let at =
-                |told: String| managers.iter().position(|m| m.address().to_string() == told.trim());
-            told.filter_map(at).next().ok_or_else(|| "none".to_owned())
+            for manager in managers {
+                let leader = manager.keyhole(args).stdout;
+                let index =
+                    managers.iter().position(|other| other.address().to_string() == leader.trim());
+                if let Some(index) = index {
+                    return Ok(index);
+                }
+            }
+            Err("none".to_owned())
         })
     }
 

@@ -158,11 +158,12 @@ impl Daemon {
 
     /// Sends SIGTERM, then SIGKILL if needed, and never panics. Returns whether SIGTERM was enough.
     pub(crate) fn end(&mut self, limit: Duration) -> bool {
-        self.end_by(Signal::TERM, limit) || {
-            eprintln!("{} did not end in {limit:?} after SIGTERM", self.name);
-            self.end_by(Signal::KILL, limit);
-            false
+        if self.end_by(Signal::TERM, limit) {
+            return true;
         }
+        eprintln!("{} did not end in {limit:?} after SIGTERM", self.name);
+        self.end_by(Signal::KILL, limit);
+        false
     }
 
     /// Sends a signal unless the daemon has ended, and never panics. Returns whether the daemon

@@ -88,32 +88,35 @@ impl Traces {
 
     /// The pids of those processes of the `keyhole dev` that are still alive.
     pub fn alive(&self) -> Vec<i32> {
-        // A zombie does not count as alive. The kernel may have given the pid to another process,
-        // so check the cgroup too.
-        let here = |pid: &i32| {
-            let table = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-            let name = self.cgroup.file_name().expect("it has a name").to_string_lossy();
-            let zombie = fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
-                stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" Z"))
-            });
-            !zombie && table.contains(&format!("0::/{name}/"))
-        };
-        self.pids.iter().copied().filter(here).collect()
+        self.pids.iter().copied().filter(|pid| self.is_alive(*pid)).collect()
+    }
+
+    /// A zombie does not count as alive. The cgroup is checked because pids are reused.
+    fn is_alive(&self, pid: i32) -> bool {
+        let table = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let name = self.cgroup.file_name().expect("it has a name").to_string_lossy();
+        let zombie = fs::read_to_string(format!("/proc/{pid}/stat"))
+            .is_ok_and(|stat| stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" Z")));
+        !zombie && table.contains(&format!("0::/{name}/"))
     }
 
     /// The pid of the process whose command line contains these words.
     #[track_caller]
     pub fn process(&self, words: &str) -> i32 {
-        let is_it = |pid: &&i32| {
+        for &pid in &self.pids {
             let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            String::from_utf8_lossy(&line).replace('\0', " ").contains(words)
-        };
-        *self.pids.iter().find(is_it).unwrap_or_else(|| panic!("no {words:?} in {:?}", self.pids))
+            if String::from_utf8_lossy(&line).replace('\0', " ").contains(words) {
+                return pid;
+            }
+        }
+        panic!("no {words:?} in {:?}", self.pids)
     }
 
     /// Sends SIGKILL to all processes of the `keyhole dev`, one right after the other.
     pub fn kill_all(&self) {
-        self.pids.iter().for_each(|pid| kill(*pid));
+        for &pid in &self.pids {
+            kill(pid);
+        }
     }
 }
 

@@ -106,9 +106,8 @@ impl WatchedFolder {
     /// Prepares to watch `folder`, which may be created later. The trace is stored in the folder of
     /// `ground`.
     pub fn new(shim: &Shim, ground: &Ground, folder: &Path) -> Self {
-        let at = |name| ground.folder().join(name);
-        let trace = at("trace");
-        let count = at("count");
+        let trace = ground.folder().join("trace");
+        let count = ground.folder().join("count");
         fs::write(&trace, "").expect("the ground is ours");
         fs::write(&count, [0; 24]).expect("the ground is ours");
         Self { folder: folder.to_owned(), library: shim.library(), trace, count }
@@ -280,7 +279,6 @@ impl Disk {
     pub fn after(operations: &[Operation]) -> Self {
         let mut disk = Self::default();
         for operation in operations {
-            disk.last_written = None;
             disk.take(operation);
         }
         disk
@@ -293,7 +291,6 @@ impl Disk {
         disk.load(folder);
         disk.synced_names = disk.names.clone();
         for operation in operations {
-            disk.last_written = None;
             disk.take(operation);
         }
         disk
@@ -322,6 +319,7 @@ impl Disk {
     }
 
     fn take(&mut self, operation: &Operation) {
+        self.last_written = None;
         let (from, to) = operation.paths();
         match operation.letter {
             'c' => {
@@ -375,7 +373,10 @@ impl Disk {
         }
         let file = *self.by_inode.get(&operation.inode).expect("it was made before");
         let FileState { synced, unsynced } = &mut self.files[file];
-        for change in unsynced.drain(..).filter(|_| !operation.failed) {
+        if operation.failed {
+            unsynced.clear();
+        }
+        for change in unsynced.drain(..) {
             change.apply(synced);
         }
     }
@@ -389,11 +390,7 @@ impl Disk {
         if let (Left::TheLastName, Some(last)) = (left, &self.last_name) {
             last.apply(&mut names);
         }
-        let new = |path: &Path| {
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-            made.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        };
-        new(to);
+        create_private_dir(to);
         for (path, file) in &names {
             let Ok(name) = path.strip_prefix(folder) else { continue };
             let is_held = name.ancestors().skip(1).all(|above| {
@@ -403,17 +400,9 @@ impl Disk {
                 continue;
             }
             match file {
-                None => new(&to.join(name)),
-                Some(file) => {
-                    let options = fs::File::options()
-                        .write(true)
-                        .create_new(true)
-                        .mode(0o600)
-                        .open(to.join(name));
-                    let written =
-                        options.and_then(|out| out.write_all_at(&self.bytes(*file, left), 0));
-                    written.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-                }
+                None => create_private_dir(&to.join(name)),
+                Some(file) => write_private_file(&to.join(name), &self.bytes(*file, left))
+                    .unwrap_or_else(|error| panic!("{}: {error}", path.display())),
             }
         }
     }
@@ -423,14 +412,28 @@ impl Disk {
         let mut bytes = synced.clone();
         if left == Left::AllButATornEnd {
             let mut changes = unsynced.clone();
-            if let (true, Some(Change::Write(at, data))) =
-                (self.last_written == Some(file), changes.last_mut())
+            if self.last_written == Some(file)
+                && let Some(Change::Write(at, data)) = changes.last_mut()
             {
                 let torn = (*at as usize + data.len() / 2) / SECTOR * SECTOR;
                 data.truncate(torn.saturating_sub(*at as usize));
             }
-            changes.iter().for_each(|change| change.apply(&mut bytes));
+            for change in &changes {
+                change.apply(&mut bytes);
+            }
         }
         bytes
     }
+}
+
+fn create_private_dir(path: &Path) {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+}
+
+fn write_private_file(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    fs::File::options().write(true).create_new(true).mode(0o600).open(path)?.write_all_at(bytes, 0)
 }

@@ -77,7 +77,6 @@ impl Machine {
     /// Waits until the condition is true.
     #[track_caller]
     pub fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) {
-        let ask = || is_so().then_some(()).ok_or_else(|| "it is not so".to_owned());
-        wait::until(what, ask);
+        wait::until(what, || if is_so() { Ok(()) } else { Err("it is not so".to_owned()) });
     }
 }

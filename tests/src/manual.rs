@@ -54,9 +54,10 @@ impl Machines {
 
     /// The last lines that Keyhole has logged on each machine.
     pub fn logs(&self) -> String {
-        let log =
-            |(machine, _): &(Systemd, _)| machine.run("journalctl -q -n 12 -u 'keyhole-*'").stdout;
-        self.running.values().map(log).collect()
+        self.running
+            .values()
+            .map(|(machine, _)| machine.run("journalctl -q -n 12 -u 'keyhole-*'").stdout)
+            .collect()
     }
 
     fn machine(&mut self, name: &str) -> &Systemd {

@@ -132,8 +132,8 @@ impl Member {
             ..Default::default()
         };
         let parts = api.assignments(request).await?.into_inner();
-        let info = SealInfo::new(Protocol::ManagerToNode, &self.cluster, manager, &self.id);
-        let info = info.exporter(&exporter);
+        let info = SealInfo::new(Protocol::ManagerToNode, &self.cluster, manager, &self.id)
+            .exporter(&exporter);
         let (answers, told) = mpsc::channel(4);
         tokio::spawn(async move { api.tell_reads(ReceiverStream::new(told)).await.map(drop) });
         let mut stream = Stream { parts, answers, keys, info, opener: None, live, last };
@@ -183,8 +183,11 @@ impl Stream {
             let revision = part.results_in.context("a part without a revision")?;
             for record in &part.values {
                 let key = record.key.clone().context("a value without a key")?;
-                let aad = Aad::new().text(&key.secret).number(key.version);
-                let aad = aad.number(revision.incarnation).number(revision.index);
+                let aad = Aad::new()
+                    .text(&key.secret)
+                    .number(key.version)
+                    .number(revision.incarnation)
+                    .number(revision.index);
                 let opened = opener.open(&aad, &record.ciphertext)?;
                 assigned.values.insert((key.secret, key.version), opened.as_slice().to_vec());
             }
@@ -197,17 +200,20 @@ impl Stream {
     }
 
     async fn tell_reads(&mut self, question: v1::ReadsQuestion) -> Result<()> {
-        let read = |task: &String| v1::SecretReads {
-            task: task.clone(),
-            secret: question.secret.clone(),
-            version: 1,
-            at: 1,
-            program: "cat".to_owned(),
-            shown: vec![1],
-            checked: true,
-            ..Default::default()
-        };
-        let reads = self.live.iter().map(read).collect();
+        let reads = self
+            .live
+            .iter()
+            .map(|task| v1::SecretReads {
+                task: task.clone(),
+                secret: question.secret.clone(),
+                version: 1,
+                at: 1,
+                program: "cat".to_owned(),
+                shown: vec![1],
+                checked: true,
+                ..Default::default()
+            })
+            .collect();
         let answer = v1::ReadsAnswer {
             question: question.number,
             reads,

@@ -51,9 +51,11 @@ pub(crate) fn detach_below(folder: &Path) {
 
 /// The numbers of all FUSE connections that are mounted at or below a path.
 pub(crate) fn connections_below(folder: &Path) -> Vec<u32> {
-    let all = mounts();
-    let ours = all.iter().filter(|mount| mount.at.starts_with(folder));
-    ours.filter(|mount| mount.fs_type.starts_with("fuse")).map(|mount| mount.minor).collect()
+    mounts()
+        .iter()
+        .filter(|mount| mount.at.starts_with(folder) && mount.fs_type.starts_with("fuse"))
+        .map(|mount| mount.minor)
+        .collect()
 }
 
 /// Aborts a FUSE connection. Every process that waits for an answer from this file system gets an

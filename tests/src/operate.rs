@@ -101,11 +101,13 @@ impl Operator {
 
     /// Adds a new version to each of several secrets, in one command.
     pub async fn rotate_all(&self, secrets: &[(&str, &[u8])]) -> Result<Vec<Acked>, Status> {
-        let item = |(name, value): &(&str, &[u8])| {
-            let value = Some(self.seal("rotate", name, value));
-            v1::rotate_secrets_request::Item { secret: (*name).to_owned(), value }
-        };
-        let items = secrets.iter().map(item).collect();
+        let items = secrets
+            .iter()
+            .map(|&(name, value)| v1::rotate_secrets_request::Item {
+                secret: name.to_owned(),
+                value: Some(self.seal("rotate", name, value)),
+            })
+            .collect();
         let request =
             v1::RotateSecretsRequest { items, expires_at: 0, force: false, ..Default::default() };
         let changed = self.api.clone().rotate_secrets(request).await?.into_inner();
@@ -119,7 +121,7 @@ impl Operator {
         name: &str,
         grants: &[(String, String, u64)],
     ) -> Result<(), Status> {
-        let grant = |(source, target, pinned): &(String, String, u64)| v1::GrantInput {
+        let grants = grants.iter().map(|(source, target, pinned)| v1::GrantInput {
             source: source.clone(),
             target: target.clone(),
             uid: 0,
@@ -128,11 +130,11 @@ impl Operator {
             pinned: *pinned,
             reads: String::new(),
             field: None,
-        };
+        });
         let request = v1::CreateServiceRequest {
             name: name.to_owned(),
             labels: Default::default(),
-            grants: grants.iter().map(grant).collect(),
+            grants: grants.collect(),
             constraints: Vec::new(),
             pods: Vec::new(),
             update: Default::default(),

@@ -73,8 +73,11 @@ impl Probe {
         let output = child.stdout.take().expect("it is piped");
         let (sender, answers) = channel();
         std::thread::spawn(move || {
-            let lines = BufReader::new(output).lines().map_while(Result::ok);
-            lines.take_while(|line| sender.send(line.clone()).is_ok()).for_each(drop);
+            for line in BufReader::new(output).lines().map_while(Result::ok) {
+                if sender.send(line).is_err() {
+                    break;
+                }
+            }
         });
         let ground = Arc::clone(ground);
         let mut probe = Self { child: RefCell::new(child), input, answers, log, pid: 0, ground };
@@ -110,8 +113,8 @@ impl Probe {
 
     /// The directory of the probe's cgroup.
     pub fn cgroup(&self) -> PathBuf {
-        let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid));
-        let text = text.expect("the probe lives");
+        let text =
+            std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).expect("the probe lives");
         let path = text.lines().find_map(|line| line.strip_prefix("0::/"));
         crate::cgroup::cgroup_root().join(path.expect("it is in the v2 hierarchy"))
     }

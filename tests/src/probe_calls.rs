@@ -205,8 +205,8 @@ impl Probe {
     /// probe.
     #[track_caller]
     pub fn pass(&self, fd: Fd, to: &Self) -> Fd {
-        let socket = self.ground.folder().join(crate::ground::EXCHANGE);
-        let socket = socket.join(format!("{}-{}-{}", self.pid(), to.pid(), fd.0));
+        let name = format!("{}-{}-{}", self.pid(), to.pid(), fd.0);
+        let socket = self.ground.folder().join(crate::ground::EXCHANGE).join(name);
         to.call(Ask::Listen(socket.clone())).expect("a new socket");
         self.call(Ask::SendFd(socket.clone(), fd.0)).expect("the socket is there");
         let received = to.number(Ask::ReceiveFd).expect("a descriptor was sent");

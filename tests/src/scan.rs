@@ -64,11 +64,14 @@ pub fn printed_halves(what: &str, canary: &[u8]) -> Vec<Needle> {
 /// them.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let digits = |group: &[u8]| {
+    let mut encoded = String::new();
+    for group in bytes.chunks_exact(3) {
         let number = group.iter().fold(0_u32, |number, byte| number << 8 | u32::from(*byte));
-        [18, 12, 6, 0].map(|shift| char::from(DIGITS[(number >> shift) as usize & 63]))
-    };
-    bytes.chunks_exact(3).flat_map(digits).collect()
+        for shift in [18, 12, 6, 0] {
+            encoded.push(char::from(DIGITS[(number >> shift) as usize & 63]));
+        }
+    }
+    encoded
 }
 
 /// The result of searching one process.
@@ -89,47 +92,39 @@ pub fn memory(pid: i32, needles: &[Needle]) -> MemoryScan {
     let mut scan = MemoryScan::default();
     let overlap = needles.iter().map(|needle| needle.bytes.len()).max().unwrap_or(1) - 1;
     let mut buffer = vec![0; CHUNK + overlap];
-    for line in
-        maps.lines().filter(|line| line.split(' ').nth(1).is_some_and(|p| p.starts_with('r')))
-    {
+    for line in maps.lines() {
+        let is_readable = line.split(' ').nth(1).is_some_and(|mode| mode.starts_with('r'));
+        if !is_readable {
+            continue;
+        }
         let (range, _) = line.split_once(' ').expect("a line of maps");
         let (start, end) = range.split_once('-').expect("a range");
-        let bound = |text| u64::from_str_radix(text, 16).expect("hexadecimal");
-        let start = bound(start);
-        let end = bound(end);
+        let [start, end] =
+            [start, end].map(|hex| u64::from_str_radix(hex, 16).expect("hexadecimal"));
         let name = line.split_whitespace().nth(5).unwrap_or("anonymous");
         let mut at = start;
         while at < end {
             let want = (end - at).min(buffer.len() as u64) as usize;
-            match memory.read_at(&mut buffer[..want], at) {
-                Ok(0) | Err(_) => {
-                    // The process is running. It may have unmapped this memory after the list of
-                    // its mappings was read.
-                    if is_mapped(pid, range) {
-                        scan.unreadable.push(format!("{name} at {at:x}"));
-                    }
-                    break;
+            let Ok(read @ 1..) = memory.read_at(&mut buffer[..want], at) else {
+                // The process is running. It may have unmapped this memory after the list of
+                // its mappings was read.
+                if is_mapped(pid, range) {
+                    scan.unreadable.push(format!("{name} at {at:x}"));
                 }
-                Ok(got) => {
-                    scan.bytes += got as u64;
-                    let place = |needle: &Needle, offset: usize| {
-                        format!(
-                            "{} in {name} at {:x} (of {range})",
-                            needle.what,
-                            at + offset as u64
-                        )
-                    };
-                    for needle in needles {
-                        if let Some(offset) = find(&buffer[..got], &needle.bytes) {
-                            scan.hits.push(place(needle, offset));
-                        }
-                    }
-                    at += if at + (got as u64) < end && got > overlap {
-                        (got - overlap) as u64
-                    } else {
-                        got as u64
-                    };
+                break;
+            };
+            scan.bytes += read as u64;
+            for needle in needles {
+                if let Some(offset) = find(&buffer[..read], &needle.bytes) {
+                    let address = at + offset as u64;
+                    scan.hits
+                        .push(format!("{} in {name} at {address:x} (of {range})", needle.what));
                 }
+            }
+            at += read as u64;
+            // Chunks overlap, so that a needle that spans two of them is found.
+            if at < end && read > overlap {
+                at -= overlap as u64;
             }
         }
     }
@@ -191,18 +186,19 @@ pub fn arguments(needles: &[Needle]) -> Vec<String> {
     let mut hits = Vec::new();
     for entry in fs::read_dir("/proc").expect("/proc is mounted").flatten() {
         let is_process = entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
-        for name in ["cmdline", "environ"].iter().filter(|_| is_process) {
+        if !is_process {
+            continue;
+        }
+        for name in ["cmdline", "environ"] {
             // Ignore errors: the process may have ended.
             let bytes = fs::read(entry.path().join(name)).unwrap_or_default();
-            let found = needles.iter().filter(|needle| find(&bytes, &needle.bytes).is_some());
-            hits.extend(found.map(|needle| {
-                let text = String::from_utf8_lossy(&bytes).replace('\0', " ");
-                format!(
-                    "{} in {name} of {}",
-                    needle.what,
-                    text.chars().take(200).collect::<String>()
-                )
-            }));
+            for needle in needles {
+                if find(&bytes, &needle.bytes).is_some() {
+                    let text = String::from_utf8_lossy(&bytes).replace('\0', " ");
+                    let excerpt: String = text.chars().take(200).collect();
+                    hits.push(format!("{} in {name} of {excerpt}", needle.what));
+                }
+            }
         }
     }
     hits

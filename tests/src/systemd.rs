@@ -57,42 +57,36 @@ pub struct Systemd {
 impl Systemd {
     /// Boots with these units only. The project's own units are always there.
     pub fn boot(ground: &Ground, units: &[(&str, &str)]) -> Self {
-        Self::start(ground, units, Path::new(""), Path::new(""))
+        Self::start(ground, units, None, None)
     }
 
     /// Boots from a disk that outlives the machine. Only a new disk gets the units. `/tmp/test` outlives the
     /// machine, too.
     pub fn boot_from(ground: &Ground, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
-        Self::start(ground, units, disk.at(), Path::new(""))
+        Self::start(ground, units, Some(disk.at()), None)
     }
 
     /// Boots from a disk, on which a distribution is installed. `root` has the files of the distribution.
     pub fn boot_distribution(ground: &Ground, disk: &SmallDisk, root: &Path) -> Self {
-        Self::start(ground, &[], disk.at(), root)
+        Self::start(ground, &[], Some(disk.at()), Some(root))
     }
 
-    fn start(ground: &Ground, units: &[(&str, &str)], disk: &Path, root: &Path) -> Self {
+    fn start(
+        ground: &Ground,
+        units: &[(&str, &str)],
+        disk: Option<&Path>,
+        root: Option<&Path>,
+    ) -> Self {
         let folder = ground.folder().join("systemd");
-        for (from, to) in [("systemd", "units"), ("unlock", "unlock")] {
-            let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging").join(from);
-            std::fs::create_dir_all(folder.join(to)).expect("the ground is ours");
-            for file in std::fs::read_dir(own).expect("the project has them").flatten() {
-                let copy = folder.join(to).join(file.file_name());
-                std::fs::copy(file.path(), copy).expect("the ground is ours");
-            }
-        }
-        let users = include_str!("../../packaging/sysusers.conf");
-        std::fs::write(folder.join("sysusers.conf"), users).expect("the ground is ours");
-        for (name, text) in units {
-            std::fs::write(folder.join("units").join(name), text).expect("the ground is ours");
-        }
+        write_boot_files(&folder, units);
         // The cgroup is entered first, so that the new cgroup namespace begins there.
         let cgroup = TestCgroup::adopt(&ground.cgroup().child("systemd"));
         let enter = format!("echo 0 > {}/cgroup.procs", cgroup.path().display());
         let unshare = "exec unshare -C -n -p -m -u -i -f --propagation private bash -c \"$0\" boot";
         let mut command = Command::new("bash");
         command.args(["-c", &format!("{enter}; {unshare} $1 $2 \"$3\" $4"), BOOT]);
-        command.arg(&folder).arg(keyhole_binary()).arg(disk).arg(root);
+        command.arg(&folder).arg(keyhole_binary());
+        command.args([disk, root].map(|path| path.unwrap_or(Path::new(""))));
         let daemon = Daemon::start(ground, "systemd", command);
         let mut systemd = Self { daemon, first: 0, folder, cgroup };
         systemd.first = wait::until("the first process", || {
@@ -227,5 +221,22 @@ impl Systemd {
 impl Drop for Systemd {
     fn drop(&mut self) {
         self.kill();
+    }
+}
+
+/// Writes the files that [`BOOT`] installs: those of the package, and the units of the test.
+fn write_boot_files(folder: &Path, units: &[(&str, &str)]) {
+    for (from, to) in [("systemd", "units"), ("unlock", "unlock")] {
+        let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging").join(from);
+        std::fs::create_dir_all(folder.join(to)).expect("the ground is ours");
+        for file in std::fs::read_dir(own).expect("the project has them").flatten() {
+            let copy = folder.join(to).join(file.file_name());
+            std::fs::copy(file.path(), copy).expect("the ground is ours");
+        }
+    }
+    let users = include_str!("../../packaging/sysusers.conf");
+    std::fs::write(folder.join("sysusers.conf"), users).expect("the ground is ours");
+    for (name, text) in units {
+        std::fs::write(folder.join("units").join(name), text).expect("the ground is ours");
     }
 }

@@ -34,8 +34,10 @@ struct Way {
 
 impl Way {
     fn takes(&self, bytes: usize) -> Duration {
-        let rated = |rate| Duration::from_secs_f64(bytes as f64 / f64::from(rate));
-        self.rate.map_or(Duration::ZERO, rated)
+        match self.rate {
+            Some(rate) => Duration::from_secs_f64(bytes as f64 / f64::from(rate)),
+            None => Duration::ZERO,
+        }
     }
 }
 
@@ -86,22 +88,7 @@ impl Tap {
             for near in listener.incoming().flatten() {
                 let count = Arc::clone(&count);
                 let gate = Arc::clone(&gate);
-                thread::spawn(move || {
-                    // Opening a TCP connection takes one round trip, which is twice the delay.
-                    thread::sleep(way.delay * 2);
-                    // If the target refuses the connection, close the connection of the peer too.
-                    let Ok(far) = TcpStream::connect(target) else { return };
-                    for (from, to) in [(&near, &far), (&far, &near)] {
-                        for end in [from, to] {
-                            end.set_nodelay(true).expect("a TCP connection");
-                        }
-                        let ends = from.try_clone().and_then(|from| Ok((from, to.try_clone()?)));
-                        let (from, to) = ends.expect("descriptors are left");
-                        let count = Arc::clone(&count);
-                        let gate = Arc::clone(&gate);
-                        thread::spawn(move || pass(from, to, &count, gate, way));
-                    }
-                });
+                thread::spawn(move || relay_connection(&near, target, &count, &gate, way));
             }
         });
     }
@@ -116,6 +103,29 @@ impl Tap {
     /// The number of bytes forwarded so far, in both directions.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::SeqCst)
+    }
+}
+
+fn relay_connection(
+    near: &TcpStream,
+    target: SocketAddr,
+    count: &Arc<AtomicU64>,
+    gate: &Arc<RwLock<()>>,
+    way: Way,
+) {
+    // Opening a TCP connection takes one round trip, which is twice the delay.
+    thread::sleep(way.delay * 2);
+    // If the target refuses the connection, close the connection of the peer too.
+    let Ok(server) = TcpStream::connect(target) else { return };
+    for (from, to) in [(near, &server), (&server, near)] {
+        for end in [from, to] {
+            end.set_nodelay(true).expect("a TCP connection");
+        }
+        let from = from.try_clone().expect("descriptors are left");
+        let to = to.try_clone().expect("descriptors are left");
+        let count = Arc::clone(count);
+        let gate = Arc::clone(gate);
+        thread::spawn(move || pass(from, to, &count, gate, way));
     }
 }
 

@@ -148,15 +148,15 @@ fn line_pattern(line: &str) -> String {
     let mut from = 0;
     for hit in found.captures_iter(line) {
         let whole = hit.get(0).expect("the match");
-        let which = (1..hit.len()).find(|group| hit.get(*group).is_some());
-        let which = which.expect("one alternative matched") - 1;
+        let group = (1..hit.len()).find(|group| hit.get(*group).is_some());
+        let (_, actual) = VARIES[group.expect("one alternative matched") - 1];
         // A short id has exactly 12 characters. Other words with letters and digits have to match
         // literally.
-        if VARIES[which].1 == r"[0-9a-z]{12}" && whole.len() != 12 {
+        if actual == r"[0-9a-z]{12}" && whole.len() != 12 {
             pattern.push_str(&regex::escape(&line[from..whole.end()]));
         } else {
             pattern.push_str(&regex::escape(&line[from..whole.start()]));
-            pattern.push_str(VARIES[which].1);
+            pattern.push_str(actual);
         }
         from = whole.end();
     }

@@ -8,8 +8,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use keyhole_tests::board::{Board, FLOORS, READ_AS, WHO, identity, who};
 use keyhole_tests::labelled::{self, Label};
@@ -144,16 +143,20 @@ impl<'a> Cycle<'a> {
     /// complete value of any of its tasks, or a refusal.
     fn judge_unsure(&mut self, got: Got) -> Result<(), String> {
         self.report.unsure += 1;
-        let own = |label: &Label| {
-            let files = self.spec.sights.iter().flat_map(|sight| &sight.files);
-            files.map(|(_, secret)| *secret).any(|secret| secret == label.secret)
-        };
         match got {
             Got::Refused(Errno::NOENT | Errno::ACCESS) => Ok(()),
             Got::Refused(errno) => Err(format!("open while being moved: {errno}")),
-            Got::Value(Ok(label)) if own(&label) => Ok(()),
+            Got::Value(Ok(label)) if self.is_granted_to_any_task(label.secret) => Ok(()),
             Got::Value(other) => Err(format!("while being moved: {other:?}")),
         }
+    }
+
+    fn is_granted_to_any_task(&self, secret: u32) -> bool {
+        self.spec
+            .sights
+            .iter()
+            .flat_map(|sight| &sight.files)
+            .any(|(_, granted)| *granted == secret)
     }
 
     fn while_moving(&mut self) -> Result<(), String> {
@@ -185,12 +188,7 @@ impl<'a> Cycle<'a> {
     /// O_PATH descriptor.
     fn aside(&mut self, sight: &Sight) -> Result<(), String> {
         self.report.listings += 1;
-        let entries = std::fs::read_dir(&self.spec.mount)
-            .and_then(|entries| entries.map(|entry| entry.map(|e| e.file_name())).collect());
-        let mut names: Vec<String> = entries
-            .map(|names: Vec<_>| names.iter().map(|n| n.to_string_lossy().into_owned()).collect())
-            .map_err(|error| format!("readdir: {error}"))?;
-        names.sort_unstable();
+        let names = sorted_names(&self.spec.mount).map_err(|error| format!("readdir: {error}"))?;
         if names != sight.listing {
             return Err(format!("the listing is {names:?} instead of {:?}", sight.listing));
         }
@@ -214,8 +212,9 @@ impl<'a> Cycle<'a> {
         rustix::fs::access(self.path(name), Access::READ_OK)
             .map_err(|errno| format!("access of {name}: {errno}"))?;
         let fd = self.open(name, OFlags::PATH).map_err(|e| format!("O_PATH of {name}: {e}"))?;
-        let size = File::from(fd.try_clone().map_err(|error| error.to_string())?).metadata();
-        size.map(|facts| facts.size()).map_err(|error| format!("fstat of O_PATH: {error}"))?;
+        let file = File::from(fd.try_clone().map_err(|error| error.to_string())?);
+        file.metadata().map_err(|error| format!("fstat of O_PATH: {error}"))?;
+        drop(file);
         let again = format!("/proc/self/fd/{}", fd.as_raw_fd());
         match self.open(&again, OFlags::RDONLY) {
             // The secret was rotated after the open with O_PATH. A replaced version can be opened
@@ -229,4 +228,13 @@ impl<'a> Cycle<'a> {
             }
         }
     }
+}
+
+fn sorted_names(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        names.push(entry?.file_name().to_string_lossy().into_owned());
+    }
+    names.sort_unstable();
+    Ok(names)
 }
