@@ -1,17 +1,14 @@
-//! A [`Probe`](crate::Probe) is a process that makes system calls for a test. This module has the
-//! requests of the test and the answers of the probe. Each request and each answer is one line of
-//! JSON.
+//! The protocol between a test and a [`Probe`](crate::Probe), a process that makes system calls on
+//! the test's behalf. Each request and each response is one line of JSON.
 //!
 //! Invariant: one `Ask` is one system call, or a few that belong together, such as open, read and
-//! close. The process of the probe makes the call, and not the process of the test. So the answer
-//! shows what the kernel allows the probe.
+//! close. The probe process makes the call, so the response shows what the kernel allows the probe.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// One request to a probe.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Ask {
     /// Change the process's ids for the rest of its life: setgroups, setresgid, setresuid.
@@ -55,7 +52,7 @@ pub enum Ask {
     Forked(Box<Ask>),
     /// Run the request on another thread and return its answer.
     Threaded(Box<Ask>),
-    /// Run a program and wait until it ends.
+    /// Run a program and wait until it exits.
     Run(PathBuf, Vec<String>),
 
     /// openat(2), relative to `dir` or to the current directory.
@@ -177,7 +174,6 @@ pub enum Ask {
     Events(i32, u32),
 }
 
-/// The answer to an [`Ask`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The call succeeded and returned nothing.
@@ -198,7 +194,7 @@ pub enum Answer {
     Entries(Vec<DirEntry>),
     /// A forked child of the probe was killed by this signal.
     Signal(i32),
-    /// The result of a program that has ended: exit code, stdout.
+    /// The exit code and stdout of a program.
     Ran(i32, Vec<u8>),
     /// inotify events: mask, name.
     Events(Vec<(u32, String)>),
@@ -251,7 +247,6 @@ pub struct FsStat {
 /// One entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirEntry {
-    /// The name of the entry.
     pub name: String,
     /// `d_ino`.
     pub ino: u64,

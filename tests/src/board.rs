@@ -1,30 +1,30 @@
-//! A test and its readers are processes that share some numbers through a file. The test writes the
-//! lowest allowed version of each secret, and when the readers have to stop. If it moves a reader
-//! between two tasks, it also writes the present task of this reader.
+//! Counters that a test shares with its reader processes through a file. The test publishes the
+//! lowest allowed version of each secret, a stop flag, and the current task of a reader that it
+//! moves between tasks.
 //!
-//! Invariant: nobody uses a number that is only written by half. Each number is stored together
-//! with its bitwise complement. If the two do not match, the number is read again.
+//! Invariant: a torn write is never observed. Each number is stored with its bitwise complement,
+//! and is read again until the two match.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The index of the number that tells readers to stop. They stop when the number is not 0.
+/// The slot of the stop flag. Readers stop when it is not 0.
 pub const STOP: usize = 0;
 /// The same as [`STOP`], for the reader that is moved between two tasks.
 pub const STOP_MOVED: usize = 1;
-/// The index of the number for the present task of the moved reader. [`who`] makes this number.
+/// The slot with the current task of the moved reader, as encoded by [`who`].
 pub const WHO: usize = 2;
-/// After each read, the moved reader copies the number at [`WHO`] to this index. If it was moved
+/// After each read, the moved reader copies the number at [`WHO`] to this slot. If it was moved
 /// during the read, it copies nothing. So the test learns when the reader has read as its new task.
 pub const READ_AS: usize = 3;
-/// From this index on, the board has one number for each secret. It is the lowest sequence number
-/// that a new open may show.
+/// The first of the per-secret slots. Each holds the lowest sequence number that a new open may
+/// return.
 pub const FLOORS: usize = 4;
 
 const IDENTITIES: u64 = 8;
 
-/// Makes the number for [`WHO`]. `identity` is the index of the reader's task, or `None` while the
+/// Encodes a value for [`WHO`]. `identity` is the index of the reader's task, or `None` while the
 /// reader is being moved. `change` counts the moves, so that no number is used twice.
 pub fn who(change: u64, identity: Option<u64>) -> u64 {
     change * IDENTITIES + identity.map_or(0, |identity| identity + 1)
@@ -61,12 +61,10 @@ impl Board {
         Self { file: file.expect("the test made it"), path: path.to_owned() }
     }
 
-    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Writes a number.
     pub fn set(&self, slot: usize, number: u64) {
         let mut bytes = [0; SLOT];
         bytes[..8].copy_from_slice(&number.to_le_bytes());
@@ -74,7 +72,6 @@ impl Board {
         self.file.write_all_at(&bytes, (slot * SLOT) as u64).expect("the file is open");
     }
 
-    /// Reads a number.
     pub fn get(&self, slot: usize) -> u64 {
         loop {
             let mut halves = [[0; 8]; 2];

@@ -1,4 +1,4 @@
-//! A real Chromium without a window, driven by its DevTools protocol over two pipes. So it opens no port.
+//! Headless Chromium, driven by the DevTools protocol over two pipes, so that it opens no port.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::daemon::die_with_parent;
 use crate::{Ground, wait};
 
-/// A browser with one tab. It ends when it is dropped.
+/// A browser with one tab. It exits on drop.
 #[derive(Debug)]
 pub struct Browser {
     process: Child,
@@ -20,7 +20,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts it with an empty profile. It can resolve no name.
+    /// Starts Chromium with an empty profile and without name resolution.
     pub fn start(ground: &Ground) -> Self {
         let profile = ground.folder().join("browser");
         let mut command = Command::new("sh");
@@ -71,18 +71,19 @@ impl Browser {
         }
     }
 
-    /// Goes to an address.
+    /// Navigates to a URL.
     pub fn open(&mut self, address: &str) {
         self.call("Page.navigate", &json!({"url": address}));
     }
 
-    /// The value of an expression in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub fn value(&mut self, script: &str) -> Value {
         let params = json!({"expression": script, "returnByValue": true, "awaitPromise": true});
         self.call("Runtime.evaluate", &params)["result"]["value"].take()
     }
 
-    /// Waits until a person can read this on the page, and returns all of it. Line breaks count as spaces.
+    /// Waits until the visible text contains `wanted`, and returns the whole text. Line breaks
+    /// count as spaces.
     #[track_caller]
     pub fn shows(&mut self, wanted: &str) -> String {
         wait::until(wanted, || {
@@ -129,7 +130,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It ends with all its processes when its pipe closes.
+        // Chromium and all its children exit when the pipe closes.
         drop(self.process.stdin.take());
         let _copied = std::io::copy(&mut self.answers, &mut std::io::sink());
         let _status = self.process.wait();

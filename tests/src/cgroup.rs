@@ -19,7 +19,7 @@ pub struct TestCgroup {
 }
 
 impl TestCgroup {
-    /// Makes a new cgroup directly below the root of the cgroup v2 hierarchy.
+    /// Creates a new cgroup directly below the root of the cgroup v2 hierarchy.
     pub fn fresh() -> Self {
         let root = cgroup_root();
         loop {
@@ -40,7 +40,6 @@ impl TestCgroup {
         Self { path: path.to_owned() }
     }
 
-    /// The path of the cgroup's directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -50,7 +49,7 @@ impl TestCgroup {
         self.path.strip_prefix(cgroup_root()).expect("it is in the cgroup v2 hierarchy")
     }
 
-    /// Makes a cgroup below this cgroup. The new cgroup is removed together with its parent.
+    /// Creates a child cgroup, which is removed with its parent.
     pub fn child(&self, name: &str) -> PathBuf {
         let child = self.path.join(name);
         fs::create_dir(&child).expect("root can make a cgroup");
@@ -63,7 +62,7 @@ impl Drop for TestCgroup {
         // This also kills the processes in all child cgroups.
         let _ = fs::write(self.path.join("cgroup.kill"), "1");
         let removed = std::panic::catch_unwind(|| {
-            // Container engines make the same path in each hierarchy of cgroup v1.
+            // Container engines create the same path in each hierarchy of cgroup v1.
             let older = mounts().into_iter().filter(|mount| mount.fs_type == "cgroup");
             let twins = older.map(|mount| mount.at.join(self.below_root()));
             for path in twins.chain([self.path.clone()]) {

@@ -1,4 +1,4 @@
-//! Gives a daemon a clock that differs from the machine's clock. The library libfaketime does this.
+//! Fakes a daemon's clock with libfaketime.
 //!
 //! Normally, only the time of day is changed, and timers run as usual.
 
@@ -22,8 +22,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Makes a clock that first shows the machine's time. `file` stores how much the clock differs
-    /// from the machine's clock.
+    /// Creates a clock that starts at the real time. `file` stores its offset.
     pub fn new(file: PathBuf) -> Self {
         let clock = Self { file };
         clock.set_days(0);
@@ -42,7 +41,7 @@ impl Clock {
     }
 
     fn set(&self, offset: &str) {
-        // Replace the file in one step, because the daemons read it all the time.
+        // Replace the file atomically, because the daemons read it all the time.
         let new = self.file.with_extension("new");
         std::fs::write(&new, offset).expect("the folder is the test's");
         std::fs::rename(&new, &self.file).expect("the folder is the test's");

@@ -111,7 +111,7 @@ impl Cluster {
         Self { manager, address, listen, socket, data, args, env, on, days: 0, ground }
     }
 
-    /// Starts a cluster of this many managers, and waits until all of them vote.
+    /// Starts a cluster of this many managers, and waits until all of them are voters.
     pub fn of(managers: usize) -> Vec<Self> {
         let mut all = vec![Self::start()];
         while all.len() < managers {
@@ -153,7 +153,7 @@ impl Cluster {
         all
     }
 
-    /// The index of the manager that leads. Any of the managers may report it.
+    /// The index of the leader, as reported by any of the managers.
     pub fn leader(managers: &[Self]) -> usize {
         wait::until("a leader", || {
             let args = ["manager", "ls", "-f", "status=leader", "--format", "{{.Address}}"];
@@ -169,7 +169,7 @@ impl Cluster {
         })
     }
 
-    /// Drops the further arguments, for later starts and for the managers that join this one.
+    /// Clears the extra arguments, for later starts and for the managers that join this one.
     pub fn clear_args(&mut self) {
         self.args.clear();
     }
@@ -218,17 +218,15 @@ impl Cluster {
         &self.socket
     }
 
-    /// The manager's data folder.
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// The process of the manager.
     pub fn manager(&mut self) -> &mut Daemon {
         &mut self.manager
     }
 
-    /// Sends a signal that ends the manager, and waits for its end.
+    /// Sends a signal, and waits for the manager to exit.
     pub fn stop(&mut self, signal: Signal) -> ExitStatus {
         self.manager.signal(signal);
         self.manager.wait()
@@ -361,17 +359,15 @@ impl Cluster {
     }
 }
 
-/// Ends the manager with SIGKILL. After SIGTERM, a leader waits up to 3 seconds until another
-/// manager takes over. But at the end of a test, all managers are stopped, so the last one would
-/// wait for nothing.
+/// Uses SIGKILL. After SIGTERM, a leader waits up to 3 seconds to transfer leadership, which is
+/// pointless when all managers are being stopped.
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.manager.end_by(Signal::KILL, Duration::from_secs(5));
     }
 }
 
-/// `keyhole manager run` with a data folder, the address to listen on, the address for others, and
-/// the operator socket.
+/// `keyhole manager run`, which listens on `listen` and advertises `address`.
 fn manager_command(
     on: &[String],
     data: &Path,

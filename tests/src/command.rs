@@ -9,11 +9,9 @@ use crate::daemon::code;
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ran {
-    /// The exit code, or 128 + N if signal N ended the command.
+    /// The exit code, or 128 + N if signal N killed the command.
     pub code: i32,
-    /// The standard output.
     pub stdout: String,
-    /// The standard error.
     pub stderr: String,
 }
 
@@ -41,7 +39,7 @@ pub fn command_on(on: &[String]) -> Command {
     command
 }
 
-/// Runs a command to its end, with these bytes on standard input.
+/// Runs a command to completion, with these bytes on standard input.
 pub fn run(mut command: Command, stdin: &[u8]) -> Ran {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the keyhole binary runs");
@@ -49,7 +47,7 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Ran {
     let bytes = stdin.to_vec();
     // Write in another thread, and read the output at the same time. Otherwise the command could
     // wait until its output is read, while the test still writes the input. Ignore errors, because
-    // the command may end before it has read its input.
+    // the command may exit before it has read its input.
     let feeder = std::thread::spawn(move || drop(input.write_all(&bytes)));
     let output = child.wait_with_output().expect("our own child");
     feeder.join().expect("it does not panic");

@@ -1,4 +1,4 @@
-//! One daemon under test: its process, its log and how it ends.
+//! A daemon under test: its process, log and exit status.
 
 #![expect(unsafe_code, reason = "a child's death signal can be set only between fork and exec")]
 
@@ -19,8 +19,8 @@ use crate::wait;
 /// How long a test waits for a line in the daemon's output.
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A running daemon. When this value is dropped, the daemon gets SIGTERM. If it does not end within
-/// 5 seconds, it gets SIGKILL.
+/// A running daemon. When this value is dropped, the daemon gets SIGTERM. If it does not exit
+/// within 5 seconds, it gets SIGKILL.
 #[derive(Debug)]
 pub struct Daemon {
     name: String,
@@ -32,8 +32,8 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the daemon and writes both its outputs to a log. If the thread that called this
-    /// function ends before the daemon, the daemon gets SIGTERM.
+    /// Starts the daemon and writes stdout and stderr to a log. If the thread that called this
+    /// function exits before the daemon, the daemon gets SIGTERM.
     pub fn start(ground: &Ground, name: &str, mut command: Command) -> Self {
         let log = ground.log(name);
         let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -58,7 +58,6 @@ impl Daemon {
         Self { name: name.to_owned(), child, ended: None, lines, reader, log }
     }
 
-    /// The pid of the daemon.
     pub fn pid(&self) -> i32 {
         self.child.id() as i32
     }
@@ -69,7 +68,7 @@ impl Daemon {
     }
 
     /// Waits for a line that contains this word. Lines that an earlier call has read do not count.
-    /// Panics if the daemon ends first.
+    /// Panics if the daemon exits first.
     pub fn wait_for_word(&mut self, word: &str) -> String {
         let deadline = Instant::now() + LIMIT;
         loop {
@@ -92,7 +91,7 @@ impl Daemon {
         }
     }
 
-    /// Waits until the daemon says that it is ready. If the daemon ends before that, the error is
+    /// Waits until the daemon logs that it is ready. If the daemon exits before that, the error is
     /// its last line.
     pub fn ready(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + LIMIT;
@@ -113,7 +112,7 @@ impl Daemon {
         }
     }
 
-    /// Waits until the daemon ends by itself.
+    /// Waits until the daemon exits by itself.
     pub fn wait(&mut self) -> ExitStatus {
         let name = self.name.clone();
         let status = wait::until(&format!("{name} to end"), || {
@@ -128,7 +127,7 @@ impl Daemon {
         status
     }
 
-    /// The exit status, if the daemon has ended.
+    /// The exit status, if the daemon has exited.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait().expect("our own child");
@@ -136,7 +135,7 @@ impl Daemon {
         self.ended
     }
 
-    /// Sends a signal, unless the daemon has ended.
+    /// Sends a signal, unless the daemon has exited.
     pub fn signal(&mut self, signal: Signal) {
         if self.ended().is_none() {
             let pid = Pid::from_child(&self.child);
@@ -144,13 +143,13 @@ impl Daemon {
         }
     }
 
-    /// Sends SIGTERM and waits for the end.
+    /// Sends SIGTERM and waits for the exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.wait()
     }
 
-    /// Sends SIGKILL and waits for the end.
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) -> ExitStatus {
         self.signal(Signal::KILL);
         self.wait()
@@ -166,8 +165,8 @@ impl Daemon {
         false
     }
 
-    /// Sends a signal unless the daemon has ended, and never panics. Returns whether the daemon
-    /// ended within the limit.
+    /// Sends a signal unless the daemon has exited, and never panics. Returns whether the daemon
+    /// exited within the limit.
     pub(crate) fn end_by(&mut self, signal: Signal, limit: Duration) -> bool {
         let pid = Pid::from_child(&self.child);
         let mut has_ended =
@@ -200,8 +199,8 @@ impl Drop for Daemon {
     }
 }
 
-/// Makes the kernel send `signal` to the new process when the thread that started it ends. So no
-/// process is left when a test is killed.
+/// Makes the kernel send `signal` to the new process when the thread that started it exits, so that
+/// no process is left when a test is killed.
 pub fn die_with_parent(command: &mut Command, signal: i32) {
     let set = move || {
         rustix::process::set_parent_process_death_signal(Signal::from_named_raw(signal))?;

@@ -24,9 +24,7 @@ pub fn dev_command(args: &[&str]) -> Command {
 /// What one `keyhole dev` uses on this machine: folder, cgroup, mount and processes.
 #[derive(Debug, Clone)]
 pub struct Traces {
-    /// The folder of this `keyhole dev`.
     pub folder: PathBuf,
-    /// The cgroup of this `keyhole dev`.
     pub cgroup: PathBuf,
     /// The mount point where the tasks of this `keyhole dev` find their secrets.
     pub mount: PathBuf,
@@ -53,7 +51,7 @@ impl Traces {
     }
 
     /// Sets the inodes that folder and cgroup had while the `keyhole dev` ran. A test needs this if
-    /// the `keyhole dev` may have ended already.
+    /// the `keyhole dev` may have exited already.
     pub fn had(mut self, folder: u64, cgroup: u64) -> Self {
         self.inodes = [Some(folder), Some(cgroup)];
         self
@@ -100,7 +98,7 @@ impl Traces {
         !zombie && table.contains(&format!("0::/{name}/"))
     }
 
-    /// The pid of the process whose command line contains these words.
+    /// The pid of the process whose command line contains `words`.
     #[track_caller]
     pub fn process(&self, words: &str) -> i32 {
         for &pid in &self.pids {
@@ -139,7 +137,6 @@ fn processes(cgroup: &Path) -> Vec<i32> {
 /// A running `keyhole dev` without a command.
 #[derive(Debug)]
 pub struct Dev {
-    /// The process.
     pub daemon: Daemon,
     environment: Vec<(String, String)>,
 }

@@ -41,7 +41,7 @@ pub enum FaultKind {
     Kill,
 }
 
-/// The operation that has to fail.
+/// The operation that is made to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
     /// How the operation fails.
@@ -65,7 +65,6 @@ pub enum Left {
 }
 
 impl Left {
-    /// All variants.
     pub const ALL: [Self; 4] =
         [Self::Nothing, Self::Names, Self::TheLastName, Self::AllButATornEnd];
 }
@@ -239,7 +238,7 @@ struct FileState {
 /// Maps each path to a file number, or to `None` for a folder.
 type Names = BTreeMap<PathBuf, Option<usize>>;
 
-/// One change of the names: `gone` disappears and `came` appears.
+/// A change of directory entries: `gone` disappears and `came` appears.
 #[derive(Debug)]
 struct NameChange {
     gone: Option<PathBuf>,

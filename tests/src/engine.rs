@@ -1,4 +1,4 @@
-//! Docker and Podman for one test alone, with an image that has busybox only.
+//! Private instances of Docker and Podman for one test, with a busybox image.
 //!
 //! Invariant: an engine neither reads nor changes the machine's settings. It has its own options, its
 //! cgroups are below the test's, and Docker has a network of its own.
@@ -58,7 +58,7 @@ impl Docker {
         fs::create_dir(PLUGINS).expect("it is a new tmpfs");
     }
 
-    /// Starts an engine, and makes the image `bb`.
+    /// Starts an engine, and imports the image `bb`.
     pub fn start(ground: &Ground) -> Self {
         let folder = ground.folder().join("docker");
         fs::create_dir(&folder).expect("the ground is ours");
@@ -77,11 +77,11 @@ impl Docker {
         });
     }
 
-    /// Ends the engine with a signal, and starts it again.
+    /// Stops the engine with a signal, and starts it again.
     pub fn restart(&mut self, ground: &Ground, signal: Signal) {
         self.daemon.signal(signal);
         self.daemon.wait();
-        // containerd dies with the engine. The engine would take its old pid for a sign of life.
+        // containerd dies with the engine, which would mistake a stale pid file for a live process.
         for file in ["pid", "x/containerd/containerd.pid"] {
             let _ = fs::remove_file(self.folder.join(file));
         }
@@ -89,7 +89,7 @@ impl Docker {
         self.wait();
     }
 
-    /// Makes the engine a Swarm of its own.
+    /// Initialises a single-node Swarm.
     pub fn start_swarm(&self) {
         // A Swarm knows only the plugins that its engine has looked for.
         self.ok(["volume", "ls"]);
@@ -101,7 +101,7 @@ impl Docker {
         self.folder.join("s")
     }
 
-    /// Makes an image with busybox, some more files, and some Dockerfile instructions.
+    /// Imports an image with busybox, some more files, and some Dockerfile instructions.
     pub fn image(&self, name: &str, files: &[&str], changes: &[&str]) {
         let tar = busybox(&self.folder.join(name), files);
         let mut args = vec!["import".to_owned()];
@@ -151,7 +151,7 @@ impl Drop for Docker {
 /// A manager, a node and an engine that has the node as its volume plugin.
 #[derive(Debug)]
 pub struct DockerMachine {
-    /// The engine. It ends first, because its containers use the node.
+    /// Dropped first, because its containers use the node.
     pub docker: Docker,
     /// The manager and the node.
     pub machine: Machine,
@@ -182,7 +182,7 @@ pub struct Podman {
 }
 
 impl Podman {
-    /// Makes an empty storage with this name.
+    /// Creates empty storage with this name.
     pub fn new(ground: &Ground, name: &str) -> Self {
         let folder = ground.folder().join(name);
         fs::create_dir(&folder).expect("the ground is ours");
@@ -196,7 +196,7 @@ impl Podman {
         Self { folder, cgroup_parent: cgroup_parent(ground, name) }
     }
 
-    /// Makes the image `bb`.
+    /// Imports the image `bb`.
     pub fn image(&self) {
         let tar = busybox(&self.folder.join("image"), &[]);
         self.ok(&["import", &tar.display().to_string(), "bb"]);

@@ -50,7 +50,7 @@ pub struct Ground {
 }
 
 impl Ground {
-    /// Makes a new folder and a new cgroup. Needs root.
+    /// Creates a new folder and a new cgroup. Needs root.
     pub fn new() -> Self {
         assert!(rustix::process::geteuid().is_root(), "these tests need root");
         // The name is short, because the path of a unix socket has 107 bytes at most. Other users
@@ -69,12 +69,11 @@ impl Ground {
         Self { logs: Mutex::default(), cgroup: TestCgroup::fresh(), folder }
     }
 
-    /// The temporary folder.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// The cgroup of the test. Nodes make the cgroups of their tasks below it.
+    /// The cgroup of the test. Nodes create the cgroups of their tasks below it.
     pub fn cgroup(&self) -> &TestCgroup {
         &self.cgroup
     }
@@ -97,7 +96,7 @@ impl Ground {
         path
     }
 
-    /// The end of every log so far, for a failure message.
+    /// The tail of every log so far, for a failure message.
     pub fn logs(&self) -> String {
         let logs = self.logs.lock().expect("no panic while it is held");
         let mut text = String::new();

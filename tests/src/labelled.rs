@@ -2,7 +2,7 @@
 //! sequence number and its length. One repeated byte and a checksum follow.
 //!
 //! Invariant: [`read`] accepts only bytes that [`value`] has made. So it rejects a value that is
-//! cut off or mixed from two values.
+//! truncated or mixed from two values.
 
 /// The length of the header: four letters, secret (4 bytes), sequence (8 bytes) and length (4
 /// bytes).
@@ -18,9 +18,9 @@ pub struct Label {
     pub sequence: u64,
 }
 
-/// Makes the value for a label. Two values in a row usually differ in length. Every eighth value
-/// may have about 12,000 bytes, which are three pages. The other values have at most about 600
-/// bytes.
+/// Generates the value for a label. Two values in a row usually differ in length. Every eighth
+/// value may have about 12,000 bytes, which are three pages. The other values have at most about
+/// 600 bytes.
 pub fn value(label: Label) -> Vec<u8> {
     let spread = mix(label, 1);
     let most = if label.sequence.is_multiple_of(8) { 12_000 } else { 600 };
@@ -57,7 +57,7 @@ pub fn read(bytes: &[u8]) -> Result<Label, String> {
     ))
 }
 
-/// Makes a random-looking number from a label (splitmix64).
+/// Hashes a label with splitmix64.
 fn mix(label: Label, salt: u64) -> u64 {
     let mut x = label.sequence ^ (u64::from(label.secret) << 40) ^ (salt << 20);
     for _ in 0..2 {

@@ -6,9 +6,9 @@
 //! system calls when the test asks. It can run inside a task or outside of all tasks. So the test
 //! learns what a process sees there.
 //!
-//! The harness waits for a log line, an exit or a condition ([`wait`]), and never just for some
-//! time. Each wait has a deadline. If the deadline passes, the test fails and prints the logs of
-//! the daemons.
+//! The harness waits for a log line, an exit or a condition ([`wait`]), and never for a fixed time.
+//! Each wait has a deadline. If the deadline passes, the test fails and prints the logs of the
+//! daemons.
 //!
 //! The tests need root, `/dev/fuse` and a cgroup v2 hierarchy. So each has the attribute
 //! `#[ignore = "needs root"]`, and `scripts/test` runs them, after it has built the `keyhole` binary.

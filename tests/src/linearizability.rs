@@ -57,7 +57,6 @@ pub struct Operation {
     /// The time and content of the answer. Without an answer, the operation may have happened at
     /// any later time, or not at all.
     pub answered: Option<(u64, Output)>,
-    /// The requested operation.
     pub input: Input,
 }
 

@@ -6,7 +6,7 @@ use crate::node::{Node, NodeOptions};
 use crate::probe::Probe;
 use crate::wait;
 
-/// A manager, and a node that has joined it. Rust drops the fields in this order, so the node ends
+/// A manager, and a node that has joined it. Rust drops the fields in this order, so the node stops
 /// before the manager.
 #[derive(Debug)]
 pub struct Machine {

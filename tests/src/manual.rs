@@ -13,7 +13,7 @@ use crate::command::Ran;
 use crate::ground::Ground;
 use crate::systemd::Systemd;
 
-/// Shell functions for the scenes in `tests/manual`.
+/// Shell functions for the setup scripts in `tests/manual`.
 const FUNCTIONS: &str = include_str!("../manual/functions.sh");
 
 /// Machines on one network: `manager-N` has the address 10.0.0.N, and `node-N` 10.0.0.1N.

@@ -1,5 +1,5 @@
-//! A [`Member`] plays the part of a node inside the test's own process. It joins a cluster, claims
-//! tasks, and decrypts the values that the manager sends.
+//! A fake node inside the test process. It joins a cluster, claims tasks, and decrypts the values
+//! that the manager sends.
 //!
 //! Invariant: a value is returned only if it was encrypted for this node. The encryption also has
 //! to match the secret, version and revision that the manager sent with the value.
@@ -29,7 +29,7 @@ pub struct Member {
     address: String,
 }
 
-/// A connection, and the secret that only its two ends know.
+/// A connection and its TLS exporter secret.
 type Connection = (DispatchClient<Channel>, [u8; 32]);
 
 /// One file that the manager has assigned to a task.
@@ -71,7 +71,6 @@ impl Member {
         Ok(Self { live, cluster: issued.cluster.parse()?, id: issued.id, address })
     }
 
-    /// The id of the node.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -89,8 +88,8 @@ impl Member {
         self.live.roots()
     }
 
-    /// Claims one new task of each service, and returns all their files in plaintext. This ends all
-    /// earlier tasks of this node, because the node reports only the new tasks as running.
+    /// Claims one new task of each service, and returns all their files in plaintext. This releases
+    /// all earlier tasks of this node, because the node reports only the new tasks as running.
     pub async fn files(&self, services: &[&str], manager: &str) -> Result<AssignedFiles> {
         let (_stream, first) = self.open(services, manager).await?;
         collect(first.tasks, &first.values)
@@ -166,8 +165,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Waits for the next change and reads all its parts. Meanwhile, each question what the tasks
-    /// have read is answered: `cat` has read version 1 in each of them.
+    /// Waits for the next change and reads all its chunks. Meanwhile, it answers each poll for
+    /// reads with the claim that `cat` has read version 1 in every task.
     pub async fn next(&mut self) -> Result<Assigned> {
         let mut assigned = Assigned::default();
         loop {

@@ -59,7 +59,7 @@ pub(crate) fn connections_below(folder: &Path) -> Vec<u32> {
 }
 
 /// Aborts a FUSE connection. Every process that waits for an answer from this file system gets an
-/// error, and can end.
+/// error, and can exit.
 pub(crate) fn abort_connection(number: u32, scratch: &Path) {
     let standard = Path::new("/sys/fs/fuse/connections");
     if write_abort(standard, number) {

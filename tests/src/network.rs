@@ -1,8 +1,8 @@
 //! A private network for one test. Each host is a network namespace, and all hosts are on one
 //! bridge. Connections between the hosts can be cut, in one or both directions, and slowed down.
 //!
-//! A namespace lives as long as the process that holds it, and these processes end with the test. A
-//! cut is a blackhole route: packets disappear, and the connections see only silence.
+//! A namespace lives as long as the process that holds it, and these processes exit with the test.
+//! A cut is a blackhole route: packets disappear, and the connections see only silence.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
@@ -68,7 +68,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Makes a network with this many hosts, numbered from 0. Every host can reach every other
+    /// Creates a network with this many hosts, numbered from 0. Every host can reach every other
     /// host.
     pub fn new(hosts: usize) -> Self {
         let hub = Namespace::new();
@@ -96,7 +96,7 @@ impl Network {
         (address(host), 7070).into()
     }
 
-    /// The command prefix that runs a command on a host. The command follows these words.
+    /// The command prefix that runs a command on a host.
     pub fn on(&self, host: usize) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net={}", self.hosts[host].path())]
     }
@@ -128,8 +128,8 @@ impl Network {
         self.hub.done(&format!("tc qdisc replace dev line{host} {LINE}"));
     }
 
-    /// Drops the packets of more than 1,000 bytes that this host sends or should receive, as a tunnel with a wrong MTU
-    /// does. Nobody is told.
+    /// Silently drops the packets of more than 1,000 bytes that this host sends or should receive,
+    /// as a tunnel with a wrong MTU does.
     pub fn lose_large_packets(&self, host: usize) {
         for host in &self.hosts {
             host.ip("link set eth0 gso_max_segs 1");
@@ -137,7 +137,7 @@ impl Network {
         self.hub.ip(&format!("link set line{host} mtu 1000"));
     }
 
-    /// Ends all cuts, and gives all connections their full speed again.
+    /// Removes all partitions and rate limits.
     pub fn heal(&self) {
         for (from, host) in self.hosts.iter().enumerate() {
             // Ignore errors: the connection may not have been slowed down.

@@ -90,7 +90,6 @@ impl Node {
         self.mount().join(name)
     }
 
-    /// The node's data folder.
     pub fn data(&self) -> PathBuf {
         data(&self.folder, &self.options)
     }
@@ -100,7 +99,7 @@ impl Node {
         self.folder.join("n.sock")
     }
 
-    /// The cgroup below which `keyhole run` makes the cgroups of tasks.
+    /// The cgroup below which `keyhole run` creates the cgroups of tasks.
     pub fn cgroups(&self) -> &Path {
         &self.cgroups
     }
@@ -110,7 +109,6 @@ impl Node {
         &self.ground
     }
 
-    /// The process of the supervisor.
     pub fn supervisor(&mut self) -> &mut Daemon {
         &mut self.supervisor
     }
@@ -120,7 +118,7 @@ impl Node {
         self.supervisor.children().first().copied()
     }
 
-    /// Ends the supervisor with a signal and waits for its end.
+    /// Sends a signal to the supervisor, and waits for it to exit.
     pub fn stop(&mut self, signal: Signal) -> ExitStatus {
         self.supervisor.signal(signal);
         self.supervisor.wait()

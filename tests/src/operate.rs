@@ -81,7 +81,7 @@ impl Operator {
         Ok(acked(changed.into_inner()))
     }
 
-    /// Makes the request that creates a secret, with the encrypted value, but does not send it.
+    /// Builds the request that creates a secret, with the encrypted value, but does not send it.
     pub fn new_secret(&self, name: &str, value: &[u8]) -> v1::CreateSecretRequest {
         v1::CreateSecretRequest {
             name: name.to_owned(),

@@ -37,9 +37,7 @@ pub struct Probe {
 /// Describes a probe that could not be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunFailed {
-    /// The exit code.
     pub code: i32,
-    /// The text on standard error.
     pub stderr: String,
 }
 
@@ -57,8 +55,8 @@ impl Probe {
         probe
     }
 
-    /// Starts a probe by a command that executes the probe's binary in the end, such as `keyhole
-    /// run -- probe`.
+    /// Starts a probe through a command that eventually executes its binary, such as `keyhole run
+    /// -- probe`.
     pub fn start(
         ground: &Arc<Ground>,
         name: &str,
@@ -94,8 +92,8 @@ impl Probe {
 
     fn failure(&self) -> RunFailed {
         let mut child = self.child.borrow_mut();
-        // The output may end shortly before the process ends. So wait for the exit code, but not
-        // long, because the process may hang.
+        // Stdout may close shortly before the process exits. Wait for the exit code, but only
+        // briefly, because the process may hang.
         let start = std::time::Instant::now();
         let mut ended = None;
         while ended.is_none() && start.elapsed() < Duration::from_secs(2) {
@@ -106,7 +104,6 @@ impl Probe {
         RunFailed { code, stderr: std::fs::read_to_string(&self.log).unwrap_or_default() }
     }
 
-    /// The pid of the probe.
     pub fn pid(&self) -> i32 {
         self.pid
     }
@@ -162,8 +159,7 @@ impl Probe {
         }
     }
 
-    /// Closes the probe's input, so that the probe ends by itself. Waits for the end and returns
-    /// the exit code.
+    /// Closes the probe's stdin, which makes it exit, and returns the exit code.
     pub fn end(self) -> i32 {
         self.input.borrow_mut().take();
         let status = self.child.borrow_mut().wait().expect("our own child");
@@ -176,7 +172,7 @@ impl Drop for Probe {
         let child = self.child.get_mut();
         let _ = child.kill();
         let start = std::time::Instant::now();
-        // Do not wait for ever. If the process hangs in a mount, it ends only when that mount's
+        // Do not wait forever. If the process hangs in a mount, it exits only when that mount's
         // node is stopped.
         while matches!(child.try_wait(), Ok(None)) && start.elapsed() < Duration::from_secs(5) {
             std::thread::sleep(Duration::from_millis(2));

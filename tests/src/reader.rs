@@ -2,10 +2,10 @@
 //!
 //! Its program is the binary `reader`. This module has the input of the program ([`ReaderSpec`]),
 //! its result ([`Report`]) and the test's handle to the process ([`Reader`]). A reader stops with
-//! an error at the first thing that is wrong.
+//! an error at the first violation.
 //!
-//! Invariant: the test decides what is right, and not the reader. At the start, the reader gets the
-//! names that it has to see. Before each read, it gets the lowest allowed version from the
+//! Invariant: the test decides what is correct, not the reader. At the start, the reader gets the
+//! names that it must see. Before each read, it gets the lowest allowed version from the
 //! [`Board`](crate::board::Board).
 
 use std::io::{BufRead, BufReader, Read};
@@ -31,7 +31,7 @@ pub struct Sight {
 /// The input of a reader.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReaderSpec {
-    /// The file of the board, with the numbers that the test and its readers share.
+    /// The file of the [`Board`](crate::board::Board).
     pub board: PathBuf,
     /// The cgroup that the reader joins first.
     pub cgroup: Option<PathBuf>,
@@ -39,13 +39,12 @@ pub struct ReaderSpec {
     pub mount: PathBuf,
     /// The number of threads that read.
     pub threads: u32,
-    /// The index of the number on the board in which the reader counts its cycles. `None` if the
-    /// test does not need this count.
+    /// The slot in which the reader counts its cycles, if the test needs the count.
     pub done: Option<usize>,
-    /// The index of the number on the board that tells the reader to stop.
+    /// The slot of this reader's stop flag.
     pub stop: usize,
-    /// What the reader has to see, for each task that it may belong to. If there are several tasks,
-    /// the board says in which task the reader is now.
+    /// What the reader must see in each task that it may belong to. If there are several, the
+    /// shared counters identify the current task.
     pub sights: Vec<Sight>,
     /// Whether to drop the cached pages of each file before reading it, so that each read reaches
     /// the node.
@@ -72,7 +71,7 @@ pub struct Report {
     pub stale: u64,
     /// The longest cycle, in microseconds.
     pub longest_micros: u64,
-    /// The first thing that was wrong.
+    /// The first violation.
     pub wrong: Option<String>,
 }
 
@@ -115,12 +114,10 @@ impl Reader {
         Self { name: name.to_owned(), child, output }
     }
 
-    /// The pid of the reader.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Whether the reader has ended.
     pub fn ended(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
@@ -137,8 +134,7 @@ impl Reader {
         std::fs::write(procs, self.pid().to_string()).expect("root moves processes");
     }
 
-    /// Waits for the end of the reader, and returns its report. Panics if the reader found
-    /// something wrong.
+    /// Waits for the reader to exit, and returns its report. Panics if it found a violation.
     #[track_caller]
     pub fn finish(mut self) -> Report {
         let mut text = String::new();
@@ -158,7 +154,7 @@ impl Drop for Reader {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let start = std::time::Instant::now();
-        // Do not wait for ever. If the process hangs in a mount, it ends only when that mount's
+        // Do not wait forever. If the process hangs in a mount, it exits only when that mount's
         // node is stopped.
         while !self.ended() && start.elapsed().as_secs() < 5 {
             std::thread::sleep(std::time::Duration::from_millis(2));

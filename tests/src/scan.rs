@@ -1,5 +1,5 @@
-//! A canary is a random secret value. The functions here search for it in the memory of a process
-//! and in files. They also search the arguments and environments of all processes.
+//! Searches for leaked secret values in process memory, files, arguments and environments. Tests
+//! plant a random value, a *marker*, and then scan for it.
 //!
 //! The test has to run as root. Only root can read the memory of the daemons through `/proc`,
 //! because they are not dumpable.
@@ -26,7 +26,7 @@ pub struct Needle {
     bytes: Vec<u8>,
 }
 
-/// Both halves of a canary, so that a partly overwritten copy is found too.
+/// Both halves of a marker, so that a partly overwritten copy is found too.
 pub fn halves(what: &str, canary: &[u8]) -> Vec<Needle> {
     let (first, last) = canary.split_at(canary.len() / 2);
     let needle = |half: &str, bytes: &[u8]| Needle {
@@ -36,7 +36,7 @@ pub fn halves(what: &str, canary: &[u8]) -> Vec<Needle> {
     vec![needle("first", first), needle("last", last)]
 }
 
-/// Both halves of a canary, as raw bytes and as a program might print them. The printed forms are
+/// Both halves of a marker, as raw bytes and as a program might print them. The printed forms are
 /// hex, base 64, numbers and escapes.
 pub fn printed_halves(what: &str, canary: &[u8]) -> Vec<Needle> {
     let mut all = halves(what, canary);
@@ -190,7 +190,7 @@ pub fn arguments(needles: &[Needle]) -> Vec<String> {
             continue;
         }
         for name in ["cmdline", "environ"] {
-            // Ignore errors: the process may have ended.
+            // Ignore errors: the process may have exited.
             let bytes = fs::read(entry.path().join(name)).unwrap_or_default();
             for needle in needles {
                 if find(&bytes, &needle.bytes).is_some() {

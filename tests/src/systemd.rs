@@ -1,5 +1,5 @@
-//! A real systemd, as the first process of a pid namespace. It has a copy of this machine's files, or of
-//! those of another distribution.
+//! A real systemd, as PID 1 of a pid namespace. It has a copy of this machine's files, or of those
+//! of another distribution.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -50,7 +50,7 @@ pub struct Systemd {
     daemon: Daemon,
     first: i32,
     folder: PathBuf,
-    /// Removed with all cgroups of the machine, after its processes have ended.
+    /// Removed with all cgroups of the machine, after its processes have exited.
     cgroup: TestCgroup,
 }
 
@@ -181,13 +181,13 @@ impl Systemd {
         })
     }
 
-    /// Shuts the machine down, and returns when all its processes have ended.
+    /// Shuts the machine down, and returns when all its processes have exited.
     pub fn power_off(mut self) {
         self.run("systemctl poweroff");
         self.daemon.wait();
     }
 
-    /// Stops all processes at once, and returns when they have ended.
+    /// Stops all processes at once, and returns when they have exited.
     pub fn cut_power(mut self) {
         // The kernel kills the processes one by one, and refuses each fork meanwhile. Freeze them first, so
         // that none of them notices this. Don't wait for the cgroup to report "frozen". That never happens
@@ -195,7 +195,7 @@ impl Systemd {
         let freeze = self.cgroup.path().join("cgroup.freeze");
         std::fs::write(&freeze, "1").expect("the cgroup is ours");
         self.kill();
-        // The first process ends last. Its parent is frozen too, so it stays a zombie.
+        // PID 1 exits last. Its parent is frozen too, so it stays a zombie.
         wait::until("the end of all processes", || {
             let status = std::fs::read_to_string(format!("/proc/{}/status", self.first));
             let status = status.expect("nobody has waited for the first process");
@@ -206,7 +206,7 @@ impl Systemd {
     }
 
     fn kill(&mut self) {
-        // After the end, another process may have the pid.
+        // After the exit, the pid may have been reused.
         if let (None, Some(first)) = (self.daemon.ended(), Pid::from_raw(self.first)) {
             let _ = kill_process(first, Signal::KILL);
         }

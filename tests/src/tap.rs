@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 
 use crate::network::free_address;
 
-/// The relay holds at most this many pieces of data in one direction. After that, the sender has to
-/// wait.
+/// The number of chunks buffered in each direction before the sender blocks.
 const ON_THE_WAY: usize = 1024;
 
 /// A connection counts as a large transfer once it has carried this many bytes in one direction.

@@ -1,5 +1,4 @@
-//! Some conditions cause no event that a test could wait for. So these functions check the
-//! condition again and again, until it is true or a deadline has passed.
+//! Polling with a deadline, for conditions that raise no event that a test could wait for.
 
 use std::time::{Duration, Instant};
 
@@ -46,16 +45,15 @@ pub fn until_started<T>(what: &str, ask: impl FnMut() -> Result<T, String>) -> T
     until_within(SERVER_START_TIMEOUT, what, ask)
 }
 
-/// Checks a time that the manual promises, but only in `scripts/soak`, which has the machine to
-/// itself. Anywhere else, the time would measure the machine.
+/// Asserts a time limit that the manual promises, but only in `scripts/soak`, which has the machine
+/// to itself. Elsewhere the result would depend on the load.
 #[track_caller]
 pub fn judge_time(what: &str, took: Duration, limit: Duration) {
     println!("{what} took {took:?}, and may take {limit:?}");
     assert!(took < limit || !crate::is_soak(), "{what} took {took:?}, and may take {limit:?}");
 }
 
-/// A short pause for a loop that observes something all the time. Without the pause, the loop would
-/// take CPU time from the processes that it observes.
+/// Keeps a polling loop from starving the processes that it observes.
 pub fn a_moment() {
     std::thread::sleep(Duration::from_millis(2));
 }

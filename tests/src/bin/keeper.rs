@@ -1,5 +1,4 @@
-//! A process that only keeps bytes on its heap. A test checks that its memory scan finds these
-//! bytes.
+//! Holds bytes on its heap, so that a test can check that the memory scanner finds them.
 //!
 //! The process reads its standard input to the end, prints `ready`, and waits until it is killed.
 

@@ -1,5 +1,5 @@
 //! Writes a node's identity and its list of tasks, with the code of a real node: `node_files DATA
-//! GIVEN`. GIVEN is a folder with a file `identity`, and a file `cgroup` that contains the path of
+//! INPUT`. INPUT is a folder with a file `identity`, and a file `cgroup` that contains the path of
 //! a cgroup.
 //!
 //! Tests of failing disks use this program, because a complete node takes long to start.
@@ -38,7 +38,7 @@ fn main() -> Result<()> {
     done()
 }
 
-/// Makes a task. Its cgroup has to exist, because a node forgets tasks whose cgroup is gone.
+/// The cgroup must exist, because a node forgets tasks whose cgroup is gone.
 fn task(number: u8, path: &Path, cgroup: CgroupId) -> Task {
     Task {
         id: TaskId::from_entropy([number; 16]),

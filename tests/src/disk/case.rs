@@ -48,7 +48,7 @@ impl Case {
         self.ground.folder().join("m.sock")
     }
 
-    /// Starts the manager and waits until it is ready. If the manager ends before that, the error
+    /// Starts the manager and waits until it is ready. If the manager exits before that, the error
     /// is its last log line.
     pub fn start(&self, environment: Vec<(String, String)>) -> (Daemon, Result<(), String>) {
         let mut command = plain_command();
@@ -73,8 +73,8 @@ impl Case {
         Ok(secrets)
     }
 
-    /// Checks the log of a manager that has ended by itself. The log must show no panic. Its last
-    /// line must name the data folder or a file in that folder.
+    /// Checks the log of a manager that has exited by itself. The log must show no panic. Its last
+    /// line must mention the data folder or a file in that folder.
     pub fn is_named(&self, log: &str) {
         let what = &self.what;
         assert!(!log.contains("keyhole: internal error"), "{what}: a panic:\n{log}");
@@ -117,7 +117,7 @@ pub fn each<T: Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T, SocketA
     });
 }
 
-/// All cases if [`is_soak`], otherwise about `some` of them at equal distances.
+/// All cases if [`is_soak`], otherwise about `some` of them, evenly spaced.
 pub fn sample<T>(cases: impl IntoIterator<Item = T>, some: usize) -> Vec<T> {
     let cases = Vec::from_iter(cases);
     // With an even step, cases that come in fours would always have the same variant.

@@ -1,15 +1,15 @@
-/* Preloaded into a daemon: counts what it does to files below one folder, lets one such operation fail, and writes each
- * one that was done to a trace, from which the test makes what a loss of power leaves.
+/* Preloaded into a daemon. Counts its file operations below one directory, injects a fault into one of them, and traces
+ * the completed ones. The test replays the trace to simulate a power failure.
  *
  * KHDISK_FOLDER  the folder, absolute
- * KHDISK_TRACE   the trace, appended to; what is in it is in the order in which it was done
+ * KHDISK_TRACE   the trace file, to which operations are appended in execution order
  * KHDISK_COUNT   a file of three 64-bit numbers that all processes share: operations so far, operations of the kind, and
  *                how many milliseconds longer each sync takes
  * KHDISK_KIND    "none"; "io": any operation fails with EIO; "full": what needs space fails with ENOSPC; "half": a write
  *                does half of its work, then fails with EIO; "kill": the process is killed before any operation
  * KHDISK_AT      which operation of the kind fails, from 0 on
  *
- * A record of the trace is struct record, then `first` and `second` bytes. Reads are not looked at. */
+ * A record of the trace is struct record, then `first` and `second` bytes. Reads are not traced. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -64,7 +64,7 @@ static int below(const char *path) {
     return strncmp(path, folder, folder_length) == 0 && (path[folder_length] == '/' || path[folder_length] == 0);
 }
 
-/* Whether the descriptor is of a file or folder below the folder; its inode. */
+/* Whether the descriptor refers to something below the watched directory. Stores its inode in `file`. */
 static int watched(int fd, uint64_t *file) {
     char link[64], path[PATH_MAX];
     struct stat stat;
@@ -153,7 +153,7 @@ static int sync_file(int fd, int (*next)(int)) {
         return next(fd);
     usleep(((volatile uint64_t *)counters)[2] * 1000);
     enter();
-    /* What a failed sync was to write is lost, and the next one knows nothing of it. */
+    /* A failed sync loses its dirty data, and the next sync does not report the loss. */
     int failed = fails(0, 0), result = failed ? -1 : next(fd);
     note('s', failed, file, 0, NULL, 0, NULL, 0);
     leave();
@@ -226,7 +226,7 @@ int mkdir(const char *path, mode_t mode) {
     return result;
 }
 
-/* A new name for a file; with `from`, that one goes. */
+/* Runs and traces a rename, link or unlink. */
 static int name_file(char operation, const char *from, const char *to, int takes_space, int (*next)(void *), void *call) {
     if (trace < 0 || !(below(from) || below(to)))
         return next(call);

@@ -38,7 +38,6 @@ fn io_done(result: std::io::Result<()>) -> Done {
     result.map(|()| Answer::Done).map_err(io_errno)
 }
 
-/// Carries out a request.
 pub(crate) fn perform(state: &mut State, ask: Ask) -> Done {
     match ask {
         Ask::Become { .. }
@@ -100,7 +99,7 @@ pub(crate) fn perform(state: &mut State, ask: Ask) -> Done {
     }
 }
 
-/// Carries out the requests that change the process itself, or something outside the mount.
+/// Handles the requests that change the process itself, or something outside the mount.
 fn become_other(ask: Ask) -> Done {
     match ask {
         Ask::Become { uid, gid, groups } => {
@@ -137,7 +136,7 @@ fn become_other(ask: Ask) -> Done {
     }
 }
 
-/// Carries out the requests that need only a path and change nothing.
+/// Handles the requests that need only a path and change nothing.
 fn look(ask: Ask) -> Done {
     match ask {
         Ask::Slurp(path) => std::fs::read(path).map(Answer::Bytes).map_err(io_errno),
@@ -243,7 +242,7 @@ fn entries(dir: impl AsFd, size: usize) -> Result<Vec<DirEntry>, Errno> {
     Ok(found)
 }
 
-/// Carries out the requests that need a descriptor and change nothing.
+/// Handles the requests that need a descriptor and change nothing.
 fn read(state: &mut State, ask: Ask) -> Done {
     match ask {
         Ask::Open { dir, path, flags } => {
@@ -320,7 +319,7 @@ fn read(state: &mut State, ask: Ask) -> Done {
     }
 }
 
-/// Carries out the requests that would change something in the mount.
+/// Handles the requests that would change something in the mount.
 fn mutate(state: &mut State, ask: Ask) -> Done {
     let mode = Mode::from_bits_retain;
     match ask {
@@ -366,7 +365,7 @@ fn mutate(state: &mut State, ask: Ask) -> Done {
     }
 }
 
-/// Carries out the requests that pass descriptors between processes, and those for inotify.
+/// Handles the requests that pass descriptors between processes, and those for inotify.
 fn exchange(state: &mut State, ask: Ask) -> Done {
     match ask {
         Ask::Listen(path) => {

@@ -73,8 +73,7 @@ pub(crate) fn forked(work: impl FnOnce() -> Answer) -> Result<Answer, Errno> {
     if pid == 0 {
         let answer = serde_json::to_vec(&work()).expect("an answer is plain data");
         let written = writer.write_all(&answer);
-        // SAFETY: this ends the child at once. So the child flushes and drops nothing that belongs
-        // to the parent.
+        // SAFETY: `_exit` runs no cleanup, so the child flushes and drops nothing of the parent's.
         unsafe { libc::_exit(i32::from(written.is_err())) };
     }
     drop(writer);

@@ -69,7 +69,7 @@ impl<'a> Cycle<'a> {
         Ok(())
     }
 
-    /// The present task of the reader, as a number from the board.
+    /// The reader's current task, as encoded by [`who`].
     fn who(&self) -> u64 {
         match self.spec.sights.len() {
             1 => who(0, Some(0)),

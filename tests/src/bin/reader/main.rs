@@ -3,7 +3,7 @@
 //! Its one argument is a [`ReaderSpec`] in JSON. It prints `ready`, and at the end a [`Report`] in
 //! JSON.
 //!
-//! Invariant: it stops at the first thing that is wrong, and exits with 1.
+//! Invariant: it stops at the first violation, and exits with 1.
 
 mod cycle;
 
