@@ -14,7 +14,7 @@ use crate::{Ground, wait};
 #[derive(Debug)]
 pub struct Browser {
     process: Child,
-    answers: BufReader<ChildStdout>,
+    responses: BufReader<ChildStdout>,
     session: Option<String>,
     calls: u64,
 }
@@ -40,8 +40,8 @@ impl Browser {
         command.arg(format!("--user-data-dir={}", profile.display())).env("HOME", &profile);
         die_with_parent(command.stdin(Stdio::piped()).stdout(Stdio::piped()), libc::SIGKILL);
         let mut process = command.spawn().expect("a shell");
-        let answers = BufReader::new(process.stdout.take().expect("it is piped"));
-        let mut browser = Self { process, answers, session: None, calls: 0 };
+        let responses = BufReader::new(process.stdout.take().expect("it is piped"));
+        let mut browser = Self { process, responses, session: None, calls: 0 };
         let tab = browser.call("Target.createTarget", &json!({"url": "about:blank"}));
         let attached = browser
             .call("Target.attachToTarget", &json!({"targetId": tab["targetId"], "flatten": true}));
@@ -62,11 +62,11 @@ impl Browser {
             .expect("Chromium runs");
         loop {
             let mut message = Vec::new();
-            self.answers.read_until(0, &mut message).expect("Chromium runs");
+            self.responses.read_until(0, &mut message).expect("Chromium runs");
             message.pop().expect("Chromium has ended; is it installed?");
-            let mut answer: Value = serde_json::from_slice(&message).expect("it speaks JSON");
-            if answer["id"] == self.calls {
-                return answer["result"].take();
+            let mut response: Value = serde_json::from_slice(&message).expect("it speaks JSON");
+            if response["id"] == self.calls {
+                return response["result"].take();
             }
         }
     }
@@ -77,7 +77,7 @@ impl Browser {
     }
 
     /// Evaluates a JavaScript expression in the page.
-    pub fn value(&mut self, script: &str) -> Value {
+    pub fn evaluate(&mut self, script: &str) -> Value {
         let params = json!({"expression": script, "returnByValue": true, "awaitPromise": true});
         self.call("Runtime.evaluate", &params)["result"]["value"].take()
     }
@@ -85,10 +85,10 @@ impl Browser {
     /// Waits until the visible text contains `wanted`, and returns the whole text. Line breaks
     /// count as spaces.
     #[track_caller]
-    pub fn shows(&mut self, wanted: &str) -> String {
+    pub fn wait_for_text(&mut self, wanted: &str) -> String {
         wait::until(wanted, || {
             let text = self
-                .value(r"document.body.innerText.replace(/\s+/g, ' ')")
+                .evaluate(r"document.body.innerText.replace(/\s+/g, ' ')")
                 .as_str()
                 .unwrap_or_default()
                 .to_owned();
@@ -119,11 +119,11 @@ impl Browser {
     }
 
     /// Saves a PNG of the screen, or of the whole page.
-    pub fn photograph(&mut self, file: &Path, is_whole: bool) {
-        let taken =
-            self.call("Page.captureScreenshot", &json!({"captureBeyondViewport": is_whole}));
+    pub fn screenshot(&mut self, file: &Path, full_page: bool) {
+        let capture =
+            self.call("Page.captureScreenshot", &json!({"captureBeyondViewport": full_page}));
         let bytes = base64::engine::general_purpose::STANDARD
-            .decode(taken["data"].as_str().expect("a picture"));
+            .decode(capture["data"].as_str().expect("a picture"));
         std::fs::write(file, bytes.expect("it is Base64")).expect("the folder is there");
     }
 }
@@ -132,7 +132,7 @@ impl Drop for Browser {
     fn drop(&mut self) {
         // Chromium and all its children exit when the pipe closes.
         drop(self.process.stdin.take());
-        let _copied = std::io::copy(&mut self.answers, &mut std::io::sink());
+        let _copied = std::io::copy(&mut self.responses, &mut std::io::sink());
         let _status = self.process.wait();
     }
 }

@@ -20,7 +20,7 @@ pub struct TestCgroup {
 
 impl TestCgroup {
     /// Creates a new cgroup directly below the root of the cgroup v2 hierarchy.
-    pub fn fresh() -> Self {
+    pub fn create() -> Self {
         let root = cgroup_root();
         loop {
             let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -63,9 +63,9 @@ impl Drop for TestCgroup {
         let _ = fs::write(self.path.join("cgroup.kill"), "1");
         let removed = std::panic::catch_unwind(|| {
             // Container engines create the same path in each hierarchy of cgroup v1.
-            let older = mounts().into_iter().filter(|mount| mount.fs_type == "cgroup");
-            let twins = older.map(|mount| mount.at.join(self.below_root()));
-            for path in twins.chain([self.path.clone()]) {
+            let v1_mounts = mounts().into_iter().filter(|mount| mount.fs_type == "cgroup");
+            let v1_paths = v1_mounts.map(|mount| mount.at.join(self.below_root()));
+            for path in v1_paths.chain([self.path.clone()]) {
                 wait::until("the test's cgroups to be empty", || remove(&path));
             }
         });

@@ -18,12 +18,12 @@ use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::Ground;
 use crate::network::Network;
 pub(crate) use crate::network::free_address;
-use crate::operate::fill;
-use crate::tap::Tap;
+use crate::operate::create_secrets;
+use crate::relay::Relay;
 use crate::wait;
 
 /// The number in the folder name of the next manager that joins a cluster.
-static MANAGERS: AtomicU32 = AtomicU32::new(2);
+static NEXT_MANAGER: AtomicU32 = AtomicU32::new(2);
 
 /// One manager of a cluster, with functions that run the CLI against this manager. Each other
 /// manager of the cluster has a `Cluster` value of its own.
@@ -36,37 +36,37 @@ pub struct Cluster {
     data: PathBuf,
     args: Vec<String>,
     env: Vec<(String, String)>,
-    on: Vec<String>,
+    command_prefix: Vec<String>,
     days: i32,
     ground: Arc<Ground>,
 }
 
 /// Where and how a manager runs.
-struct ManagerPaths {
+struct Placement {
     /// The address that other managers and nodes use.
     address: SocketAddr,
     listen: SocketAddr,
-    /// The command prefix that runs the manager on its host ([`Network::on`]). Empty for this
+    /// The command prefix that runs the manager on its host ([`Network::command_prefix`]). Empty for this
     /// machine.
-    on: Vec<String>,
+    command_prefix: Vec<String>,
     env: Vec<(String, String)>,
 }
 
-impl ManagerPaths {
-    fn here(env: Vec<(String, String)>) -> Self {
+impl Placement {
+    fn local(env: Vec<(String, String)>) -> Self {
         let address = free_address();
-        Self { address, listen: address, on: Vec::new(), env }
+        Self { address, listen: address, command_prefix: Vec::new(), env }
     }
 
     /// A manager that nodes and other managers reach only through a relay.
-    fn behind(tap: &Tap) -> Self {
-        let here = Self::here(Vec::new());
-        tap.pass_to(here.listen);
-        Self { address: tap.address(), ..here }
+    fn behind(relay: &Relay) -> Self {
+        let local = Self::local(Vec::new());
+        relay.forward_to(local.listen);
+        Self { address: relay.address(), ..local }
     }
 }
 
-fn all_vote(managers: &[Cluster]) {
+fn wait_for_voters(managers: &[Cluster]) {
     wait::until("all managers to vote", || {
         let roles = managers[0].ok(["manager", "ls", "--format", "{{.Role}}"]);
         if roles == "Voter\n".repeat(managers.len()) { Ok(()) } else { Err(roles) }
@@ -93,14 +93,14 @@ impl Cluster {
     /// As [`Cluster::start_with`], with more environment variables.
     pub fn start_in(ground: Arc<Ground>, args: &[&str], env: Vec<(String, String)>) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        Self::found(ground, ManagerPaths::here(env), &args)
+        Self::bootstrap(ground, Placement::local(env), &args)
     }
 
-    fn found(ground: Arc<Ground>, place: ManagerPaths, args: &[String]) -> Self {
-        let ManagerPaths { address, listen, on, env } = place;
+    fn bootstrap(ground: Arc<Ground>, placement: Placement, args: &[String]) -> Self {
+        let Placement { address, listen, command_prefix, env } = placement;
         let socket = ground.folder().join("m.sock");
         let data = ground.folder().join("m");
-        let mut command = manager_command(&on, &data, (listen, address), &socket);
+        let mut command = manager_command(&command_prefix, &data, (listen, address), &socket);
         if !args.iter().any(|arg| arg == "--kubernetes") {
             command.arg("--init");
         }
@@ -108,7 +108,7 @@ impl Cluster {
         let mut manager = Daemon::start(&ground, "manager", command);
         manager.wait_for_word("ready");
         let args = args.to_vec();
-        Self { manager, address, listen, socket, data, args, env, on, days: 0, ground }
+        Self { manager, address, listen, socket, data, args, env, command_prefix, days: 0, ground }
     }
 
     /// Starts a cluster of this many managers, and waits until all of them are voters.
@@ -118,38 +118,42 @@ impl Cluster {
             let next = all[0].join();
             all.push(next);
         }
-        all_vote(&all);
+        wait_for_voters(&all);
         all
     }
 
     /// Starts a cluster with as many managers as there are clocks. The first manager runs on the
     /// first host of the network with the first clock, and so on. Waits until all managers vote.
-    pub fn on_network(ground: &Arc<Ground>, network: &Network, clocks: &[Clock]) -> Vec<Self> {
-        let place = |host: usize| ManagerPaths {
+    pub fn start_on_network(
+        ground: &Arc<Ground>,
+        network: &Network,
+        clocks: &[Clock],
+    ) -> Vec<Self> {
+        let placement = |host: usize| Placement {
             address: network.address(host),
             listen: network.address(host),
-            on: network.on(host),
+            command_prefix: network.command_prefix(host),
             env: clocks[host].environment(),
         };
-        let mut all = vec![Self::found(ground.clone(), place(0), &[])];
+        let mut all = vec![Self::bootstrap(ground.clone(), placement(0), &[])];
         for host in 1..clocks.len() {
-            let next = all[0].join_at(place(host));
+            let next = all[0].join_at(placement(host));
             all.push(next);
         }
-        all_vote(&all);
+        wait_for_voters(&all);
         all
     }
 
     /// Starts a cluster of this many managers with slow connections, and waits until all of them
     /// vote. Each message to another manager arrives after `delay`, and so does its answer.
-    pub fn far_apart(managers: usize, delay: Duration) -> Vec<Self> {
-        let first = ManagerPaths::behind(&Tap::far(delay));
-        let mut all = vec![Self::found(Arc::new(Ground::new()), first, &[])];
+    pub fn start_with_latency(managers: usize, delay: Duration) -> Vec<Self> {
+        let first = Placement::behind(&Relay::with_delay(delay));
+        let mut all = vec![Self::bootstrap(Arc::new(Ground::new()), first, &[])];
         while all.len() < managers {
-            let next = all[0].join_behind(&Tap::far(delay));
+            let next = all[0].join_behind(&Relay::with_delay(delay));
             all.push(next);
         }
-        all_vote(&all);
+        wait_for_voters(&all);
         all
     }
 
@@ -176,31 +180,34 @@ impl Cluster {
 
     /// Starts another manager that joins this manager's cluster, and waits until it is ready.
     pub fn join(&self) -> Self {
-        self.join_at(ManagerPaths { on: self.on.clone(), ..ManagerPaths::here(self.env.clone()) })
+        self.join_at(Placement {
+            command_prefix: self.command_prefix.clone(),
+            ..Placement::local(self.env.clone())
+        })
     }
 
     /// As [`Cluster::join`], but nodes and other managers reach the new manager only through a
     /// relay.
-    pub fn join_behind(&self, tap: &Tap) -> Self {
-        self.join_at(ManagerPaths::behind(tap))
+    pub fn join_behind(&self, relay: &Relay) -> Self {
+        self.join_at(Placement::behind(relay))
     }
 
-    fn join_at(&self, place: ManagerPaths) -> Self {
-        let number = MANAGERS.fetch_add(1, Ordering::Relaxed);
+    fn join_at(&self, placement: Placement) -> Self {
+        let number = NEXT_MANAGER.fetch_add(1, Ordering::Relaxed);
         let folder = self.ground.folder();
         let socket = folder.join(format!("m{number}.sock"));
         let data = folder.join(format!("m{number}"));
         let token = folder.join(format!("m{number}.token"));
         fs::write(&token, self.ok(["cluster", "join-token", "-q", "manager"])).expect("our folder");
-        let ManagerPaths { address, listen, on, env } = place;
-        let mut command = manager_command(&on, &data, (listen, address), &socket);
+        let Placement { address, listen, command_prefix, env } = placement;
+        let mut command = manager_command(&command_prefix, &data, (listen, address), &socket);
         command.args(["--join", &self.address.to_string(), "--token-file"]).arg(&token);
         command.args(&self.args).envs(env.iter().cloned());
         let mut manager = Daemon::start(&self.ground, "manager", command);
         manager.wait_for_word("ready");
         let args = self.args.clone();
         let ground = self.ground.clone();
-        Self { manager, address, listen, socket, data, args, env, on, days: 0, ground }
+        Self { manager, address, listen, socket, data, args, env, command_prefix, days: 0, ground }
     }
 
     /// The folder, cgroup and logs of this test.
@@ -257,13 +264,13 @@ impl Cluster {
 
     /// As [`Cluster::resume_locked`], with more arguments for this start only.
     pub fn resume_locked_with(&mut self, args: &[&str]) {
-        self.begin(args);
+        self.spawn(args);
         self.manager.wait_for_word("locked");
     }
 
     /// Starts a stopped manager that has to fail, and returns its log.
     pub fn fails_to_start(&mut self) -> String {
-        self.begin(&[]);
+        self.spawn(&[]);
         self.manager.wait();
         self.manager.log()
     }
@@ -275,13 +282,13 @@ impl Cluster {
 
     /// As [`Cluster::resume`], with more arguments for this start only.
     pub fn resume_with(&mut self, args: &[&str]) {
-        self.begin(args);
+        self.spawn(args);
         self.manager.wait_for_word("ready");
     }
 
-    fn begin(&mut self, args: &[&str]) {
+    fn spawn(&mut self, args: &[&str]) {
         let at = (self.listen, self.address);
-        let mut command = manager_command(&self.on, &self.data, at, &self.socket);
+        let mut command = manager_command(&self.command_prefix, &self.data, at, &self.socket);
         command.args(args).args(&self.args).envs(self.env.iter().cloned());
         move_clock(&mut command, self.days);
         self.manager = Daemon::start(&self.ground, "manager", command);
@@ -294,7 +301,7 @@ impl Cluster {
 
     /// Creates secrets with these names, all with the same value.
     pub fn fill(&self, names: impl IntoIterator<Item = String>, value: &[u8]) {
-        fill(&self.socket, names, value);
+        create_secrets(&self.socket, names, value);
     }
 
     /// A command that runs the CLI against this manager.
@@ -363,18 +370,18 @@ impl Cluster {
 /// pointless when all managers are being stopped.
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.manager.end_by(Signal::KILL, Duration::from_secs(5));
+        self.manager.stop_with(Signal::KILL, Duration::from_secs(5));
     }
 }
 
 /// `keyhole manager run`, which listens on `listen` and advertises `address`.
 fn manager_command(
-    on: &[String],
+    command_prefix: &[String],
     data: &Path,
     (listen, address): (SocketAddr, SocketAddr),
     socket: &Path,
 ) -> Command {
-    let mut command = command_on(on);
+    let mut command = command_on(command_prefix);
     command.args(["manager", "run", "--data-dir"]).arg(data);
     command.arg("--listen").arg(listen.to_string()).arg("--socket").arg(socket);
     if address != listen {

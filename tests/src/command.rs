@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::binary::keyhole_binary;
-use crate::daemon::code;
+use crate::daemon::exit_code;
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,10 +20,10 @@ pub fn plain_command() -> Command {
     command_on(&[])
 }
 
-/// As [`plain_command`], but runs `keyhole` on the host of this command prefix ([`Network::on`]).
+/// As [`plain_command`], but runs `keyhole` on the host of this command prefix ([`Network::command_prefix`]).
 /// With an empty prefix, `keyhole` runs on this machine.
-pub fn command_on(on: &[String]) -> Command {
-    let mut command = match on {
+pub fn command_on(command_prefix: &[String]) -> Command {
+    let mut command = match command_prefix {
         [] => Command::new(keyhole_binary()),
         [first, rest @ ..] => {
             let mut command = Command::new(first);
@@ -52,7 +52,7 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Ran {
     let output = child.wait_with_output().expect("our own child");
     feeder.join().expect("it does not panic");
     Ran {
-        code: code(output.status),
+        code: exit_code(output.status),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     }

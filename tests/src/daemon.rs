@@ -17,7 +17,7 @@ use crate::ground::Ground;
 use crate::wait;
 
 /// How long a test waits for a line in the daemon's output.
-const LIMIT: Duration = Duration::from_secs(20);
+const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running daemon. When this value is dropped, the daemon gets SIGTERM. If it does not exit
 /// within 5 seconds, it gets SIGKILL.
@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 pub struct Daemon {
     name: String,
     child: Child,
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
     lines: Receiver<String>,
     reader: JoinHandle<()>,
     log: PathBuf,
@@ -55,7 +55,7 @@ impl Daemon {
                 let _ = sender.send(line);
             }
         });
-        Self { name: name.to_owned(), child, ended: None, lines, reader, log }
+        Self { name: name.to_owned(), child, exit_status: None, lines, reader, log }
     }
 
     pub fn pid(&self) -> i32 {
@@ -70,10 +70,10 @@ impl Daemon {
     /// Waits for a line that contains this word. Lines that an earlier call has read do not count.
     /// Panics if the daemon exits first.
     pub fn wait_for_word(&mut self, word: &str) -> String {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + LINE_TIMEOUT;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.lines.recv_timeout(remaining) {
                 Ok(line) => {
                     let mut words = line.split(|c: char| !c.is_ascii_alphanumeric());
                     if words.any(|found| found.eq_ignore_ascii_case(word)) {
@@ -81,7 +81,11 @@ impl Daemon {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    panic!("{} did not say {word:?} in {LIMIT:?}:\n{}", self.name, self.log())
+                    panic!(
+                        "{} did not say {word:?} in {LINE_TIMEOUT:?}:\n{}",
+                        self.name,
+                        self.log()
+                    )
                 }
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = self.wait();
@@ -93,12 +97,12 @@ impl Daemon {
 
     /// Waits until the daemon logs that it is ready. If the daemon exits before that, the error is
     /// its last line.
-    pub fn ready(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + LIMIT;
+    pub fn wait_until_ready(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + LINE_TIMEOUT;
         let mut last = String::new();
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.lines.recv_timeout(remaining) {
                 Ok(line) if line.contains(": ready ") => return Ok(()),
                 Ok(line) => last = line,
                 Err(RecvTimeoutError::Timeout) => {
@@ -116,7 +120,7 @@ impl Daemon {
     pub fn wait(&mut self) -> ExitStatus {
         let name = self.name.clone();
         let status = wait::until(&format!("{name} to end"), || {
-            self.ended().ok_or_else(|| "it runs".to_owned())
+            self.exit_status().ok_or_else(|| "it runs".to_owned())
         });
         // The daemon's last lines may still be in the pipe. Wait at most one second for them,
         // because a child that the daemon left behind may keep the pipe open.
@@ -128,16 +132,16 @@ impl Daemon {
     }
 
     /// The exit status, if the daemon has exited.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait().expect("our own child");
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        if self.exit_status.is_none() {
+            self.exit_status = self.child.try_wait().expect("our own child");
         }
-        self.ended
+        self.exit_status
     }
 
     /// Sends a signal, unless the daemon has exited.
     pub fn signal(&mut self, signal: Signal) {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             let pid = Pid::from_child(&self.child);
             kill_process(pid, signal).expect("our own child can be signalled");
         }
@@ -156,28 +160,28 @@ impl Daemon {
     }
 
     /// Sends SIGTERM, then SIGKILL if needed, and never panics. Returns whether SIGTERM was enough.
-    pub(crate) fn end(&mut self, limit: Duration) -> bool {
-        if self.end_by(Signal::TERM, limit) {
+    pub(crate) fn shut_down(&mut self, timeout: Duration) -> bool {
+        if self.stop_with(Signal::TERM, timeout) {
             return true;
         }
-        eprintln!("{} did not end in {limit:?} after SIGTERM", self.name);
-        self.end_by(Signal::KILL, limit);
+        eprintln!("{} did not end in {timeout:?} after SIGTERM", self.name);
+        self.stop_with(Signal::KILL, timeout);
         false
     }
 
     /// Sends a signal unless the daemon has exited, and never panics. Returns whether the daemon
     /// exited within the limit.
-    pub(crate) fn end_by(&mut self, signal: Signal, limit: Duration) -> bool {
+    pub(crate) fn stop_with(&mut self, signal: Signal, timeout: Duration) -> bool {
         let pid = Pid::from_child(&self.child);
-        let mut has_ended =
-            || self.ended.is_some() || matches!(self.child.try_wait(), Ok(Some(_)) | Err(_));
-        if has_ended() {
+        let mut has_exited =
+            || self.exit_status.is_some() || matches!(self.child.try_wait(), Ok(Some(_)) | Err(_));
+        if has_exited() {
             return true;
         }
         let _ = kill_process(pid, signal);
         let start = Instant::now();
-        while start.elapsed() < limit {
-            if has_ended() {
+        while start.elapsed() < timeout {
+            if has_exited() {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -195,23 +199,23 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        self.end(Duration::from_secs(5));
+        self.shut_down(Duration::from_secs(5));
     }
 }
 
 /// Makes the kernel send `signal` to the new process when the thread that started it exits, so that
 /// no process is left when a test is killed.
 pub fn die_with_parent(command: &mut Command, signal: i32) {
-    let set = move || {
+    let set_death_signal = move || {
         rustix::process::set_parent_process_death_signal(Signal::from_named_raw(signal))?;
         Ok(())
     };
     // SAFETY: this runs after the fork of a process with threads. Until exec, only calls like this
     // single system call are allowed.
-    unsafe { command.pre_exec(set) };
+    unsafe { command.pre_exec(set_death_signal) };
 }
 
 /// The exit code, or 128 + the signal number, as in a shell.
-pub(crate) fn code(status: ExitStatus) -> i32 {
+pub(crate) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }

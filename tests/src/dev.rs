@@ -23,7 +23,7 @@ pub fn dev_command(args: &[&str]) -> Command {
 
 /// What one `keyhole dev` uses on this machine: folder, cgroup, mount and processes.
 #[derive(Debug, Clone)]
-pub struct Traces {
+pub struct Resources {
     pub folder: PathBuf,
     pub cgroup: PathBuf,
     /// The mount point where the tasks of this `keyhole dev` find their secrets.
@@ -38,10 +38,10 @@ fn inode(path: &Path) -> Option<u64> {
     fs::symlink_metadata(path).ok().map(|found| found.ino())
 }
 
-impl Traces {
+impl Resources {
     /// Finds what the `keyhole dev` with this control socket and mount uses. The processes are
     /// those that run now.
-    pub fn of(node_socket: &Path, mount: &Path) -> Self {
+    pub fn find(node_socket: &Path, mount: &Path) -> Self {
         let folder = node_socket.parent().expect("it is in the dev's folder").to_owned();
         let number = folder.file_name().expect("it has a name").to_string_lossy();
         let cgroup = cgroup_root().join(format!("keyhole-dev-{number}"));
@@ -52,13 +52,13 @@ impl Traces {
 
     /// Sets the inodes that folder and cgroup had while the `keyhole dev` ran. A test needs this if
     /// the `keyhole dev` may have exited already.
-    pub fn had(mut self, folder: u64, cgroup: u64) -> Self {
+    pub fn with_inodes(mut self, folder: u64, cgroup: u64) -> Self {
         self.inodes = [Some(folder), Some(cgroup)];
         self
     }
 
     /// Describes everything that still exists. Empty if nothing is left.
-    pub fn left(&self) -> Vec<String> {
+    pub fn leftovers(&self) -> Vec<String> {
         let mut left = Vec::new();
         for (path, known) in [&self.folder, &self.cgroup].into_iter().zip(self.inodes) {
             if inode(path).is_some_and(|now| Some(now) == known) {
@@ -67,25 +67,26 @@ impl Traces {
         }
         // If the folder is gone or was replaced, a mount below its path belongs to a later `keyhole
         // dev`.
-        let other = self.mount.starts_with(&self.folder) && inode(&self.folder) != self.inodes[0];
-        if !other && mounts().iter().any(|mount| mount.at == self.mount) {
+        let is_reused =
+            self.mount.starts_with(&self.folder) && inode(&self.folder) != self.inodes[0];
+        if !is_reused && mounts().iter().any(|mount| mount.at == self.mount) {
             left.push(format!("a mount at {}", self.mount.display()));
         }
-        left.extend(self.alive().iter().map(|pid| format!("process {pid}")));
+        left.extend(self.live_pids().iter().map(|pid| format!("process {pid}")));
         left
     }
 
     /// Waits until nothing is left.
     #[track_caller]
-    pub fn gone(&self) {
-        wait::until("nothing to be left", || match self.left() {
+    pub fn wait_until_gone(&self) {
+        wait::until("nothing to be left", || match self.leftovers() {
             left if left.is_empty() => Ok(()),
             left => Err(left.join(", ")),
         });
     }
 
     /// The pids of those processes of the `keyhole dev` that are still alive.
-    pub fn alive(&self) -> Vec<i32> {
+    pub fn live_pids(&self) -> Vec<i32> {
         self.pids.iter().copied().filter(|pid| self.is_alive(*pid)).collect()
     }
 
@@ -98,16 +99,16 @@ impl Traces {
         !zombie && table.contains(&format!("0::/{name}/"))
     }
 
-    /// The pid of the process whose command line contains `words`.
+    /// The pid of the process whose command line contains `args`.
     #[track_caller]
-    pub fn process(&self, words: &str) -> i32 {
+    pub fn find_process(&self, args: &str) -> i32 {
         for &pid in &self.pids {
             let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            if String::from_utf8_lossy(&line).replace('\0', " ").contains(words) {
+            if String::from_utf8_lossy(&line).replace('\0', " ").contains(args) {
                 return pid;
             }
         }
-        panic!("no {words:?} in {:?}", self.pids)
+        panic!("no {args:?} in {:?}", self.pids)
     }
 
     /// Sends SIGKILL to all processes of the `keyhole dev`, one right after the other.
@@ -144,15 +145,15 @@ pub struct Dev {
 impl Dev {
     /// Starts `keyhole dev` with more arguments, and waits until it prints its `export` line.
     pub fn start(ground: &Ground, args: &[&str]) -> Self {
-        Self::start_by(ground, dev_command(args))
+        Self::start_with_command(ground, dev_command(args))
     }
 
     /// As [`Dev::start`], with a command that the test has prepared.
-    pub fn start_by(ground: &Ground, command: Command) -> Self {
+    pub fn start_with_command(ground: &Ground, command: Command) -> Self {
         let mut daemon = Daemon::start(ground, "dev", command);
         let line = daemon.wait_for_word("export");
-        let words = line.split_whitespace().filter_map(|word| word.split_once('='));
-        let environment = words.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let args = line.split_whitespace().filter_map(|word| word.split_once('='));
+        let environment = args.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         Self { daemon, environment }
     }
 
@@ -167,8 +168,8 @@ impl Dev {
     }
 
     /// What this `keyhole dev` uses on the machine now.
-    pub fn traces(&self) -> Traces {
-        Traces::of(&self.value("KEYHOLE_NODE_SOCKET"), &self.mount())
+    pub fn resources(&self) -> Resources {
+        Resources::find(&self.value("KEYHOLE_NODE_SOCKET"), &self.mount())
     }
 
     /// Runs the CLI with the environment variables that `keyhole dev` printed.

@@ -52,7 +52,7 @@ pub struct Fault {
 
 /// What a power failure leaves of the changes that were not synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Left {
+pub enum Survivors {
     /// No bytes and no names.
     Nothing,
     /// All names, but no bytes. Some file systems write names first.
@@ -64,7 +64,7 @@ pub enum Left {
     AllButATornEnd,
 }
 
-impl Left {
+impl Survivors {
     pub const ALL: [Self; 4] =
         [Self::Nothing, Self::Names, Self::TheLastName, Self::AllButATornEnd];
 }
@@ -139,7 +139,7 @@ impl WatchedFolder {
     }
 
     /// The number of operations so far that the fault's kind applies to.
-    pub fn operations_of_the_kind(&self) -> u64 {
+    pub fn matching_operations(&self) -> u64 {
         self.counter(1)
     }
 
@@ -171,7 +171,7 @@ impl WatchedFolder {
 /// One operation of a trace.
 #[derive(Debug, Clone)]
 pub struct Operation {
-    letter: char,
+    opcode: char,
     failed: bool,
     inode: u64,
     at: u64,
@@ -187,7 +187,7 @@ impl Operation {
         let (second, tail) = tail.split_at(number(32) as usize);
         *rest = tail;
         Some(Self {
-            letter: char::from(head[0]),
+            opcode: char::from(head[0]),
             failed: head[4] != 0,
             inode: number(8),
             at: number(16),
@@ -238,23 +238,23 @@ struct FileState {
 /// Maps each path to a file number, or to `None` for a folder.
 type Names = BTreeMap<PathBuf, Option<usize>>;
 
-/// A change of directory entries: `gone` disappears and `came` appears.
+/// A change of directory entries: `removed` disappears and `added` appears.
 #[derive(Debug)]
 struct NameChange {
-    gone: Option<PathBuf>,
-    came: Option<(PathBuf, Option<usize>)>,
+    removed: Option<PathBuf>,
+    added: Option<(PathBuf, Option<usize>)>,
 }
 
 impl NameChange {
     fn apply(&self, names: &mut Names) {
-        if let Some(gone) = &self.gone {
-            names.remove(gone);
+        if let Some(removed) = &self.removed {
+            names.remove(removed);
         }
-        names.extend(self.came.clone());
+        names.extend(self.added.clone());
     }
 
     fn is_in(&self, folder: &Path) -> bool {
-        let path = self.gone.as_ref().or(self.came.as_ref().map(|(path, _)| path));
+        let path = self.removed.as_ref().or(self.added.as_ref().map(|(path, _)| path));
         path.is_some_and(|path| path.parent() == Some(folder))
     }
 }
@@ -278,19 +278,19 @@ impl Disk {
     pub fn after(operations: &[Operation]) -> Self {
         let mut disk = Self::default();
         for operation in operations {
-            disk.take(operation);
+            disk.apply(operation);
         }
         disk
     }
 
     /// The disk after these operations. Before them, the disk has this folder as it is now,
     /// completely synced.
-    pub fn of(folder: &Path, operations: &[Operation]) -> Self {
+    pub fn from_existing(folder: &Path, operations: &[Operation]) -> Self {
         let mut disk = Self::default();
         disk.load(folder);
         disk.synced_names = disk.names.clone();
         for operation in operations {
-            disk.take(operation);
+            disk.apply(operation);
         }
         disk
     }
@@ -317,10 +317,10 @@ impl Disk {
         self.files.len() - 1
     }
 
-    fn take(&mut self, operation: &Operation) {
+    fn apply(&mut self, operation: &Operation) {
         self.last_written = None;
         let (from, to) = operation.paths();
-        match operation.letter {
+        match operation.opcode {
             'c' => {
                 let file = self.new_file(operation.inode);
                 self.rename(None, Some((from, Some(file))));
@@ -347,8 +347,8 @@ impl Disk {
         }
     }
 
-    fn rename(&mut self, gone: Option<PathBuf>, came: Option<(PathBuf, Option<usize>)>) {
-        let change = NameChange { gone, came };
+    fn rename(&mut self, removed: Option<PathBuf>, added: Option<(PathBuf, Option<usize>)>) {
+        let change = NameChange { removed, added };
         change.apply(&mut self.names);
         self.last_name = Some(change);
     }
@@ -381,35 +381,35 @@ impl Disk {
     }
 
     /// Creates the folder `to` with everything that a power failure leaves of `folder`.
-    pub fn lose_power(&self, folder: &Path, to: &Path, left: Left) {
-        let mut names = match left {
-            Left::Nothing | Left::TheLastName => self.synced_names.clone(),
-            Left::Names | Left::AllButATornEnd => self.names.clone(),
+    pub fn lose_power(&self, folder: &Path, to: &Path, survivors: Survivors) {
+        let mut names = match survivors {
+            Survivors::Nothing | Survivors::TheLastName => self.synced_names.clone(),
+            Survivors::Names | Survivors::AllButATornEnd => self.names.clone(),
         };
-        if let (Left::TheLastName, Some(last)) = (left, &self.last_name) {
+        if let (Survivors::TheLastName, Some(last)) = (survivors, &self.last_name) {
             last.apply(&mut names);
         }
         create_private_dir(to);
         for (path, file) in &names {
             let Ok(name) = path.strip_prefix(folder) else { continue };
-            let is_held = name.ancestors().skip(1).all(|above| {
-                above.as_os_str().is_empty() || names.contains_key(&folder.join(above))
+            let has_parents = name.ancestors().skip(1).all(|ancestor| {
+                ancestor.as_os_str().is_empty() || names.contains_key(&folder.join(ancestor))
             });
-            if name.as_os_str().is_empty() || !is_held {
+            if name.as_os_str().is_empty() || !has_parents {
                 continue;
             }
             match file {
                 None => create_private_dir(&to.join(name)),
-                Some(file) => write_private_file(&to.join(name), &self.bytes(*file, left))
+                Some(file) => write_private_file(&to.join(name), &self.bytes(*file, survivors))
                     .unwrap_or_else(|error| panic!("{}: {error}", path.display())),
             }
         }
     }
 
-    fn bytes(&self, file: usize, left: Left) -> Vec<u8> {
+    fn bytes(&self, file: usize, survivors: Survivors) -> Vec<u8> {
         let FileState { synced, unsynced } = &self.files[file];
         let mut bytes = synced.clone();
-        if left == Left::AllButATornEnd {
+        if survivors == Survivors::AllButATornEnd {
             let mut changes = unsynced.clone();
             if self.last_written == Some(file)
                 && let Some(Change::Write(at, data)) = changes.last_mut()

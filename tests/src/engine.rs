@@ -63,7 +63,7 @@ impl Docker {
         let folder = ground.folder().join("docker");
         fs::create_dir(&folder).expect("the ground is ours");
         fs::write(folder.join("daemon.json"), "{}").expect("the ground is ours");
-        let daemon = Daemon::start(ground, "dockerd", command(ground, &folder));
+        let daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &folder));
         let engine = Self { daemon, folder };
         engine.wait();
         engine.image("bb", &[], &[]);
@@ -85,7 +85,7 @@ impl Docker {
         for file in ["pid", "x/containerd/containerd.pid"] {
             let _ = fs::remove_file(self.folder.join(file));
         }
-        self.daemon = Daemon::start(ground, "dockerd", command(ground, &self.folder));
+        self.daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &self.folder));
         self.wait();
     }
 
@@ -230,7 +230,7 @@ fn cgroup_parent(ground: &Ground, engine: &str) -> String {
     format!("--cgroup-parent=/{}/{engine}", ground.cgroup().below_root().display())
 }
 
-fn command(ground: &Ground, folder: &Path) -> Command {
+fn dockerd_command(ground: &Ground, folder: &Path) -> Command {
     // Without forwarding, each `docker run` prints a warning. A Swarm also makes a bridge.
     let network =
         r#"ip link set lo up && echo 1 > /proc/sys/net/ipv4/ip_forward && exec dockerd "$@""#;

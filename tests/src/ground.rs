@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::cgroup::TestCgroup;
 use crate::mounts;
 
-pub(crate) const EXCHANGE: &str = "x";
+pub(crate) const SOCKET_DIR: &str = "x";
 
 /// A small file system in memory (tmpfs), which is mounted at one folder.
 #[derive(Debug)]
@@ -62,11 +62,11 @@ impl Ground {
         )
         .expect("it is ours");
         // A folder where probes of any user can create sockets.
-        let exchange = folder.path().join(EXCHANGE);
+        let exchange = folder.path().join(SOCKET_DIR);
         std::fs::create_dir(&exchange).expect("it is ours");
         std::fs::set_permissions(exchange, std::os::unix::fs::PermissionsExt::from_mode(0o777))
             .expect("it is ours");
-        Self { logs: Mutex::default(), cgroup: TestCgroup::fresh(), folder }
+        Self { logs: Mutex::default(), cgroup: TestCgroup::create(), folder }
     }
 
     pub fn folder(&self) -> &Path {

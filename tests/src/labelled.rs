@@ -22,10 +22,10 @@ pub struct Label {
 /// value may have about 12,000 bytes, which are three pages. The other values have at most about
 /// 600 bytes.
 pub fn value(label: Label) -> Vec<u8> {
-    let spread = mix(label, 1);
-    let most = if label.sequence.is_multiple_of(8) { 12_000 } else { 600 };
-    let length = HEADER + TRAILER + 1 + (spread % most) as usize;
-    let mut bytes = vec![(spread >> 32) as u8; length];
+    let hash = mix(label, 1);
+    let max_padding = if label.sequence.is_multiple_of(8) { 12_000 } else { 600 };
+    let length = HEADER + TRAILER + 1 + (hash % max_padding) as usize;
+    let mut bytes = vec![(hash >> 32) as u8; length];
     bytes[..4].copy_from_slice(b"KHL1");
     bytes[4..8].copy_from_slice(&label.secret.to_le_bytes());
     bytes[8..16].copy_from_slice(&label.sequence.to_le_bytes());
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_value_of_one_label_passes() {
+    fn truncated_mixed_and_corrupt_values_are_rejected() {
         let label = Label { secret: 3, sequence: 70 };
         let whole = value(label);
         assert_eq!(read(&whole), Ok(label));

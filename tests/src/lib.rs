@@ -14,14 +14,13 @@
 //! `#[ignore = "needs root"]`, and `scripts/test` runs them, after it has built the `keyhole` binary.
 //! The environment variable `KEYHOLE_BIN` can name another file.
 
-pub mod ask;
 mod binary;
-pub mod board;
 pub mod browser;
 mod cgroup;
 mod clock;
 mod cluster;
 mod command;
+pub mod counters;
 mod daemon;
 pub mod dev;
 pub mod disk;
@@ -39,18 +38,19 @@ mod node;
 pub mod operate;
 mod probe;
 mod probe_calls;
+pub mod probe_protocol;
 pub mod reader;
+mod relay;
 pub mod scan;
 mod soak;
 pub mod systemd;
-mod tap;
 pub mod transcript;
 mod views;
 pub mod wait;
 
-pub use ask::*;
 pub use binary::{
-    bench_binary, keeper_binary, keyhole_binary, node_files_binary, probe_binary, reader_binary,
+    bench_binary, keyhole_binary, node_files_binary, probe_binary, reader_binary,
+    scan_target_binary,
 };
 pub use cgroup::{TestCgroup, cgroup_root};
 pub use clock::{Clock, move_clock};
@@ -59,10 +59,11 @@ pub use command::{Ran, command_on, plain_command, run};
 pub use daemon::{Daemon, die_with_parent};
 pub use ground::{Ground, SmallDisk};
 pub use machine::Machine;
-pub use mounts::{MountFact, mounts};
+pub use mounts::{MountInfo, mounts};
 pub use network::free_address;
 pub use node::{Node, NodeOptions};
 pub use probe::{Fd, Probe, RunFailed};
+pub use probe_protocol::*;
+pub use relay::Relay;
 pub use soak::is_soak;
-pub use tap::Tap;
 pub use views::{in_both_views, in_task_directories, own_directories};

@@ -116,7 +116,7 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
         deepest: 0,
         stuck: Vec::new(),
     };
-    if search.from(&Model::default(), 0) {
+    if search.linearize(&Model::default(), 0) {
         Ok(())
     } else {
         Err(format!(
@@ -138,16 +138,16 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn from(&mut self, model: &Model, depth: usize) -> bool {
-        let open = || self.history.iter().zip(&self.done).filter(|(_, done)| !**done);
-        let first_answer = open().filter_map(|(op, _)| Some(op.answered?.0)).min();
+    fn linearize(&mut self, model: &Model, depth: usize) -> bool {
+        let pending = || self.history.iter().zip(&self.done).filter(|(_, done)| !**done);
+        let first_answer = pending().filter_map(|(op, _)| Some(op.answered?.0)).min();
         let Some(first_answer) = first_answer else {
             // Only operations without an answer are left, and they need not have happened.
             return true;
         };
         if depth >= self.deepest {
             self.deepest = depth;
-            let next = open().filter(|(op, _)| op.called <= first_answer);
+            let next = pending().filter(|(op, _)| op.called <= first_answer);
             self.stuck = next.map(|(op, _)| *op).collect();
         }
         for at in 0..self.history.len() {
@@ -160,7 +160,8 @@ impl Search<'_> {
                 continue;
             }
             self.done[at] = true;
-            if self.seen.insert((self.done.clone(), after.clone())) && self.from(&after, depth + 1)
+            if self.seen.insert((self.done.clone(), after.clone()))
+                && self.linearize(&after, depth + 1)
             {
                 return true;
             }
@@ -178,7 +179,7 @@ mod tests {
         Operation { called, answered: Some((answered, output)), input }
     }
 
-    fn lost(called: u64, input: Input) -> Operation {
+    fn unanswered(called: u64, input: Input) -> Operation {
         Operation { called, answered: None, input }
     }
 
@@ -186,7 +187,7 @@ mod tests {
     use Output::{Changed, Exists, Granted, Missing, NothingBefore, Seen, Version};
 
     #[test]
-    fn what_happened_in_order_is_fine() {
+    fn sequential_history_is_linearizable() {
         check(&[
             op(0, 1, Read, Missing),
             op(2, 3, Create, Version(1)),
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_a_lost_change_and_a_change_done_twice_are_found() {
+    fn detects_stale_reads_and_lost_or_duplicate_writes() {
         let created = op(0, 1, Create, Version(1));
         let stale = [created, op(2, 3, Rotate, Version(2)), op(4, 5, Read, Seen(1, 1))];
         let lost_change = [created, op(2, 3, Rotate, Version(2)), op(4, 5, Rotate, Version(2))];
@@ -230,17 +231,22 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_answered_may_have_happened_late_or_never() {
+    fn unanswered_operation_may_apply_late_or_never() {
         let created = op(0, 1, Create, Version(1));
-        check(&[created, lost(2, Rotate), op(3, 4, Read, Seen(1, 1))]).unwrap();
-        check(&[created, lost(2, Rotate), op(3, 4, Read, Seen(1, 1)), op(5, 6, Read, Seen(2, 2))])
-            .unwrap();
-        let not_yet = [created, op(2, 3, Read, Seen(2, 2)), lost(4, Rotate)];
+        check(&[created, unanswered(2, Rotate), op(3, 4, Read, Seen(1, 1))]).unwrap();
+        check(&[
+            created,
+            unanswered(2, Rotate),
+            op(3, 4, Read, Seen(1, 1)),
+            op(5, 6, Read, Seen(2, 2)),
+        ])
+        .unwrap();
+        let not_yet = [created, op(2, 3, Read, Seen(2, 2)), unanswered(4, Rotate)];
         assert!(check(&not_yet).is_err(), "it was not asked for yet");
     }
 
     #[test]
-    fn old_versions_are_dropped_as_the_rules_say() {
+    fn model_prunes_old_versions() {
         let mut history = vec![op(0, 1, Create, Version(1))];
         for version in 2..=13 {
             let at = version * 2;
@@ -255,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_grant_a_lost_one_and_one_made_twice_are_found() {
+    fn detects_stale_lost_and_duplicate_grants() {
         let created = op(0, 1, Create, Version(1));
         let granted = op(2, 3, Grant, Changed);
         check(&[
@@ -285,7 +291,7 @@ mod tests {
             op(5, 6, ReadGrant, Granted(false)),
         ];
         let of_nothing = [op(0, 1, Grant, Changed), op(2, 3, Read, Missing)];
-        let none_asked = [created, op(2, 3, ReadGrant, Granted(true)), lost(4, Grant)];
+        let none_asked = [created, op(2, 3, ReadGrant, Granted(true)), unanswered(4, Grant)];
         for bad in
             [&stale[..], &after_the_end, &lost_change, &twice, &back, &of_nothing, &none_asked]
         {

@@ -76,7 +76,7 @@ impl Machine {
 
     /// Waits until the condition is true.
     #[track_caller]
-    pub fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) {
-        wait::until(what, || if is_so() { Ok(()) } else { Err("it is not so".to_owned()) });
+    pub fn until(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        wait::until(what, || if condition() { Ok(()) } else { Err("it is not so".to_owned()) });
     }
 }

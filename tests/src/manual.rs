@@ -30,15 +30,15 @@ impl Machines {
     pub fn run(&mut self, host: &str, command: &str) -> Ran {
         let scp = Regex::new(r"^scp (.*) (\S+):(\S+)$").expect("it is one");
         let command = scp.replace(command, "cat $1 | ssh $2 'umask 077; cat > $3'");
-        if let Some((here, there)) = command.split_once(" | ssh ") {
-            let (other, there) = there.split_once(' ').expect("a host and a command");
-            let sent = self.run(host, &format!("{here} > /tmp/test/sent"));
+        if let Some((local, remote)) = command.split_once(" | ssh ") {
+            let (other, remote) = remote.split_once(' ').expect("a host and a command");
+            let sent = self.run(host, &format!("{local} > /tmp/test/sent"));
             if sent.code != 0 {
                 return sent;
             }
             let [from, to] = [host, other].map(|name| self.machine(name).folder().join("sent"));
             fs::rename(from, to).expect("the grounds are ours");
-            return self.run(other, &format!("eval {there} < /tmp/test/sent"));
+            return self.run(other, &format!("eval {remote} < /tmp/test/sent"));
         }
         let machine = self.machine(host);
         let script = format!("{FUNCTIONS}\n{command}\n");
@@ -79,7 +79,7 @@ impl Machines {
         let images = include_str!("../images/databases");
         fs::write(machine.folder().join("databases"), images).expect("the test owns the directory");
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
-        machine.plug_into(hub, &address);
+        machine.attach_to_bridge(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());
         self.running.insert(name.to_owned(), (machine, ground));
     }

@@ -66,8 +66,8 @@ impl Member {
             ..Default::default()
         };
         let issued = CaClient::new(channel).join(request).await?.into_inner();
-        let identity = Identity::new(owned(issued.chain), key)?;
-        let live = LiveTls::new(Some(identity), owned(issued.roots))?;
+        let identity = Identity::new(to_vecs(issued.chain), key)?;
+        let live = LiveTls::new(Some(identity), to_vecs(issued.roots))?;
         Ok(Self { live, cluster: issued.cluster.parse()?, id: issued.id, address })
     }
 
@@ -92,7 +92,7 @@ impl Member {
     /// all earlier tasks of this node, because the node reports only the new tasks as running.
     pub async fn files(&self, services: &[&str], manager: &str) -> Result<AssignedFiles> {
         let (_stream, first) = self.open(services, manager).await?;
-        collect(first.tasks, &first.values)
+        collect_files(first.tasks, &first.values)
     }
 
     /// As [`Member::files`], but returns the whole first assignment, and the open stream.
@@ -130,12 +130,12 @@ impl Member {
             answers: true,
             ..Default::default()
         };
-        let parts = api.assignments(request).await?.into_inner();
+        let chunks = api.assignments(request).await?.into_inner();
         let info = SealInfo::new(Protocol::ManagerToNode, &self.cluster, manager, &self.id)
             .exporter(&exporter);
-        let (answers, told) = mpsc::channel(4);
-        tokio::spawn(async move { api.tell_reads(ReceiverStream::new(told)).await.map(drop) });
-        let mut stream = Stream { parts, answers, keys, info, opener: None, live, last };
+        let (answers, receiver) = mpsc::channel(4);
+        tokio::spawn(async move { api.tell_reads(ReceiverStream::new(receiver)).await.map(drop) });
+        let mut stream = Stream { chunks, answers, keys, info, opener: None, live, last };
         let first = stream.next().await?;
         Ok((stream, first))
     }
@@ -153,7 +153,7 @@ pub struct Assigned {
 /// The open stream on which a manager sends a node's assignments.
 #[derive(Debug)]
 pub struct Stream {
-    parts: tonic::Streaming<v1::AssignmentPart>,
+    chunks: tonic::Streaming<v1::AssignmentPart>,
     answers: mpsc::Sender<v1::ReadsAnswer>,
     keys: EdgeKeyPair,
     info: SealInfo,
@@ -170,17 +170,17 @@ impl Stream {
     pub async fn next(&mut self) -> Result<Assigned> {
         let mut assigned = Assigned::default();
         loop {
-            let part = self.parts.message().await?.context("the stream ended early")?;
-            if let Some(question) = part.question {
-                self.tell_reads(question).await?;
+            let chunk = self.chunks.message().await?.context("the stream ended early")?;
+            if let Some(question) = chunk.question {
+                self.report_reads(question).await?;
                 continue;
             }
-            if !part.enc.is_empty() {
-                self.opener = Some(self.keys.stream_opener(&part.enc, &self.info)?);
+            if !chunk.enc.is_empty() {
+                self.opener = Some(self.keys.stream_opener(&chunk.enc, &self.info)?);
             }
             let opener = self.opener.as_mut().context("no part had HPKE's key")?;
-            let revision = part.results_in.context("a part without a revision")?;
-            for record in &part.values {
+            let revision = chunk.results_in.context("a part without a revision")?;
+            for record in &chunk.values {
                 let key = record.key.clone().context("a value without a key")?;
                 let aad = Aad::new()
                     .text(&key.secret)
@@ -190,15 +190,15 @@ impl Stream {
                 let opened = opener.open(&aad, &record.ciphertext)?;
                 assigned.values.insert((key.secret, key.version), opened.as_slice().to_vec());
             }
-            assigned.tasks.extend(part.tasks);
-            if !part.more {
+            assigned.tasks.extend(chunk.tasks);
+            if !chunk.more {
                 self.last = Some(revision);
                 return Ok(assigned);
             }
         }
     }
 
-    async fn tell_reads(&mut self, question: v1::ReadsQuestion) -> Result<()> {
+    async fn report_reads(&mut self, question: v1::ReadsQuestion) -> Result<()> {
         let reads = self
             .live
             .iter()
@@ -223,7 +223,7 @@ impl Stream {
     }
 }
 
-fn owned(list: Vec<impl AsRef<[u8]>>) -> Vec<Vec<u8>> {
+fn to_vecs(list: Vec<impl AsRef<[u8]>>) -> Vec<Vec<u8>> {
     list.iter().map(|der| der.as_ref().to_vec()).collect()
 }
 
@@ -244,7 +244,7 @@ async fn claim(api: &mut DispatchClient<Channel>, service: &str) -> Result<Strin
     Ok(id)
 }
 
-fn collect(
+fn collect_files(
     tasks: Vec<v1::AssignedTaskRecord>,
     values: &BTreeMap<(String, u64), Vec<u8>>,
 ) -> Result<AssignedFiles> {

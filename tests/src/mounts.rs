@@ -9,7 +9,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 
 /// One mount, from one line of mountinfo.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MountFact {
+pub struct MountInfo {
     /// The mount point.
     pub at: PathBuf,
     /// The minor device number. For a FUSE mount, this is the number of its connection.
@@ -24,16 +24,16 @@ pub struct MountFact {
 
 /// Every mount that this thread sees. Paths are not unescaped, because test paths contain no
 /// spaces.
-pub fn mounts() -> Vec<MountFact> {
+pub fn mounts() -> Vec<MountInfo> {
     let text = fs::read_to_string("/proc/thread-self/mountinfo").expect("/proc is mounted");
     text.lines().filter_map(parse).collect()
 }
 
-fn parse(line: &str) -> Option<MountFact> {
+fn parse(line: &str) -> Option<MountInfo> {
     let (left, right) = line.split_once(" - ")?;
     let left: Vec<&str> = left.split(' ').collect();
     let mut right = right.split(' ');
-    Some(MountFact {
+    Some(MountInfo {
         at: PathBuf::from(left.get(4)?),
         minor: left.get(2)?.split_once(':')?.1.parse().ok()?,
         options: left.get(5)?.split(',').map(str::to_owned).collect(),

@@ -23,32 +23,32 @@ impl Namespace {
         command.args(["--net", "cat"]).stdin(Stdio::piped()).stdout(Stdio::null());
         die_with_parent(&mut command, libc::SIGKILL);
         let holder = command.spawn().expect("unshare is there");
-        let made = Self { holder };
+        let namespace = Self { holder };
         let own = std::fs::read_link("/proc/self/ns/net").expect("proc is mounted");
         wait::until("a network namespace", || {
-            let now = std::fs::read_link(made.path()).map_err(|error| error.to_string())?;
+            let now = std::fs::read_link(namespace.path()).map_err(|error| error.to_string())?;
             if now == own { Err("not yet".to_owned()) } else { Ok(()) }
         });
-        made
+        namespace
     }
 
     fn path(&self) -> String {
         format!("/proc/{}/ns/net", self.holder.id())
     }
 
-    fn ip(&self, words: &str) {
-        self.done(&format!("ip {words}"));
+    fn ip(&self, command_line: &str) {
+        self.run(&format!("ip {command_line}"));
     }
 
     /// Runs a command in the namespace. Panics if the command fails.
-    fn done(&self, words: &str) {
-        let ran = self.tried(words);
-        assert!(ran.status.success(), "{words}: {}", String::from_utf8_lossy(&ran.stderr));
+    fn run(&self, command_line: &str) {
+        let ran = self.try_run(command_line);
+        assert!(ran.status.success(), "{command_line}: {}", String::from_utf8_lossy(&ran.stderr));
     }
 
-    fn tried(&self, words: &str) -> std::process::Output {
+    fn try_run(&self, command_line: &str) -> std::process::Output {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", self.path())).args(words.split(' '));
+        command.arg(format!("--net={}", self.path())).args(command_line.split(' '));
         command.output().expect("nsenter is there")
     }
 }
@@ -97,7 +97,7 @@ impl Network {
     }
 
     /// The command prefix that runs a command on a host.
-    pub fn on(&self, host: usize) -> Vec<String> {
+    pub fn command_prefix(&self, host: usize) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net={}", self.hosts[host].path())]
     }
 
@@ -117,20 +117,20 @@ impl Network {
     /// As [`Self::isolate`], but the host notices it at once where the kernel can close its sockets.
     pub fn unplug(&self, host: usize) {
         self.isolate(host);
-        let _without_kernel_support = self.hosts[host].tried("ss --tcp --kill");
+        let _without_kernel_support = self.hosts[host].try_run("ss --tcp --kill");
     }
 
     /// Limits a host to 50 kB per second in each direction. Packets wait for up to 0.4 s. Packets
     /// that would wait longer are lost.
     pub fn slow(&self, host: usize) {
-        const LINE: &str = "root tbf rate 400kbit burst 5kb latency 400ms";
-        self.hosts[host].done(&format!("tc qdisc replace dev eth0 {LINE}"));
-        self.hub.done(&format!("tc qdisc replace dev line{host} {LINE}"));
+        const QDISC: &str = "root tbf rate 400kbit burst 5kb latency 400ms";
+        self.hosts[host].run(&format!("tc qdisc replace dev eth0 {QDISC}"));
+        self.hub.run(&format!("tc qdisc replace dev line{host} {QDISC}"));
     }
 
     /// Silently drops the packets of more than 1,000 bytes that this host sends or should receive,
     /// as a tunnel with a wrong MTU does.
-    pub fn lose_large_packets(&self, host: usize) {
+    pub fn drop_large_packets(&self, host: usize) {
         for host in &self.hosts {
             host.ip("link set eth0 gso_max_segs 1");
         }
@@ -141,11 +141,11 @@ impl Network {
     pub fn heal(&self) {
         for (from, host) in self.hosts.iter().enumerate() {
             // Ignore errors: the connection may not have been slowed down.
-            let _ = host.tried("tc qdisc del dev eth0 root");
-            let _ = self.hub.tried(&format!("tc qdisc del dev line{from} root"));
+            let _ = host.try_run("tc qdisc del dev eth0 root");
+            let _ = self.hub.try_run(&format!("tc qdisc del dev line{from} root"));
             for to in (0..self.hosts.len()).filter(|to| *to != from) {
                 // Ignore errors: this direction may not have been cut.
-                let _ = host.tried(&format!("ip route del blackhole {}/32", address(to)));
+                let _ = host.try_run(&format!("ip route del blackhole {}/32", address(to)));
             }
         }
     }

@@ -35,7 +35,7 @@ pub struct NodeOptions {
     /// The data folder. `None` stands for a new folder.
     pub data: Option<PathBuf>,
     /// The command prefix of the node's host in a private network. Empty for this machine.
-    pub on: Vec<String>,
+    pub command_prefix: Vec<String>,
 }
 
 /// A running node. When this value is dropped, the node gets SIGTERM. If the node hangs, its FUSE
@@ -214,7 +214,7 @@ fn data(folder: &Path, options: &NodeOptions) -> PathBuf {
 
 /// `keyhole node run` for a node with this folder.
 fn command(folder: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) -> Command {
-    let mut command = command_on(&options.on);
+    let mut command = command_on(&options.command_prefix);
     command.args(["node", "run", "--data-dir"]).arg(data(folder, options));
     command.arg("--mount").arg(folder.join("secrets"));
     command.arg("--control-socket").arg(folder.join("n.sock"));
@@ -239,7 +239,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         let connections = mounts::connections_below(&self.folder);
         let workers = self.supervisor.children();
-        if self.supervisor.end(Duration::from_secs(5)) {
+        if self.supervisor.shut_down(Duration::from_secs(5)) {
             mounts::detach_below(&self.folder);
             return;
         }

@@ -38,7 +38,7 @@ pub struct Acked {
 
 /// Creates secrets with these names one after the other, all with the same value. This is many
 /// times faster than one CLI command for each secret.
-pub fn fill(socket: &Path, names: impl IntoIterator<Item = String>, value: &[u8]) {
+pub fn create_secrets(socket: &Path, names: impl IntoIterator<Item = String>, value: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let operator = Operator::connect(socket).await.expect("the manager answers");

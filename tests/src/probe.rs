@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use crate::ask::{Answer, Ask, Errno};
 use crate::binary::probe_binary;
-use crate::daemon::{code, die_with_parent};
+use crate::daemon::{die_with_parent, exit_code};
 use crate::ground::Ground;
+use crate::probe_protocol::{Errno, ProbeRequest, ProbeResponse};
 
 /// How long one answer may take. If a mount hangs, the test fails after this time.
-const LIMIT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A file descriptor of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Fd(pub i32);
 pub struct Probe {
     child: RefCell<Child>,
     input: RefCell<Option<ChildStdin>>,
-    answers: Receiver<String>,
+    responses: Receiver<String>,
     log: PathBuf,
     pid: i32,
     pub(crate) ground: Arc<Ground>,
@@ -69,7 +69,7 @@ impl Probe {
         let mut child = command.spawn().expect("the command can be started");
         let input = RefCell::new(child.stdin.take());
         let output = child.stdout.take().expect("it is piped");
-        let (sender, answers) = channel();
+        let (sender, responses) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -78,10 +78,10 @@ impl Probe {
             }
         });
         let ground = Arc::clone(ground);
-        let mut probe = Self { child: RefCell::new(child), input, answers, log, pid: 0, ground };
+        let mut probe = Self { child: RefCell::new(child), input, responses, log, pid: 0, ground };
         // Wait longer for the first line than for later answers, because the command may be
         // `keyhole run --wait`.
-        match probe.answers.recv_timeout(2 * LIMIT) {
+        match probe.responses.recv_timeout(2 * RESPONSE_TIMEOUT) {
             Ok(line) => {
                 probe.pid = line.parse().expect("a probe says its pid first");
                 Ok(probe)
@@ -95,12 +95,12 @@ impl Probe {
         // Stdout may close shortly before the process exits. Wait for the exit code, but only
         // briefly, because the process may hang.
         let start = std::time::Instant::now();
-        let mut ended = None;
-        while ended.is_none() && start.elapsed() < Duration::from_secs(2) {
-            ended = child.try_wait().ok().flatten();
+        let mut exit_status = None;
+        while exit_status.is_none() && start.elapsed() < Duration::from_secs(2) {
+            exit_status = child.try_wait().ok().flatten();
             std::thread::yield_now();
         }
-        let code = ended.map_or(-1, code);
+        let code = exit_status.map_or(-1, exit_code);
         RunFailed { code, stderr: std::fs::read_to_string(&self.log).unwrap_or_default() }
     }
 
@@ -117,12 +117,12 @@ impl Probe {
     }
 
     /// Starts another process in the same task: in the same mount namespace and the same cgroup.
-    pub fn mate(&self) -> Self {
+    pub fn spawn_sibling(&self) -> Self {
         let mut command = Command::new("nsenter");
         command.arg(format!("--mount=/proc/{}/ns/mnt", self.pid)).arg(probe_binary());
-        let mate = Self::start(&self.ground, "mate", command).expect("the probe runs");
-        mate.join(&self.cgroup());
-        mate
+        let sibling = Self::start(&self.ground, "mate", command).expect("the probe runs");
+        sibling.join(&self.cgroup());
+        sibling
     }
 
     /// The temporary folder of the test, which is outside the mount.
@@ -132,30 +132,33 @@ impl Probe {
 
     /// Makes one request and waits for the answer.
     #[track_caller]
-    pub fn ask(&self, ask: &Ask) -> Result<Answer, Errno> {
-        self.begin(ask);
-        self.finish(ask)
+    pub fn request(&self, request: &ProbeRequest) -> Result<ProbeResponse, Errno> {
+        self.send(request);
+        self.receive(request)
     }
 
-    /// Sends a request that may take long. [`Probe::finish`] returns the answer.
+    /// Sends a request that may take long. [`Probe::receive`] returns the answer.
     #[track_caller]
-    pub fn begin(&self, ask: &Ask) {
-        let line = serde_json::to_string(ask).expect("a request is plain data");
+    pub fn send(&self, request: &ProbeRequest) {
+        let line = serde_json::to_string(request).expect("a request is plain data");
         let mut input = self.input.borrow_mut();
         let input = input.as_mut().expect("it was not told to end");
         writeln!(input, "{line}").expect("the probe lives");
     }
 
-    /// Waits for the answer to a request that [`Probe::begin`] has sent.
+    /// Waits for the answer to a request that [`Probe::send`] has sent.
     #[track_caller]
-    pub fn finish(&self, ask: &Ask) -> Result<Answer, Errno> {
-        let Ok(line) = self.answers.recv_timeout(LIMIT) else {
+    pub fn receive(&self, request: &ProbeRequest) -> Result<ProbeResponse, Errno> {
+        let Ok(line) = self.responses.recv_timeout(RESPONSE_TIMEOUT) else {
             let failed = self.failure();
-            panic!("{ask:?} had no answer in {LIMIT:?} from probe {}: {failed:?}", self.pid);
+            panic!(
+                "{request:?} had no answer in {RESPONSE_TIMEOUT:?} from probe {}: {failed:?}",
+                self.pid
+            );
         };
         match serde_json::from_str(&line).expect("a probe answers in JSON") {
-            Answer::Failed(errno) => Err(errno),
-            answer => Ok(answer),
+            ProbeResponse::Failed(errno) => Err(errno),
+            response => Ok(response),
         }
     }
 
@@ -163,7 +166,7 @@ impl Probe {
     pub fn end(self) -> i32 {
         self.input.borrow_mut().take();
         let status = self.child.borrow_mut().wait().expect("our own child");
-        code(status)
+        exit_code(status)
     }
 }
 

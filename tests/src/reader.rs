@@ -6,7 +6,7 @@
 //!
 //! Invariant: the test decides what is correct, not the reader. At the start, the reader gets the
 //! names that it must see. Before each read, it gets the lowest allowed version from the
-//! [`Board`](crate::board::Board).
+//! [`Board`](crate::counters::SharedCounters).
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use crate::daemon::die_with_parent;
 
 /// What one caller has to see below the mount.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Sight {
+pub struct ExpectedView {
     /// The files of the caller: the path below the mount, and the number of the secret.
     pub files: Vec<(String, u32)>,
     /// The names in the caller's listing of the mount, sorted.
@@ -31,8 +31,8 @@ pub struct Sight {
 /// The input of a reader.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReaderSpec {
-    /// The file of the [`Board`](crate::board::Board).
-    pub board: PathBuf,
+    /// The file of the [`Board`](crate::counters::SharedCounters).
+    pub counters: PathBuf,
     /// The cgroup that the reader joins first.
     pub cgroup: Option<PathBuf>,
     /// The mount point with the secrets.
@@ -40,12 +40,12 @@ pub struct ReaderSpec {
     /// The number of threads that read.
     pub threads: u32,
     /// The slot in which the reader counts its cycles, if the test needs the count.
-    pub done: Option<usize>,
+    pub cycles_slot: Option<usize>,
     /// The slot of this reader's stop flag.
-    pub stop: usize,
+    pub stop_slot: usize,
     /// What the reader must see in each task that it may belong to. If there are several, the
     /// shared counters identify the current task.
-    pub sights: Vec<Sight>,
+    pub views: Vec<ExpectedView>,
     /// Whether to drop the cached pages of each file before reading it, so that each read reaches
     /// the node.
     pub cold: bool,
@@ -63,30 +63,30 @@ pub struct Report {
     pub listings: u64,
     /// The number of reads that showed another value than the thread's previous read of the same
     /// secret.
-    pub fresh: u64,
+    pub changed: u64,
     /// The number of cycles in which the reader was moved to another task. In such a cycle, any
     /// complete value of its tasks is right, and so is a refusal.
-    pub unsure: u64,
+    pub while_moving: u64,
     /// The number of opens that failed with ESTALE and were repeated.
     pub stale: u64,
     /// The longest cycle, in microseconds.
     pub longest_micros: u64,
     /// The first violation.
-    pub wrong: Option<String>,
+    pub violation: Option<String>,
 }
 
 impl Report {
     /// Adds up two reports.
-    pub fn plus(self, other: &Self) -> Self {
+    pub fn merge(self, other: &Self) -> Self {
         Self {
             opens: self.opens + other.opens,
             reads: self.reads + other.reads,
             listings: self.listings + other.listings,
-            fresh: self.fresh + other.fresh,
-            unsure: self.unsure + other.unsure,
+            changed: self.changed + other.changed,
+            while_moving: self.while_moving + other.while_moving,
             stale: self.stale + other.stale,
             longest_micros: self.longest_micros.max(other.longest_micros),
-            wrong: self.wrong.or_else(|| other.wrong.clone()),
+            violation: self.violation.or_else(|| other.violation.clone()),
         }
     }
 }
@@ -118,7 +118,7 @@ impl Reader {
         self.child.id()
     }
 
-    pub fn ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
@@ -143,8 +143,8 @@ impl Reader {
         let name = &self.name;
         let report: Report = serde_json::from_str(text.trim())
             .unwrap_or_else(|error| panic!("reader {name} ({status}) said {text:?}: {error}"));
-        if let Some(wrong) = &report.wrong {
-            panic!("reader {name}: {wrong}\n{report:?}");
+        if let Some(violation) = &report.violation {
+            panic!("reader {name}: {violation}\n{report:?}");
         }
         report
     }
@@ -156,7 +156,7 @@ impl Drop for Reader {
         let start = std::time::Instant::now();
         // Do not wait forever. If the process hangs in a mount, it exits only when that mount's
         // node is stopped.
-        while !self.ended() && start.elapsed().as_secs() < 5 {
+        while !self.has_exited() && start.elapsed().as_secs() < 5 {
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
     }

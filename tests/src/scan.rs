@@ -27,8 +27,8 @@ pub struct Needle {
 }
 
 /// Both halves of a marker, so that a partly overwritten copy is found too.
-pub fn halves(what: &str, canary: &[u8]) -> Vec<Needle> {
-    let (first, last) = canary.split_at(canary.len() / 2);
+pub fn halves(what: &str, marker: &[u8]) -> Vec<Needle> {
+    let (first, last) = marker.split_at(marker.len() / 2);
     let needle = |half: &str, bytes: &[u8]| Needle {
         what: format!("{half} half of {what}"),
         bytes: bytes.to_vec(),
@@ -38,8 +38,8 @@ pub fn halves(what: &str, canary: &[u8]) -> Vec<Needle> {
 
 /// Both halves of a marker, as raw bytes and as a program might print them. The printed forms are
 /// hex, base 64, numbers and escapes.
-pub fn printed_halves(what: &str, canary: &[u8]) -> Vec<Needle> {
-    let mut all = halves(what, canary);
+pub fn encoded_halves(what: &str, marker: &[u8]) -> Vec<Needle> {
+    let mut all = halves(what, marker);
     for plain in all.clone() {
         let printed = |how: &str, text: String| Needle {
             what: format!("{} as {how}", plain.what),
@@ -149,21 +149,21 @@ pub struct FileScan {
 pub fn files(top: &Path, needles: &[Needle]) -> FileScan {
     let mounted: Vec<PathBuf> = mounts().into_iter().map(|mount| mount.at).collect();
     let mut scan = FileScan::default();
-    let mut left = vec![top.to_owned()];
-    while let Some(path) = left.pop() {
+    let mut pending = vec![top.to_owned()];
+    while let Some(path) = pending.pop() {
         // This check comes before any stat. A stat of a mount point would send a request to the
         // server of the mount.
         if path != top && mounted.contains(&path) {
             continue;
         }
-        let Ok(facts) = fs::symlink_metadata(&path) else { continue };
-        if facts.is_dir() {
-            left.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|e| e.path()));
-        } else if facts.is_file() {
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        if metadata.is_dir() {
+            pending.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|e| e.path()));
+        } else if metadata.is_file() {
             scan.files += 1;
             scan.hits.extend(file(&path, needles));
         } else {
-            let kind = facts.file_type();
+            let kind = metadata.file_type();
             assert!(kind.is_socket() || kind.is_symlink() || kind.is_fifo(), "{}", path.display());
         }
     }
@@ -205,12 +205,12 @@ pub fn arguments(needles: &[Needle]) -> Vec<String> {
 }
 
 /// The position where `needle` first occurs.
-fn find(hay: &[u8], needle: &[u8]) -> Option<usize> {
+fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
     // SAFETY: both ranges are slices, and the result is null or points into the first one.
     let found = unsafe {
-        libc::memmem(hay.as_ptr().cast(), hay.len(), needle.as_ptr().cast(), needle.len())
+        libc::memmem(haystack.as_ptr().cast(), haystack.len(), needle.as_ptr().cast(), needle.len())
     };
-    (!found.is_null()).then(|| found as usize - hay.as_ptr() as usize)
+    (!found.is_null()).then(|| found as usize - haystack.as_ptr() as usize)
 }
 
 #[cfg(test)]
@@ -218,20 +218,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_way_of_printing_is_found() {
-        let canary: Vec<u8> = (130..178).collect();
-        let needles = printed_halves("the canary", &canary);
+    fn finds_every_encoding() {
+        let marker: Vec<u8> = (130..178).collect();
+        let needles = encoded_halves("the canary", &marker);
         let hits = |text: &[u8]| {
             let folder = tempfile::tempdir().unwrap();
             fs::write(folder.path().join("log"), text).unwrap();
             files(folder.path(), &needles).hits.len()
         };
         assert_eq!(hits(b"nothing"), 0);
-        assert_eq!(hits(&canary), 2);
-        assert!(hits(format!("x {canary:?}").as_bytes()) >= 2);
-        assert!(hits(format!("{canary:02x?}").replace(", ", "").as_bytes()) >= 2);
+        assert_eq!(hits(&marker), 2);
+        assert!(hits(format!("x {marker:?}").as_bytes()) >= 2);
+        assert!(hits(format!("{marker:02x?}").replace(", ", "").as_bytes()) >= 2);
         for lead in ["", "a", "ab"] {
-            let all = [lead.as_bytes(), &canary, b"abcde"].concat();
+            let all = [lead.as_bytes(), &marker, b"abcde"].concat();
             assert!(hits(base64(&all).as_bytes()) >= 2, "lead {lead:?}");
         }
     }

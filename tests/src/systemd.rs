@@ -48,7 +48,7 @@ exec /lib/systemd/systemd --system --log-target=console --unit=$unit.target
 #[derive(Debug)]
 pub struct Systemd {
     daemon: Daemon,
-    first: i32,
+    init_pid: i32,
     folder: PathBuf,
     /// Removed with all cgroups of the machine, after its processes have exited.
     cgroup: TestCgroup,
@@ -88,8 +88,8 @@ impl Systemd {
         command.arg(&folder).arg(keyhole_binary());
         command.args([disk, root].map(|path| path.unwrap_or(Path::new(""))));
         let daemon = Daemon::start(ground, "systemd", command);
-        let mut systemd = Self { daemon, first: 0, folder, cgroup };
-        systemd.first = wait::until("the first process", || {
+        let mut systemd = Self { daemon, init_pid: 0, folder, cgroup };
+        systemd.init_pid = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
         wait::until_started("systemd", || match systemd.run("systemctl is-system-running") {
@@ -114,8 +114,8 @@ impl Systemd {
 
     /// Connects two machines, which get the addresses 10.0.0.1 and 10.0.0.2.
     pub fn connect(&self, other: &Self) {
-        let one = self.first;
-        let two = other.first;
+        let one = self.init_pid;
+        let two = other.init_pid;
         let link = format!("ip link add eth0 netns {one} type veth peer name eth0 netns {two}");
         let mut command = Command::new("sh");
         command.args(["-c", &link]);
@@ -128,10 +128,10 @@ impl Systemd {
     }
 
     /// Gives this machine the address 10.0.0.`number`, on a bridge in the network of `hub`.
-    pub fn plug_into(&self, hub: &Self, number: &str) {
+    pub fn attach_to_bridge(&self, hub: &Self, number: &str) {
         let link = format!(
             "ip link add eth0 netns {} type veth peer name line{number} netns {}",
-            self.first, hub.first
+            self.init_pid, hub.init_pid
         );
         let mut command = Command::new("sh");
         command.args(["-c", &link]);
@@ -141,41 +141,41 @@ impl Systemd {
     }
 
     /// As [`Self::run`], but in a cgroup of the machine, like a login.
-    pub fn log_in(&self, words: &str) -> Ran {
+    pub fn log_in(&self, script: &str) -> Ran {
         let enter =
             r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -c "$2""#;
         let mut command = Command::new("sh");
         command.args(["-c", enter]).arg(self.cgroup.path().join("login"));
-        command.args([&self.first.to_string(), words]);
+        command.args([&self.init_pid.to_string(), script]);
         die_with_parent(&mut command, libc::SIGKILL);
         run(command, b"")
     }
 
     /// Runs a shell command inside.
-    pub fn run(&self, words: &str) -> Ran {
-        run(self.command(words), b"")
+    pub fn run(&self, script: &str) -> Ran {
+        run(self.command(script), b"")
     }
 
     /// A shell command inside, for another thread to run.
-    pub fn command(&self, words: &str) -> Command {
+    pub fn command(&self, script: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["-t", &self.first.to_string(), "-a", "sh", "-c", words]);
+        command.args(["-t", &self.init_pid.to_string(), "-a", "sh", "-c", script]);
         die_with_parent(&mut command, libc::SIGKILL);
         command
     }
 
     /// Runs a shell command inside, and returns its standard output. Panics if it fails.
     #[track_caller]
-    pub fn ok(&self, words: &str) -> String {
-        let ran = self.run(words);
-        assert_eq!(ran.code, 0, "{words}: {}{}", ran.stdout, ran.stderr);
+    pub fn ok(&self, script: &str) -> String {
+        let ran = self.run(script);
+        assert_eq!(ran.code, 0, "{script}: {}{}", ran.stdout, ran.stderr);
         ran.stdout
     }
 
     /// Repeats a shell command inside until it succeeds, and returns its standard output.
     #[track_caller]
-    pub fn until(&self, what: &str, words: &str) -> String {
-        wait::until(what, || match self.run(words) {
+    pub fn until(&self, what: &str, script: &str) -> String {
+        wait::until(what, || match self.run(script) {
             ran if ran.code == 0 => Ok(ran.stdout),
             ran => Err(format!("{}{}", ran.stdout, ran.stderr)),
         })
@@ -197,7 +197,7 @@ impl Systemd {
         self.kill();
         // PID 1 exits last. Its parent is frozen too, so it stays a zombie.
         wait::until("the end of all processes", || {
-            let status = std::fs::read_to_string(format!("/proc/{}/status", self.first));
+            let status = std::fs::read_to_string(format!("/proc/{}/status", self.init_pid));
             let status = status.expect("nobody has waited for the first process");
             if status.contains("State:\tZ") { Ok(()) } else { Err(status) }
         });
@@ -207,8 +207,8 @@ impl Systemd {
 
     fn kill(&mut self) {
         // After the exit, the pid may have been reused.
-        if let (None, Some(first)) = (self.daemon.ended(), Pid::from_raw(self.first)) {
-            let _ = kill_process(first, Signal::KILL);
+        if let (None, Some(init_pid)) = (self.daemon.exit_status(), Pid::from_raw(self.init_pid)) {
+            let _ = kill_process(init_pid, Signal::KILL);
         }
     }
 

@@ -62,11 +62,11 @@ impl Block {
     /// The commands in the block.
     pub fn steps(&self) -> Vec<Step> {
         let mut steps: Vec<Step> = Vec::new();
-        let mut goes_on = false;
+        let mut is_continued = false;
         for (number, line) in (self.line + 1..).zip(self.text.lines()) {
             let prompt = line.split_once("# ").filter(|(host, _)| !host.contains(' '));
             match (prompt, steps.last_mut()) {
-                (_, Some(step)) if goes_on => {
+                (_, Some(step)) if is_continued => {
                     step.command.push('\n');
                     step.command.push_str(line);
                 }
@@ -82,7 +82,7 @@ impl Block {
                 (None, Some(step)) => step.output.push(line.to_owned()),
                 (None, None) => panic!("line {}: a block begins with a command", self.line),
             }
-            goes_on =
+            is_continued =
                 steps.last().is_some_and(|step| step.output.is_empty() && line.ends_with('\\'));
         }
         steps
@@ -91,7 +91,7 @@ impl Block {
 
 impl Step {
     /// Whether this output matches what the document shows.
-    pub fn is_said_by(&self, actual: &str) -> bool {
+    pub fn matches_output(&self, actual: &str) -> bool {
         let mut pattern = String::from(r"\A\s*");
         for line in &self.output {
             match line.as_str() {
@@ -112,7 +112,7 @@ pub const HOST_NAME: &str = "node-1";
 
 /// The parts of an output that differ from run to run. The first pattern of a pair finds such a
 /// part in the document. The second pattern matches the same part in the actual output.
-const VARIES: &[(&str, &str)] = &[
+const VARIABLE_PATTERNS: &[(&str, &str)] = &[
     // Times: in RFC 3339, as `ls -l` prints them, and in words.
     (r"\d{4}-\d\d-\d\dT[0-9:.]+Z", r"\d{4}-\d\d-\d\dT[0-9:.]+Z"),
     (r"[A-Z][a-z]{2} [ \d]\d \d\d:\d\d", r"[A-Z][a-z]{2} [ \d]\d \d\d:\d\d"),
@@ -142,14 +142,15 @@ const VARIES: &[(&str, &str)] = &[
 ];
 
 fn line_pattern(line: &str) -> String {
-    let all: Vec<String> = VARIES.iter().map(|(found, _)| format!("({found})")).collect();
+    let all: Vec<String> =
+        VARIABLE_PATTERNS.iter().map(|(found, _)| format!("({found})")).collect();
     let found = Regex::new(&all.join("|")).expect("the patterns above");
     let mut pattern = String::new();
     let mut from = 0;
     for hit in found.captures_iter(line) {
         let whole = hit.get(0).expect("the match");
         let group = (1..hit.len()).find(|group| hit.get(*group).is_some());
-        let (_, actual) = VARIES[group.expect("one alternative matched") - 1];
+        let (_, actual) = VARIABLE_PATTERNS[group.expect("one alternative matched") - 1];
         // A short id has exactly 12 characters. Other words with letters and digits have to match
         // literally.
         if actual == r"[0-9a-z]{12}" && whole.len() != 12 {
@@ -195,30 +196,30 @@ a picture
         assert_eq!((&*steps[1].command, steps[1].output.len()), ("two", 0));
     }
 
-    fn says(output: &[&str], actual: &str) -> bool {
+    fn matches(output: &[&str], actual: &str) -> bool {
         let output = output.iter().map(|line| (*line).to_owned()).collect();
-        Step { line: 1, host: String::new(), command: String::new(), output }.is_said_by(actual)
+        Step { line: 1, host: String::new(), command: String::new(), output }.matches_output(actual)
     }
 
     #[test]
-    fn what_varies_matches_and_nothing_else() {
+    fn only_variable_parts_match_loosely() {
         let row = "bkltjau2odsh7fzhpdzrytmm0   pw   1   Less than a second ago   2 seconds ago";
-        assert!(says(
+        assert!(matches(
             &[row],
             "aaaaaaaaaaaaaaaaaaaaaaaaa  pw    1  4 seconds ago   About a minute ago\n"
         ));
-        assert!(!says(
+        assert!(!matches(
             &[row],
             "aaaaaaaaaaaaaaaaaaaaaaaaa  pw    2  4 seconds ago   About a minute ago\n"
         ));
-        assert!(!says(&[row], &row.replace("   ", " ")), "a column is not a word");
-        assert!(!says(&[row], &format!("{row}\n{row}\n")));
-        assert!(!says(&[row], ""));
-        assert!(says(&["36xxjlu10gfu   web"], "abcdefghijkl  web"));
-        assert!(!says(&["36xxjlu10gfu   web"], "abcdefghijk  web"));
-        assert!(says(&["node1 up", "...", "end"], "node1 up\na\nb\nend\n"));
-        assert!(!says(&["node1 up", "...", "end"], "node2 up\na\nb\nend\n"));
-        assert!(says(&[], "\n"));
-        assert!(!says(&[], "something"));
+        assert!(!matches(&[row], &row.replace("   ", " ")), "a column is not a word");
+        assert!(!matches(&[row], &format!("{row}\n{row}\n")));
+        assert!(!matches(&[row], ""));
+        assert!(matches(&["36xxjlu10gfu   web"], "abcdefghijkl  web"));
+        assert!(!matches(&["36xxjlu10gfu   web"], "abcdefghijk  web"));
+        assert!(matches(&["node1 up", "...", "end"], "node1 up\na\nb\nend\n"));
+        assert!(!matches(&["node1 up", "...", "end"], "node2 up\na\nb\nend\n"));
+        assert!(matches(&[], "\n"));
+        assert!(!matches(&[], "something"));
     }
 }

@@ -629,7 +629,7 @@ impl Lines {
     }
 
     fn next(&self) -> Value {
-        let line = self.1.recv_timeout(wait::PATIENCE).expect("a line in time");
+        let line = self.1.recv_timeout(wait::DEFAULT_TIMEOUT).expect("a line in time");
         serde_json::from_str(&line).unwrap()
     }
 }
@@ -682,7 +682,7 @@ fn syslog_gets_a_copy_of_each_line() {
     let ground = Arc::new(Ground::new());
     let path = ground.folder().join("log");
     let syslog = UnixDatagram::bind(&path).unwrap();
-    syslog.set_read_timeout(Some(wait::PATIENCE)).unwrap();
+    syslog.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
     let cluster = Cluster::start_with(ground, &["--audit-syslog", path.to_str().unwrap()]);
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     let mut bytes = [0; 65_536];

@@ -178,7 +178,7 @@ fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
                     Ok(std::str::from_utf8(CANARY).unwrap())
                 );
                 assert!(["second", "third"].contains(&task.text(&read[0]).unwrap().as_str()));
-                wait::a_moment();
+                wait::pause();
             }
             task
         });
@@ -187,7 +187,7 @@ fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
         let younger = scope.spawn(move || {
             while !stopping.load(Ordering::Relaxed) {
                 assert!(["second", "third"].contains(&later.text(&read[0]).unwrap().as_str()));
-                wait::a_moment();
+                wait::pause();
             }
         });
         for manager in &mut managers {

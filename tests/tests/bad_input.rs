@@ -80,7 +80,7 @@ impl Scene {
         let value = format!("round {}", self.round);
         self.machine.rotate("pw", &value);
         assert_eq!(self.task.text(self.machine.at("pw")), Ok(value));
-        assert!(self.machine.cluster.manager().ended().is_none());
+        assert!(self.machine.cluster.manager().exit_status().is_none());
         assert_eq!(self.machine.node.worker(), Some(self.worker));
         let logs = self.machine.node.ground().logs();
         assert!(!logs.contains("internal error"), "{logs}");

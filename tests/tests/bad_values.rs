@@ -175,7 +175,7 @@ fn a_server_is_never_notified_of_half_a_pair() {
         let back = change(&["rollback", "crt=1", "key=1"]);
         assert_eq!((back.code, &*back.stdout), (0, "crt: version 1\nkey: version 1\n"), "{back:?}");
     }
-    assert_eq!(server.ended(), None);
+    assert_eq!(server.exit_status(), None);
 
     assert_eq!(change(&["rotate", "--force", &crt2]).code, 1);
     server.wait();

@@ -96,7 +96,7 @@ fn while_they_read<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: imp
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     assert_eq!(task.text(&path).as_deref(), Ok("v"));
-                    wait::a_moment();
+                    wait::pause();
                 }
             })
         };

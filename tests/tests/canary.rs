@@ -81,7 +81,8 @@ fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
     versions_become(cluster, "222");
     let ran = rotate(cluster, &["--canary=20s"], "bad");
     says(&ran, 1, "has exited (exit code 3); version 2 stays");
-    let ended = Vec::from_iter(jobs.iter_mut().filter_map(|job| job.ended().map(|_| job.pid())));
+    let ended =
+        Vec::from_iter(jobs.iter_mut().filter_map(|job| job.exit_status().map(|_| job.pid())));
     assert!(matches!(ended[..], [pid] if ran.stderr.contains(&format!("pid {pid},"))), "{ended:?}");
     says(
         &cluster.keyhole(["audit", "changes", "--secret", "pw"]),

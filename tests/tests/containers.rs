@@ -375,7 +375,11 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
             read(docker) == "rotated" && read_bound() == "rotated"
         });
         // On a machine that does nothing else, it takes less than two seconds.
-        wait::judge_time("the return of the files", start.elapsed(), Duration::from_secs(4));
+        wait::assert_time_in_soak(
+            "the return of the files",
+            start.elapsed(),
+            Duration::from_secs(4),
+        );
     }
     let ground = machine.node.ground().clone();
     docker.restart(&ground, Signal::KILL);

@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use keyhole_tests::dev::{Dev, Traces, dev_command, kill};
+use keyhole_tests::dev::{Dev, Resources, dev_command, kill};
 use keyhole_tests::{Daemon, Ground, Ran, TestCgroup, cgroup_root, run, wait};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -26,26 +26,26 @@ fn dev(args: &[&str]) -> Ran {
 }
 
 /// Reads the line that the code of [`say_where`] has printed.
-fn traces(line: &str) -> Traces {
+fn resources(line: &str) -> Resources {
     let words: Vec<&str> = line.split_whitespace().collect();
     let inode = |at: usize| words[at].parse().unwrap();
-    Traces::of(Path::new(words[1]), Path::new(words[2])).had(inode(3), inode(4))
+    Resources::find(Path::new(words[1]), Path::new(words[2])).with_inodes(inode(3), inode(4))
 }
 
-fn started(ground: &Ground, args: &[&str], then: &str) -> (Daemon, Traces) {
+fn started(ground: &Ground, args: &[&str], then: &str) -> (Daemon, Resources) {
     started_with(ground, args, &format!("{}; {then}", say_where()))
 }
 
-fn started_with(ground: &Ground, args: &[&str], script: &str) -> (Daemon, Traces) {
+fn started_with(ground: &Ground, args: &[&str], script: &str) -> (Daemon, Resources) {
     let mut command = dev_command(args);
     command.args(["--", "sh", "-c", script]).process_group(0);
     let mut daemon = Daemon::start(ground, "dev", command);
     let line = daemon.wait_for_word("started");
-    let traces = traces(&line);
+    let resources = resources(&line);
     // The script's short-lived children come and go, so processes are not counted.
-    let others = traces.left().into_iter().filter(|left| !left.starts_with("process "));
+    let others = resources.leftovers().into_iter().filter(|left| !left.starts_with("process "));
     assert_eq!(others.count(), 3, "folder, cgroup, mount");
-    (daemon, traces)
+    (daemon, resources)
 }
 
 fn interrupt(daemon: &Daemon) {
@@ -64,7 +64,7 @@ fn a_command_finds_its_secrets_and_its_exit_code_is_passed_on() {
     assert_eq!((ran.code, ran.stderr.as_str()), (7, ""), "nothing but the command speaks");
     let (line, value) = ran.stdout.split_once('\n').unwrap();
     assert_eq!(value, "hunter2");
-    assert_eq!(traces(line).left(), [""; 0]);
+    assert_eq!(resources(line).leftovers(), [""; 0]);
     assert_eq!(dev(&["--", "true"]).code, 0);
     assert_eq!(dev(&["--", "sh", "-c", "kill -TERM $$"]).code, 128 + 15);
     let ran = dev(&["--", "keyhole-no-such-command"]);
@@ -96,7 +96,7 @@ fn it_works_as_it_says_from_another_terminal() {
     assert!(std::fs::read(&file).is_err(), "an outsider, root");
     assert_eq!(std::fs::read_dir(dev.mount()).unwrap().count(), 0);
     // The folder contains no key, so a copy of it cannot be opened.
-    let private = dev.traces().folder.join("private");
+    let private = dev.resources().folder.join("private");
     let names = std::fs::read_dir(&private).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
     names.sort();
@@ -140,7 +140,7 @@ fn in_its_shell_every_command_works_as_typed() {
         assert!(text.contains(said), "{said:?} in {text}");
     }
     let line = text.lines().find(|line| line.starts_with("started /")).unwrap();
-    assert_eq!(traces(line).left(), [""; 0]);
+    assert_eq!(resources(line).leftovers(), [""; 0]);
 }
 
 #[test]
@@ -150,24 +150,24 @@ fn ctrl_c_leaves_nothing() {
     let (mut with_command, its) = started(&ground, &[], "exec sleep 1000");
     interrupt(&with_command);
     assert_eq!(with_command.wait().code(), Some(130), "as the command was ended");
-    assert_eq!(its.left(), [""; 0]);
+    assert_eq!(its.leftovers(), [""; 0]);
 
     let mount = ground.folder().join("made/here/secrets");
     let mut command = dev_command(&["--mount", mount.to_str().unwrap()]);
     command.process_group(0);
-    let mut serving = Dev::start_by(&ground, command);
+    let mut serving = Dev::start_with_command(&ground, command);
     assert_eq!(serving.mount(), mount);
-    let its = serving.traces();
+    let its = serving.resources();
     // Start a task as if from another terminal. It leaves a process that runs in a session of its
     // own.
     serving.ok(&["service", "create", "web"], b"");
     let script = "setsid sleep 1000 >/dev/null 2>&1 </dev/null & echo";
     serving.ok(&["run", "--service", "web", "--", "sh", "-c", script], b"");
-    let later = serving.traces();
-    assert_eq!(later.alive().len(), its.alive().len() + 1);
+    let later = serving.resources();
+    assert_eq!(later.live_pids().len(), its.live_pids().len() + 1);
     interrupt(&serving.daemon);
     assert_eq!(serving.daemon.wait().code(), Some(0));
-    assert_eq!(later.left(), [""; 0]);
+    assert_eq!(later.leftovers(), [""; 0]);
     assert!(!ground.folder().join("made").exists(), "folders that it made for the mount");
 }
 
@@ -191,10 +191,10 @@ fn ctrl_c_while_it_starts_leaves_nothing() {
             let log = folder.join(format!("private/{part}.log"));
             if log.exists() { Ok(folder) } else { Err(format!("no {}", log.display())) }
         });
-        let its = Traces::of(&folder.join("node.sock"), &folder.join("secrets"));
+        let its = Resources::find(&folder.join("node.sock"), &folder.join("secrets"));
         interrupt(&daemon);
         assert_eq!(daemon.wait().code(), Some(130));
-        assert_eq!(its.left(), [""; 0]);
+        assert_eq!(its.leftovers(), [""; 0]);
         assert!(!daemon.log().contains("started"));
     }
 }
@@ -207,7 +207,7 @@ fn a_signal_to_end_reaches_the_command() {
     let script = format!("trap 'exit 9' TERM; {place}; while :; do sleep 0.01; done");
     let (mut daemon, its) = started_with(&ground, &[], &script);
     assert_eq!(daemon.terminate().code(), Some(9));
-    assert_eq!(its.left(), [""; 0]);
+    assert_eq!(its.leftovers(), [""; 0]);
 }
 
 #[test]
@@ -221,17 +221,17 @@ fn when_it_is_killed_its_parts_die_with_it() {
     command.args(["-m", "sh", "-c", alone, "sh"]).arg(keyhole_tests::keyhole_binary());
     command.args(["dev", "--", "sh", "-c", &format!("{}; exec sleep 1000", say_where())]);
     let mut daemon = Daemon::start(&ground, "dev", command);
-    let its = traces(&daemon.wait_for_word("started"));
+    let its = resources(&daemon.wait_for_word("started"));
     // No later `keyhole dev` sees the private `/run`, and so none removes the cgroup. The test has
     // to do that itself.
     let _cgroup = TestCgroup::adopt(&its.cgroup);
     // The shell may have one more child for a moment.
-    wait::until("manager, supervisor, worker and command only", || match its.alive() {
+    wait::until("manager, supervisor, worker and command only", || match its.live_pids() {
         alive if alive.len() == 4 => Ok(()),
         alive => Err(format!("{alive:?}")),
     });
     daemon.kill();
-    wait::until("its daemons and its command to die", || match its.alive() {
+    wait::until("its daemons and its command to die", || match its.live_pids() {
         alive if alive.is_empty() => Ok(()),
         alive => Err(format!("{alive:?}")),
     });
@@ -247,7 +247,7 @@ fn when_it_is_killed_the_next_one_removes_the_rest() {
     let (mut daemon, its) = started(&ground, &args, then);
     daemon.kill();
     assert_eq!(dev(&["--", "true"]).code, 0);
-    assert_eq!(its.left(), [""; 0]);
+    assert_eq!(its.leftovers(), [""; 0]);
     assert!(!ground.folder().join("made").exists(), "folders that it made for the mount");
 }
 
@@ -258,13 +258,13 @@ fn when_all_of_it_is_killed_the_next_one_removes_everything() {
     let mount = ground.folder().join("made/secrets");
     for args in [&["--mount", mount.to_str().unwrap()][..], &[]] {
         let mut serving = Dev::start(&ground, args);
-        let its = serving.traces();
+        let its = serving.resources();
         // Kill all processes of this `keyhole dev`, so that nothing can clean up.
-        kill(its.process("node run"));
+        kill(its.find_process("node run"));
         its.kill_all();
         serving.daemon.kill();
         assert_eq!(dev(&["--", "true"]).code, 0);
-        assert_eq!(its.left(), [""; 0]);
+        assert_eq!(its.leftovers(), [""; 0]);
     }
     assert!(!ground.folder().join("made").exists(), "folders that it made for the mount");
 }
@@ -275,9 +275,9 @@ fn when_a_daemon_is_killed_it_ends_and_says_so() {
     let ground = Ground::new();
     for part in ["manager", "node"] {
         let (mut daemon, its) = started(&ground, &[], "exec sleep 1000");
-        kill(its.process(&format!("{part} run")));
+        kill(its.find_process(&format!("{part} run")));
         assert_eq!(daemon.wait().code(), Some(125));
-        assert_eq!(its.left(), [""; 0]);
+        assert_eq!(its.leftovers(), [""; 0]);
         let log = daemon.log();
         let complaints: Vec<&str> =
             log.lines().filter(|line| line.starts_with("keyhole: ")).collect();
@@ -293,7 +293,7 @@ fn a_killed_worker_is_replaced_under_the_command() {
     let dev = Dev::start(&ground, &[]);
     dev.ok(&["secret", "create", "pw", "-"], b"v");
     dev.ok(&["service", "create", "web", "--secret", "pw"], b"");
-    let worker = dev.traces().process("node worker");
+    let worker = dev.resources().find_process("node worker");
     kill(worker);
     let file = dev.mount().join("pw");
     let words = ["run", "--service", "web", "--", "cat", file.to_str().unwrap()];
@@ -314,14 +314,14 @@ fn two_at_a_time_have_nothing_in_common() {
         dev.ok(&["run", "--service", "web", "--", "cat", &file], b"")
     };
     assert_eq!(devs.iter().map(read).collect::<Vec<_>>(), ["of 0", "of 1"]);
-    let first = devs[0].traces();
+    let first = devs[0].resources();
     devs[0].daemon.kill();
     assert_eq!(dev(&["--", "true"]).code, 0, "which removes what the first left");
-    first.gone();
+    first.wait_until_gone();
     assert_eq!(read(&devs[1]), "of 1");
-    let second = devs[1].traces();
+    let second = devs[1].resources();
     assert_eq!(devs[1].daemon.terminate().code(), Some(0));
-    assert_eq!(second.left(), [""; 0]);
+    assert_eq!(second.leftovers(), [""; 0]);
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn what_cannot_work_is_said_in_one_line_and_leaves_nothing() {
     other.uid(1000).gid(1000);
     let ran = run(other, b"");
     assert!(ran.stderr.contains("root") && ran.code == 125, "{}", ran.stderr);
-    let folder: PathBuf = serving.traces().folder;
+    let folder: PathBuf = serving.resources().folder;
     assert!(folder.exists(), "the other dev goes on");
     serving.ok(&["secret", "ls"], b"");
 }

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use keyhole_manager::audit::{Verifier, files};
 use keyhole_proto::v1;
 use keyhole_tests::disk::{
-    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, asked_for, block_on, each,
-    faults_of, losses, sample,
+    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, faults_for_run,
+    is_selected, power_failures, run_cases, sample,
 };
 use keyhole_tests::operate::Operator;
 use keyhole_tests::{free_address, is_soak, wait};
@@ -120,7 +120,10 @@ async fn rotated_store_keys(operator: &Operator) -> Result<(), Status> {
         if managers.iter().all(|manager| manager.store_number == wanted.store_number) {
             return Ok(());
         }
-        assert!(started.elapsed() < wait::PATIENCE, "the store is not rewritten: {managers:?}");
+        assert!(
+            started.elapsed() < wait::DEFAULT_TIMEOUT,
+            "the store is not rewritten: {managers:?}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -149,13 +152,13 @@ fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
         Ok(()) => block_on(script(&case.socket(), &watched)),
         Err(_) => Ran::default(),
     };
-    match manager.ended() {
-        Some(_) => case.is_named(&manager.log()),
+    match manager.exit_status() {
+        Some(_) => case.assert_error_names_file(&manager.log()),
         None => drop(manager.terminate()),
     }
     let log = manager.log();
     assert!(!log.contains("keyhole: internal error"), "{what}: a panic:\n{log}");
-    match case.reopened() {
+    match case.reopen() {
         Ok(mut found) => {
             let late = found.remove("late").is_some();
             assert!(late || !ran.late, "{what}: a late change was acknowledged and is gone");
@@ -190,10 +193,12 @@ fn vouched_for(case: &Case) {
     assert!(problems.is_empty(), "{}: {problems:?}", case.what);
 }
 
-fn each_fails(kind: FaultKind, some: usize) {
+fn each_fails(kind: FaultKind, sample_size: usize) {
     let shim = Shim::build();
     let (_case, watched, _) = recorded(&shim, Some(kind));
-    each(faults_of(kind, &watched, some), |fault, address| one_fails(&shim, fault, address));
+    run_cases(faults_for_run(kind, &watched, sample_size), |fault, address| {
+        one_fails(&shim, fault, address)
+    });
 }
 
 #[test]
@@ -221,12 +226,12 @@ fn power_that_is_lost_at_any_moment_loses_nothing_acknowledged() {
     let (recorded, watched, ran) = recorded(&shim, None);
     let trace = watched.trace();
     assert_eq!(trace.len(), watched.operations(), "the trace has every operation");
-    each(losses(&trace, 6), |(moment, left), address| {
+    run_cases(power_failures(&trace, 6), |(moment, left), address| {
         let case = case(address, &format!("{left:?} {moment}"));
         let what = &case.what;
         Disk::after(&trace[..moment]).lose_power(&recorded.data, &case.data, left);
         let acknowledged = ran.operations.partition_point(|done| *done <= moment);
-        match case.reopened() {
+        match case.reopen() {
             Ok(found) => {
                 let fits = states()[acknowledged..].contains(&found);
                 assert!(fits, "{what}: after change {acknowledged} there is {found:?}");
@@ -275,12 +280,12 @@ fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
         let bits = bytes.iter().rposition(|byte| *byte != 0).expect("it is not empty") * 8;
         (0..places).map(move |place| (file, bits / places * place + 7 * place % 8))
     });
-    let asked = cases.filter(|(file, bit)| asked_for(&format!("{file} {bit}")));
+    let asked = cases.filter(|(file, bit)| is_selected(&format!("{file} {bit}")));
     let refused = Mutex::new(BTreeSet::new());
-    each(asked, |(file, bit), address| {
+    run_cases(asked, |(file, bit), address| {
         let case = case(address, &format!("{file} {bit}"));
         flipped(&stopped.data, &case.data, file, bit);
-        match case.reopened() {
+        match case.reopen() {
             Ok(found) => assert_eq!(Some(&found), states().last(), "{}", case.what),
             Err(line) => {
                 let named = line.contains(&*case.data.join(file).display().to_string());

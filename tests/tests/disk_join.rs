@@ -9,7 +9,8 @@ use std::path::PathBuf;
 
 use keyhole_proto::v1;
 use keyhole_tests::disk::{
-    Case, Disk, Fault, FaultKind, Left, Secrets, Shim, WatchedFolder, block_on, faults, listed,
+    Case, Disk, Fault, FaultKind, Secrets, Shim, Survivors, WatchedFolder, block_on, faults,
+    list_secrets,
 };
 use keyhole_tests::operate::Operator;
 use keyhole_tests::{Cluster, Daemon, free_address, wait};
@@ -44,7 +45,7 @@ impl Leader {
                 _ => Ok(()),
             }
         });
-        let secrets = block_on(listed(cluster.socket())).expect("it serves");
+        let secrets = block_on(list_secrets(cluster.socket())).expect("it serves");
         let token = cluster.ground().folder().join("token");
         Self { cluster, token, secrets }
     }
@@ -76,7 +77,7 @@ impl Leader {
 
     /// Checks that the manager of this case serves all secrets of the cluster.
     fn is_all_at(&self, case: &Case) -> Result<(), String> {
-        match block_on(listed(&case.socket())) {
+        match block_on(list_secrets(&case.socket())) {
             Ok(found) if found == self.secrets => Ok(()),
             other => Err(format!("{}: {other:?}", case.what)),
         }
@@ -107,7 +108,7 @@ fn recorded(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
     ready.expect("it joins on a disk that is well");
     wait::until("all secrets there", || leader.is_all_at(&case));
     assert!(joiner.log().contains("installing a snapshot"), "{}", joiner.log());
-    let operations = watched.operations_of_the_kind() as usize;
+    let operations = watched.matching_operations() as usize;
     leader.has_it_all(&case, joiner);
     operations
 }
@@ -119,7 +120,7 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
     let (mut joiner, ready) = case.start(watched.environment(Some(fault)));
     wait::until("the fault", || {
-        if watched.has_failed(fault) || joiner.ended().is_some() {
+        if watched.has_failed(fault) || joiner.exit_status().is_some() {
             return Ok(());
         }
         // The number of operations varies, so this run may end before it reaches the fault.
@@ -129,10 +130,10 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
         joiner.kill();
         let disk = Disk::after(&watched.trace());
         let _ = fs::remove_dir_all(&case.data);
-        disk.lose_power(&case.data, &case.data, Left::ALL[fault.at as usize % 4]);
+        disk.lose_power(&case.data, &case.data, Survivors::ALL[fault.at as usize % 4]);
     } else {
-        match joiner.ended() {
-            Some(_) => case.is_named(&joiner.log()),
+        match joiner.exit_status() {
+            Some(_) => case.assert_error_names_file(&joiner.log()),
             None => {
                 joiner.terminate();
             }
@@ -158,12 +159,12 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     assert_eq!(leader.others(), [""; 0], "{what}");
 }
 
-fn each_fails(kind: FaultKind, some: usize) {
+fn each_fails(kind: FaultKind, sample_size: usize) {
     let shim = Shim::build();
     let leader = Leader::new();
     let address = free_address();
     let count = recorded(&shim, &leader, kind);
-    let faults = faults(kind, count, some);
+    let faults = faults(kind, count, sample_size);
     println!("{} of {count} operations: {kind:?}", faults.len());
     faults.into_iter().for_each(|fault| one_fails(&shim, &leader, fault, address));
 }

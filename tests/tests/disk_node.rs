@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
 use keyhole_node_fs::memory::registry::TaskRegistry;
-use keyhole_tests::disk::{Disk, Fault, FaultKind, Left, Shim, WatchedFolder};
+use keyhole_tests::disk::{Disk, Fault, FaultKind, Shim, Survivors, WatchedFolder};
 use keyhole_tests::{Ground, node_files_binary};
 
 /// The managers that the identity names, and the number of tasks.
@@ -122,7 +122,7 @@ fn power_that_is_lost_at_any_moment_loses_nothing_of_a_node() {
     let trace = watched.trace();
     for moment in 0..=trace.len() {
         let acknowledged = ran.acknowledged.partition_point(|done| *done <= moment);
-        for left in Left::ALL {
+        for left in Survivors::ALL {
             let image = ground.folder().join(format!("image-{moment}-{left:?}"));
             Disk::after(&trace[..moment]).lose_power(&data, &image, left);
             let found = found(&image).unwrap_or_else(|e| panic!("{left:?} {moment}: {e}"));

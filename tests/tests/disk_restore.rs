@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use age::secrecy::ExposeSecret;
 use keyhole_tests::disk::{
-    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, each, faults_of, listed,
-    losses,
+    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, faults_for_run,
+    list_secrets, power_failures, run_cases,
 };
 use keyhole_tests::{Cluster, Ground, Ran, free_address, plain_command, run};
 
@@ -38,7 +38,7 @@ impl Source {
         let recipient = key.to_public().to_string();
         let file = backup.to_str().expect("our paths are UTF-8");
         cluster.ok(["cluster", "backup", "--recipient", &recipient, file]);
-        let secrets = block_on(listed(cluster.socket())).expect("it serves");
+        let secrets = block_on(list_secrets(cluster.socket())).expect("it serves");
         Self { backup, identity, secrets, _ground: ground }
     }
 
@@ -56,19 +56,19 @@ impl Source {
     /// folder. The test then deletes the folder and restores once more.
     fn is_there_or_is_restored(&self, case: &Case, done: bool, by_hand: bool) {
         let what = &case.what;
-        let why = match case.reopened() {
+        let why = match case.reopen() {
             Ok(found) => return assert_eq!(found, self.secrets, "{what}"),
             Err(why) => why,
         };
         assert!(!done, "{what}: it was said to be restored, and does not start: {why}");
         let mut again = self.restore(case, Vec::new());
         if again.code != 0 && by_hand {
-            case.is_named(&again.stderr);
+            case.assert_error_names_file(&again.stderr);
             fs::remove_dir_all(&case.data).expect("the ground is ours");
             again = self.restore(case, Vec::new());
         }
         assert_eq!(again.code, 0, "{what}: not again, after {why}: {}", again.stderr);
-        assert_eq!(case.reopened().as_ref(), Ok(&self.secrets), "{what}");
+        assert_eq!(case.reopen().as_ref(), Ok(&self.secrets), "{what}");
     }
 }
 
@@ -91,14 +91,14 @@ fn recorded(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, Wat
 fn a_restore_whose_disk_fails_can_be_repeated() {
     let shim = Shim::build();
     let source = Source::new();
-    for (kind, some) in [(FaultKind::Io, 4), (FaultKind::Full, 2), (FaultKind::Half, 2)] {
+    for (kind, sample_size) in [(FaultKind::Io, 4), (FaultKind::Full, 2), (FaultKind::Half, 2)] {
         let (_case, watched) = recorded(&shim, &source, Some(kind));
-        each(faults_of(kind, &watched, some), |fault, address| {
+        run_cases(faults_for_run(kind, &watched, sample_size), |fault, address| {
             let case = case(address, &format!("{kind:?} {}", fault.at));
             let watched = WatchedFolder::new(&shim, &case.ground, &case.data);
             let ran = source.restore(&case, watched.environment(Some(fault)));
             if ran.code != 0 {
-                case.is_named(&ran.stderr);
+                case.assert_error_names_file(&ran.stderr);
             }
             source.is_there_or_is_restored(&case, ran.code == 0, false);
         });
@@ -112,7 +112,7 @@ fn a_restore_whose_power_is_lost_is_whole_or_is_repeated() {
     let source = Source::new();
     let (recorded, watched) = recorded(&shim, &source, None);
     let trace = watched.trace();
-    each(losses(&trace, 5), |(moment, left), address| {
+    run_cases(power_failures(&trace, 5), |(moment, left), address| {
         let case = case(address, &format!("{left:?} {moment}"));
         Disk::after(&trace[..moment]).lose_power(&recorded.data, &case.data, left);
         source.is_there_or_is_restored(&case, moment == trace.len(), true);

@@ -96,7 +96,7 @@ fn type_step(machines: &mut Machines, step: &Step, place: &str) {
     let start = Instant::now();
     loop {
         let ran = machines.run(host, command);
-        if step.is_said_by(&ran.stdout) && (ran.code == 0 || output.iter().any(is_error)) {
+        if step.matches_output(&ran.stdout) && (ran.code == 0 || output.iter().any(is_error)) {
             return println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
         }
         if !looks || start.elapsed() > Duration::from_secs(30) {

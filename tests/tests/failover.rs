@@ -97,7 +97,7 @@ fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
         let slowest = left.last().expect("it has some").1;
         if leads {
             // Two seconds are for the election of a leader, and one second is for the node itself.
-            wait::judge_time("leaving the leader", slowest, Duration::from_secs(3));
+            wait::assert_time_in_soak("leaving the leader", slowest, Duration::from_secs(3));
         } else {
             all.extend(left.iter().map(|(_, after)| *after));
         }
@@ -128,7 +128,11 @@ fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
     assert_eq!(read(), before, "nothing goes back");
     all.sort();
     // On a machine that does nothing else, it takes less than a second.
-    wait::judge_time("leaving a follower", all[all.len() / 2], Duration::from_millis(1500));
+    wait::assert_time_in_soak(
+        "leaving a follower",
+        all[all.len() / 2],
+        Duration::from_millis(1500),
+    );
 }
 
 /// G20: a manager without a quorum does not hear about revocations. So it sends its nodes to other

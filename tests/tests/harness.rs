@@ -7,7 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use keyhole_tests::{
-    Answer, Ask, EACCES, EBADF, ENOENT, Ground, Machine, Probe, TestCgroup, mounts, wait,
+    EACCES, EBADF, ENOENT, Ground, Machine, Probe, ProbeRequest, ProbeResponse, TestCgroup, mounts,
+    wait,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -24,42 +25,42 @@ fn what_is_refused_in_the_mount_works_elsewhere() {
     let at = |name: &str| ground.folder().join(name);
     fs::write(at("file"), "hunter2").unwrap();
     for ask in [
-        Ask::Mkdir(at("dir")),
-        Ask::Symlink("file".into(), at("link")),
-        Ask::Mkfifo(at("fifo")),
-        Ask::BindSocket(at("socket")),
-        Ask::Link(at("file"), at("hard")),
-        Ask::Rename(at("hard"), at("renamed"), 0),
-        Ask::Rename(at("renamed"), at("hard"), libc::RENAME_NOREPLACE),
-        Ask::Rename(at("hard"), at("file"), libc::RENAME_EXCHANGE),
-        Ask::Unlink(at("hard")),
-        Ask::Rmdir(at("dir")),
-        Ask::Truncate(at("file"), 5),
-        Ask::Chmod(at("file"), 0o640),
-        Ask::Chown(at("file"), 1000, 1000),
-        Ask::Touch(at("file")),
-        Ask::SetXattr(at("file"), "user.keyhole.test".into()),
-        Ask::RemoveXattr(at("file"), "user.keyhole.test".into()),
-        Ask::NameToHandle(at("file")),
+        ProbeRequest::Mkdir(at("dir")),
+        ProbeRequest::Symlink("file".into(), at("link")),
+        ProbeRequest::Mkfifo(at("fifo")),
+        ProbeRequest::BindSocket(at("socket")),
+        ProbeRequest::Link(at("file"), at("hard")),
+        ProbeRequest::Rename(at("hard"), at("renamed"), 0),
+        ProbeRequest::Rename(at("renamed"), at("hard"), libc::RENAME_NOREPLACE),
+        ProbeRequest::Rename(at("hard"), at("file"), libc::RENAME_EXCHANGE),
+        ProbeRequest::Unlink(at("hard")),
+        ProbeRequest::Rmdir(at("dir")),
+        ProbeRequest::Truncate(at("file"), 5),
+        ProbeRequest::Chmod(at("file"), 0o640),
+        ProbeRequest::Chown(at("file"), 1000, 1000),
+        ProbeRequest::Touch(at("file")),
+        ProbeRequest::SetXattr(at("file"), "user.keyhole.test".into()),
+        ProbeRequest::RemoveXattr(at("file"), "user.keyhole.test".into()),
+        ProbeRequest::NameToHandle(at("file")),
     ] {
         assert_eq!(probe.call(ask.clone()), Ok(()), "{ask:?}");
     }
     let fd = probe.open(at("file"), libc::O_RDWR).unwrap();
-    assert_eq!(probe.number(Ask::Write(fd.0, b"HU".to_vec())), Ok(2));
-    assert_eq!(probe.call(Ask::Ftruncate(fd.0, 4)), Ok(()));
+    assert_eq!(probe.number(ProbeRequest::Write(fd.0, b"HU".to_vec())), Ok(2));
+    assert_eq!(probe.call(ProbeRequest::Ftruncate(fd.0, 4)), Ok(()));
     assert_eq!(probe.text(at("file")), Ok("HUnt".into()));
-    assert_eq!(probe.call(Ask::Fallocate(fd.0)), Ok(()));
-    assert_eq!(probe.call(Ask::Fchmod(fd.0, 0o600)), Ok(()));
+    assert_eq!(probe.call(ProbeRequest::Fallocate(fd.0)), Ok(()));
+    assert_eq!(probe.call(ProbeRequest::Fchmod(fd.0, 0o600)), Ok(()));
     let second = probe.open(at("second"), libc::O_RDWR | libc::O_CREAT).unwrap();
-    probe.number(Ask::Seek(fd.0, 0, libc::SEEK_SET)).unwrap();
-    assert_eq!(probe.number(Ask::CopyRange(fd.0, second.0)), Ok(10));
+    probe.number(ProbeRequest::Seek(fd.0, 0, libc::SEEK_SET)).unwrap();
+    assert_eq!(probe.number(ProbeRequest::CopyRange(fd.0, second.0)), Ok(10));
     assert!(probe.open(ground.folder(), libc::O_TMPFILE | libc::O_RDWR).is_ok());
-    assert!(probe.number(Ask::GetFlags(fd.0)).is_ok());
+    assert!(probe.number(ProbeRequest::GetFlags(fd.0)).is_ok());
     let stat = probe.stat(at("file")).unwrap();
     let statx = probe.statx(at("file")).unwrap();
     assert_eq!((stat.uid, stat.mode), (1000, libc::S_IFREG | 0o600));
     assert_ne!(statx.0 & libc::STATX_BTIME, 0, "an ordinary file has a birth time");
-    assert_eq!(probe.bytes(Ask::Readlink(at("link"))), Ok(b"file".to_vec()));
+    assert_eq!(probe.bytes(ProbeRequest::Readlink(at("link"))), Ok(b"file".to_vec()));
     probe.close(fd);
     assert_eq!(probe.read(fd, 1), Err(EBADF));
     assert_eq!(probe.stat(at("nothing")), Err(ENOENT));
@@ -75,14 +76,14 @@ fn the_probe_maps_forks_and_becomes_another_user() {
     let fd = probe.open(&file, libc::O_RDWR).unwrap();
     let prot = libc::PROT_READ | libc::PROT_WRITE;
     let map = probe.mmap(fd, 4 * 4096, prot, libc::MAP_SHARED).unwrap();
-    probe.call(Ask::Poke(map, 1, 9)).unwrap();
-    assert_eq!(probe.peek(map, 0, 3), Answer::Bytes(vec![7, 9, 7]));
-    assert_eq!(probe.peek(map, 8192, 1), Answer::Signal(libc::SIGBUS));
-    let forked = Ask::Forked(Box::new(Ask::Pread(fd.0, 2, 0)));
+    probe.call(ProbeRequest::Poke(map, 1, 9)).unwrap();
+    assert_eq!(probe.peek(map, 0, 3), ProbeResponse::Bytes(vec![7, 9, 7]));
+    assert_eq!(probe.peek(map, 8192, 1), ProbeResponse::Signal(libc::SIGBUS));
+    let forked = ProbeRequest::Forked(Box::new(ProbeRequest::Pread(fd.0, 2, 0)));
     assert_eq!(probe.bytes(forked), Ok(vec![7, 9]));
     assert_eq!(probe.run("/bin/echo", &["hi"]), Ok((0, b"hi\n".to_vec())));
     let other = Probe::outsider(&ground);
-    let passed = probe.pass(fd, &other);
+    let passed = probe.send_fd(fd, &other);
     assert_eq!(other.pread(passed, 2, 0), Ok(vec![7, 9]));
     let watcher = probe.watch(ground.folder(), libc::IN_OPEN).unwrap();
     other.slurp(&file).unwrap();
@@ -90,7 +91,7 @@ fn the_probe_maps_forks_and_becomes_another_user() {
     assert_eq!(probe.events(watcher, 0), []);
     other.become_user(1000, 1000, &[1001]);
     assert_eq!(other.slurp(&file), Err(EACCES));
-    probe.call(Ask::DropCapabilities).unwrap();
+    probe.call(ProbeRequest::DropCapabilities).unwrap();
     assert!(probe.slurp(&file).is_ok(), "root owns it");
     assert_eq!(probe.end(), 0);
 }
@@ -101,14 +102,14 @@ fn the_probe_maps_forks_and_becomes_another_user() {
 #[test]
 #[ignore = "needs root"]
 fn a_cgroup_that_was_left_behind_is_passed_over() {
-    let first = TestCgroup::fresh();
+    let first = TestCgroup::create();
     let name = first.path().file_name().unwrap().to_str().unwrap();
     let (start, number) = name.rsplit_once('-').unwrap();
     let next = format!("{start}-{}", number.parse::<u32>().unwrap() + 1);
     let left = first.path().with_file_name(next);
     fs::create_dir(&left).unwrap();
     let left = TestCgroup::adopt(&left);
-    assert_ne!(TestCgroup::fresh().path(), left.path());
+    assert_ne!(TestCgroup::create().path(), left.path());
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn a_node_that_hangs_is_torn_down() {
     node.supervisor().signal(Signal::STOP);
     kill_process(Pid::from_raw(worker).unwrap(), Signal::STOP).unwrap();
     // The probe waits in the kernel for an answer that never comes. It cannot even be killed.
-    task.begin(&Ask::Slurp(mount.join("pw")));
+    task.send(&ProbeRequest::Slurp(mount.join("pw")));
     drop(node);
     drop(task);
     drop(cluster);
@@ -167,7 +168,7 @@ fn a_node_that_hangs_is_torn_down() {
 #[ignore = "needs root"]
 fn a_cgroup_with_a_stubborn_process_is_removed() {
     let ground = Arc::new(Ground::new());
-    let cgroup = TestCgroup::fresh();
+    let cgroup = TestCgroup::create();
     let inner = cgroup.child("inner");
     let probe = Probe::in_cgroup(&ground, &inner);
     let path = cgroup.path().to_owned();

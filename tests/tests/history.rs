@@ -294,7 +294,7 @@ fn run(hosts: usize) {
     let ground = Arc::new(Ground::new());
     let clocks: Vec<Clock> =
         (0..hosts).map(|at| Clock::new(ground.folder().join(format!("clock{at}")))).collect();
-    let mut managers = Cluster::on_network(&ground, &network, &clocks);
+    let mut managers = Cluster::start_on_network(&ground, &network, &clocks);
     let shared = Arc::new(Shared {
         sockets: managers.iter().map(|manager| manager.socket().to_owned()).collect(),
         started: Instant::now(),

@@ -20,10 +20,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use keyhole_tests::board::{Board, FLOORS, READ_AS, STOP, STOP_MOVED, WHO, who};
+use keyhole_tests::counters::{
+    CURRENT_TASK, LAST_READ_TASK, MIN_SEQUENCES, STOP, STOP_MOVED, SharedCounters, encode_task,
+};
 use keyhole_tests::labelled::{Label, value};
 use keyhole_tests::operate::Operator;
-use keyhole_tests::reader::{Reader, ReaderSpec, Report, Sight};
+use keyhole_tests::reader::{ExpectedView, Reader, ReaderSpec, Report};
 use keyhole_tests::{Cluster, NodeOptions, is_soak, wait};
 
 /// To see the test fail, make one of these two changes in `node-fs/src/serve/fuse.rs`:
@@ -42,34 +44,33 @@ mod planted {}
 const LEFT: [(&str, u32); 5] = [("pw", 0), ("left", 1), ("tls/key", 0), ("a", 2), ("b", 3)];
 const RIGHT: [(&str, u32); 5] = [("pw", 4), ("right", 5), ("tls/key", 4), ("a", 6), ("b", 7)];
 const SECRETS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
-/// From this index on, the [`Board`] has one number for each reader, in which the reader counts its
-/// cycles.
-const DONE: usize = FLOORS + SECRETS.len();
+/// The first of the slots in which the readers count their cycles.
+const DONE: usize = MIN_SEQUENCES + SECRETS.len();
 /// A time limit that no run reaches. If something hangs, nextest ends the test earlier.
 const LONGEST: Duration = Duration::from_secs(6 * 3600);
 
-fn sight(files: &[(&str, u32)], foreign: &[&str]) -> Sight {
+fn view(files: &[(&str, u32)], foreign: &[&str]) -> ExpectedView {
     let own = |text: &&str| (*text).to_owned();
     let mut listing: Vec<String> = files
         .iter()
         .map(|(path, _)| path.split('/').next().expect("a first component").to_owned())
         .collect();
     listing.sort_unstable();
-    Sight {
+    ExpectedView {
         files: files.iter().map(|(path, secret)| ((*path).to_owned(), *secret)).collect(),
         listing,
         foreign: foreign.iter().map(own).collect(),
     }
 }
 
-fn left() -> Sight {
-    sight(&LEFT, &["right", ".hidden", "tls/cert"])
+fn left() -> ExpectedView {
+    view(&LEFT, &["right", ".hidden", "tls/cert"])
 }
-fn right() -> Sight {
-    sight(&RIGHT, &["left", ".hidden", "tls/cert"])
+fn right() -> ExpectedView {
+    view(&RIGHT, &["left", ".hidden", "tls/cert"])
 }
-fn nobody() -> Sight {
-    sight(&[], &["pw", "left", "right", "tls", "tls/key"])
+fn nobody() -> ExpectedView {
+    view(&[], &["pw", "left", "right", "tls", "tls/key"])
 }
 
 /// The size of a run.
@@ -96,22 +97,22 @@ fn scale(short: u64, long: u64) -> Scale {
 
 /// The two services with one task each, and the numbers that all processes share.
 struct Scene {
-    board: Arc<Board>,
+    counters: Arc<SharedCounters>,
     mount: PathBuf,
     left: PathBuf,
     right: PathBuf,
 }
 
 impl Scene {
-    fn spec(&self, cgroup: Option<PathBuf>, sights: Vec<Sight>) -> ReaderSpec {
+    fn spec(&self, cgroup: Option<PathBuf>, views: Vec<ExpectedView>) -> ReaderSpec {
         ReaderSpec {
-            board: self.board.path().to_owned(),
+            counters: self.counters.path().to_owned(),
             cgroup,
             mount: self.mount.clone(),
-            stop: STOP,
+            stop_slot: STOP,
             threads: 1,
-            done: None,
-            sights,
+            cycles_slot: None,
+            views,
             cold: false,
         }
     }
@@ -123,11 +124,11 @@ fn stress(options: NodeOptions, scale: &Scale) {
     // Every process and thread that this thread starts later inherits this nice value.
     rustix::process::nice(STAND_BACK).expect("anyone may be nice");
     let node = cluster.node_with(options);
-    let board = Arc::new(Board::create(&cluster.ground().folder().join("board"), 16));
+    let counters = Arc::new(SharedCounters::create(&cluster.ground().folder().join("board"), 16));
     for (number, name) in (0..).zip(SECRETS) {
         let first = value(Label { secret: number, sequence: 1 });
         cluster.ok_with(["secret", "create", name, "-"], &first);
-        board.set(FLOORS + number as usize, 1);
+        counters.set(MIN_SEQUENCES + number as usize, 1);
     }
     for (service, files) in [("left", LEFT), ("right", RIGHT)] {
         let grants = files.map(|(path, n)| format!("source=s{n},target={path},mode=0444"));
@@ -137,9 +138,9 @@ fn stress(options: NodeOptions, scale: &Scale) {
     // As long as these two probes run, the two tasks do not end.
     let anchors = [node.task("left"), node.task("right")];
     let [left, right] = anchors.each_ref().map(|anchor| anchor.cgroup());
-    let scene = Scene { board, mount: node.mount(), left, right };
+    let scene = Scene { counters, mount: node.mount(), left, right };
 
-    let rotation = Rotation::start(cluster.socket(), Arc::clone(&scene.board));
+    let rotation = Rotation::start(cluster.socket(), Arc::clone(&scene.counters));
     let start = Instant::now();
     let report = read_all(&scene, scale);
     let took = start.elapsed();
@@ -152,10 +153,10 @@ fn stress(options: NodeOptions, scale: &Scale) {
         rotated.deliveries,
     );
     assert!(report.opens >= scale.opens, "{} opens are too few", report.opens);
-    assert!(report.fresh > 100, "the readers hardly saw a rotation: {report:?}");
+    assert!(report.changed > 100, "the readers hardly saw a rotation: {report:?}");
     assert!(report.listings > 100 && rotated.deliveries > 100);
     let every = rotated.took / u32::try_from(rotated.rotations).expect("not so many");
-    wait::judge_time("an average rotation", every, AT_LEAST);
+    wait::assert_time_in_soak("an average rotation", every, AT_LEAST);
 }
 
 fn read_all(scene: &Scene, scale: &Scale) -> Report {
@@ -164,9 +165,9 @@ fn read_all(scene: &Scene, scale: &Scale) -> Report {
         std::fs::create_dir(&cgroup).expect("root can make a cgroup");
         cgroup
     };
-    let counted = |at: usize, cgroup: Option<PathBuf>, sight: Sight| ReaderSpec {
-        done: Some(DONE + at),
-        ..scene.spec(cgroup, vec![sight])
+    let counted = |at: usize, cgroup: Option<PathBuf>, view: ExpectedView| ReaderSpec {
+        cycles_slot: Some(DONE + at),
+        ..scene.spec(cgroup, vec![view])
     };
     let deep = nested(&nested(&scene.left, "inner"), "deeper");
     let inner = nested(&scene.right, "inner");
@@ -184,54 +185,54 @@ fn read_all(scene: &Scene, scale: &Scale) -> Report {
         moved.join().expect("the moved process saw what it should")
     });
     println!("moved {} times: {moved:?}", scale.moves);
-    assert!(moved.reads > u64::from(scale.moves) && moved.unsure > 0, "{moved:?}");
+    assert!(moved.reads > u64::from(scale.moves) && moved.while_moving > 0, "{moved:?}");
     wait::until_within(LONGEST, "the readers to have opened enough", || {
-        let done: u64 = (0..readers.len()).map(|at| scene.board.get(DONE + at)).sum();
-        let enough = done >= scale.opens || readers.iter_mut().any(Reader::ended);
+        let done: u64 = (0..readers.len()).map(|at| scene.counters.get(DONE + at)).sum();
+        let enough = done >= scale.opens || readers.iter_mut().any(Reader::has_exited);
         if enough { Ok(()) } else { Err(format!("{done} cycles")) }
     });
-    scene.board.set(STOP, 1);
+    scene.counters.set(STOP, 1);
     let reports = readers.map(Reader::finish);
     for report in &reports {
         assert!(report.opens > scale.opens / 16, "one of them hardly opened anything: {report:?}");
     }
-    reports.iter().fold(Report::default(), Report::plus)
+    reports.iter().fold(Report::default(), Report::merge)
 }
 
 /// Starts readers, and kills them in the middle of their work.
 fn kill_callers(scene: &Scene, kills: u32) {
     for number in 0..kills {
-        let (cgroup, sight) =
+        let (cgroup, view) =
             if number % 2 == 0 { (&scene.left, left()) } else { (&scene.right, right()) };
-        let spec = scene.spec(Some(cgroup.clone()), vec![sight]);
+        let spec = scene.spec(Some(cgroup.clone()), vec![view]);
         let mut victim = Reader::start("victim", &ReaderSpec { threads: 3, ..spec });
         std::thread::sleep(Duration::from_micros(u64::from(number * 379 % 5_000)));
-        assert!(!victim.ended(), "a victim ended by itself: {:?}", victim.finish());
+        assert!(!victim.has_exited(), "a victim ended by itself: {:?}", victim.finish());
         victim.kill();
     }
 }
 
 /// Moves one reader between the tasks of the two services.
 fn move_between(scene: &Scene, moves: u32) -> Report {
-    let board = &scene.board;
-    board.set(WHO, who(0, Some(0)));
+    let counters = &scene.counters;
+    counters.set(CURRENT_TASK, encode_task(0, Some(0)));
     let spec = scene.spec(Some(scene.left.clone()), vec![left(), right()]);
-    let mut reader = Reader::start("moved", &ReaderSpec { stop: STOP_MOVED, ..spec });
+    let mut reader = Reader::start("moved", &ReaderSpec { stop_slot: STOP_MOVED, ..spec });
     for number in 1..=u64::from(moves) {
         let (identity, cgroup) = [(0, &scene.left), (1, &scene.right)][number as usize % 2];
-        board.set(WHO, who(number, None));
+        counters.set(CURRENT_TASK, encode_task(number, None));
         reader.move_to(cgroup);
-        let settled = who(number, Some(identity));
-        board.set(WHO, settled);
+        let settled = encode_task(number, Some(identity));
+        counters.set(CURRENT_TASK, settled);
         wait::until("the moved process to read as who it is now", || {
-            let there = board.get(READ_AS) == settled || reader.ended();
+            let there = counters.get(LAST_READ_TASK) == settled || reader.has_exited();
             if there { Ok(()) } else { Err(format!("moved {number} times")) }
         });
-        if reader.ended() {
+        if reader.has_exited() {
             break;
         }
     }
-    board.set(STOP_MOVED, 1);
+    counters.set(STOP_MOVED, 1);
     reader.finish()
 }
 
@@ -250,14 +251,14 @@ struct Rotated {
 }
 
 impl Rotation {
-    fn start(socket: &Path, board: Arc<Board>) -> Self {
+    fn start(socket: &Path, counters: Arc<SharedCounters>) -> Self {
         let ending = Arc::new(AtomicBool::new(false));
         let socket = socket.to_owned();
         let end = Arc::clone(&ending);
         let thread = std::thread::spawn(move || {
             rustix::process::nice(-STAND_BACK).expect("root may come forward");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.expect("a runtime").block_on(rotate(&socket, &board, &end))
+            runtime.expect("a runtime").block_on(rotate(&socket, &counters, &end))
         });
         Self { ending, thread }
     }
@@ -271,7 +272,7 @@ impl Rotation {
 /// For each secret, the last acknowledged sequence number and its revision.
 type Acknowledged = Mutex<Vec<(u64, keyhole_proto::v1::RevisionRef)>>;
 
-async fn rotate(socket: &Path, board: &Board, end: &AtomicBool) -> Rotated {
+async fn rotate(socket: &Path, counters: &SharedCounters, end: &AtomicBool) -> Rotated {
     let operator = Operator::connect(socket).await.expect("the manager runs");
     let acknowledged: Acknowledged = Mutex::new(vec![Default::default(); SECRETS.len()]);
     let rotations = AtomicU64::new(0);
@@ -321,7 +322,7 @@ async fn rotate(socket: &Path, board: &Board, end: &AtomicBool) -> Rotated {
             let progress = operator.delivered(last).await.expect("a progress");
             assert_eq!((progress.nodes, progress.delivered), (1, 1), "{progress:?}");
             for (number, (sequence, _)) in acked.iter().enumerate().filter(|(_, a)| a.0 > 0) {
-                board.set(FLOORS + number, *sequence);
+                counters.set(MIN_SEQUENCES + number, *sequence);
             }
             delivered = last.index;
             deliveries.fetch_add(1, Ordering::Relaxed);

@@ -54,7 +54,7 @@ fn tasks_read_on_after_a_rotation_a_restart_a_reload_and_each_death_of_the_worke
                         Err(error) => errors.lock().unwrap().push(error),
                     }
                     reads.fetch_add(1, Ordering::Relaxed);
-                    wait::a_moment();
+                    wait::pause();
                 }
             });
         }

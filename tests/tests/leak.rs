@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::scan::{self, Needle};
-use keyhole_tests::{Cluster, Ground, Machine, NodeOptions, Ran, keeper_binary, wait};
+use keyhole_tests::{Cluster, Ground, Machine, NodeOptions, Ran, scan_target_binary, wait};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 
 use crate::stores::Follower;
@@ -104,7 +104,7 @@ fn a_canary_is_nowhere_after_it_went_the_whole_path() {
     ];
     let plain: Vec<Needle> = named.iter().flat_map(|(what, c)| scan::halves(what, c)).collect();
     let printed: Vec<Needle> =
-        named.iter().flat_map(|(what, c)| scan::printed_halves(what, c)).collect();
+        named.iter().flat_map(|(what, c)| scan::encoded_halves(what, c)).collect();
 
     let watch = Watch::start(printed.clone());
     let told = whole_path(&machine, &canaries);
@@ -242,12 +242,12 @@ fn assert_not_in_files(ground: &Ground, needles: &[Needle]) {
 #[ignore = "needs root"]
 fn the_scanner_finds_a_planted_canary() {
     let canary = canary();
-    let mut keeper = Command::new(keeper_binary())
+    let mut scan_target = Command::new(scan_target_binary())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .expect("the keeper runs");
-    let mut input = keeper.stdin.take().expect("piped");
+    let mut input = scan_target.stdin.take().expect("piped");
     // The canary is in a larger heap, near the border between two chunks of the scan.
     let mut bytes = vec![7; 9 << 20];
     let at = (4 << 20) - 20;
@@ -255,10 +255,10 @@ fn the_scanner_finds_a_planted_canary() {
     input.write_all(&bytes).expect("it reads");
     drop(input);
     let mut line = String::new();
-    BufReader::new(keeper.stdout.take().expect("piped")).read_line(&mut line).expect("a pipe");
-    let found = scan::memory(keeper.id() as i32, &scan::halves("it", &canary));
-    let absent = scan::memory(keeper.id() as i32, &scan::halves("it", &self::canary()));
-    keeper.kill().and_then(|()| keeper.wait()).expect("our own child");
+    BufReader::new(scan_target.stdout.take().expect("piped")).read_line(&mut line).expect("a pipe");
+    let found = scan::memory(scan_target.id() as i32, &scan::halves("it", &canary));
+    let absent = scan::memory(scan_target.id() as i32, &scan::halves("it", &self::canary()));
+    scan_target.kill().and_then(|()| scan_target.wait()).expect("our own child");
     assert!(found.hits.iter().any(|hit| hit.starts_with("first half")), "{found:?}");
     assert!(found.hits.iter().any(|hit| hit.starts_with("last half")), "{found:?}");
     assert!(absent.hits.is_empty(), "{absent:?}");

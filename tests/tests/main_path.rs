@@ -1,7 +1,7 @@
 //! The usual work with the CLI from start to end: secrets, services, and the tasks that read the
 //! secrets.
 
-use keyhole_tests::{Ask, Cluster, EACCES, ENOENT, Machine};
+use keyhole_tests::{Cluster, EACCES, ENOENT, Machine, ProbeRequest};
 use serde_json::Value;
 
 fn json(text: &str) -> Value {
@@ -381,7 +381,10 @@ fn only_root_reaches_the_node_and_the_manager() {
     let (code, _) = user.run(&readable, &["--host", &manager, "secret", "ls"]).unwrap();
     assert_eq!(code, 1);
     assert_eq!(user.slurp(machine.cluster.data().join("audit")), Err(EACCES));
-    assert_eq!(user.call(Ask::WriteFile(machine.node.data().join("x"), vec![1])), Err(EACCES));
+    assert_eq!(
+        user.call(ProbeRequest::WriteFile(machine.node.data().join("x"), vec![1])),
+        Err(EACCES)
+    );
 }
 
 #[test]
@@ -392,7 +395,7 @@ fn what_was_done_is_audited_and_no_value_with_it() {
     task.slurp(machine.at("pw")).unwrap();
     let outsider = machine.node.outsider();
     let held = task.open(machine.at("pw"), libc::O_PATH).unwrap();
-    let passed = task.pass(held, &outsider);
+    let passed = task.send_fd(held, &outsider);
     assert_eq!(outsider.reopen(passed, libc::O_RDONLY), Err(EACCES));
     let opens = machine.node.data().join("audit/opens.jsonl");
     let lines = || -> Vec<Value> {

@@ -135,7 +135,7 @@ fn a_node_that_is_ended_unmounts_although_the_mount_is_in_use() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     let _held = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
-    task.call(keyhole_tests::Ask::Chdir(machine.node.mount())).unwrap();
+    task.call(keyhole_tests::ProbeRequest::Chdir(machine.node.mount())).unwrap();
     let socket = machine.node.socket();
     assert!(is_mounted(&machine.node.mount()) && socket.exists());
     let status = machine.node.stop(Signal::TERM);

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use keyhole_tests::network::Network;
-use keyhole_tests::operate::fill;
-use keyhole_tests::{Clock, Cluster, Ground, Tap, is_soak, run, wait};
+use keyhole_tests::operate::create_secrets;
+use keyhole_tests::{Clock, Cluster, Ground, Relay, is_soak, run, wait};
 use rustix::process::Signal;
 
 /// What manager `by` shows in a field about manager `of`.
@@ -265,7 +265,7 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
     }
     took.sort();
     println!("writes again after {took:?}");
-    wait::judge_time("the median failover", took[took.len() / 2], Duration::from_secs(2));
+    wait::assert_time_in_soak("the median failover", took[took.len() / 2], Duration::from_secs(2));
 }
 
 /// G18: an operator sends a command to a manager that does not lead. The operator learns the result
@@ -361,7 +361,7 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
                 let now: usize = task.text(&read).unwrap().parse().unwrap();
                 assert!(now >= last, "{now} after {last}");
                 last = now;
-                wait::a_moment();
+                wait::pause();
             }
             task
         });
@@ -455,7 +455,7 @@ fn led(by: &Cluster) -> String {
 #[test]
 #[ignore = "needs root"]
 fn managers_far_apart_keep_their_leader_and_take_every_write() {
-    let managers = Cluster::far_apart(3, HALF_WAY);
+    let managers = Cluster::start_with_latency(3, HALF_WAY);
     let before = led(&managers[Cluster::leader(&managers)]);
     let mut written = 0;
     assert!(before.ends_with(" ok\n"), "{before}");
@@ -481,7 +481,7 @@ fn managers_far_apart_keep_their_leader_and_take_every_write() {
 #[test]
 #[ignore = "needs root"]
 fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_snapshot() {
-    let mut managers = Cluster::far_apart(3, HALF_WAY);
+    let mut managers = Cluster::start_with_latency(3, HALF_WAY);
     // While the last manager becomes a voter, the first two managers can decide nothing without
     // each other. That change is complete when these writes are answered.
     for by in &managers {
@@ -498,7 +498,7 @@ fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_sna
                 let names = (several * 15..(several + 1) * 15).map(|at| format!("s{kib}-{at}"));
                 let socket = by.socket();
                 let value = &value;
-                scope.spawn(move || fill(socket, names, value));
+                scope.spawn(move || create_secrets(socket, names, value));
             }
         });
         if kib > 1 {
@@ -529,7 +529,7 @@ fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_sna
 #[ignore = "needs root"]
 fn a_manager_behind_a_slow_line_catches_up() {
     let managers = Cluster::of(2);
-    let mut slow = managers[0].join_behind(&Tap::slow(512 << 10));
+    let mut slow = managers[0].join_behind(&Relay::with_rate(512 << 10));
     comes_to(&managers[0], &slow, "{{.Role}} {{.Behind}}", "Voter 0");
     slow.stop(Signal::KILL);
     for at in 0..8 {
@@ -605,7 +605,7 @@ fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
 fn demote_and_rm_say_when_the_vote_is_still_needed() {
     for verb in ["demote", "rm"] {
         let mut managers = Cluster::of(2);
-        let link = Tap::default();
+        let link = Relay::default();
         let third = managers[0].join_behind(&link);
         comes_to(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
         let address = managers[1].address().to_string();
@@ -733,9 +733,9 @@ fn a_leader_whose_large_packets_are_lost_gives_way() {
     let ground = Arc::new(Ground::new());
     let network = Network::new(3);
     let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
-    let managers = Cluster::on_network(&ground, &network, &clocks);
+    let managers = Cluster::start_on_network(&ground, &network, &clocks);
     let leader = Cluster::leader(&managers);
-    network.lose_large_packets(leader);
+    network.drop_large_packets(leader);
     managers[leader].keyhole_with(["secret", "create", "certificate", "-"], &[b'x'; 3000]);
 
     let other = &managers[(leader + 1) % 3];

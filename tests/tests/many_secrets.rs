@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Cluster, Ground, Probe, Tap, is_soak, wait};
+use keyhole_tests::{Cluster, Ground, Probe, Relay, is_soak, wait};
 
 /// The most grants that one service may have.
 const GRANTS: usize = 1_000;
@@ -40,10 +40,10 @@ async fn fill(operator: &Operator, service: usize) {
 #[ignore = "needs root"]
 fn a_rotation_among_thousands_of_secrets_moves_under_two_kilobytes() {
     let services = if is_soak() { 10 } else { 3 };
-    let tap = Tap::default();
-    let advertise = tap.address().to_string();
+    let relay = Relay::default();
+    let advertise = relay.address().to_string();
     let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--advertise", &advertise]);
-    tap.pass_to(cluster.address());
+    relay.forward_to(cluster.address());
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let operator = runtime.block_on(async {
         let operator = Operator::connect(cluster.socket()).await.expect("the manager answers");
@@ -67,20 +67,20 @@ fn a_rotation_among_thousands_of_secrets_moves_under_two_kilobytes() {
         let listed = task.names(node.path("d")).expect("its directory");
         assert_eq!(listed.len(), GRANTS, "service{service}");
     }
-    let all = tap.bytes();
+    let all = relay.bytes();
     assert!(all > (services * GRANTS * 64) as u64, "they came through the tap: {all}");
 
     let name = secret(2, 700);
     let file = node.path(&format!("d/{name}"));
     for round in 2..=6_u8 {
-        let before = tap.bytes();
+        let before = relay.bytes();
         let value = vec![b'0' + round; 1024];
         runtime.block_on(async {
             let rotated = operator.rotate(&name, &value).await.expect("a rotation");
             let progress = operator.delivered(rotated.revision).await.expect("its delivery");
             assert_eq!((progress.delivered, progress.waiting.len()), (1, 0));
         });
-        let moved = tap.bytes() - before;
+        let moved = relay.bytes() - before;
         wait::until_within(PATIENCE, "the new value in the task", || {
             let read = tasks[2].slurp(&file).map_err(|errno| format!("{errno:?}"))?;
             (read == value).then_some(()).ok_or_else(|| "an old one".to_owned())

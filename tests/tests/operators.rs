@@ -331,8 +331,9 @@ fn a_context_goes_to_another_manager_when_one_is_cut_off_or_demoted() {
     // The fourth host is the operator's machine.
     let network = Network::new(4);
     let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
-    let managers = Cluster::on_network(&ground, &network, &clocks);
-    let ann = Person::new(&managers[0], "ann", &["--role", "admin"], None).on(network.on(3));
+    let managers = Cluster::start_on_network(&ground, &network, &clocks);
+    let ann =
+        Person::new(&managers[0], "ann", &["--role", "admin"], None).on(network.command_prefix(3));
     let audited = |of: &Cluster, action: &str| {
         audit(of).iter().filter(|line| line["action"] == action).count()
     };

@@ -41,7 +41,7 @@ impl Site {
         let machines = grounds.each_ref().map(|ground| Systemd::boot(ground, &units));
         for (machine, number) in machines.iter().zip(1..) {
             machine.ok(&format!("hostname host{number}"));
-            machine.plug_into(&machines[2], &number.to_string());
+            machine.attach_to_bridge(&machines[2], &number.to_string());
             fs::write(machine.folder().join("app"), include_str!("../rollout/app.sh")).unwrap();
         }
         let token = machines[0]

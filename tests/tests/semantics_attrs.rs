@@ -1,7 +1,7 @@
 //! Tests of docs/SEMANTICS.md, "Attributes".
 
 use keyhole_tests::{
-    Ask, EACCES, EINVAL, ENODATA, ENOENT, EOPNOTSUPP, ERANGE, EROFS, FileStat, Machine,
+    EACCES, EINVAL, ENODATA, ENOENT, EOPNOTSUPP, ERANGE, EROFS, FileStat, Machine, ProbeRequest,
     in_both_views, own_directories,
 };
 
@@ -207,8 +207,8 @@ fn s38() {
     assert_eq!(task.xattrs(&pw), Ok(vec![secret.into(), version.into()]));
     assert_eq!(task.xattr(&pw, secret), Ok("db.password".into()));
     assert_eq!(task.xattr(&pw, version), Ok("1".into()));
-    let get = |size| task.ask(&Ask::GetXattr(pw.clone().into(), secret.into(), size));
-    assert_eq!(get(0), Ok(keyhole_tests::Answer::Number(11)));
+    let get = |size| task.request(&ProbeRequest::GetXattr(pw.clone().into(), secret.into(), size));
+    assert_eq!(get(0), Ok(keyhole_tests::ProbeResponse::Number(11)));
     assert_eq!(get(10), Err(ERANGE));
     assert!(get(11).is_ok());
     for other in ["user.keyhole", "user.x", "security.capability", "trusted.x"] {
@@ -236,15 +236,15 @@ fn s39() {
     let own = format!("/proc/self/fd/{}", held.0);
     assert_eq!(task.xattr(&own, "user.keyhole.version"), Ok("1".into()));
     for other in [machine.node.outsider(), machine.task("api")] {
-        let passed = task.pass(held, &other);
+        let passed = task.send_fd(held, &other);
         let ways =
             [format!("/proc/{}/fd/{}", task.pid(), held.0), format!("/proc/self/fd/{}", passed.0)];
         for way in ways {
             assert_eq!(other.xattrs(&way), Ok(vec![]), "{way}");
             for name in ["user.keyhole.version", "user.keyhole.secret"] {
                 assert_eq!(other.xattr(&way, name), Err(ENODATA), "{way}");
-                let short = Ask::GetXattr(way.clone().into(), name.into(), 1);
-                assert_eq!(other.ask(&short), Err(ENODATA), "not even that it would be longer");
+                let short = ProbeRequest::GetXattr(way.clone().into(), name.into(), 1);
+                assert_eq!(other.request(&short), Err(ENODATA), "not even that it would be longer");
             }
         }
     }
@@ -280,7 +280,7 @@ fn s41() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
     for path in [machine.node.mount(), machine.node.path("pw")] {
-        assert_eq!(task.call(Ask::NameToHandle(path)), Err(EOPNOTSUPP));
+        assert_eq!(task.call(ProbeRequest::NameToHandle(path)), Err(EOPNOTSUPP));
     }
 }
 
@@ -294,11 +294,12 @@ fn s42() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
     for path in [machine.node.mount(), machine.node.path("pw")] {
-        assert_eq!(task.bytes(Ask::Readlink(path.clone())), Err(EINVAL));
-        let (Ok(followed), Ok(itself)) = (task.stat(&path), task.ask(&Ask::Stat(path, false)))
+        assert_eq!(task.bytes(ProbeRequest::Readlink(path.clone())), Err(EINVAL));
+        let (Ok(followed), Ok(itself)) =
+            (task.stat(&path), task.request(&ProbeRequest::Stat(path, false)))
         else {
             panic!("both answer")
         };
-        assert_eq!(itself, keyhole_tests::Answer::Stat(followed));
+        assert_eq!(itself, keyhole_tests::ProbeResponse::Stat(followed));
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use keyhole_tests::{
-    Ask, EACCES, ENOENT, Machine, NodeOptions, Probe, in_both_views, in_task_directories,
+    EACCES, ENOENT, Machine, NodeOptions, Probe, ProbeRequest, in_both_views, in_task_directories,
     own_directories, probe_binary,
 };
 
@@ -120,11 +120,11 @@ fn s05_children_and_threads_are_the_tasks() {
 
 fn s05(machine: Machine) {
     let task = machine.web("hunter2");
-    let pw = || Ask::Slurp(machine.node.path("pw"));
-    assert_eq!(task.bytes(Ask::Forked(Box::new(pw()))), Ok(b"hunter2".to_vec()));
-    let grandchild = Ask::Forked(Box::new(Ask::Forked(Box::new(pw()))));
+    let pw = || ProbeRequest::Slurp(machine.node.path("pw"));
+    assert_eq!(task.bytes(ProbeRequest::Forked(Box::new(pw()))), Ok(b"hunter2".to_vec()));
+    let grandchild = ProbeRequest::Forked(Box::new(ProbeRequest::Forked(Box::new(pw()))));
     assert_eq!(task.bytes(grandchild), Ok(b"hunter2".to_vec()));
-    assert_eq!(task.bytes(Ask::Threaded(Box::new(pw()))), Ok(b"hunter2".to_vec()));
+    assert_eq!(task.bytes(ProbeRequest::Threaded(Box::new(pw()))), Ok(b"hunter2".to_vec()));
     let cat = task.run("/bin/cat", &[&machine.at("pw")]);
     assert_eq!(cat, Ok((0, b"hunter2".to_vec())), "after exec");
 }
@@ -164,9 +164,9 @@ fn s07(machine: Machine) {
     let task = machine.web("hunter2");
     let outsider = machine.node.outsider();
     for probe in [&task, &outsider] {
-        probe.call(Ask::Unshare(libc::CLONE_NEWPID as u32)).unwrap();
+        probe.call(ProbeRequest::Unshare(libc::CLONE_NEWPID as u32)).unwrap();
     }
-    let slurp = || Ask::Forked(Box::new(Ask::Slurp(machine.node.path("pw"))));
+    let slurp = || ProbeRequest::Forked(Box::new(ProbeRequest::Slurp(machine.node.path("pw"))));
     assert_eq!(task.bytes(slurp()), Ok(b"hunter2".to_vec()));
     assert_eq!(outsider.bytes(slurp()), Err(ENOENT));
 }
@@ -183,9 +183,9 @@ fn s08(machine: Machine) {
     let bind = task.scratch().join("bind");
     fs::create_dir(&bind).unwrap();
     for probe in [&task, &outsider] {
-        probe.call(Ask::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
-        probe.call(Ask::MountsPrivate).unwrap();
-        probe.call(Ask::Bind { from: machine.node.mount(), to: bind.clone() }).unwrap();
+        probe.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
+        probe.call(ProbeRequest::MountsPrivate).unwrap();
+        probe.call(ProbeRequest::Bind { from: machine.node.mount(), to: bind.clone() }).unwrap();
     }
     for path in [bind.clone(), machine.node.mount()] {
         assert_eq!(task.text(path.join("pw")), Ok("hunter2".into()));
@@ -213,7 +213,7 @@ fn s09(machine: Machine) {
     let task = machine.task("web");
     let outsider = machine.node.outsider();
     for probe in [&task, &outsider] {
-        probe.call(Ask::Unshare(libc::CLONE_NEWUSER as u32)).unwrap();
+        probe.call(ProbeRequest::Unshare(libc::CLONE_NEWUSER as u32)).unwrap();
         for map in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{}/{map}", probe.pid()), "0 100000 65536").unwrap();
         }
@@ -238,7 +238,7 @@ fn s10_ways_around_the_name_show_the_callers_own_files() {
 fn s10() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    task.call(Ask::Chdir(machine.node.mount())).unwrap();
+    task.call(ProbeRequest::Chdir(machine.node.mount())).unwrap();
     let outsider = machine.node.outsider();
     // In a task directory, the kernel remembers the names that the task has used. So it gets as far
     // as asking whether the outsider may open the file.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_tests::{
-    Ask, DirEntry, EACCES, ENOENT, Fd, Machine, Probe, in_both_views, own_directories,
+    DirEntry, EACCES, ENOENT, Fd, Machine, Probe, ProbeRequest, in_both_views, own_directories,
 };
 
 fn names(entries: &[DirEntry]) -> Vec<&str> {
@@ -67,15 +67,15 @@ fn s29() {
     let whole = rest(&task, dir, 64 * 1024);
     assert_eq!(whole.len(), 62);
     for size in [64, 200, 1000] {
-        task.number(Ask::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
+        task.number(ProbeRequest::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
         assert_eq!(rest(&task, dir, size), whole, "in pieces of {size}");
     }
     for at in [0, 1, 2, 30, 61] {
-        task.number(Ask::Seek(dir.0, whole[at].offset, libc::SEEK_SET)).unwrap();
+        task.number(ProbeRequest::Seek(dir.0, whole[at].offset, libc::SEEK_SET)).unwrap();
         assert_eq!(rest(&task, dir, 300), whole[at + 1..], "from position {at}");
     }
     // Read a part of the listing. Then remove a third of the names, and add a new name.
-    task.number(Ask::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
+    task.number(ProbeRequest::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
     let first = task.getdents(dir, 1000).unwrap();
     assert!(first.len() > 5 && first.len() < 57, "{}", first.len());
     let gone: Vec<String> = (0..60).step_by(3).map(|n| format!("t{n:02}")).collect();
@@ -89,7 +89,7 @@ fn s29() {
     for stays in (0..60).filter(|n| n % 3 != 0).map(|n| format!("t{n:02}")) {
         assert_eq!(seen.iter().filter(|name| **name == stays).count(), 1, "{stays}");
     }
-    task.number(Ask::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
+    task.number(ProbeRequest::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
     let again = rest(&task, dir, 4096);
     assert_eq!(again.len(), 2 + 40 + 1, "rewound, it shows what is there");
 }
@@ -110,7 +110,7 @@ fn s30() {
     for other in [machine.node.outsider(), machine.task("api")] {
         for (folder, name) in [("", "pw"), ("tls", "key")] {
             let dir = web.open(machine.at(folder), flags).unwrap();
-            let passed = web.pass(dir, &other);
+            let passed = web.send_fd(dir, &other);
             // At MOUNT itself, another task sees its own files through the descriptor, so its
             // listing is not empty.
             let foreign = folder == "tls"

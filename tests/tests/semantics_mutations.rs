@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use keyhole_tests::{
-    Ask, EACCES, EBADF, EEXIST, EINVAL, ENOENT, ENOTTY, EOPNOTSUPP, EROFS, EXDEV, Errno, Fd,
-    Machine, Probe, in_both_views,
+    EACCES, EBADF, EEXIST, EINVAL, ENOENT, ENOTTY, EOPNOTSUPP, EROFS, EXDEV, Errno, Fd, Machine,
+    Probe, ProbeRequest, in_both_views,
 };
 
 const EADDRINUSE: Errno = Errno(libc::EADDRINUSE);
@@ -41,9 +41,9 @@ impl Stand {
     }
 
     #[track_caller]
-    fn fails(&self, ask: Ask, errno: Errno) {
-        let words = format!("{ask:?}");
-        assert_eq!(self.task.ask(&ask).err(), Some(errno), "{words}");
+    fn fails(&self, request: ProbeRequest, errno: Errno) {
+        let words = format!("{request:?}");
+        assert_eq!(self.task.request(&request).err(), Some(errno), "{words}");
     }
 }
 
@@ -67,9 +67,9 @@ fn s43_truncate_is_erofs() {
 
 fn s43() {
     let stand = Stand::new();
-    stand.fails(Ask::Truncate(stand.at("pw"), 0), EROFS);
-    stand.fails(Ask::Truncate(stand.at("pw"), 1000), EROFS);
-    stand.fails(Ask::Ftruncate(stand.open().0, 0), EINVAL);
+    stand.fails(ProbeRequest::Truncate(stand.at("pw"), 0), EROFS);
+    stand.fails(ProbeRequest::Truncate(stand.at("pw"), 1000), EROFS);
+    stand.fails(ProbeRequest::Ftruncate(stand.open().0, 0), EINVAL);
 }
 
 #[test]
@@ -81,16 +81,16 @@ fn s44_creating_is_erofs() {
 fn s44() {
     let stand = Stand::new();
     for new in ["new", "tls/new"] {
-        stand.fails(Ask::Mkdir(stand.at(new)), EROFS);
-        stand.fails(Ask::Symlink("pw".into(), stand.at(new)), EROFS);
-        stand.fails(Ask::Mkfifo(stand.at(new)), EROFS);
-        stand.fails(Ask::BindSocket(stand.at(new)), EROFS);
+        stand.fails(ProbeRequest::Mkdir(stand.at(new)), EROFS);
+        stand.fails(ProbeRequest::Symlink("pw".into(), stand.at(new)), EROFS);
+        stand.fails(ProbeRequest::Mkfifo(stand.at(new)), EROFS);
+        stand.fails(ProbeRequest::BindSocket(stand.at(new)), EROFS);
     }
     for there in ["pw", "tls"] {
-        stand.fails(Ask::Mkdir(stand.at(there)), EEXIST);
-        stand.fails(Ask::Symlink("pw".into(), stand.at(there)), EEXIST);
-        stand.fails(Ask::Mkfifo(stand.at(there)), EEXIST);
-        stand.fails(Ask::BindSocket(stand.at(there)), EADDRINUSE);
+        stand.fails(ProbeRequest::Mkdir(stand.at(there)), EEXIST);
+        stand.fails(ProbeRequest::Symlink("pw".into(), stand.at(there)), EEXIST);
+        stand.fails(ProbeRequest::Mkfifo(stand.at(there)), EEXIST);
+        stand.fails(ProbeRequest::BindSocket(stand.at(there)), EADDRINUSE);
     }
 }
 
@@ -103,8 +103,8 @@ fn s45_removing_is_erofs() {
 fn s45() {
     let stand = Stand::new();
     for name in ["pw", "tls/key", "tls", "nothing"] {
-        stand.fails(Ask::Unlink(stand.at(name)), EROFS);
-        stand.fails(Ask::Rmdir(stand.at(name)), EROFS);
+        stand.fails(ProbeRequest::Unlink(stand.at(name)), EROFS);
+        stand.fails(ProbeRequest::Rmdir(stand.at(name)), EROFS);
     }
 }
 
@@ -117,11 +117,11 @@ fn s46_renaming_is_erofs() {
 fn s46() {
     let stand = Stand::new();
     for flags in [0, libc::RENAME_NOREPLACE, libc::RENAME_EXCHANGE] {
-        stand.fails(Ask::Rename(stand.at("pw"), stand.at("tls/key"), flags), EROFS);
-        stand.fails(Ask::Rename(stand.at("pw"), stand.at("new"), flags), EROFS);
-        stand.fails(Ask::Rename(stand.at("tls"), stand.at("new"), flags), EROFS);
-        stand.fails(Ask::Rename(stand.at("pw"), stand.outside("o"), flags), EXDEV);
-        stand.fails(Ask::Rename(stand.outside("o"), stand.at("pw"), flags), EXDEV);
+        stand.fails(ProbeRequest::Rename(stand.at("pw"), stand.at("tls/key"), flags), EROFS);
+        stand.fails(ProbeRequest::Rename(stand.at("pw"), stand.at("new"), flags), EROFS);
+        stand.fails(ProbeRequest::Rename(stand.at("tls"), stand.at("new"), flags), EROFS);
+        stand.fails(ProbeRequest::Rename(stand.at("pw"), stand.outside("o"), flags), EXDEV);
+        stand.fails(ProbeRequest::Rename(stand.outside("o"), stand.at("pw"), flags), EXDEV);
     }
 }
 
@@ -133,10 +133,10 @@ fn s47_linking_is_erofs() {
 
 fn s47() {
     let stand = Stand::new();
-    stand.fails(Ask::Link(stand.at("pw"), stand.at("new")), EROFS);
-    stand.fails(Ask::Link(stand.at("pw"), stand.at("tls/key")), EEXIST);
-    stand.fails(Ask::Link(stand.at("pw"), stand.task.scratch().join("new")), EXDEV);
-    stand.fails(Ask::Link(stand.outside("o"), stand.at("new")), EROFS);
+    stand.fails(ProbeRequest::Link(stand.at("pw"), stand.at("new")), EROFS);
+    stand.fails(ProbeRequest::Link(stand.at("pw"), stand.at("tls/key")), EEXIST);
+    stand.fails(ProbeRequest::Link(stand.at("pw"), stand.task.scratch().join("new")), EXDEV);
+    stand.fails(ProbeRequest::Link(stand.outside("o"), stand.at("new")), EROFS);
 }
 
 #[test]
@@ -148,11 +148,11 @@ fn s48_changing_attributes_is_erofs() {
 fn s48() {
     let stand = Stand::new();
     for name in ["", "pw", "tls", "tls/key"] {
-        stand.fails(Ask::Chmod(stand.at(name), 0o777), EROFS);
-        stand.fails(Ask::Chown(stand.at(name), 1000, 1000), EROFS);
-        stand.fails(Ask::Touch(stand.at(name)), EROFS);
+        stand.fails(ProbeRequest::Chmod(stand.at(name), 0o777), EROFS);
+        stand.fails(ProbeRequest::Chown(stand.at(name), 1000, 1000), EROFS);
+        stand.fails(ProbeRequest::Touch(stand.at(name)), EROFS);
     }
-    stand.fails(Ask::Fchmod(stand.open().0, 0o777), EROFS);
+    stand.fails(ProbeRequest::Fchmod(stand.open().0, 0o777), EROFS);
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn s49() {
     let stand = Stand::new();
     for name in ["", "pw", "tls"] {
         for attribute in ["user.keyhole.version", "user.other", "trusted.x"] {
-            stand.fails(Ask::SetXattr(stand.at(name), attribute.into()), EROFS);
-            stand.fails(Ask::RemoveXattr(stand.at(name), attribute.into()), EROFS);
+            stand.fails(ProbeRequest::SetXattr(stand.at(name), attribute.into()), EROFS);
+            stand.fails(ProbeRequest::RemoveXattr(stand.at(name), attribute.into()), EROFS);
         }
     }
 }
@@ -181,9 +181,9 @@ fn s50() {
     let stand = Stand::new();
     let fd = stand.open();
     let second = stand.open();
-    stand.fails(Ask::Write(fd.0, b"x".to_vec()), EBADF);
-    stand.fails(Ask::Fallocate(fd.0), EBADF);
-    stand.fails(Ask::CopyRange(second.0, fd.0), EBADF);
+    stand.fails(ProbeRequest::Write(fd.0, b"x".to_vec()), EBADF);
+    stand.fails(ProbeRequest::Fallocate(fd.0), EBADF);
+    stand.fails(ProbeRequest::CopyRange(second.0, fd.0), EBADF);
 }
 
 #[test]
@@ -195,8 +195,8 @@ fn s51_ioctls() {
 fn s51() {
     let mut stand = Stand::new();
     let fd = stand.open();
-    stand.fails(Ask::SetFlags(fd.0), EROFS);
-    stand.fails(Ask::GetFlags(fd.0), ENOTTY);
+    stand.fails(ProbeRequest::SetFlags(fd.0), EROFS);
+    stand.fails(ProbeRequest::GetFlags(fd.0), ENOTTY);
     // Some programs try this ioctl on each file that they open. If the node logged each attempt,
     // its log would fill the disk.
     let log = stand.machine.node.supervisor().log();
@@ -211,7 +211,7 @@ fn s52_the_mode_may_forbid_first() {
 
 fn s52() {
     let stand = Stand::new();
-    let user = stand.task.mate();
+    let user = stand.task.spawn_sibling();
     user.become_user(1000, 1000, &[]);
     let pw = stand.at("pw");
     for flags in [libc::O_WRONLY, libc::O_RDWR, libc::O_WRONLY | libc::O_APPEND] {
@@ -220,18 +220,18 @@ fn s52() {
     for flags in [libc::O_TRUNC, libc::O_WRONLY | libc::O_TRUNC] {
         assert_eq!(user.open(&pw, flags), Err(EROFS), "{flags:#o}");
     }
-    assert_eq!(user.call(Ask::Truncate(pw.clone(), 0)), Err(EACCES));
+    assert_eq!(user.call(ProbeRequest::Truncate(pw.clone(), 0)), Err(EACCES));
     assert_eq!(user.access(&pw, libc::W_OK), Err(EACCES));
-    for ask in [
-        Ask::Unlink(pw.clone()),
-        Ask::Chmod(pw.clone(), 0o777),
-        Ask::Mkdir(stand.at("new")),
-        Ask::Rename(pw.clone(), stand.at("new"), 0),
-        Ask::Link(pw.clone(), stand.at("new")),
-        Ask::SetXattr(pw.clone(), "user.x".into()),
-        Ask::Touch(pw),
+    for request in [
+        ProbeRequest::Unlink(pw.clone()),
+        ProbeRequest::Chmod(pw.clone(), 0o777),
+        ProbeRequest::Mkdir(stand.at("new")),
+        ProbeRequest::Rename(pw.clone(), stand.at("new"), 0),
+        ProbeRequest::Link(pw.clone(), stand.at("new")),
+        ProbeRequest::SetXattr(pw.clone(), "user.x".into()),
+        ProbeRequest::Touch(pw),
     ] {
-        assert_eq!(user.ask(&ask).err(), Some(EROFS), "{ask:?}");
+        assert_eq!(user.request(&request).err(), Some(EROFS), "{request:?}");
     }
 }
 
@@ -246,10 +246,10 @@ fn s53() {
     let task = &stand.task;
     let root = task.scratch().join("rw");
     std::fs::create_dir(&root).unwrap();
-    task.call(Ask::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
-    task.call(Ask::MountsPrivate).unwrap();
-    task.call(Ask::Bind { from: stand.at(""), to: root.clone() }).unwrap();
-    task.call(Ask::Remount { at: root.clone(), flags: 0 }).unwrap();
+    task.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
+    task.call(ProbeRequest::MountsPrivate).unwrap();
+    task.call(ProbeRequest::Bind { from: stand.at(""), to: root.clone() }).unwrap();
+    task.call(ProbeRequest::Remount { at: root.clone(), flags: 0 }).unwrap();
     let at = |name: &str| root.join(name);
     assert_eq!(task.statfs(&root).unwrap().flags & libc::ST_RDONLY, 0, "it is read-write now");
     let pw = at("pw");
@@ -267,26 +267,26 @@ fn s53() {
         assert_eq!(task.open(at("new"), flags), Err(EROFS), "{flags:#o}");
     }
     assert_eq!(task.open(&root, libc::O_TMPFILE | libc::O_RDWR), Err(EOPNOTSUPP));
-    for ask in [
-        Ask::Truncate(pw.clone(), 0),
-        Ask::Mkdir(at("new")),
-        Ask::Symlink("pw".into(), at("new")),
-        Ask::Mkfifo(at("new")),
-        Ask::BindSocket(at("new")),
-        Ask::Unlink(pw.clone()),
-        Ask::Rmdir(at("tls")),
-        Ask::Rename(pw.clone(), at("new"), 0),
-        Ask::Rename(pw.clone(), at("tls/key"), libc::RENAME_EXCHANGE),
-        Ask::Link(pw.clone(), at("new")),
-        Ask::Chmod(pw.clone(), 0o777),
-        Ask::Chown(pw.clone(), 1000, 1000),
-        Ask::Touch(pw.clone()),
-        Ask::SetXattr(pw.clone(), "user.keyhole.version".into()),
-        Ask::RemoveXattr(pw.clone(), "user.keyhole.version".into()),
+    for request in [
+        ProbeRequest::Truncate(pw.clone(), 0),
+        ProbeRequest::Mkdir(at("new")),
+        ProbeRequest::Symlink("pw".into(), at("new")),
+        ProbeRequest::Mkfifo(at("new")),
+        ProbeRequest::BindSocket(at("new")),
+        ProbeRequest::Unlink(pw.clone()),
+        ProbeRequest::Rmdir(at("tls")),
+        ProbeRequest::Rename(pw.clone(), at("new"), 0),
+        ProbeRequest::Rename(pw.clone(), at("tls/key"), libc::RENAME_EXCHANGE),
+        ProbeRequest::Link(pw.clone(), at("new")),
+        ProbeRequest::Chmod(pw.clone(), 0o777),
+        ProbeRequest::Chown(pw.clone(), 1000, 1000),
+        ProbeRequest::Touch(pw.clone()),
+        ProbeRequest::SetXattr(pw.clone(), "user.keyhole.version".into()),
+        ProbeRequest::RemoveXattr(pw.clone(), "user.keyhole.version".into()),
     ] {
-        assert_eq!(task.ask(&ask).err(), Some(EROFS), "{ask:?}");
+        assert_eq!(task.request(&request).err(), Some(EROFS), "{request:?}");
     }
     let outsider = stand.machine.node.outsider();
-    assert_eq!(outsider.call(Ask::Unlink(stand.at("pw"))), Err(EROFS));
+    assert_eq!(outsider.call(ProbeRequest::Unlink(stand.at("pw"))), Err(EROFS));
     assert_eq!(outsider.open(stand.at("pw"), libc::O_WRONLY), Err(ENOENT));
 }

@@ -1,7 +1,7 @@
 //! Tests of docs/SEMANTICS.md, "Opening" and "Execution".
 
 use keyhole_tests::{
-    Ask, EACCES, EBADF, EEXIST, ENOENT, ENOTDIR, EPERM, EROFS, ESTALE, Machine, Probe,
+    EACCES, EBADF, EEXIST, ENOENT, ENOTDIR, EPERM, EROFS, ESTALE, Machine, Probe, ProbeRequest,
     in_both_views,
 };
 
@@ -120,7 +120,7 @@ fn s21() {
         })
     };
     let as_user = |uid, gid, groups: &[u32]| {
-        let mate = task.mate();
+        let mate = task.spawn_sibling();
         mate.become_user(uid, gid, groups);
         can(&mate)
     };
@@ -129,8 +129,8 @@ fn s21() {
     assert_eq!(as_user(1001, 2000, &[]), [true, false, true], "its group");
     assert_eq!(as_user(1001, 1001, &[5, 2000]), [true, false, true], "a supplementary group");
     assert_eq!(as_user(1001, 1001, &[5]), [false, false, true], "another user");
-    let bare = task.mate();
-    bare.call(Ask::DropCapabilities).unwrap();
+    let bare = task.spawn_sibling();
+    bare.call(ProbeRequest::DropCapabilities).unwrap();
     assert_eq!(can(&bare), [false, false, true], "root without CAP_DAC_OVERRIDE");
 }
 
@@ -148,12 +148,12 @@ fn s22() {
     let outsider = machine.node.outsider();
     let held = web.open(machine.at("pw"), libc::O_PATH).unwrap();
     for other in [&api, &outsider, &machine.task("web")] {
-        let passed = web.pass(held, other);
+        let passed = web.send_fd(held, other);
         assert_eq!(other.reopen(passed, libc::O_RDONLY), Err(EACCES));
         assert_eq!(other.reopen(passed, libc::O_RDWR), Err(EROFS), "the mount is read-only first");
     }
-    let mate = web.mate();
-    let passed = web.pass(held, &mate);
+    let mate = web.spawn_sibling();
+    let passed = web.send_fd(held, &mate);
     let open = mate.reopen(passed, libc::O_RDONLY).unwrap();
     assert_eq!(mate.read(open, 100), Ok(b"hunter2".to_vec()), "the same task's process");
 }
@@ -172,9 +172,9 @@ fn s23() {
     let open = task.open(&pw, libc::O_RDONLY).unwrap();
     let bound = task.scratch().join("bound");
     std::fs::write(&bound, "").unwrap();
-    task.call(Ask::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
-    task.call(Ask::MountsPrivate).unwrap();
-    task.call(Ask::Bind { from: pw.clone().into(), to: bound.clone() }).unwrap();
+    task.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
+    task.call(ProbeRequest::MountsPrivate).unwrap();
+    task.call(ProbeRequest::Bind { from: pw.clone().into(), to: bound.clone() }).unwrap();
     for turn in 0..50 {
         machine.rotate("pw", format!("turn {turn}"));
         assert_eq!(task.text(&pw), Ok(format!("turn {turn}")), "the name leads to the new version");

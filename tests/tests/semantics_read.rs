@@ -1,6 +1,6 @@
 //! Tests of docs/SEMANTICS.md, "Reading".
 
-use keyhole_tests::{Answer, Ask, EACCES, EINVAL, ENXIO, Machine, in_both_views};
+use keyhole_tests::{EACCES, EINVAL, ENXIO, Machine, ProbeRequest, ProbeResponse, in_both_views};
 use libc::{MAP_PRIVATE, MAP_SHARED, PROT_READ, PROT_WRITE};
 
 /// Test data that contains every byte value, and no two equal blocks.
@@ -59,7 +59,7 @@ fn s25() {
     let machine = Machine::start();
     let task = machine.web("0123456789");
     let fd = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
-    let seek = |offset, whence| task.number(Ask::Seek(fd.0, offset, whence));
+    let seek = |offset, whence| task.number(ProbeRequest::Seek(fd.0, offset, whence));
     assert_eq!(seek(4, libc::SEEK_SET), Ok(4));
     assert_eq!(task.read(fd, 2), Ok(b"45".to_vec()));
     assert_eq!(seek(-1, libc::SEEK_CUR), Ok(5));
@@ -85,24 +85,27 @@ fn s26() {
     let want = bytes(10_000);
     let task = machine.web(&want);
     let open = || task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
-    let vectors = task.bytes(Ask::Readv(open().0, vec![1, 0, 5000, 6000])).unwrap();
+    let vectors = task.bytes(ProbeRequest::Readv(open().0, vec![1, 0, 5000, 6000])).unwrap();
     assert!(vectors == want);
-    assert!(task.bytes(Ask::Sendfile(open().0, 20_000)).unwrap() == want);
+    assert!(task.bytes(ProbeRequest::Sendfile(open().0, 20_000)).unwrap() == want);
     let fd = open();
     let mut spliced = Vec::new();
     while spliced.len() < want.len() {
-        let some = task.bytes(Ask::Splice(fd.0, 20_000)).unwrap();
+        let some = task.bytes(ProbeRequest::Splice(fd.0, 20_000)).unwrap();
         assert!(!some.is_empty(), "no end before the end");
         spliced.extend(some);
     }
     assert!(spliced == want);
-    assert_eq!(task.number(Ask::Poll(fd.0)), Ok(i64::from(libc::POLLIN)));
+    assert_eq!(task.number(ProbeRequest::Poll(fd.0)), Ok(i64::from(libc::POLLIN)));
     let first = open();
     let second = open();
-    assert_eq!(task.call(Ask::Flock(first.0, libc::LOCK_EX)), Ok(()));
-    assert_eq!(task.call(Ask::Flock(second.0, libc::LOCK_SH)), Err(keyhole_tests::Errno(11)));
-    assert_eq!(task.call(Ask::Flock(first.0, libc::LOCK_UN)), Ok(()));
-    assert_eq!(task.call(Ask::Flock(second.0, libc::LOCK_SH)), Ok(()));
+    assert_eq!(task.call(ProbeRequest::Flock(first.0, libc::LOCK_EX)), Ok(()));
+    assert_eq!(
+        task.call(ProbeRequest::Flock(second.0, libc::LOCK_SH)),
+        Err(keyhole_tests::Errno(11))
+    );
+    assert_eq!(task.call(ProbeRequest::Flock(first.0, libc::LOCK_UN)), Ok(()));
+    assert_eq!(task.call(ProbeRequest::Flock(second.0, libc::LOCK_SH)), Ok(()));
 }
 
 #[test]
@@ -118,15 +121,19 @@ fn s27() {
     let fd = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
     for sharing in [MAP_PRIVATE, MAP_SHARED] {
         let map = task.mmap(fd, 3 * 4096, PROT_READ, sharing).unwrap();
-        assert_eq!(task.peek(map, 0, 5000), Answer::Bytes(want.clone()));
-        assert_eq!(task.peek(map, 5000, 3192), Answer::Bytes(vec![0; 3192]), "filled with zeros");
-        assert_eq!(task.peek(map, 8192, 1), Answer::Signal(libc::SIGBUS));
+        assert_eq!(task.peek(map, 0, 5000), ProbeResponse::Bytes(want.clone()));
+        assert_eq!(
+            task.peek(map, 5000, 3192),
+            ProbeResponse::Bytes(vec![0; 3192]),
+            "filled with zeros"
+        );
+        assert_eq!(task.peek(map, 8192, 1), ProbeResponse::Signal(libc::SIGBUS));
     }
     assert_eq!(task.mmap(fd, 4096, PROT_READ | PROT_WRITE, MAP_SHARED), Err(EACCES));
     let own = task.mmap(fd, 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE).unwrap();
     let other = task.mmap(fd, 4096, PROT_READ, MAP_SHARED).unwrap();
-    task.call(Ask::Poke(own, 0, 0xee)).unwrap();
-    assert_eq!(task.peek(own, 0, 1), Answer::Bytes(vec![0xee]));
-    assert_eq!(task.peek(other, 0, 1), Answer::Bytes(want[..1].to_vec()));
+    task.call(ProbeRequest::Poke(own, 0, 0xee)).unwrap();
+    assert_eq!(task.peek(own, 0, 1), ProbeResponse::Bytes(vec![0xee]));
+    assert_eq!(task.peek(other, 0, 1), ProbeResponse::Bytes(want[..1].to_vec()));
     assert!(task.slurp(machine.at("pw")).unwrap() == want, "only the process's own copy changed");
 }

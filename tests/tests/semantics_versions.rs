@@ -3,8 +3,8 @@
 
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_tests::{
-    Answer, Ask, EACCES, EKEYREVOKED, ENOENT, ESTALE, Fd, FileStat, Machine, Probe, in_both_views,
-    own_directories, wait,
+    EACCES, EKEYREVOKED, ENOENT, ESTALE, Fd, FileStat, Machine, Probe, ProbeRequest, ProbeResponse,
+    in_both_views, own_directories, wait,
 };
 use libc::{
     IN_ALL_EVENTS, IN_CLOSE_WRITE, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_MODIFY, IN_MOVE,
@@ -21,7 +21,7 @@ fn pages(mark: u8) -> Vec<u8> {
 fn revoked(machine: &Machine, probe: &Probe, fd: Fd) {
     machine.until("reading to fail", || probe.pread(fd, 10, 0) == Err(EKEYREVOKED));
     assert_eq!(probe.read(fd, 10), Err(EKEYREVOKED));
-    assert_eq!(probe.bytes(Ask::Sendfile(fd.0, 10)), Err(EKEYREVOKED));
+    assert_eq!(probe.bytes(ProbeRequest::Sendfile(fd.0, 10)), Err(EKEYREVOKED));
 }
 
 #[test]
@@ -38,11 +38,11 @@ fn s56() {
     for other in [machine.node.outsider(), machine.task("api")] {
         other.become_user(1000, 1000, &[]);
         let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
-        let passed = task.pass(fd, &other);
+        let passed = task.send_fd(fd, &other);
         task.close(fd);
         assert_eq!(other.pread(passed, 100, 0), Ok(b"hunter2".to_vec()));
         let map = other.mmap(passed, 4096, PROT_READ, MAP_SHARED).unwrap();
-        assert_eq!(other.peek(map, 0, 7), Answer::Bytes(b"hunter2".to_vec()));
+        assert_eq!(other.peek(map, 0, 7), ProbeResponse::Bytes(b"hunter2".to_vec()));
         machine.rotate("pw", "rotated");
         assert_eq!(other.pread(passed, 100, 0), Ok(b"hunter2".to_vec()), "its version");
         machine.rotate("pw", "hunter2");
@@ -68,7 +68,7 @@ fn s57() {
         assert_eq!(other.reopen(path, O_RDONLY), Err(EACCES));
         assert_eq!(other.stat(&way), task.fstat(fd));
     }
-    let mate = task.mate();
+    let mate = task.spawn_sibling();
     assert_eq!(mate.text(&way), Ok("hunter2".into()));
 }
 
@@ -85,7 +85,7 @@ fn s58() {
     let again = task.reopen(fd, O_RDONLY).unwrap();
     assert_eq!(task.read(fd, 2), Ok(b"on".to_vec()));
     assert_eq!(task.read(again, 3), Ok(b"one".to_vec()), "with an offset of its own");
-    let second = task.number(Ask::Dup(fd.0)).unwrap();
+    let second = task.number(ProbeRequest::Dup(fd.0)).unwrap();
     assert_eq!(task.read(Fd(second as i32), 3), Ok(b"e".to_vec()), "dup shares the offset");
 }
 
@@ -139,12 +139,12 @@ fn s60() {
     task.close(fd);
     assert_eq!(
         task.peek(shared, 0, 1),
-        Answer::Bytes(vec![b'1']),
+        ProbeResponse::Bytes(vec![b'1']),
         "only the first page is touched"
     );
     machine.rotate("pw", pages(b'2'));
     for map in [shared, private] {
-        assert_eq!(task.peek(map, 0, 3 * 4096), Answer::Bytes(pages(b'1')));
+        assert_eq!(task.peek(map, 0, 3 * 4096), ProbeResponse::Bytes(pages(b'1')));
     }
     assert_eq!(task.slurp(machine.at("pw")), Ok(pages(b'2')));
 }
@@ -303,17 +303,17 @@ fn s66() {
     let shared = task.mmap(fd, 3 * 4096, PROT_READ, MAP_SHARED).unwrap();
     let own = task.mmap(fd, 3 * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE).unwrap();
     for map in [shared, own] {
-        assert_eq!(task.peek(map, 0, 3 * 4096), Answer::Bytes(pages(b'1')));
+        assert_eq!(task.peek(map, 0, 3 * 4096), ProbeResponse::Bytes(pages(b'1')));
     }
-    task.call(Ask::Poke(own, 10, b'x')).unwrap();
+    task.call(ProbeRequest::Poke(own, 10, b'x')).unwrap();
     machine.update("web", &["--secret-rm", "pw"]);
     revoked(&machine, &task, fd);
     for page in 0..3 {
         let at = page * 4096;
-        assert_eq!(task.peek(shared, at, 1), Answer::Signal(libc::SIGBUS), "page {page}");
+        assert_eq!(task.peek(shared, at, 1), ProbeResponse::Signal(libc::SIGBUS), "page {page}");
     }
-    assert_eq!(task.peek(own, 9, 3), Answer::Bytes(b"1x1".to_vec()), "written: its own");
-    assert_eq!(task.peek(own, 4096, 1), Answer::Signal(libc::SIGBUS), "not written");
+    assert_eq!(task.peek(own, 9, 3), ProbeResponse::Bytes(b"1x1".to_vec()), "written: its own");
+    assert_eq!(task.peek(own, 4096, 1), ProbeResponse::Signal(libc::SIGBUS), "not written");
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn s68() {
     for gone_by_removal in [false, true] {
         let task = machine.task("web");
         let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
-        let passed = task.pass(fd, &outsider);
+        let passed = task.send_fd(fd, &outsider);
         assert_eq!(outsider.pread(passed, 10, 0), Ok(b"hunter2".to_vec()));
         let cgroup = task.cgroup();
         assert_eq!(task.end(), 0);
@@ -389,9 +389,9 @@ fn s70_only_a_task_directory_reports_a_rotation() {
 fn s70() {
     let machine = Machine::start();
     let task = machine.web("one");
-    let elsewhere = task.mate();
-    elsewhere.call(Ask::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
-    elsewhere.call(Ask::MountsPrivate).unwrap();
+    let elsewhere = task.spawn_sibling();
+    elsewhere.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
+    elsewhere.call(ProbeRequest::MountsPrivate).unwrap();
     let pw = machine.at("pw");
     if own_directories() {
         let folder = task.watch(machine.node.mount(), IN_MOVED_TO).unwrap();
@@ -490,9 +490,9 @@ fn s73() {
         let pid = task.pid().to_string();
         machine.until("the new mount", || connection(&pid) == connection("thread-self"));
     }
-    let open = Ask::Open { dir: None, path: machine.at("pw").into(), flags: O_RDONLY };
+    let open = ProbeRequest::Open { dir: None, path: machine.at("pw").into(), flags: O_RDONLY };
     for waiting in [&task, &refused] {
-        waiting.begin(&open);
+        waiting.send(&open);
     }
     wait::until("both to wait", || match machine.node.supervisor().log() {
         log if log.matches("processes wait for the files").count() == 2 => Ok(()),
@@ -504,8 +504,8 @@ fn s73() {
     // They go on waiting when another worker serves (S71).
     machine.node.ok(["node", "reload"]);
     machine.cluster.resume();
-    assert!(matches!(task.finish(&open), Ok(Answer::Number(_))));
-    assert_eq!(refused.finish(&open), Err(EACCES));
+    assert!(matches!(task.receive(&open), Ok(ProbeResponse::Number(_))));
+    assert_eq!(refused.receive(&open), Err(EACCES));
     assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
     let states = machine.node.ok(["task", "ls", "-f", "service=gone", "--format", "{{.State}}"]);
     assert_eq!(states, "Rejected\n");

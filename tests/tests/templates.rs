@@ -345,7 +345,7 @@ fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it
             .then_some(())
             .ok_or(status)
     });
-    assert_eq!(app.ended(), None);
+    assert_eq!(app.exit_status(), None);
 }
 
 #[test]

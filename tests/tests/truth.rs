@@ -69,7 +69,7 @@ impl Run {
     fn welcome(&mut self) {
         let (connection, _) =
             wait::until("a process", || self.listener.accept().map_err(|error| error.to_string()));
-        connection.set_read_timeout(Some(wait::PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
         let pid = self.listen(BufReader::new(connection));
         self.story.push(format!("  {pid} begins"));
     }

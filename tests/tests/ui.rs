@@ -59,36 +59,36 @@ fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
     let mut ui = Ui::of(&machine.cluster);
     let mut browser = Browser::start(machine.node.ground());
     browser.open(&ui.address("/secrets/pw"));
-    browser.shows("0 read ○ 2 delivered");
-    browser.value("window.isSamePage = true");
+    browser.wait_for_text("0 read ○ 2 delivered");
+    browser.evaluate("window.isSamePage = true");
     read(0);
     read(1);
-    browser.shows("2 read");
+    browser.wait_for_text("2 read");
     machine.rotate("pw", "hunter3");
-    browser.shows("2 outdated");
+    browser.wait_for_text("2 outdated");
     read(0);
     assert!(
         !browser
-            .shows("1 read ○ 0 delivered ? 0 waiting ? 0 unknown ! 1 outdated")
+            .wait_for_text("1 read ○ 0 delivered ? 0 waiting ? 0 unknown ! 1 outdated")
             .contains("hunter")
     );
-    assert_eq!(browser.value("[isSamePage, location.hash, document.cookie, document.querySelectorAll('.bar rect').length].join()"), "true,,,2");
+    assert_eq!(browser.evaluate("[isSamePage, location.hash, document.cookie, document.querySelectorAll('.bar rect').length].join()"), "true,,,2");
 
     machine.cluster.ok(["service", "create", "old", "--secret", "source=pw,version=1"]);
     let pinned = machine.task("old");
     pinned.text(machine.at("pw")).unwrap();
-    browser.shows("1 read ○ 0 delivered ○ 1 pinned");
+    browser.wait_for_text("1 read ○ 0 delivered ○ 1 pinned");
 
     machine.cluster.manager().signal(Signal::STOP);
-    assert!(!browser.shows("The managers do not answer").contains("outdated"));
+    assert!(!browser.wait_for_text("The managers do not answer").contains("outdated"));
     machine.cluster.manager().signal(Signal::CONT);
-    browser.shows("1 outdated");
+    browser.wait_for_text("1 outdated");
     machine.cluster.stop(Signal::KILL);
-    assert!(!browser.shows("This page keeps trying").contains("outdated"));
+    assert!(!browser.wait_for_text("This page keeps trying").contains("outdated"));
     machine.cluster.resume();
-    browser.shows("1 outdated");
+    browser.wait_for_text("1 outdated");
     ui.daemon.terminate();
-    assert!(!browser.shows("has ended").contains("outdated"));
+    assert!(!browser.wait_for_text("has ended").contains("outdated"));
 }
 
 #[test]
@@ -125,24 +125,24 @@ fn a_search_finds_only_the_scope_and_texts_stay_text() {
     let mut browser = Browser::start(cluster.ground());
 
     browser.open(&format!("http://{}/secrets", ui.host));
-    assert!(!browser.shows("no valid token").contains("web-"));
+    assert!(!browser.wait_for_text("no valid token").contains("web-"));
     browser.open(&ui.address("/secrets"));
-    assert!(!browser.shows("web-49").contains("web-50"));
-    browser.value("document.querySelector('[href$=web-07]').focus()");
+    assert!(!browser.wait_for_text("web-49").contains("web-50"));
+    browser.evaluate("document.querySelector('[href$=web-07]').focus()");
     machine.secret("web-0", "v");
-    machine.until("the new row", || !browser.shows("web-48").contains("web-49"));
-    assert_eq!(browser.value("document.activeElement.text"), "web-07");
-    browser.value("document.querySelector('[rel=next]').focus()");
+    machine.until("the new row", || !browser.wait_for_text("web-48").contains("web-49"));
+    assert_eq!(browser.evaluate("document.activeElement.text"), "web-07");
+    browser.evaluate("document.querySelector('[rel=next]').focus()");
     browser.type_keys("\r");
-    assert!(!browser.shows("web-59").contains("Next page"));
+    assert!(!browser.wait_for_text("web-59").contains("Next page"));
     browser.type_keys("/<SCRIPT\r");
-    let found = browser.shows("Search for “<SCRIPT”");
+    let found = browser.wait_for_text("Search for “<SCRIPT”");
     assert!(
         found.contains(LABEL) && !found.contains("payroll") && !found.contains("web-58"),
         "{found}"
     );
     assert_eq!(
-        browser.value(
+        browser.evaluate(
             "[window.hit, document.querySelectorAll('main script, main img').length].join()"
         ),
         ",0"
@@ -153,7 +153,7 @@ fn a_search_finds_only_the_scope_and_texts_stay_text() {
         ("/", "scope does not show"),
     ] {
         browser.open(&ui.address(path));
-        browser.shows(text);
+        browser.wait_for_text(text);
     }
 }
 
@@ -219,16 +219,16 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
     let mut browser = Browser::start(cluster.ground());
     let look = |browser: &mut Browser, name: &str, path: &str, text: &str| {
         browser.open(&ui.address(path));
-        browser.shows(text);
+        browser.wait_for_text(text);
         for (width, is_dark) in [(360, true), (1200, true), (1200, false)] {
             browser.set_screen(width, is_dark);
             assert_eq!(
-                browser.value("document.documentElement.scrollWidth <= innerWidth"),
+                browser.evaluate("document.documentElement.scrollWidth <= innerWidth"),
                 true,
                 "{path} at {width}"
             );
             if let Some(folder) = &folder {
-                browser.photograph(
+                browser.screenshot(
                     &folder.join(format!(
                         "{name}-{width}-{}.png",
                         if is_dark { "dark" } else { "light" }
@@ -285,7 +285,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
     );
     look(&mut browser, "secret", "/secrets/db_password", "11 read");
     if let Some(folder) = &folder {
-        browser.photograph(&folder.join("readme.png"), false);
+        browser.screenshot(&folder.join("readme.png"), false);
     }
     for (name, path, text) in [
         ("secrets", "/secrets", "old_token"),
@@ -299,8 +299,8 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
     ] {
         look(&mut browser, name, path, text);
     }
-    browser.value("document.querySelector('.problems a').click()");
-    browser.shows("What it has got");
+    browser.evaluate("document.querySelector('.problems a').click()");
+    browser.wait_for_text("What it has got");
 }
 
 #[test]

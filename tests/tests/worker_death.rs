@@ -8,10 +8,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_tests::board::{Board, FLOORS, STOP};
+use keyhole_tests::counters::{MIN_SEQUENCES, STOP, SharedCounters};
 use keyhole_tests::labelled::{Label, value};
 use keyhole_tests::operate::Operator;
-use keyhole_tests::reader::{Reader, ReaderSpec, Sight};
+use keyhole_tests::reader::{ExpectedView, Reader, ReaderSpec};
 use keyhole_tests::{Clock, Cluster, Ground, Node, NodeOptions, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -49,28 +49,28 @@ fn a_hundred_readers_notice_no_death_of_the_worker() {
     let kills = if is_soak() { 500 } else { 20 };
     let mut cluster = Cluster::start();
     let node = cluster.node();
-    let board = Board::create(&cluster.ground().folder().join("board"), 16);
+    let counters = SharedCounters::create(&cluster.ground().folder().join("board"), 16);
     let name = |n: u32| format!("s{n}");
     for secret in 0..FILES {
         let bytes = value(Label { secret, sequence: 1 });
         cluster.ok_with(["secret", "create", &name(secret), "-"], &bytes);
-        board.set(FLOORS + secret as usize, 1);
+        counters.set(MIN_SEQUENCES + secret as usize, 1);
     }
     let grants: Vec<String> = (0..FILES).flat_map(|n| ["--secret".to_owned(), name(n)]).collect();
     cluster.ok(["service", "create", "web"].map(str::to_owned).into_iter().chain(grants));
     let task = node.task("web");
     let spec = ReaderSpec {
-        board: board.path().to_owned(),
+        counters: counters.path().to_owned(),
         cgroup: Some(task.cgroup()),
         mount: node.mount(),
         threads: READERS,
-        done: None,
-        sights: vec![Sight {
+        cycles_slot: None,
+        views: vec![ExpectedView {
             files: (0..FILES).map(|n| (name(n), n)).collect(),
             listing: (0..FILES).map(name).collect(),
             foreign: vec!["nothing".to_owned()],
         }],
-        stop: STOP,
+        stop_slot: STOP,
         cold: true,
     };
     let mut readers = Reader::start("a hundred threads", &spec);
@@ -92,16 +92,16 @@ fn a_hundred_readers_notice_no_death_of_the_worker() {
             let secret = (number / 3) as u32 % FILES;
             let bytes = value(Label { secret, sequence });
             if rotate(&cluster, &name(secret), &bytes) {
-                board.set(FLOORS + secret as usize, sequence);
+                counters.set(MIN_SEQUENCES + secret as usize, sequence);
             }
         }
-        assert!(!readers.ended(), "after {number} deaths: {:?}", readers.finish());
+        assert!(!readers.has_exited(), "after {number} deaths: {:?}", readers.finish());
     }
-    board.set(STOP, 1);
+    counters.set(STOP, 1);
     let report = readers.finish();
     println!("{kills} deaths and one more without a manager: {report:?}");
     println!("longest pause of a reader: {:.1} ms", report.longest_micros as f64 / 1e3);
-    assert!(report.reads > 1_000 && report.fresh > 0, "{report:?}");
+    assert!(report.reads > 1_000 && report.changed > 0, "{report:?}");
     assert!(report.longest_micros < 10_000_000, "a reader waited too long: {report:?}");
 }
 

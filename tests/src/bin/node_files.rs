@@ -21,21 +21,21 @@ fn main() -> Result<()> {
     let mut args = std::env::args_os().skip(1).map(PathBuf::from);
     let data = args.next().context("the data folder")?;
     let folder = args.next().context("the folder of what is given")?;
-    let given = IdentityStore::open(&folder)?.load()?.context("an identity")?;
+    let input = IdentityStore::open(&folder)?.load()?.context("an identity")?;
     let store = IdentityStore::open(&data)?;
     for managers in ["first:1", "second:2"] {
-        store.save(&given.identity, &given.roots, &[managers.to_owned()], &[])?;
-        done()?;
+        store.save(&input.identity, &input.roots, &[managers.to_owned()], &[])?;
+        acknowledge()?;
     }
     let root = CgroupRoot::find()?;
     let mut registry = TaskRegistry::restore(&data, "boot".to_owned(), &root)?;
     let cgroup = PathBuf::from(std::fs::read_to_string(folder.join("cgroup"))?);
     for (number, path) in [(1, root.path()), (2, &*cgroup)] {
         registry.add(task(number, path, root.id_of(path)?))?;
-        done()?;
+        acknowledge()?;
     }
     registry.remove(TaskId::from_entropy([1; 16]));
-    done()
+    acknowledge()
 }
 
 /// The cgroup must exist, because a node forgets tasks whose cgroup is gone.
@@ -49,7 +49,7 @@ fn task(number: u8, path: &Path, cgroup: CgroupId) -> Task {
     }
 }
 
-fn done() -> Result<()> {
+fn acknowledge() -> Result<()> {
     writeln!(std::io::stdout(), "done").context("nobody listens")?;
     std::io::stdin().read_line(&mut String::new()).context("nobody goes on").map(drop)
 }

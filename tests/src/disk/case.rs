@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use keyhole_proto::v1;
 use tonic::Status;
 
-use super::{Fault, FaultKind, Left, Operation, WatchedFolder};
+use super::{Fault, FaultKind, Operation, Survivors, WatchedFolder};
 use crate::operate::Operator;
 use crate::{Daemon, Ground, free_address, is_soak, plain_command};
 
@@ -56,26 +56,26 @@ impl Case {
         command.arg("--listen").arg(self.address.to_string());
         command.arg("--socket").arg(self.socket()).envs(environment);
         let mut manager = Daemon::start(&self.ground, "manager", command);
-        let ready = manager.ready();
+        let ready = manager.wait_until_ready();
         (manager, ready)
     }
 
     /// Starts the manager on a healthy disk, and returns its secrets. If the manager refuses to
     /// start, returns the reason.
-    pub fn reopened(&self) -> Result<Secrets, String> {
+    pub fn reopen(&self) -> Result<Secrets, String> {
         let (mut manager, ready) = self.start(Vec::new());
         if let Err(line) = ready {
-            self.is_named(&manager.log());
+            self.assert_error_names_file(&manager.log());
             return Err(line);
         }
-        let secrets = block_on(listed(&self.socket())).expect("it serves");
+        let secrets = block_on(list_secrets(&self.socket())).expect("it serves");
         assert!(manager.terminate().success(), "{}: it does not stop cleanly", self.what);
         Ok(secrets)
     }
 
     /// Checks the log of a manager that has exited by itself. The log must show no panic. Its last
     /// line must mention the data folder or a file in that folder.
-    pub fn is_named(&self, log: &str) {
+    pub fn assert_error_names_file(&self, log: &str) {
         let what = &self.what;
         assert!(!log.contains("keyhole: internal error"), "{what}: a panic:\n{log}");
         let last = log.lines().last().unwrap_or_default();
@@ -84,7 +84,7 @@ impl Case {
 }
 
 /// Whether to try this case. `KEYHOLE_FAULT` can limit a run to one case.
-pub fn asked_for(what: &str) -> bool {
+pub fn is_selected(what: &str) -> bool {
     std::env::var("KEYHOLE_FAULT").map_or(true, |one| one == what)
 }
 
@@ -95,14 +95,14 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// The secrets of the manager with this operator socket.
-pub async fn listed(socket: &Path) -> Result<Secrets, Status> {
+pub async fn list_secrets(socket: &Path) -> Result<Secrets, Status> {
     let operator = Operator::connect(socket).await?;
     let list = operator.api().list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     Ok(list.into_iter().map(|secret| (secret.name, secret.current)).collect())
 }
 
 /// Runs every case, two at a time.
-pub fn each<T: Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T, SocketAddr) + Sync) {
+pub fn run_cases<T: Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T, SocketAddr) + Sync) {
     let cases: Mutex<Vec<T>> = Mutex::new(cases.into_iter().collect());
     let next = || cases.lock().expect("no panic while it is held").pop();
     std::thread::scope(|scope| {
@@ -117,32 +117,32 @@ pub fn each<T: Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T, SocketA
     });
 }
 
-/// All cases if [`is_soak`], otherwise about `some` of them, evenly spaced.
-pub fn sample<T>(cases: impl IntoIterator<Item = T>, some: usize) -> Vec<T> {
+/// All cases if [`is_soak`], otherwise about `sample_size` of them, evenly spaced.
+pub fn sample<T>(cases: impl IntoIterator<Item = T>, sample_size: usize) -> Vec<T> {
     let cases = Vec::from_iter(cases);
     // With an even step, cases that come in fours would always have the same variant.
-    let step = if is_soak() { 1 } else { (cases.len() / some) | 1 };
+    let step = if is_soak() { 1 } else { (cases.len() / sample_size) | 1 };
     println!("trying {} of {} cases", cases.len().div_ceil(step), cases.len());
     cases.into_iter().skip(step / 2).step_by(step).collect()
 }
 
 /// A [`sample`] of the faults of one kind that `count` operations can have.
-pub fn faults(kind: FaultKind, count: usize, some: usize) -> Vec<Fault> {
-    let faults = sample(0..count as u64, some).into_iter().map(|at| Fault { kind, at });
-    faults.filter(|fault| asked_for(&format!("{kind:?} {}", fault.at))).collect()
+pub fn faults(kind: FaultKind, count: usize, sample_size: usize) -> Vec<Fault> {
+    let faults = sample(0..count as u64, sample_size).into_iter().map(|at| Fault { kind, at });
+    faults.filter(|fault| is_selected(&format!("{kind:?} {}", fault.at))).collect()
 }
 
 /// As [`faults`], for the operations of a recorded run.
-pub fn faults_of(kind: FaultKind, watched: &WatchedFolder, some: usize) -> Vec<Fault> {
-    faults(kind, watched.operations_of_the_kind() as usize, some)
+pub fn faults_for_run(kind: FaultKind, watched: &WatchedFolder, sample_size: usize) -> Vec<Fault> {
+    faults(kind, watched.matching_operations() as usize, sample_size)
 }
 
-/// A [`sample`] of the moments for a power failure, each combined with each [`Left`]. A moment is
+/// A [`sample`] of the moments for a power failure, each combined with each [`Survivors`]. A moment is
 /// the number of operations before the failure. The end of the run is always among them.
-pub fn losses(trace: &[Operation], some: usize) -> Vec<(usize, Left)> {
-    let with_each_outcome = |moment| Left::ALL.map(|left| (moment, left));
-    let mut cases = sample((0..trace.len()).flat_map(with_each_outcome), some);
+pub fn power_failures(trace: &[Operation], sample_size: usize) -> Vec<(usize, Survivors)> {
+    let with_each_outcome = |moment| Survivors::ALL.map(|survivors| (moment, survivors));
+    let mut cases = sample((0..trace.len()).flat_map(with_each_outcome), sample_size);
     cases.extend(with_each_outcome(trace.len()));
-    cases.retain(|(moment, left)| asked_for(&format!("{left:?} {moment}")));
+    cases.retain(|(moment, survivors)| is_selected(&format!("{survivors:?} {moment}")));
     cases
 }

@@ -87,12 +87,12 @@ impl Run {
         let ground = Arc::new(Ground::new());
         let clock = |host| Clock::new(ground.folder().join(format!("clock{host}")));
         let managers =
-            Cluster::on_network(&ground, &network, &Vec::from_iter((0..MANAGERS).map(clock)));
+            Cluster::start_on_network(&ground, &network, &Vec::from_iter((0..MANAGERS).map(clock)));
         let join = |node| {
             let args = vec!["--hostname".to_owned(), hostname(node)];
             managers[0].node_with(NodeOptions {
                 args,
-                on: network.on(MANAGERS + node),
+                command_prefix: network.command_prefix(MANAGERS + node),
                 ..Default::default()
             })
         };

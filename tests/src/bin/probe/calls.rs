@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Command;
 
-use keyhole_tests::{Answer, Ask, DirEntry, EBADF, Errno, FileStat, FsStat};
+use keyhole_tests::{DirEntry, EBADF, Errno, FileStat, FsStat, ProbeRequest, ProbeResponse};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{
     self as rfs, Access, AtFlags, CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags,
@@ -20,7 +20,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 use crate::raw::{self, Map};
 use crate::state::State;
 
-type Done = Result<Answer, Errno>;
+type CallResult = Result<ProbeResponse, Errno>;
 
 fn errno(error: rustix::io::Errno) -> Errno {
     Errno(error.raw_os_error())
@@ -30,79 +30,81 @@ fn io_errno(error: std::io::Error) -> Errno {
     Errno(error.raw_os_error().unwrap_or(0))
 }
 
-fn done(result: rustix::io::Result<()>) -> Done {
-    result.map(|()| Answer::Done).map_err(errno)
+fn done(result: rustix::io::Result<()>) -> CallResult {
+    result.map(|()| ProbeResponse::Done).map_err(errno)
 }
 
-fn io_done(result: std::io::Result<()>) -> Done {
-    result.map(|()| Answer::Done).map_err(io_errno)
+fn io_done(result: std::io::Result<()>) -> CallResult {
+    result.map(|()| ProbeResponse::Done).map_err(io_errno)
 }
 
-pub(crate) fn perform(state: &mut State, ask: Ask) -> Done {
-    match ask {
-        Ask::Become { .. }
-        | Ask::DropCapabilities
-        | Ask::JoinCgroup(_)
-        | Ask::Unshare(_)
-        | Ask::MountsPrivate
-        | Ask::Bind { .. }
-        | Ask::Remount { .. }
-        | Ask::Chdir(_)
-        | Ask::WriteFile(..)
-        | Ask::Run(..) => become_other(ask),
-        Ask::Forked(ask) => {
-            raw::forked(move || perform(state, *ask).unwrap_or_else(Answer::Failed))
+pub(crate) fn perform(state: &mut State, request: ProbeRequest) -> CallResult {
+    match request {
+        ProbeRequest::Become { .. }
+        | ProbeRequest::DropCapabilities
+        | ProbeRequest::JoinCgroup(_)
+        | ProbeRequest::Unshare(_)
+        | ProbeRequest::MountsPrivate
+        | ProbeRequest::Bind { .. }
+        | ProbeRequest::Remount { .. }
+        | ProbeRequest::Chdir(_)
+        | ProbeRequest::WriteFile(..)
+        | ProbeRequest::Run(..) => configure_process(request),
+        ProbeRequest::Forked(request) => {
+            raw::forked(move || perform(state, *request).unwrap_or_else(ProbeResponse::Failed))
         }
-        Ask::Threaded(ask) => std::thread::scope(|scope| {
-            let thread = scope.spawn(|| perform(&mut State::default(), *ask));
+        ProbeRequest::Threaded(request) => std::thread::scope(|scope| {
+            let thread = scope.spawn(|| perform(&mut State::default(), *request));
             thread.join().expect("the thread answers")
         }),
-        Ask::Mmap(fd, len, prot, flags) => {
+        ProbeRequest::Mmap(fd, len, prot, flags) => {
             let map = Map::new(state.fd(fd)?, len, prot, flags)?;
-            Ok(Answer::Number(state.keep_map(map)))
+            Ok(ProbeResponse::Number(state.insert_map(map)))
         }
-        Ask::Peek(map, offset, len) => {
+        ProbeRequest::Peek(map, offset, len) => {
             let map = state.map(map);
-            raw::forked(|| Answer::Bytes(map.peek(offset, len)))
+            raw::forked(|| ProbeResponse::Bytes(map.peek(offset, len)))
         }
-        Ask::Poke(map, offset, byte) => {
+        ProbeRequest::Poke(map, offset, byte) => {
             state.map(map).poke(offset, byte);
-            Ok(Answer::Done)
+            Ok(ProbeResponse::Done)
         }
-        Ask::Listen(_) | Ask::SendFd(..) | Ask::ReceiveFd | Ask::Watch(..) | Ask::Events(..) => {
-            exchange(state, ask)
-        }
-        Ask::Stat(..)
-        | Ask::Statx(_)
-        | Ask::Access(..)
-        | Ask::ListXattr(_)
-        | Ask::GetXattr(..)
-        | Ask::Statfs(_)
-        | Ask::NameToHandle(_)
-        | Ask::Readlink(_)
-        | Ask::List(_)
-        | Ask::Slurp(_) => look(ask),
-        Ask::Open { .. }
-        | Ask::Close(_)
-        | Ask::Dup(_)
-        | Ask::Read(..)
-        | Ask::Pread(..)
-        | Ask::Readv(..)
-        | Ask::Seek(..)
-        | Ask::Sendfile(..)
-        | Ask::Splice(..)
-        | Ask::Poll(_)
-        | Ask::Flock(..)
-        | Ask::Fstat(_)
-        | Ask::Getdents(..) => read(state, ask),
-        _ => mutate(state, ask),
+        ProbeRequest::Listen(_)
+        | ProbeRequest::SendFd(..)
+        | ProbeRequest::ReceiveFd
+        | ProbeRequest::Watch(..)
+        | ProbeRequest::Events(..) => handle_ipc(state, request),
+        ProbeRequest::Stat(..)
+        | ProbeRequest::Statx(_)
+        | ProbeRequest::Access(..)
+        | ProbeRequest::ListXattr(_)
+        | ProbeRequest::GetXattr(..)
+        | ProbeRequest::Statfs(_)
+        | ProbeRequest::NameToHandle(_)
+        | ProbeRequest::Readlink(_)
+        | ProbeRequest::List(_)
+        | ProbeRequest::Slurp(_) => query_path(request),
+        ProbeRequest::Open { .. }
+        | ProbeRequest::Close(_)
+        | ProbeRequest::Dup(_)
+        | ProbeRequest::Read(..)
+        | ProbeRequest::Pread(..)
+        | ProbeRequest::Readv(..)
+        | ProbeRequest::Seek(..)
+        | ProbeRequest::Sendfile(..)
+        | ProbeRequest::Splice(..)
+        | ProbeRequest::Poll(_)
+        | ProbeRequest::Flock(..)
+        | ProbeRequest::Fstat(_)
+        | ProbeRequest::Getdents(..) => query_fd(state, request),
+        _ => mutate(state, request),
     }
 }
 
 /// Handles the requests that change the process itself, or something outside the mount.
-fn become_other(ask: Ask) -> Done {
-    match ask {
-        Ask::Become { uid, gid, groups } => {
+fn configure_process(request: ProbeRequest) -> CallResult {
+    match request {
+        ProbeRequest::Become { uid, gid, groups } => {
             let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
             let uid = Uid::from_raw(uid);
             let gid = Gid::from_raw(gid);
@@ -110,60 +112,62 @@ fn become_other(ask: Ask) -> Done {
             rustix::thread::set_thread_res_gid(gid, gid, gid).map_err(errno)?;
             done(rustix::thread::set_thread_res_uid(uid, uid, uid))
         }
-        Ask::DropCapabilities => {
+        ProbeRequest::DropCapabilities => {
             let none = CapabilitySet::empty();
             let sets = CapabilitySets { effective: none, permitted: none, inheritable: none };
             done(rustix::thread::set_capabilities(None, sets))
         }
-        Ask::JoinCgroup(path) => io_done(std::fs::write(path.join("cgroup.procs"), "0")),
-        Ask::Unshare(bits) => raw::unshare(bits).map(|()| Answer::Done),
-        Ask::MountsPrivate => done(rustix::mount::mount_change(
+        ProbeRequest::JoinCgroup(path) => io_done(std::fs::write(path.join("cgroup.procs"), "0")),
+        ProbeRequest::Unshare(bits) => raw::unshare(bits).map(|()| ProbeResponse::Done),
+        ProbeRequest::MountsPrivate => done(rustix::mount::mount_change(
             "/",
             MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
         )),
-        Ask::Bind { from, to } => done(rustix::mount::mount_bind(from, to)),
-        Ask::Remount { at, flags } => {
+        ProbeRequest::Bind { from, to } => done(rustix::mount::mount_bind(from, to)),
+        ProbeRequest::Remount { at, flags } => {
             let flags = MountFlags::from_bits_retain(flags as u32) | MountFlags::BIND;
             done(rustix::mount::mount_remount(at, flags, ""))
         }
-        Ask::Chdir(path) => done(rustix::process::chdir(path)),
-        Ask::WriteFile(path, bytes) => io_done(std::fs::write(path, bytes)),
-        Ask::Run(program, args) => {
+        ProbeRequest::Chdir(path) => done(rustix::process::chdir(path)),
+        ProbeRequest::WriteFile(path, bytes) => io_done(std::fs::write(path, bytes)),
+        ProbeRequest::Run(program, args) => {
             let output = Command::new(program).args(args).output().map_err(io_errno)?;
-            Ok(Answer::Ran(output.status.code().unwrap_or(-1), output.stdout))
+            Ok(ProbeResponse::Exited(output.status.code().unwrap_or(-1), output.stdout))
         }
         other => unreachable!("{other:?} is done elsewhere"),
     }
 }
 
 /// Handles the requests that need only a path and change nothing.
-fn look(ask: Ask) -> Done {
-    match ask {
-        Ask::Slurp(path) => std::fs::read(path).map(Answer::Bytes).map_err(io_errno),
-        Ask::Stat(path, follow) => {
+fn query_path(request: ProbeRequest) -> CallResult {
+    match request {
+        ProbeRequest::Slurp(path) => {
+            std::fs::read(path).map(ProbeResponse::Bytes).map_err(io_errno)
+        }
+        ProbeRequest::Stat(path, follow) => {
             let flags = if follow { AtFlags::empty() } else { AtFlags::SYMLINK_NOFOLLOW };
             let stat = rfs::statat(CWD, path, flags).map_err(errno)?;
-            Ok(Answer::Stat(facts(&stat)))
+            Ok(ProbeResponse::Stat(file_stat(&stat)))
         }
-        Ask::Statx(path) => {
+        ProbeRequest::Statx(path) => {
             let all = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
             let statx = rfs::statx(CWD, path, AtFlags::empty(), all).map_err(errno)?;
-            Ok(Answer::Statx(statx.stx_mask, statx.stx_attributes.bits()))
+            Ok(ProbeResponse::Statx(statx.stx_mask, statx.stx_attributes.bits()))
         }
-        Ask::Access(path, mode) => {
+        ProbeRequest::Access(path, mode) => {
             let access = Access::from_bits_retain(mode);
             done(rfs::accessat(CWD, path, access, AtFlags::EACCESS))
         }
-        Ask::ListXattr(path) => {
+        ProbeRequest::ListXattr(path) => {
             let mut names = vec![0; 4096];
             let len = rfs::listxattr(path, &mut names[..]).map_err(errno)?;
             names.truncate(len);
-            Ok(Answer::Bytes(names))
+            Ok(ProbeResponse::Bytes(names))
         }
-        Ask::GetXattr(path, name, size) => get_xattr(&path, &name, size),
-        Ask::Statfs(path) => {
+        ProbeRequest::GetXattr(path, name, size) => get_xattr(&path, &name, size),
+        ProbeRequest::Statfs(path) => {
             let stat = rfs::statfs(path).map_err(errno)?;
-            Ok(Answer::Statfs(FsStat {
+            Ok(ProbeResponse::Statfs(FsStat {
                 magic: stat.f_type,
                 counts: [stat.f_blocks, stat.f_bfree, stat.f_bavail, stat.f_files, stat.f_ffree],
                 block_size: stat.f_bsize,
@@ -171,39 +175,41 @@ fn look(ask: Ask) -> Done {
                 flags: stat.f_flags as u64,
             }))
         }
-        Ask::NameToHandle(path) => raw::name_to_handle(&path).map(|()| Answer::Done),
-        Ask::Readlink(path) => {
-            let link = rfs::readlinkat(CWD, path, Vec::new()).map_err(errno)?;
-            Ok(Answer::Bytes(link.into_bytes()))
+        ProbeRequest::NameToHandle(path) => {
+            raw::name_to_handle(&path).map(|()| ProbeResponse::Done)
         }
-        Ask::List(path) => {
+        ProbeRequest::Readlink(path) => {
+            let link = rfs::readlinkat(CWD, path, Vec::new()).map_err(errno)?;
+            Ok(ProbeResponse::Bytes(link.into_bytes()))
+        }
+        ProbeRequest::List(path) => {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
             let dir = rfs::openat(CWD, path, flags, Mode::empty()).map_err(errno)?;
             let mut all = Vec::new();
             loop {
-                let some = entries(&dir, 64 * 1024)?;
-                if some.is_empty() {
-                    return Ok(Answer::Entries(all));
+                let batch = entries(&dir, 64 * 1024)?;
+                if batch.is_empty() {
+                    return Ok(ProbeResponse::Entries(all));
                 }
-                all.extend(some);
+                all.extend(batch);
             }
         }
         other => unreachable!("{other:?} is done elsewhere"),
     }
 }
 
-fn get_xattr(path: &Path, name: &str, size: usize) -> Done {
+fn get_xattr(path: &Path, name: &str, size: usize) -> CallResult {
     if size == 0 {
         let len = rfs::getxattr_query(path, name).map_err(errno)?;
-        return Ok(Answer::Number(len as i64));
+        return Ok(ProbeResponse::Number(len as i64));
     }
     let mut value = vec![0; size];
     let len = rfs::getxattr(path, name, &mut value[..]).map_err(errno)?;
     value.truncate(len);
-    Ok(Answer::Bytes(value))
+    Ok(ProbeResponse::Bytes(value))
 }
 
-fn facts(stat: &rfs::Stat) -> FileStat {
+fn file_stat(stat: &rfs::Stat) -> FileStat {
     let time = |seconds: i64, nanos: u64| i128::from(seconds) * 1_000_000_000 + i128::from(nanos);
     FileStat {
         dev: stat.st_dev,
@@ -243,43 +249,43 @@ fn entries(dir: impl AsFd, size: usize) -> Result<Vec<DirEntry>, Errno> {
 }
 
 /// Handles the requests that need a descriptor and change nothing.
-fn read(state: &mut State, ask: Ask) -> Done {
-    match ask {
-        Ask::Open { dir, path, flags } => {
+fn query_fd(state: &mut State, request: ProbeRequest) -> CallResult {
+    match request {
+        ProbeRequest::Open { dir, path, flags } => {
             let flags = OFlags::from_bits_retain(flags as u32) | OFlags::CLOEXEC;
             let mode = Mode::from_bits_retain(0o600);
             let fd = match dir {
                 Some(dir) => rfs::openat(state.fd(dir)?, path, flags, mode),
                 None => rfs::openat(CWD, path, flags, mode),
             };
-            Ok(Answer::Number(state.keep(fd.map_err(errno)?)))
+            Ok(ProbeResponse::Number(state.insert_fd(fd.map_err(errno)?)))
         }
-        Ask::Close(fd) => state.close(fd).map(|()| Answer::Done),
-        Ask::Dup(fd) => {
+        ProbeRequest::Close(fd) => state.close(fd).map(|()| ProbeResponse::Done),
+        ProbeRequest::Dup(fd) => {
             let second = raw::dup(state.fd(fd)?)?;
-            Ok(Answer::Number(state.keep(second)))
+            Ok(ProbeResponse::Number(state.insert_fd(second)))
         }
-        Ask::Read(fd, len) => {
+        ProbeRequest::Read(fd, len) => {
             let mut bytes = vec![0; len];
             let got = rustix::io::read(state.fd(fd)?, &mut bytes).map_err(errno)?;
             bytes.truncate(got);
-            Ok(Answer::Bytes(bytes))
+            Ok(ProbeResponse::Bytes(bytes))
         }
-        Ask::Pread(fd, len, offset) => {
+        ProbeRequest::Pread(fd, len, offset) => {
             let mut bytes = vec![0; len];
             let got = rustix::io::pread(state.fd(fd)?, &mut bytes, offset).map_err(errno)?;
             bytes.truncate(got);
-            Ok(Answer::Bytes(bytes))
+            Ok(ProbeResponse::Bytes(bytes))
         }
-        Ask::Readv(fd, sizes) => {
+        ProbeRequest::Readv(fd, sizes) => {
             let mut parts: Vec<Vec<u8>> = sizes.into_iter().map(|size| vec![0; size]).collect();
             let mut slices: Vec<_> = parts.iter_mut().map(|part| IoSliceMut::new(part)).collect();
             let got = rustix::io::readv(state.fd(fd)?, &mut slices).map_err(errno)?;
             let mut bytes = parts.concat();
             bytes.truncate(got);
-            Ok(Answer::Bytes(bytes))
+            Ok(ProbeResponse::Bytes(bytes))
         }
-        Ask::Seek(fd, offset, whence) => {
+        ProbeRequest::Seek(fd, offset, whence) => {
             let to = match whence {
                 libc::SEEK_SET => SeekFrom::Start(offset as u64),
                 libc::SEEK_CUR => SeekFrom::Current(offset),
@@ -288,21 +294,21 @@ fn read(state: &mut State, ask: Ask) -> Done {
                 _ => SeekFrom::Hole(offset as u64),
             };
             let at = rfs::seek(state.fd(fd)?, to).map_err(errno)?;
-            Ok(Answer::Number(at as i64))
+            Ok(ProbeResponse::Number(at as i64))
         }
-        Ask::Sendfile(fd, len) => {
+        ProbeRequest::Sendfile(fd, len) => {
             let (reader, writer) = std::io::pipe().map_err(io_errno)?;
             let sent = rfs::sendfile(&writer, state.fd(fd)?, None, len).map_err(errno)?;
-            raw::drain(reader, sent).map(Answer::Bytes)
+            raw::drain(reader, sent).map(ProbeResponse::Bytes)
         }
-        Ask::Splice(fd, len) => raw::splice(state.fd(fd)?, len).map(Answer::Bytes),
-        Ask::Poll(fd) => {
+        ProbeRequest::Splice(fd, len) => raw::splice(state.fd(fd)?, len).map(ProbeResponse::Bytes),
+        ProbeRequest::Poll(fd) => {
             let fd = state.fd(fd)?;
             let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::IN | PollFlags::PRI)];
             rustix::event::poll(&mut polled, Some(&Timespec::default())).map_err(errno)?;
-            Ok(Answer::Number(i64::from(polled[0].revents().bits())))
+            Ok(ProbeResponse::Number(i64::from(polled[0].revents().bits())))
         }
-        Ask::Flock(fd, bits) => {
+        ProbeRequest::Flock(fd, bits) => {
             let operation = match bits {
                 libc::LOCK_SH => FlockOperation::NonBlockingLockShared,
                 libc::LOCK_EX => FlockOperation::NonBlockingLockExclusive,
@@ -310,86 +316,100 @@ fn read(state: &mut State, ask: Ask) -> Done {
             };
             done(rfs::flock(state.fd(fd)?, operation))
         }
-        Ask::Fstat(fd) => {
+        ProbeRequest::Fstat(fd) => {
             let stat = rfs::fstat(state.fd(fd)?).map_err(errno)?;
-            Ok(Answer::Stat(facts(&stat)))
+            Ok(ProbeResponse::Stat(file_stat(&stat)))
         }
-        Ask::Getdents(fd, size) => entries(state.fd(fd)?, size).map(Answer::Entries),
+        ProbeRequest::Getdents(fd, size) => {
+            entries(state.fd(fd)?, size).map(ProbeResponse::Entries)
+        }
         other => unreachable!("{other:?} is done elsewhere"),
     }
 }
 
 /// Handles the requests that would change something in the mount.
-fn mutate(state: &mut State, ask: Ask) -> Done {
+fn mutate(state: &mut State, request: ProbeRequest) -> CallResult {
     let mode = Mode::from_bits_retain;
-    match ask {
-        Ask::Write(fd, bytes) => {
+    match request {
+        ProbeRequest::Write(fd, bytes) => {
             let wrote = rustix::io::write(state.fd(fd)?, &bytes).map_err(errno)?;
-            Ok(Answer::Number(wrote as i64))
+            Ok(ProbeResponse::Number(wrote as i64))
         }
-        Ask::Truncate(path, len) => raw::truncate(&path, len).map(|()| Answer::Done),
-        Ask::Ftruncate(fd, len) => done(rfs::ftruncate(state.fd(fd)?, len)),
-        Ask::Fallocate(fd) => done(rfs::fallocate(state.fd(fd)?, FallocateFlags::empty(), 0, 10)),
-        Ask::CopyRange(from, to) => {
+        ProbeRequest::Truncate(path, len) => {
+            raw::truncate(&path, len).map(|()| ProbeResponse::Done)
+        }
+        ProbeRequest::Ftruncate(fd, len) => done(rfs::ftruncate(state.fd(fd)?, len)),
+        ProbeRequest::Fallocate(fd) => {
+            done(rfs::fallocate(state.fd(fd)?, FallocateFlags::empty(), 0, 10))
+        }
+        ProbeRequest::CopyRange(from, to) => {
             let copied = rfs::copy_file_range(state.fd(from)?, None, state.fd(to)?, None, 10);
-            Ok(Answer::Number(copied.map_err(errno)? as i64))
+            Ok(ProbeResponse::Number(copied.map_err(errno)? as i64))
         }
-        Ask::Chmod(path, bits) => done(rfs::chmodat(CWD, path, mode(bits), AtFlags::empty())),
-        Ask::Fchmod(fd, bits) => done(rfs::fchmod(state.fd(fd)?, mode(bits))),
-        Ask::Chown(path, uid, gid) => {
+        ProbeRequest::Chmod(path, bits) => {
+            done(rfs::chmodat(CWD, path, mode(bits), AtFlags::empty()))
+        }
+        ProbeRequest::Fchmod(fd, bits) => done(rfs::fchmod(state.fd(fd)?, mode(bits))),
+        ProbeRequest::Chown(path, uid, gid) => {
             let uid = Some(Uid::from_raw(uid));
             let gid = Some(Gid::from_raw(gid));
             done(rfs::chownat(CWD, path, uid, gid, AtFlags::empty()))
         }
-        Ask::Touch(path) => {
+        ProbeRequest::Touch(path) => {
             let now = Timespec { tv_sec: 0, tv_nsec: rfs::UTIME_NOW };
             let times = Timestamps { last_access: now, last_modification: now };
             done(rfs::utimensat(CWD, path, &times, AtFlags::empty()))
         }
-        Ask::Mkdir(path) => done(rfs::mkdirat(CWD, path, mode(0o755))),
-        Ask::Rmdir(path) => done(rfs::unlinkat(CWD, path, AtFlags::REMOVEDIR)),
-        Ask::Unlink(path) => done(rfs::unlinkat(CWD, path, AtFlags::empty())),
-        Ask::Rename(from, to, flags) => {
+        ProbeRequest::Mkdir(path) => done(rfs::mkdirat(CWD, path, mode(0o755))),
+        ProbeRequest::Rmdir(path) => done(rfs::unlinkat(CWD, path, AtFlags::REMOVEDIR)),
+        ProbeRequest::Unlink(path) => done(rfs::unlinkat(CWD, path, AtFlags::empty())),
+        ProbeRequest::Rename(from, to, flags) => {
             let flags = RenameFlags::from_bits_retain(flags);
             done(rfs::renameat_with(CWD, from, CWD, to, flags))
         }
-        Ask::Link(from, to) => done(rfs::linkat(CWD, from, CWD, to, AtFlags::empty())),
-        Ask::Symlink(target, name) => done(rfs::symlinkat(target, CWD, name)),
-        Ask::Mkfifo(path) => done(rfs::mknodat(CWD, path, FileType::Fifo, mode(0o600), 0)),
-        Ask::BindSocket(path) => io_done(UnixListener::bind(path).map(drop)),
-        Ask::SetXattr(path, name) => done(rfs::setxattr(path, name, b"x", XattrFlags::empty())),
-        Ask::RemoveXattr(path, name) => done(rfs::removexattr(path, name)),
-        Ask::GetFlags(fd) => raw::flags_ioctl(state.fd(fd)?, false).map(Answer::Number),
-        Ask::SetFlags(fd) => raw::flags_ioctl(state.fd(fd)?, true).map(Answer::Number),
+        ProbeRequest::Link(from, to) => done(rfs::linkat(CWD, from, CWD, to, AtFlags::empty())),
+        ProbeRequest::Symlink(target, name) => done(rfs::symlinkat(target, CWD, name)),
+        ProbeRequest::Mkfifo(path) => done(rfs::mknodat(CWD, path, FileType::Fifo, mode(0o600), 0)),
+        ProbeRequest::BindSocket(path) => io_done(UnixListener::bind(path).map(drop)),
+        ProbeRequest::SetXattr(path, name) => {
+            done(rfs::setxattr(path, name, b"x", XattrFlags::empty()))
+        }
+        ProbeRequest::RemoveXattr(path, name) => done(rfs::removexattr(path, name)),
+        ProbeRequest::GetFlags(fd) => {
+            raw::flags_ioctl(state.fd(fd)?, false).map(ProbeResponse::Number)
+        }
+        ProbeRequest::SetFlags(fd) => {
+            raw::flags_ioctl(state.fd(fd)?, true).map(ProbeResponse::Number)
+        }
         other => unreachable!("{other:?} is done elsewhere"),
     }
 }
 
 /// Handles the requests that pass descriptors between processes, and those for inotify.
-fn exchange(state: &mut State, ask: Ask) -> Done {
-    match ask {
-        Ask::Listen(path) => {
+fn handle_ipc(state: &mut State, request: ProbeRequest) -> CallResult {
+    match request {
+        ProbeRequest::Listen(path) => {
             state.listener = Some(UnixListener::bind(path).map_err(io_errno)?);
-            Ok(Answer::Done)
+            Ok(ProbeResponse::Done)
         }
-        Ask::SendFd(path, fd) => {
+        ProbeRequest::SendFd(path, fd) => {
             let socket = UnixStream::connect(path).map_err(io_errno)?;
-            raw::send_fd(&socket, state.fd(fd)?).map(|()| Answer::Done)
+            raw::send_fd(&socket, state.fd(fd)?).map(|()| ProbeResponse::Done)
         }
-        Ask::ReceiveFd => {
+        ProbeRequest::ReceiveFd => {
             let listener = state.listener.as_ref().ok_or(EBADF)?;
             let (socket, _) = listener.accept().map_err(io_errno)?;
             let fd = raw::receive_fd(&socket)?;
-            Ok(Answer::Number(state.keep(fd)))
+            Ok(ProbeResponse::Number(state.insert_fd(fd)))
         }
-        Ask::Watch(path, bits) => {
+        ProbeRequest::Watch(path, bits) => {
             let flags = inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC;
             let watcher = inotify::init(flags).map_err(errno)?;
             let bits = inotify::WatchFlags::from_bits_retain(bits);
             inotify::add_watch(&watcher, path, bits).map_err(errno)?;
-            Ok(Answer::Number(state.keep(watcher)))
+            Ok(ProbeResponse::Number(state.insert_fd(watcher)))
         }
-        Ask::Events(watcher, millis) => {
+        ProbeRequest::Events(watcher, millis) => {
             let watcher = state.fd(watcher)?;
             let limit = Timespec {
                 tv_sec: i64::from(millis / 1000),
@@ -397,7 +417,7 @@ fn exchange(state: &mut State, ask: Ask) -> Done {
             };
             let mut polled = [PollFd::from_borrowed_fd(watcher, PollFlags::IN)];
             if rustix::event::poll(&mut polled, Some(&limit)).map_err(errno)? == 0 {
-                return Ok(Answer::Events(Vec::new()));
+                return Ok(ProbeResponse::Events(Vec::new()));
             }
             let mut buffer = [MaybeUninit::uninit(); 8192];
             let mut reader = inotify::Reader::new(watcher, &mut buffer);
@@ -408,7 +428,7 @@ fn exchange(state: &mut State, ask: Ask) -> Done {
                 let name = event.file_name().map(|name| name.to_string_lossy().into_owned());
                 events.push((event.events().bits(), name.unwrap_or_default()));
             }
-            Ok(Answer::Events(events))
+            Ok(ProbeResponse::Events(events))
         }
         other => unreachable!("{other:?} is done elsewhere"),
     }

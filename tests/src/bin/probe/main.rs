@@ -2,7 +2,7 @@
 //! show what the task sees.
 //!
 //! First it writes its pid to stdout. Then it reads one `Ask` per line from stdin, and writes one
-//! `Answer` per line to stdout. It has one thread, except while it answers `Ask::Threaded`.
+//! `ProbeResponse` per line to stdout. It has one thread, except while it answers `Ask::Threaded`.
 //!
 //! With the arguments `slurp PATH`, it writes the content of the file to stdout instead. Tests of
 //! setuid programs use this.
@@ -14,7 +14,7 @@ mod state;
 use std::io::{BufRead, Write};
 use std::process::ExitCode;
 
-use keyhole_tests::Answer;
+use keyhole_tests::ProbeResponse;
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -44,10 +44,10 @@ fn serve() -> ExitCode {
     }
     for line in std::io::stdin().lock().lines() {
         let Ok(line) = line else { return ExitCode::FAILURE };
-        let ask = serde_json::from_str(&line).expect("the harness writes what it reads");
-        let answer = calls::perform(&mut state, ask).unwrap_or_else(Answer::Failed);
-        let answer = serde_json::to_string(&answer).expect("an answer is plain data");
-        if writeln!(stdout, "{answer}").and_then(|()| stdout.flush()).is_err() {
+        let request = serde_json::from_str(&line).expect("the harness writes what it reads");
+        let response = calls::perform(&mut state, request).unwrap_or_else(ProbeResponse::Failed);
+        let response = serde_json::to_string(&response).expect("an answer is plain data");
+        if writeln!(stdout, "{response}").and_then(|()| stdout.flush()).is_err() {
             return ExitCode::FAILURE;
         }
     }

@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use keyhole_tests::{Answer, Errno};
+use keyhole_tests::{Errno, ProbeResponse};
 
 /// A memory mapping. It is used only through raw pointers, and never as a slice, because its pages
 /// may disappear at any time.
@@ -18,7 +18,7 @@ pub(crate) struct Map {
     len: usize,
 }
 
-fn last() -> Errno {
+fn last_errno() -> Errno {
     Errno(std::io::Error::last_os_error().raw_os_error().unwrap_or(0))
 }
 
@@ -36,7 +36,7 @@ impl Map {
         // SAFETY: the kernel chooses the address of the new mapping, so it overlaps no memory in
         // use.
         let at = unsafe { libc::mmap(std::ptr::null_mut(), len, prot, flags, fd.as_raw_fd(), 0) };
-        if at == libc::MAP_FAILED { Err(last()) } else { Ok(Self { at: at.cast(), len }) }
+        if at == libc::MAP_FAILED { Err(last_errno()) } else { Ok(Self { at: at.cast(), len }) }
     }
 
     /// Copies bytes out of the mapping. A page that cannot be loaded raises SIGBUS.
@@ -63,35 +63,35 @@ impl Drop for Map {
 
 /// Runs `work` in a forked child and returns its answer. The child is a copy of a process with one
 /// thread, so it may run any code.
-pub(crate) fn forked(work: impl FnOnce() -> Answer) -> Result<Answer, Errno> {
-    let (mut reader, mut writer) = std::io::pipe().map_err(|_| last())?;
+pub(crate) fn forked(work: impl FnOnce() -> ProbeResponse) -> Result<ProbeResponse, Errno> {
+    let (mut reader, mut writer) = std::io::pipe().map_err(|_| last_errno())?;
     // SAFETY: this process has one thread, so no other thread can hold a lock at the fork.
     let pid = unsafe { libc::fork() };
     if pid < 0 {
-        return Err(last());
+        return Err(last_errno());
     }
     if pid == 0 {
-        let answer = serde_json::to_vec(&work()).expect("an answer is plain data");
-        let written = writer.write_all(&answer);
+        let response = serde_json::to_vec(&work()).expect("an answer is plain data");
+        let written = writer.write_all(&response);
         // SAFETY: `_exit` runs no cleanup, so the child flushes and drops nothing of the parent's.
         unsafe { libc::_exit(i32::from(written.is_err())) };
     }
     drop(writer);
-    let mut answer = Vec::new();
-    reader.read_to_end(&mut answer).map_err(|_| last())?;
+    let mut response = Vec::new();
+    reader.read_to_end(&mut response).map_err(|_| last_errno())?;
     let mut status = 0;
     // SAFETY: waits for our own child. The status is written to a local variable.
     unsafe { libc::waitpid(pid, &raw mut status, 0) };
     if libc::WIFSIGNALED(status) {
-        return Ok(Answer::Signal(libc::WTERMSIG(status)));
+        return Ok(ProbeResponse::Signal(libc::WTERMSIG(status)));
     }
-    Ok(serde_json::from_slice(&answer).expect("a child that was not killed answers"))
+    Ok(serde_json::from_slice(&response).expect("a child that was not killed answers"))
 }
 
 /// unshare(2).
 pub(crate) fn unshare(bits: u32) -> Result<(), Errno> {
     // SAFETY: tests unshare only namespaces. The descriptor table and the memory stay shared.
-    if unsafe { libc::unshare(bits as i32) } < 0 { Err(last()) } else { Ok(()) }
+    if unsafe { libc::unshare(bits as i32) } < 0 { Err(last_errno()) } else { Ok(()) }
 }
 
 /// truncate(2).
@@ -99,7 +99,7 @@ pub(crate) fn truncate(path: &Path, len: u64) -> Result<(), Errno> {
     let path = c_path(path);
     // SAFETY: a NUL-terminated path that outlives the call.
     let result = unsafe { libc::truncate(path.as_ptr(), len as libc::off_t) };
-    if result < 0 { Err(last()) } else { Ok(()) }
+    if result < 0 { Err(last_errno()) } else { Ok(()) }
 }
 
 /// name_to_handle_at(2). Returns only whether the file system supports file handles.
@@ -125,7 +125,7 @@ pub(crate) fn name_to_handle(path: &Path) -> Result<(), Errno> {
             0,
         )
     };
-    if result < 0 { Err(last()) } else { Ok(()) }
+    if result < 0 { Err(last_errno()) } else { Ok(()) }
 }
 
 /// ioctl FS_IOC_SETFLAGS with no flag, or FS_IOC_GETFLAGS.
@@ -134,24 +134,24 @@ pub(crate) fn flags_ioctl(fd: BorrowedFd<'_>, set: bool) -> Result<i64, Errno> {
     let request = if set { libc::FS_IOC_SETFLAGS } else { libc::FS_IOC_GETFLAGS };
     // SAFETY: both requests read or write one long at most, and `flags` outlives the call.
     let result = unsafe { libc::ioctl(fd.as_raw_fd(), request, &raw mut flags) };
-    if result < 0 { Err(last()) } else { Ok(flags) }
+    if result < 0 { Err(last_errno()) } else { Ok(flags) }
 }
 
 /// A second descriptor of the same open file.
 pub(crate) fn dup(fd: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
-    fd.try_clone_to_owned().map_err(|_| last())
+    fd.try_clone_to_owned().map_err(|_| last_errno())
 }
 
 /// Sends one descriptor over a connected socket.
 pub(crate) fn send_fd(socket: &impl AsRawFd, fd: BorrowedFd<'_>) -> Result<(), Errno> {
     let mut byte = [0u8; 1];
     let mut space = [0usize; 8];
-    let mut part = libc::iovec { iov_base: byte.as_mut_ptr().cast(), iov_len: 1 };
+    let mut iov = libc::iovec { iov_base: byte.as_mut_ptr().cast(), iov_len: 1 };
     // SAFETY: an all-zero msghdr is valid, and the pointers set below outlive the call. `space` is
     // aligned, and larger than a control message with one descriptor.
     let sent = unsafe {
         let mut message: libc::msghdr = std::mem::zeroed();
-        message.msg_iov = &raw mut part;
+        message.msg_iov = &raw mut iov;
         message.msg_iovlen = 1;
         message.msg_control = space.as_mut_ptr().cast();
         message.msg_controllen = libc::CMSG_SPACE(4) as usize;
@@ -162,24 +162,24 @@ pub(crate) fn send_fd(socket: &impl AsRawFd, fd: BorrowedFd<'_>) -> Result<(), E
         libc::CMSG_DATA(control).cast::<i32>().write_unaligned(fd.as_raw_fd());
         libc::sendmsg(socket.as_raw_fd(), &raw const message, 0)
     };
-    if sent < 0 { Err(last()) } else { Ok(()) }
+    if sent < 0 { Err(last_errno()) } else { Ok(()) }
 }
 
 /// Receives one descriptor from a connected socket.
 pub(crate) fn receive_fd(socket: &impl AsRawFd) -> Result<OwnedFd, Errno> {
     let mut byte = [0u8; 1];
     let mut space = [0usize; 8];
-    let mut part = libc::iovec { iov_base: byte.as_mut_ptr().cast(), iov_len: 1 };
+    let mut iov = libc::iovec { iov_base: byte.as_mut_ptr().cast(), iov_len: 1 };
     // SAFETY: as in `send_fd`. The kernel has made the received descriptor for this process, and
     // nothing else owns it.
     unsafe {
         let mut message: libc::msghdr = std::mem::zeroed();
-        message.msg_iov = &raw mut part;
+        message.msg_iov = &raw mut iov;
         message.msg_iovlen = 1;
         message.msg_control = space.as_mut_ptr().cast();
         message.msg_controllen = std::mem::size_of_val(&space);
         if libc::recvmsg(socket.as_raw_fd(), &raw mut message, 0) < 0 {
-            return Err(last());
+            return Err(last_errno());
         }
         let control = libc::CMSG_FIRSTHDR(&raw const message);
         assert!(!control.is_null(), "a descriptor came with the byte");
@@ -190,15 +190,19 @@ pub(crate) fn receive_fd(socket: &impl AsRawFd) -> Result<OwnedFd, Errno> {
 /// Reads `len` bytes that are already in the pipe.
 pub(crate) fn drain(mut pipe: impl Read, len: usize) -> Result<Vec<u8>, Errno> {
     let mut bytes = vec![0; len];
-    pipe.read_exact(&mut bytes).map_err(|_| last())?;
+    pipe.read_exact(&mut bytes).map_err(|_| last_errno())?;
     Ok(bytes)
 }
 
 /// splice(2) into a new pipe, whose content is returned.
 pub(crate) fn splice(fd: BorrowedFd<'_>, len: usize) -> Result<Vec<u8>, Errno> {
-    let (reader, writer) = std::io::pipe().map_err(|_| last())?;
+    let (reader, writer) = std::io::pipe().map_err(|_| last_errno())?;
     let null = std::ptr::null_mut();
     // SAFETY: no offsets are given, and both descriptors are open.
     let moved = unsafe { libc::splice(fd.as_raw_fd(), null, writer.as_raw_fd(), null, len, 0) };
-    if moved < 0 { Err(last()) } else { drain(File::from(OwnedFd::from(reader)), moved as usize) }
+    if moved < 0 {
+        Err(last_errno())
+    } else {
+        drain(File::from(OwnedFd::from(reader)), moved as usize)
+    }
 }

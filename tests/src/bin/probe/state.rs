@@ -18,7 +18,7 @@ pub(crate) struct State {
 
 impl State {
     /// Keeps a descriptor. Its number is the kernel's own, so that `/proc/self/fd/N` refers to it.
-    pub(crate) fn keep(&mut self, fd: OwnedFd) -> i64 {
+    pub(crate) fn insert_fd(&mut self, fd: OwnedFd) -> i64 {
         let number = fd.as_raw_fd();
         self.files.insert(number, fd);
         i64::from(number)
@@ -33,7 +33,7 @@ impl State {
         self.files.remove(&number).map(drop).ok_or(EBADF)
     }
 
-    pub(crate) fn keep_map(&mut self, map: Map) -> i64 {
+    pub(crate) fn insert_map(&mut self, map: Map) -> i64 {
         self.maps.push(map);
         self.maps.len() as i64 - 1
     }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use crate::network::free_address;
 
 /// The number of chunks buffered in each direction before the sender blocks.
-const ON_THE_WAY: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 /// A connection counts as a large transfer once it has carried this many bytes in one direction.
 /// Heartbeats need minutes for that.
@@ -25,14 +25,14 @@ const LARGE_TRANSFER_BYTES: usize = 256 << 10;
 
 /// How the relay slows down what it forwards.
 #[derive(Debug, Clone, Copy)]
-struct Way {
+struct Link {
     delay: Duration,
     /// Bytes per second, on each connection and in each direction.
     rate: Option<u32>,
 }
 
-impl Way {
-    fn takes(&self, bytes: usize) -> Duration {
+impl Link {
+    fn transfer_time(&self, bytes: usize) -> Duration {
         match self.rate {
             Some(rate) => Duration::from_secs_f64(bytes as f64 / f64::from(rate)),
             None => Duration::ZERO,
@@ -42,34 +42,34 @@ impl Way {
 
 /// The relay. Its threads run until the process ends.
 #[derive(Debug)]
-pub struct Tap {
+pub struct Relay {
     listener: TcpListener,
     bytes: Arc<AtomicU64>,
     /// Large transfers wait while this is locked for writing.
     gate: Arc<RwLock<()>>,
-    way: Way,
+    link: Link,
 }
 
-impl Default for Tap {
+impl Default for Relay {
     fn default() -> Self {
-        Self::far(Duration::ZERO)
+        Self::with_delay(Duration::ZERO)
     }
 }
 
-impl Tap {
+impl Relay {
     /// A relay that delays everything by this time, in each direction.
-    pub fn far(delay: Duration) -> Self {
-        Self::on(Way { delay, rate: None })
+    pub fn with_delay(delay: Duration) -> Self {
+        Self::new(Link { delay, rate: None })
     }
 
     /// A relay that forwards this many bytes per second, on each connection and in each direction.
-    pub fn slow(rate: u32) -> Self {
-        Self::on(Way { delay: Duration::ZERO, rate: Some(rate) })
+    pub fn with_rate(rate: u32) -> Self {
+        Self::new(Link { delay: Duration::ZERO, rate: Some(rate) })
     }
 
-    fn on(way: Way) -> Self {
+    fn new(link: Link) -> Self {
         let listener = TcpListener::bind(free_address()).expect("a loopback address");
-        Self { listener, bytes: Arc::default(), gate: Arc::default(), way }
+        Self { listener, bytes: Arc::default(), gate: Arc::default(), link }
     }
 
     /// The address where the relay listens.
@@ -78,16 +78,16 @@ impl Tap {
     }
 
     /// From now on, forwards each new connection to `target`.
-    pub fn pass_to(&self, target: SocketAddr) {
+    pub fn forward_to(&self, target: SocketAddr) {
         let listener = self.listener.try_clone().expect("a descriptor is left");
         let count = Arc::clone(&self.bytes);
         let gate = Arc::clone(&self.gate);
-        let way = self.way;
+        let link = self.link;
         thread::spawn(move || {
-            for near in listener.incoming().flatten() {
+            for client in listener.incoming().flatten() {
                 let count = Arc::clone(&count);
                 let gate = Arc::clone(&gate);
-                thread::spawn(move || relay_connection(&near, target, &count, &gate, way));
+                thread::spawn(move || relay_connection(&client, target, &count, &gate, link));
             }
         });
     }
@@ -106,17 +106,17 @@ impl Tap {
 }
 
 fn relay_connection(
-    near: &TcpStream,
+    client: &TcpStream,
     target: SocketAddr,
     count: &Arc<AtomicU64>,
     gate: &Arc<RwLock<()>>,
-    way: Way,
+    link: Link,
 ) {
     // Opening a TCP connection takes one round trip, which is twice the delay.
-    thread::sleep(way.delay * 2);
+    thread::sleep(link.delay * 2);
     // If the target refuses the connection, close the connection of the peer too.
     let Ok(server) = TcpStream::connect(target) else { return };
-    for (from, to) in [(near, &server), (&server, near)] {
+    for (from, to) in [(client, &server), (&server, client)] {
         for end in [from, to] {
             end.set_nodelay(true).expect("a TCP connection");
         }
@@ -124,26 +124,28 @@ fn relay_connection(
         let to = to.try_clone().expect("descriptors are left");
         let count = Arc::clone(count);
         let gate = Arc::clone(gate);
-        thread::spawn(move || pass(from, to, &count, gate, way));
+        thread::spawn(move || forward(from, to, &count, gate, link));
     }
 }
 
-fn pass(
+fn forward(
     mut from: TcpStream,
     mut to: TcpStream,
     count: &AtomicU64,
     gate: Arc<RwLock<()>>,
-    way: Way,
+    link: Link,
 ) {
-    let (leave, arrive) = sync_channel::<(Instant, Vec<u8>)>(ON_THE_WAY);
+    let (sender, receiver) = sync_channel::<(Instant, Vec<u8>)>(QUEUE_CAPACITY);
     thread::spawn(move || {
         let mut carried = 0;
-        for (at, bytes) in arrive {
+        for (at, bytes) in receiver {
             carried += bytes.len();
             if carried > LARGE_TRANSFER_BYTES {
                 drop(gate.read());
             }
-            thread::sleep(at.saturating_duration_since(Instant::now()) + way.takes(bytes.len()));
+            thread::sleep(
+                at.saturating_duration_since(Instant::now()) + link.transfer_time(bytes.len()),
+            );
             if to.write_all(&bytes).is_err() {
                 break;
             }
@@ -154,7 +156,7 @@ fn pass(
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read @ 1..) = from.read(&mut buffer) {
         count.fetch_add(read as u64, Ordering::SeqCst);
-        if leave.send((Instant::now() + way.delay, buffer[..read].to_vec())).is_err() {
+        if sender.send((Instant::now() + link.delay, buffer[..read].to_vec())).is_err() {
             break;
         }
     }

@@ -1,7 +1,7 @@
 //! The protocol between a test and a [`Probe`](crate::Probe), a process that makes system calls on
 //! the test's behalf. Each request and each response is one line of JSON.
 //!
-//! Invariant: one `Ask` is one system call, or a few that belong together, such as open, read and
+//! Invariant: one `ProbeRequest` is one system call, or a few that belong together, such as open, read and
 //! close. The probe process makes the call, so the response shows what the kernel allows the probe.
 
 use std::fmt;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Ask {
+pub enum ProbeRequest {
     /// Change the process's ids for the rest of its life: setgroups, setresgid, setresuid.
     Become {
         /// Real, effective, saved and file system uid.
@@ -49,9 +49,9 @@ pub enum Ask {
     /// Create or overwrite an ordinary file.
     WriteFile(PathBuf, Vec<u8>),
     /// Run the request in a forked child and return the child's answer.
-    Forked(Box<Ask>),
+    Forked(Box<ProbeRequest>),
     /// Run the request on another thread and return its answer.
-    Threaded(Box<Ask>),
+    Threaded(Box<ProbeRequest>),
     /// Run a program and wait until it exits.
     Run(PathBuf, Vec<String>),
 
@@ -175,7 +175,7 @@ pub enum Ask {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum ProbeResponse {
     /// The call succeeded and returned nothing.
     Done,
     /// The call failed.
@@ -195,7 +195,7 @@ pub enum Answer {
     /// A forked child of the probe was killed by this signal.
     Signal(i32),
     /// The exit code and stdout of a program.
-    Ran(i32, Vec<u8>),
+    Exited(i32, Vec<u8>),
     /// inotify events: mask, name.
     Events(Vec<(u32, String)>),
 }
@@ -266,7 +266,7 @@ impl fmt::Debug for Errno {
     }
 }
 
-macro_rules! names {
+macro_rules! errnos {
     ($($name:ident)*) => {
         $(
             #[doc = concat!("`", stringify!($name), "`")]
@@ -276,7 +276,7 @@ macro_rules! names {
     };
 }
 
-names! {
+errnos! {
     EACCES EBADF EBUSY EEXIST EINVAL EIO EISDIR EKEYREVOKED ELOOP ENAMETOOLONG ENODATA ENOENT ENOSYS ENOTCONN ENOTDIR
     ENOTTY ENXIO EOPNOTSUPP EPERM ERANGE EROFS ESTALE ETXTBSY EXDEV
 }
