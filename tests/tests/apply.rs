@@ -92,7 +92,7 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
 /// G18: the second value is too much for the quota, or its name is outside the scope.
 #[test]
 #[ignore = "needs root"]
-fn a_refused_apply_has_changed_nothing() {
+fn a_rejected_apply_changes_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "web-pw", "-"], b"old");
     let folder = cluster.ground().folder();

@@ -94,7 +94,7 @@ fn edit(file: &Path, change: impl FnOnce(&mut Vec<String>)) {
 /// line also has to name the asked manager.
 #[test]
 #[ignore = "needs root"]
-fn every_line_of_a_change_says_which_manager_was_asked() {
+fn change_events_record_the_manager_that_received_the_request() {
     let managers = Cluster::of(3);
     let numbers = managers[0].ok(["manager", "ls", "--format", "{{.Address}} {{.Member}}"]);
     for (at, asked) in managers.iter().enumerate() {
@@ -117,7 +117,7 @@ fn every_line_of_a_change_says_which_manager_was_asked() {
 /// last lines are cut off later.
 #[test]
 #[ignore = "needs root"]
-fn the_last_lines_before_a_clean_stop_are_noted() {
+fn a_clean_stop_checkpoints_the_last_lines() {
     let first = start();
     let mut managers = [first.join(), first.join(), first];
     for of in 0..3 {
@@ -145,7 +145,7 @@ fn the_last_lines_before_a_clean_stop_are_noted() {
 /// the files, and another manager verifies them.
 #[test]
 #[ignore = "needs root"]
-fn what_is_done_to_the_files_of_any_manager_is_found_and_named() {
+fn verify_locates_tampering_in_any_managers_files() {
     let first = start();
     let mut managers = [first.join(), first.join(), first];
     for round in 0..24 {
@@ -256,7 +256,7 @@ fn what_is_done_to_the_files_of_any_manager_is_found_and_named() {
 /// G11 after crashes: whenever a manager is killed, its audit is complete afterwards.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_is_killed_under_writes_has_a_whole_audit() {
+fn the_audit_log_is_intact_after_a_kill_during_writes() {
     let mut cluster = start();
     for round in 0..4 {
         let mut writers: Vec<Child> =
@@ -305,7 +305,7 @@ fn writes(cluster: &Cluster, round: usize, writer: usize) -> Child {
 /// there is space again.
 #[test]
 #[ignore = "needs root"]
-fn a_full_disk_stops_no_revocation_and_loses_no_line() {
+fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
     let ground = Arc::new(Ground::new());
     fs::create_dir(ground.folder().join("m")).unwrap();
     let disk = ground.small_disk("m/audit", 1);
@@ -389,7 +389,7 @@ fn run_ok(command: &mut Command) {
 /// G10: a disk that hangs stops only the audit. Its lines are written when the disk answers again.
 #[test]
 #[ignore = "needs root"]
-fn a_hanging_disk_stops_no_request_and_loses_no_line() {
+fn a_hung_disk_blocks_no_request_and_loses_no_event() {
     let ground = Arc::new(Ground::new());
     let mounted = HangingDisk::mount(&ground, "m/audit");
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
@@ -444,7 +444,7 @@ fn a_hanging_disk_stops_no_request_and_loses_no_line() {
 /// nobody writes to stands for a file on a disk that hangs.
 #[test]
 #[ignore = "needs root"]
-fn a_start_that_waits_for_the_disk_of_the_audit_says_so() {
+fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
     let mut cluster = start();
     cluster.stop(Signal::TERM);
     let pipe = cluster.data().join("audit/audit-000099.jsonl");
@@ -469,7 +469,7 @@ fn a_start_that_waits_for_the_disk_of_the_audit_says_so() {
 /// `audit tail` read them like the others.
 #[test]
 #[ignore = "needs root"]
-fn old_files_are_compressed_and_removed_in_time() {
+fn old_files_are_compressed_and_removed_after_the_retention_period() {
     let ground = Arc::new(Ground::new());
     let mut cluster = Cluster::start_with(ground, &["--audit-file-size", "64KiB"]);
     cluster.fill((0..420).map(|n| format!("a-name-of-some-length-{n}")), b"v");
@@ -512,7 +512,7 @@ fn old_files_are_compressed_and_removed_in_time() {
 /// G10: if audit and store are on the same disk, the audit leaves some space to the store.
 #[test]
 #[ignore = "needs root"]
-fn the_audit_leaves_the_store_room_on_a_disk_of_both() {
+fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 64);
     let cluster = Cluster::start_on(Arc::clone(&ground));
@@ -542,7 +542,7 @@ fn the_audit_leaves_the_store_room_on_a_disk_of_both() {
 /// exit code then say so.
 #[test]
 #[ignore = "needs root"]
-fn a_stop_with_a_full_disk_says_how_many_lines_are_lost() {
+fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
     let ground = Arc::new(Ground::new());
     fs::create_dir(ground.folder().join("m")).unwrap();
     let disk = ground.small_disk("m/audit", 1);
@@ -582,7 +582,7 @@ fn a_stop_with_a_full_disk_says_how_many_lines_are_lost() {
 /// manager can simply be started again.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_cannot_keep_its_audit_does_not_join() {
+fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     let cluster = Cluster::start();
     let ground = cluster.ground();
     let data = ground.folder().join("late");
@@ -643,7 +643,7 @@ impl Drop for Lines {
 
 #[test]
 #[ignore = "needs root"]
-fn tail_follows_from_file_to_file_and_ends_by_its_signal() {
+fn tail_follows_across_files_and_exits_on_a_signal() {
     let cluster = start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     let data = cluster.data().to_str().unwrap().to_owned();

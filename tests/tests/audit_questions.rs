@@ -119,7 +119,7 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_operator_is_named_and_a_scope_hides_the_rest() {
+fn queries_identify_the_operator_and_respect_scopes() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     machine.secret("web-db", "one");
@@ -180,7 +180,7 @@ fn an_operator_is_named_and_a_scope_hides_the_rest() {
 
 #[test]
 #[ignore = "needs root"]
-fn no_answer_is_silent_about_what_it_leaves_out() {
+fn incomplete_results_report_what_is_missing() {
     let mut machine = Machine::start();
     let cluster = &machine.cluster;
     machine.secret("db", "one");
@@ -239,7 +239,7 @@ fn no_answer_is_silent_about_what_it_leaves_out() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_operator_is_exposed_to_all_that_follows_a_template_or_a_node_of_theirs() {
+fn operator_exposure_includes_values_reachable_through_their_templates_and_nodes() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     for name in ["db", "payroll", "later", "zoned"] {
@@ -328,7 +328,7 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
 
 #[test]
 #[ignore = "needs root"]
-fn two_secrets_with_one_name_stay_apart() {
+fn secrets_that_reuse_a_name_are_distinguished() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
@@ -356,7 +356,7 @@ fn two_secrets_with_one_name_stay_apart() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_command_that_ends_a_canary_says_so() {
+fn the_audit_log_shows_which_command_ended_a_canary() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
@@ -417,7 +417,7 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_returns_with_its_tasks_has_a_line_but_no_log_entry() {
+fn a_node_reconnecting_with_its_tasks_is_audited_without_a_raft_entry() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     let file = machine.cluster.data().join("audit/audit-000001.jsonl");
@@ -431,7 +431,7 @@ fn a_node_that_returns_with_its_tasks_has_a_line_but_no_log_entry() {
 
 #[test]
 #[ignore = "needs root"]
-fn reads_wait_for_a_manager_and_only_sixteen_names_get_a_line() {
+fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     machine.cluster.stop(Signal::TERM);
@@ -485,7 +485,7 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_line_names_the_user_behind_sudo() {
+fn events_record_the_sudo_user() {
     let cluster = Cluster::start();
     let create = cluster.command(["secret", "create", "pw", "-"]);
     let mut command = std::process::Command::new("sh");

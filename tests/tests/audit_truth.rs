@@ -375,7 +375,7 @@ impl Run {
 
 #[test]
 #[ignore = "needs root"]
-fn each_answer_has_the_truth_or_fails_and_has_no_name_outside_the_scope() {
+fn queries_are_correct_or_fail_and_leak_no_name_outside_the_scope() {
     let seeds: Vec<u64> = match std::env::var("KEYHOLE_SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],
         Err(_) => (0..if is_soak() { 200 } else { 2 }).collect(),

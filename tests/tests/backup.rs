@@ -56,7 +56,7 @@ fn connected(cluster: &Cluster, nodes: usize) {
 /// new backup is needed.
 #[test]
 #[ignore = "needs root"]
-fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
+fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     let mut cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--cert-expiry", "60s"]);
     cluster.ok_with(["secret", "create", "pw", "-"], b"first");
@@ -91,7 +91,7 @@ fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
 /// G30: the restored cluster gives the number 2 to other bytes than the program has read.
 #[test]
 #[ignore = "needs root"]
-fn a_version_from_before_a_restore_is_not_taken_for_the_new_one_with_its_number() {
+fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version() {
     let mut machine = keyhole_tests::Machine::start();
     let task = machine.web("first");
     let phrase = passphrase(&machine.cluster);
@@ -136,7 +136,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// and a rotation reaches it.
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
+fn nodes_reconnect_automatically_to_a_restored_cluster() {
     let mut managers = Cluster::of(3);
     let first = &managers[0];
     first.ok_with(["secret", "create", "pw", "-"], CANARY);
@@ -250,7 +250,7 @@ fn audit(data: &Path) -> String {
 /// G22: after a restore, all commands show exactly what they showed at the time of the backup.
 #[test]
 #[ignore = "needs root"]
-fn everything_that_is_shown_is_the_same_after_a_restore() {
+fn cli_output_is_identical_after_a_restore() {
     let mut cluster = Cluster::start();
     for name in ["pw", "other"] {
         cluster.ok_with(["secret", "create", "--label", "a=b", name, "-"], b"one");
@@ -296,7 +296,7 @@ fn everything_that_is_shown_is_the_same_after_a_restore() {
 /// trust only the new CA.
 #[test]
 #[ignore = "needs root"]
-fn nodes_leave_the_former_ca_with_their_next_renewal() {
+fn nodes_stop_trusting_the_former_ca_at_their_next_renewal() {
     let ground = std::sync::Arc::new(Ground::new());
     let mut cluster = Cluster::start_with(ground, &[]);
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);
@@ -330,7 +330,7 @@ fn roots(node: &Node) -> Vec<Vec<u8>> {
 /// right key. A failed backup or restore leaves no file behind.
 #[test]
 #[ignore = "needs root"]
-fn a_backup_opens_with_its_key_only_and_has_no_value_in_clear() {
+fn a_backup_requires_its_key_and_contains_no_plaintext() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
     let (ours, recipient, identity) = identity(&cluster, "identity");
@@ -402,7 +402,7 @@ fn a_backup_opens_with_its_key_only_and_has_no_value_in_clear() {
 /// newer in the running cluster.
 #[test]
 #[ignore = "needs root"]
-fn a_backup_can_be_checked_beside_its_cluster() {
+fn a_backup_can_be_checked_while_its_cluster_runs() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
     cluster.ok_with(["secret", "create", "other", "-"], CANARY);
@@ -444,7 +444,7 @@ fn a_backup_can_be_checked_beside_its_cluster() {
 /// If a restored manager started beside its cluster, nodes would go from one to the other.
 #[test]
 #[ignore = "needs root"]
-fn a_restored_manager_does_not_start_beside_its_cluster() {
+fn a_restored_manager_refuses_to_start_while_the_original_cluster_runs() {
     let mut managers = Cluster::of(2);
     let file = managers[0].ground().folder().join("b.age");
     let phrase = passphrase(&managers[0]);
@@ -470,7 +470,7 @@ fn a_restored_manager_does_not_start_beside_its_cluster() {
 /// whether they have stored a backup, so theirs counts when it begins.
 #[test]
 #[ignore = "needs root"]
-fn only_a_stored_backup_is_the_last_one() {
+fn only_a_stored_backup_counts_as_the_last_backup() {
     let cluster = Cluster::start();
     let (_, recipient, _) = identity(&cluster, "identity");
     let last = || cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]);
@@ -574,7 +574,7 @@ fn a_backup_waits_for_its_reader() {
 /// not create a store, because the audit would have no line about the restore.
 #[test]
 #[ignore = "needs root"]
-fn a_restore_that_the_audit_cannot_tell_of_makes_nothing() {
+fn a_restore_that_cannot_be_audited_creates_nothing() {
     let cluster = Cluster::start();
     let (key, recipient, _) = identity(&cluster, "identity");
     let folder = cluster.ground().folder();
@@ -611,7 +611,7 @@ fn a_restore_that_the_audit_cannot_tell_of_makes_nothing() {
 /// acknowledged, and the tasks keep their files.
 #[test]
 #[ignore = "needs root"]
-fn one_of_three_managers_goes_on_alone_by_force() {
+fn force_new_cluster_recovers_from_one_of_three_managers() {
     let mut managers = Cluster::of(3);
     let node = managers[0].node();
     managers[0].ok_with(["secret", "create", "pw", "-"], b"first");

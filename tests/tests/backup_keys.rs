@@ -48,7 +48,7 @@ fn opens(ground: &Ground, backup: &Path, option: &str, key: &Path) {
 /// The operator does not know about these, and later types only the passphrase.
 #[test]
 #[ignore = "needs root"]
-fn a_backup_opens_with_the_passphrase_however_its_file_was_saved() {
+fn passphrase_files_tolerate_editor_differences() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let ground = cluster.ground();
@@ -161,7 +161,7 @@ const CLASSIC: [&str; 2] = [
 
 #[test]
 #[ignore = "needs root"]
-fn a_backup_opens_with_the_identity_of_its_recipient_of_either_kind() {
+fn classic_and_post_quantum_identities_decrypt_backups() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let ground = cluster.ground();
@@ -191,7 +191,7 @@ fn a_backup_opens_with_the_identity_of_its_recipient_of_either_kind() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_role_backup_encrypts_only_for_its_recipients_and_sees_nothing() {
+fn the_backup_role_encrypts_only_to_its_recipients_and_cannot_read() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     let ground = cluster.ground();

@@ -121,7 +121,7 @@ fn garbage() -> Vec<Vec<u8>> {
 
 #[test]
 #[ignore = "needs root"]
-fn garbage_and_half_open_connections() {
+fn daemons_survive_garbage_and_half_open_connections() {
     let mut scene = Scene::new(Machine::start());
     let mut open = Vec::new();
     for door in Door::all(&scene.machine) {
@@ -152,7 +152,7 @@ fn runtime() -> tokio::runtime::Runtime {
 
 #[test]
 #[ignore = "needs root"]
-fn a_thousand_idle_connections_keep_nobody_out() {
+fn idle_connections_do_not_block_other_clients() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let mut scene = Scene::new(Machine::start());
@@ -198,7 +198,7 @@ fn refused<T>(answer: Result<T, Status>, code: Code, why: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn messages_of_five_megabytes() {
+fn oversized_messages_are_rejected() {
     let mut scene = Scene::new(Machine::start());
     let huge = "x".repeat(5 << 20);
     let bytes: Vec<u8> = huge.clone().into();
@@ -238,7 +238,7 @@ fn messages_of_five_megabytes() {
 
 #[test]
 #[ignore = "needs root"]
-fn requests_of_a_newer_format() {
+fn requests_in_a_newer_format_are_rejected() {
     fn newer<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         let agent = "keyhole/9.9.9 format/7".parse().unwrap();
@@ -269,7 +269,7 @@ fn requests_of_a_newer_format() {
 
 #[test]
 #[ignore = "needs root"]
-fn certificates_of_others_and_rights_that_a_node_has_not() {
+fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
     let ours = Cluster::start();
     let theirs = Cluster::start();
     let token = ours.node_token();
@@ -304,7 +304,7 @@ fn certificates_of_others_and_rights_that_a_node_has_not() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_nodes_on_one_data_folder() {
+fn two_nodes_cannot_share_a_data_directory() {
     let machine = Machine::start();
     let ground = machine.node.ground();
     let mut command = plain_command();
@@ -325,7 +325,7 @@ fn two_nodes_on_one_data_folder() {
 
 #[test]
 #[ignore = "needs root"]
-fn clocks_that_jump_while_all_runs() {
+fn running_daemons_survive_clock_jumps() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
     let cluster = Cluster::start_in(ground, &[], clock.environment());
@@ -368,7 +368,7 @@ fn clocks_that_jump_while_all_runs() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_full_or_read_only_disk_under_a_node() {
+fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("data", 1);
     let cluster = Cluster::start_on(Arc::clone(&ground));

@@ -41,7 +41,7 @@ fn assert_names_the_end(ran: &Ran, pid: i32) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_main_process_that_ends_after_its_signal_or_its_read_is_named() {
+fn a_main_process_that_exits_after_a_signal_or_read_is_reported() {
     let told = "trap 'read x <pw; [ $x = bad ] && exit 3' HUP; while :; do sleep 0.05; done";
     let polling = "while [ $x != bad ]; do sleep 0.05; read x <pw; done; sleep 1; exit 3";
     for (on_rotate, script) in [("signal:HUP", told), ("none", polling)] {
@@ -55,7 +55,7 @@ fn a_main_process_that_ends_after_its_signal_or_its_read_is_named() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_next_worker_goes_on_watching() {
+fn the_crash_watch_survives_a_worker_restart() {
     let machine = machine("signal:HUP");
     let socket = machine.node.socket();
     let keyhole = format!("{} --node-socket {}", keyhole_binary().display(), socket.display());
@@ -68,7 +68,7 @@ fn the_next_worker_goes_on_watching() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_restart_is_a_success_when_its_successor_has_survived() {
+fn a_restart_succeeds_once_the_new_process_stays_up() {
     for (value, code) in [("better", 0), ("bad", 1)] {
         let machine = machine("signal:TERM");
         let script = "trap exit TERM; read x <pw; echo ready; [ $x = bad ] && sleep 0.5 && exit 3
@@ -89,7 +89,7 @@ fn a_restart_is_a_success_when_its_successor_has_survived() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_is_not_separated_from_its_key_unnoticed() {
+fn a_certificate_and_key_mismatch_is_detected() {
     let cluster = Cluster::start();
     let [[crt1, key1], [crt2, key2], [crt3, _]] =
         [2997, 2998, 2999].map(|year| pair(&cluster, year));
@@ -116,7 +116,7 @@ fn a_certificate_is_not_separated_from_its_key_unnoticed() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_signal_that_the_program_does_not_handle_is_blamed_in_place_of_the_value() {
+fn an_unhandled_signal_is_reported_as_the_cause_of_a_crash() {
     let machine = machine("signal:USR1");
     let _task = job(&machine, "read x <pw; echo ready; exec sleep 999");
     let ran = rotate(&machine, "better");

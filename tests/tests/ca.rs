@@ -56,7 +56,7 @@ fn prepared(managers: Vec<Cluster>) -> Vec<Cluster> {
 /// nodes trust only the new CA, and old join tokens are refused.
 #[test]
 #[ignore = "needs root"]
-fn a_new_ca_takes_over_under_tasks_that_read() {
+fn ca_rotation_does_not_disturb_reading_tasks() {
     let mut managers = three_managers();
     let nodes = [managers[0].node(), managers[1].node()];
     let tasks = nodes.each_ref().map(|node| node.task("web"));
@@ -134,7 +134,7 @@ fn own_root(by: &Cluster, key: &str) -> [String; 2] {
 /// of its own.
 #[test]
 #[ignore = "needs root"]
-fn a_root_ca_of_ones_own_takes_over_under_tasks_that_read() {
+fn rotation_to_an_external_root_ca_does_not_disturb_reading_tasks() {
     let managers = three_managers();
     let nodes = [managers[0].node(), managers[1].node()];
     let tasks = nodes.each_ref().map(|node| node.task("web"));
@@ -171,7 +171,7 @@ fn a_root_ca_of_ones_own_takes_over_under_tasks_that_read() {
 /// this while the old CA can still sign the new CA.
 #[test]
 #[ignore = "needs root"]
-fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
+fn the_leader_rotates_a_root_ca_that_expires_soon() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
     let env = clock.environment_with_timers();
@@ -225,7 +225,7 @@ fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
 /// certificate by itself.
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_was_off_comes_back_by_the_former_ca() {
+fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
     let mut managers = three_managers();
     let mut off = managers[0].node();
     let stays = managers[0].node();
@@ -253,7 +253,7 @@ fn a_node_that_was_off_comes_back_by_the_former_ca() {
 /// nor replaces the current one. Otherwise, machines that were off could not come back.
 #[test]
 #[ignore = "needs root"]
-fn a_clock_that_is_wrong_for_a_moment_locks_nobody_out() {
+fn a_brief_clock_jump_locks_nobody_out() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
     let mut manager = Cluster::start_in(ground, &[], clock.environment());
@@ -295,7 +295,7 @@ fn a_clock_that_is_wrong_for_a_moment_locks_nobody_out() {
 /// does not verify a longer chain of these signatures.
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_was_off_during_six_rotations_comes_back() {
+fn a_node_reconnects_after_missing_six_ca_rotations() {
     let manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
     manager.ok(["service", "create", "web", "--secret", "pw"]);
@@ -321,7 +321,7 @@ fn a_node_that_was_off_during_six_rotations_comes_back() {
 /// removal. The node does so, because the old CA has signed the new CA.
 #[test]
 #[ignore = "needs root"]
-fn a_node_removed_while_it_was_cut_off_shows_nothing_once_it_is_back() {
+fn a_node_removed_while_partitioned_serves_nothing_after_reconnecting() {
     let mut manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
     manager.ok(["service", "create", "web", "--secret", "pw"]);
@@ -352,7 +352,7 @@ fn a_node_removed_while_it_was_cut_off_shows_nothing_once_it_is_back() {
 /// connection with that certificate is refused.
 #[test]
 #[ignore = "needs root"]
-fn a_connection_ends_when_the_ca_of_its_certificate_is_forgotten() {
+fn forgetting_a_ca_closes_connections_that_use_its_certificates() {
     let mut managers = three_managers();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
@@ -386,7 +386,7 @@ fn a_connection_ends_when_the_ca_of_its_certificate_is_forgotten() {
 /// G26: the removed manager knew the key of the CA, so the cluster replaces the CA.
 #[test]
 #[ignore = "needs root"]
-fn a_removed_manager_leaves_no_ca_that_it_knew() {
+fn removing_a_manager_rotates_the_ca() {
     let mut managers = three_managers();
     let node = managers[0].node();
     let task = node.task("web");

@@ -58,7 +58,7 @@ fn says(ran: &Ran, code: i32, text: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
+fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
     let machine = machine();
     let cluster = &machine.cluster;
     says(&rotate(cluster, &["--canary"], "x"), 1, "no running task");
@@ -98,7 +98,7 @@ fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_version_that_nobody_reads_does_not_spread() {
+fn an_unread_canary_is_not_promoted() {
     let machine = machine();
     machine.update("jobs", &["--on-rotate", "none"]);
     let _job = job(&machine, JOB);
@@ -114,7 +114,7 @@ pub(super) fn id_of(task: &Probe) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_held_trial_has_its_results_and_is_never_lent() {
+fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
     let mut machine = machine();
     for name in ["user", "other"] {
         machine.secret(name, "a");
@@ -238,7 +238,7 @@ const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/
 
 #[test]
 #[ignore = "needs root"]
-fn of_ten_containers_on_two_nodes_one_is_restarted_with_a_bad_value_and_runs_again() {
+fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     let grounds = [Ground::new(), Ground::new()];
     let machines = grounds.each_ref().map(|it| Systemd::boot(it, &[("dockerd.service", DOCKER)]));
     let [one, two] = &machines;
@@ -284,7 +284,7 @@ ExecStop=/usr/bin/systemd-run -q --wait keyhole run --service web -- /bin/sh -c 
 
 #[test]
 #[ignore = "needs root"]
-fn only_the_successor_in_the_same_unit_takes_the_place_of_a_canary() {
+fn only_the_restarted_unit_inherits_the_canary() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("slow.service", SLOW_UNIT)]);
     systemd.start_manager("one\\n");
@@ -317,7 +317,7 @@ fn only_the_successor_in_the_same_unit_takes_the_place_of_a_canary() {
 
 #[test]
 #[ignore = "needs root"]
-fn one_nginx_shows_an_expired_certificate_and_only_during_the_trial() {
+fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     let machine = Machine::start();
     let folder = machine.node.ground().folder();
     let key = rcgen::KeyPair::generate().unwrap();

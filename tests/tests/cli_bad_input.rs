@@ -45,7 +45,7 @@ fn state(cluster: &Cluster) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn names_that_no_secret_or_service_can_have() {
+fn invalid_names_are_rejected() {
     let cluster = cluster();
     let before = state(&cluster);
     let long = "x".repeat(65);
@@ -81,7 +81,7 @@ fn names_that_no_secret_or_service_can_have() {
 
 #[test]
 #[ignore = "needs root"]
-fn values_that_no_secret_can_have() {
+fn invalid_values_are_rejected() {
     let cluster = cluster();
     let before = state(&cluster);
     let large = vec![7; 512_001];
@@ -106,7 +106,7 @@ fn values_that_no_secret_can_have() {
 /// ends in the log of a CI system, so it must not have this text.
 #[test]
 #[ignore = "needs root"]
-fn a_secret_typed_as_an_argument_is_in_no_error() {
+fn errors_never_echo_a_secret_passed_as_an_argument() {
     let cluster = cluster();
     let before = state(&cluster);
     let folder = tempfile::tempdir().unwrap();
@@ -149,7 +149,7 @@ fn a_secret_typed_as_an_argument_is_in_no_error() {
 
 #[test]
 #[ignore = "needs root"]
-fn labels_without_end() {
+fn label_limits_are_enforced() {
     let cluster = cluster();
     let before = state(&cluster);
     let many: Vec<String> = (0..10_000).map(|number| format!("--label-add=k{number}=v")).collect();
@@ -187,7 +187,7 @@ fn labels_without_end() {
 
 #[test]
 #[ignore = "needs root"]
-fn grants_that_cannot_be() {
+fn invalid_grants_are_rejected() {
     let cluster = cluster();
     let before = state(&cluster);
     let deep = format!("source=pw,target={}", "a/".repeat(2_000) + "x");
@@ -245,7 +245,7 @@ fn grants_that_cannot_be() {
 
 #[test]
 #[ignore = "needs root"]
-fn options_that_do_not_exist_or_contradict() {
+fn unknown_and_conflicting_options_are_rejected() {
     let cluster = cluster();
     for (words, parts) in [
         (&["secret", "ls", "--colour"][..], &["--colour"][..]),
@@ -292,7 +292,7 @@ fn options_that_do_not_exist_or_contradict() {
 
 #[test]
 #[ignore = "needs root"]
-fn things_that_are_not_there() {
+fn missing_objects_and_files_are_reported() {
     let cluster = cluster();
     for (words, name) in [
         (&["service", "inspect", "nothing"][..], "service nothing"),
@@ -378,7 +378,7 @@ fn traces() -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_that_is_no_operators_is_named() {
+fn a_non_operator_certificate_is_reported() {
     let cluster = cluster();
     let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
     let bundle = path("ann.toml");
@@ -397,7 +397,7 @@ fn a_certificate_that_is_no_operators_is_named() {
 
 #[test]
 #[ignore = "needs root"]
-fn no_error_and_no_log_shows_any_of_a_damaged_key() {
+fn errors_and_logs_never_quote_a_damaged_key() {
     let cluster = cluster();
     let folder = cluster.ground().folder();
     let path = |name: &str| folder.join(name).display().to_string();
@@ -472,7 +472,7 @@ fn write_private(path: &str, content: &[u8]) {
 /// Some Windows editors begin a file with a byte-order mark and end lines with CR LF.
 #[test]
 #[ignore = "needs root"]
-fn certificates_and_keys_are_read_as_editors_save_them() {
+fn pem_files_may_have_a_bom_and_crlf() {
     let cluster = cluster();
     let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
     let bundle = path("ann.toml");
@@ -497,7 +497,7 @@ fn certificates_and_keys_are_read_as_editors_save_them() {
 /// the error names the variable, and not an option that nobody typed.
 #[test]
 #[ignore = "needs root"]
-fn variables_that_are_set_to_nothing_do_not_count_and_wrong_ones_are_named() {
+fn empty_variables_are_ignored_and_invalid_ones_reported() {
     let cluster = cluster();
     let ls = |name: &str, value: &str| {
         let mut command = cluster.command(["secret", "ls", "--format", "{{.Name}}"]);
@@ -515,7 +515,7 @@ fn variables_that_are_set_to_nothing_do_not_count_and_wrong_ones_are_named() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_variable_gives_way_to_a_typed_option() {
+fn a_command_line_option_overrides_a_variable() {
     let cluster = cluster();
     let mut command = cluster.command(["secret", "inspect", "--pretty", "pw"]);
     command.env("KEYHOLE_SECRET_INSPECT_FORMAT", "from the variable");

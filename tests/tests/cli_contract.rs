@@ -14,7 +14,7 @@ fn json(text: &str) -> Value {
 
 #[test]
 #[ignore = "needs root"]
-fn objects_are_meant_by_id_then_name_then_a_beginning_of_the_id() {
+fn objects_resolve_by_id_then_name_then_id_prefix() {
     let cluster = Cluster::start();
     let id = cluster.ok_with(["secret", "create", "one", "-"], b"v").trim().to_owned();
     let meant = |text: &str| cluster.ok(["secret", "inspect", "--format", "{{.Spec.Name}}", text]);
@@ -42,7 +42,7 @@ fn objects_are_meant_by_id_then_name_then_a_beginning_of_the_id() {
 
 #[test]
 #[ignore = "needs root"]
-fn labels_change_and_nothing_else_does() {
+fn a_label_update_changes_only_labels() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "-l", "env=prod", "-l", "old", "pw", "-"], b"v");
     cluster.ok(["service", "create", "web", "-l", "tier=front", "--secret", "pw"]);
@@ -67,7 +67,7 @@ fn labels_change_and_nothing_else_does() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_rotation_of_several_is_all_or_none() {
+fn rotating_several_secrets_is_atomic() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     machine.secret("a", "a1");
@@ -102,7 +102,7 @@ fn a_rotation_of_several_is_all_or_none() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_goes_back_to_its_spec_before_and_forth_again() {
+fn service_rollback_toggles_between_the_last_two_specs() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok_with(["secret", "create", "key", "-"], b"v");
@@ -129,7 +129,7 @@ fn a_service_goes_back_to_its_spec_before_and_forth_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn programs_get_one_object_a_failure() {
+fn json_errors_are_one_object_per_failure() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "used", "-"], b"v");
     cluster.ok(["service", "create", "web", "--secret", "used"]);
@@ -174,7 +174,7 @@ fn programs_get_one_object_a_failure() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_flag_beats_the_environment_and_that_the_file() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keyhole.toml");
     std::fs::write(&file, "host = \"unix:///by-file\"\n[secret.ls]\nfilter = [\"colour=red\"]\n")
@@ -222,7 +222,7 @@ fn a_flag_beats_the_environment_and_that_the_file() {
 /// other empty variables count as not set.
 #[test]
 #[ignore = "needs root"]
-fn an_empty_variable_is_never_a_missing_limit() {
+fn an_empty_variable_never_lifts_a_limit() {
     let cluster = Cluster::start();
     let out = cluster.ground().folder().join("ci.toml").display().to_string();
     let create = ["operator", "create", "ci", "--role", "writer", "--out", &out];
@@ -251,7 +251,7 @@ fn an_empty_variable_is_never_a_missing_limit() {
 /// Scripts for Docker have these formats.
 #[test]
 #[ignore = "needs root"]
-fn formats_answer_as_docker_does() {
+fn format_templates_match_docker() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "-l", "env=prod", "-l", "team=web", "db", "-"], b"v");
     for (format, text) in [

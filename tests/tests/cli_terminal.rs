@@ -87,7 +87,7 @@ fn completed(cluster: &Cluster, line: &str) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn bash_completes_words_and_live_names() {
+fn bash_completes_commands_and_live_names() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     for name in ["db_password", "db_key2", "db_key10", "tls"] {
@@ -130,7 +130,7 @@ fn bash_completes_words_and_live_names() {
 /// The CLI asks twice for the passphrase, and refuses two different answers.
 #[test]
 #[ignore = "needs root"]
-fn a_backups_passphrase_is_asked_for_at_a_terminal() {
+fn backup_prompts_for_the_passphrase() {
     let cluster = Cluster::start();
     let file = cluster.ground().folder().join("b.age");
     let host = format!("unix://{}", cluster.socket().display());
@@ -154,7 +154,7 @@ fn a_backups_passphrase_is_asked_for_at_a_terminal() {
 /// has to show typed text again.
 #[test]
 #[ignore = "needs root"]
-fn ctrl_c_at_a_question_ends_the_command_and_leaves_the_terminal_as_it_was() {
+fn ctrl_c_at_a_prompt_exits_and_restores_the_terminal() {
     let cluster = Cluster::start();
     let file = cluster.ground().folder().join("b.age");
     let host = format!("unix://{}", cluster.socket().display());
@@ -179,7 +179,7 @@ fn ctrl_c_at_a_question_ends_the_command_and_leaves_the_terminal_as_it_was() {
 /// question appears.
 #[test]
 #[ignore = "needs root"]
-fn an_unlock_key_is_asked_for_at_a_terminal_and_not_shown() {
+fn unlock_prompts_for_the_key_without_echo() {
     let mut cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--autolock=true"]);
     let key = cluster.ok(["cluster", "unlock-key", "-q"]);
@@ -215,7 +215,7 @@ fn an_unlock_key_is_asked_for_at_a_terminal_and_not_shown() {
 /// line buffer. The Enter at the end does not belong to the value.
 #[test]
 #[ignore = "needs root"]
-fn a_value_is_typed_unseen_whole_and_without_its_last_newline() {
+fn a_typed_value_is_read_completely_without_echo_or_trailing_newline() {
     let cluster = Cluster::start();
     let host = format!("unix://{}", cluster.socket().display());
     let environment = [("KEYHOLE_HOST", host.as_str())];
@@ -284,7 +284,7 @@ fn the_tab_key_completes_a_name_in_an_interactive_zsh() {
 
 #[test]
 #[ignore = "needs root"]
-fn fish_completes_words_and_live_names() {
+fn fish_completes_commands_and_live_names() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password", "-"], b"v");
     let script = "keyhole completion fish | source; complete -C \"$argv[1]\"";
@@ -305,7 +305,7 @@ fn fish_completes_words_and_live_names() {
 
 #[test]
 #[ignore = "needs root"]
-fn completion_is_silent_when_nobody_answers() {
+fn completion_is_silent_without_a_manager() {
     let mut command = plain_command();
     command.args(["--", "keyhole", "--host", "unix:///nonexistent", "secret", "rm", "x"]);
     command.env("KEYHOLE_COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", "5");
@@ -320,7 +320,7 @@ fn completion_is_silent_when_nobody_answers() {
 
 #[test]
 #[ignore = "needs root"]
-fn colours_are_for_terminals_that_want_them() {
+fn colour_is_used_only_on_terminals_that_allow_it() {
     let complaint = format!("{} --host unix:///nonexistent secret ls", keyhole_binary().display());
     let help = format!("{} secret --help", keyhole_binary().display());
     for command in [&complaint, &help] {
@@ -340,7 +340,7 @@ fn colours_are_for_terminals_that_want_them() {
 
 #[test]
 #[ignore = "needs root"]
-fn waits_are_told_at_a_terminal_only() {
+fn progress_is_shown_only_on_a_terminal() {
     let mut machine = Machine::start();
     let _task = machine.web("one");
     let binary = keyhole_binary().display().to_string();
@@ -383,7 +383,7 @@ fn asked(cluster: &Cluster, words: &str, answer: &str) -> (String, bool) {
 /// no. Scripts are never asked.
 #[test]
 #[ignore = "needs root"]
-fn commands_that_take_files_from_running_tasks_ask_first() {
+fn revoking_files_from_running_tasks_needs_confirmation() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
@@ -443,7 +443,7 @@ fn commands_that_take_files_from_running_tasks_ask_first() {
 
 #[test]
 #[ignore = "needs root"]
-fn labels_that_take_files_from_running_tasks_ask_first() {
+fn label_changes_that_revoke_files_need_confirmation() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
@@ -462,7 +462,7 @@ fn labels_that_take_files_from_running_tasks_ask_first() {
 
 #[test]
 #[ignore = "needs root"]
-fn force_json_and_pipes_are_never_asked() {
+fn force_json_and_pipes_skip_confirmation() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let _task = machine.web("one");
@@ -480,7 +480,7 @@ fn force_json_and_pipes_are_never_asked() {
 /// Ending the trust in the previous CA locks out every machine that has no new certificate.
 #[test]
 #[ignore = "needs root"]
-fn forgetting_a_ca_that_machines_still_need_asks_first() {
+fn forgetting_a_ca_that_is_still_in_use_needs_confirmation() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let forget = "cluster update --forget-former-ca";
@@ -509,7 +509,7 @@ fn forgetting_a_ca_that_machines_still_need_asks_first() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_manual_is_written_and_formats_without_a_warning() {
+fn man_pages_render_without_warnings() {
     let folder = tempfile::tempdir().unwrap();
     let pages = folder.path().join("man1");
     let mut command = plain_command();

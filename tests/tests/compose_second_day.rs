@@ -89,7 +89,7 @@ fn only_a_changed_file_replaces_an_operators_value() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_an_operator_has_set_stays_across_changes_and_down() {
+fn operator_settings_survive_changes_and_down() {
     in_task_directories(|| {
         let shop = shop(
             Cluster::start(),
@@ -142,7 +142,7 @@ fn what_an_operator_has_set_stays_across_changes_and_down() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_files_of_a_project_are_found_and_passed_on_as_they_are() {
+fn project_files_are_found_and_imported_unchanged() {
     in_task_directories(|| {
         let shop = shop(
             Cluster::start(),
@@ -183,7 +183,7 @@ fn the_files_of_a_project_are_found_and_passed_on_as_they_are() {
 
 #[test]
 #[ignore = "needs root"]
-fn below_level_2_a_project_works_and_says_what_it_lacks() {
+fn below_level_2_a_project_works_and_reports_missing_features() {
     in_task_directories(|| {
         let shop = shop(crate::levels::upgraded(), "secrets: [pw, key]");
         shop.machine.cluster.ok(["cluster", "update", "--level", "1"]);

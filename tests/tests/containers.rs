@@ -75,7 +75,7 @@ fn a_container_has_its_secrets_before_its_application_starts() {
 /// While `docker cp` runs, the engine has the volume mounted where other namespaces see it.
 #[test]
 #[ignore = "needs root"]
-fn only_the_containers_own_processes_count_and_only_its_first_one_is_told() {
+fn only_container_processes_count_as_readers_and_only_pid_1_is_signalled() {
     in_task_directories(rotation_during_a_copy);
 }
 
@@ -394,7 +394,7 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
 
 #[test]
 #[ignore = "needs root"]
-fn podman_uses_volumes_too_and_leaves_dockers_alone() {
+fn podman_volumes_work_and_do_not_affect_docker_volumes() {
     in_task_directories(|| {
         Docker::hide_others();
         let mut machine = machine();

@@ -15,7 +15,7 @@ const LIFE: Duration = Duration::from_secs(10);
 /// each of the three managers.
 #[test]
 #[ignore = "needs root"]
-fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
+fn a_cloned_node_does_not_disturb_the_originals_tasks() {
     let first = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
     let mut managers = vec![first];
     managers.extend([managers[0].join(), managers[0].join()]);
@@ -62,7 +62,7 @@ fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_old_copy_of_a_node_cannot_come_back() {
+fn a_stale_clone_of_a_node_cannot_reconnect() {
     let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
     let mut node = cluster.node();
     let data = cluster.ground().folder().join("copy");
@@ -109,7 +109,7 @@ fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_refused_rescue_does_not_let_the_copy_vote() {
+fn a_refused_recovery_does_not_let_the_copy_vote() {
     let mut managers = Cluster::of(3);
     leave_a_torn_copy(&mut managers[2]);
     let data = managers[2].data().display().to_string();
