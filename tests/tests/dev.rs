@@ -54,7 +54,7 @@ fn interrupt(daemon: &Daemon) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_command_finds_its_secrets_and_its_exit_code_is_passed_on() {
+fn the_command_gets_its_secrets_and_its_exit_code_is_propagated() {
     let ground = Ground::new();
     let file = ground.folder().join("pw");
     std::fs::write(&file, "hunter2").unwrap();
@@ -74,7 +74,7 @@ fn a_command_finds_its_secrets_and_its_exit_code_is_passed_on() {
 
 #[test]
 #[ignore = "needs root"]
-fn standard_input_is_the_commands_or_a_secrets() {
+fn stdin_goes_to_the_command_or_to_a_secret() {
     let ran = run(dev_command(&["--", "cat"]), b"input");
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "input"), "{}", ran.stderr);
     let words = ["--secret", "pw=-", "--", "sh", "-c", "cat $KEYHOLE_SECRETS/pw"];
@@ -84,7 +84,7 @@ fn standard_input_is_the_commands_or_a_secrets() {
 
 #[test]
 #[ignore = "needs root"]
-fn it_works_as_it_says_from_another_terminal() {
+fn the_printed_instructions_work_from_another_terminal() {
     let ground = Ground::new();
     let dev = Dev::start(&ground, &[]);
     dev.ok(&["secret", "create", "db_password", "-"], b"correct horse");
@@ -111,7 +111,7 @@ fn it_works_as_it_says_from_another_terminal() {
 
 #[test]
 #[ignore = "needs root"]
-fn in_its_shell_every_command_works_as_typed() {
+fn commands_work_in_the_dev_shell() {
     let ground = Ground::new();
     // A real terminal also shows what is typed. So the test looks for text that is not in the typed
     // commands.
@@ -173,7 +173,7 @@ fn ctrl_c_leaves_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn ctrl_c_while_it_starts_leaves_nothing() {
+fn ctrl_c_during_startup_leaves_nothing() {
     let ground = Ground::new();
     for part in ["manager", "node"] {
         let mut command = dev_command(&["--", "echo", "started"]);
@@ -201,7 +201,7 @@ fn ctrl_c_while_it_starts_leaves_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_signal_to_end_reaches_the_command() {
+fn termination_signals_are_forwarded_to_the_command() {
     let ground = Ground::new();
     let place = say_where();
     let script = format!("trap 'exit 9' TERM; {place}; while :; do sleep 0.01; done");
@@ -212,7 +212,7 @@ fn a_signal_to_end_reaches_the_command() {
 
 #[test]
 #[ignore = "needs root"]
-fn when_it_is_killed_its_parts_die_with_it() {
+fn killing_dev_kills_its_daemons() {
     let ground = Ground::new();
     // This `keyhole dev` gets a private `/run` and `/dev/shm`. Otherwise the `keyhole dev` of
     // another test would find its folder and clean up.
@@ -239,7 +239,7 @@ fn when_it_is_killed_its_parts_die_with_it() {
 
 #[test]
 #[ignore = "needs root"]
-fn when_it_is_killed_the_next_one_removes_the_rest() {
+fn the_next_run_cleans_up_after_a_killed_run() {
     let ground = Ground::new();
     let mount = ground.folder().join("made/secrets");
     let args = ["--mount", mount.to_str().unwrap()];
@@ -253,7 +253,7 @@ fn when_it_is_killed_the_next_one_removes_the_rest() {
 
 #[test]
 #[ignore = "needs root"]
-fn when_all_of_it_is_killed_the_next_one_removes_everything() {
+fn the_next_run_cleans_up_after_all_processes_were_killed() {
     let ground = Ground::new();
     let mount = ground.folder().join("made/secrets");
     for args in [&["--mount", mount.to_str().unwrap()][..], &[]] {
@@ -271,7 +271,7 @@ fn when_all_of_it_is_killed_the_next_one_removes_everything() {
 
 #[test]
 #[ignore = "needs root"]
-fn when_a_daemon_is_killed_it_ends_and_says_so() {
+fn dev_exits_with_an_error_when_a_daemon_is_killed() {
     let ground = Ground::new();
     for part in ["manager", "node"] {
         let (mut daemon, its) = started(&ground, &[], "exec sleep 1000");
@@ -288,7 +288,7 @@ fn when_a_daemon_is_killed_it_ends_and_says_so() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_killed_worker_is_replaced_under_the_command() {
+fn a_killed_worker_is_replaced_while_the_command_runs() {
     let ground = Ground::new();
     let dev = Dev::start(&ground, &[]);
     dev.ok(&["secret", "create", "pw", "-"], b"v");
@@ -302,7 +302,7 @@ fn a_killed_worker_is_replaced_under_the_command() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_at_a_time_have_nothing_in_common() {
+fn concurrent_instances_are_isolated() {
     let ground = Ground::new();
     let mut devs: Vec<Dev> = (0..2).map(|_| Dev::start(&ground, &[])).collect();
     for (number, dev) in devs.iter().enumerate() {
@@ -326,7 +326,7 @@ fn two_at_a_time_have_nothing_in_common() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_cannot_work_is_said_in_one_line_and_leaves_nothing() {
+fn startup_errors_are_one_line_and_leave_nothing() {
     let ground = Ground::new();
     let serving = Dev::start(&ground, &[]);
     let full = ground.folder().join("full");

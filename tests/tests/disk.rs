@@ -203,7 +203,7 @@ fn each_fails(kind: FaultKind, sample_size: usize) {
 
 #[test]
 #[ignore = "needs root"]
-fn each_operation_that_fails_loses_nothing() {
+fn an_io_error_at_any_operation_loses_nothing() {
     each_fails(FaultKind::Io, 6);
 }
 
@@ -215,13 +215,13 @@ fn a_full_disk_at_any_moment_loses_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_write_done_by_half_loses_nothing() {
+fn a_partial_write_loses_nothing() {
     each_fails(FaultKind::Half, 4);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn power_that_is_lost_at_any_moment_loses_nothing_acknowledged() {
+fn a_power_failure_loses_nothing_acknowledged() {
     let shim = Shim::build();
     let (recorded, watched, ran) = recorded(&shim, None);
     let trace = watched.trace();
@@ -270,7 +270,7 @@ const FILES: [&str; 6] = [
 /// `manager/tests/store/damage.rs` tests each bit of a store's rows and of its mark.
 #[test]
 #[ignore = "needs root"]
-fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
+fn a_bit_flip_is_harmless_or_fails_startup_with_the_file_name() {
     let shim = Shim::build();
     let (stopped, ..) = recorded(&shim, None);
     let places = if is_soak() { 200 } else { 4 };
@@ -302,7 +302,7 @@ fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
 /// incomplete last line.
 #[test]
 #[ignore = "needs root"]
-fn a_flipped_bit_of_an_audit_is_found() {
+fn a_bit_flip_in_the_audit_log_is_detected() {
     let shim = Shim::build();
     let (stopped, ..) = recorded(&shim, None);
     let bytes = fs::read(stopped.data.join(FILES[4])).expect("it is ours");

@@ -171,12 +171,12 @@ fn each_fails(kind: FaultKind, sample_size: usize) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_whose_disk_fails_while_it_joins_joins_after_all() {
+fn joining_recovers_from_a_disk_error() {
     each_fails(FaultKind::Io, 2);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_loses_power_while_it_joins_joins_after_all() {
+fn joining_recovers_from_a_power_failure() {
     each_fails(FaultKind::Kill, 2);
 }

@@ -80,7 +80,7 @@ fn script(watched: &WatchedFolder, data: &Path, given: &Path, fault: Option<Faul
 
 #[test]
 #[ignore = "needs root"]
-fn each_operation_that_fails_loses_nothing_of_a_node() {
+fn node_files_survive_an_error_at_any_operation() {
     let shim = Shim::build();
     for kind in [FaultKind::Io, FaultKind::Full, FaultKind::Half] {
         let mut count = 0;
@@ -112,7 +112,7 @@ fn each_operation_that_fails_loses_nothing_of_a_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn power_that_is_lost_at_any_moment_loses_nothing_of_a_node() {
+fn node_files_survive_a_power_failure_at_any_point() {
     let shim = Shim::build();
     let ground = Ground::new();
     let data = ground.folder().join("n");

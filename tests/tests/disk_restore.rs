@@ -88,7 +88,7 @@ fn recorded(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, Wat
 
 #[test]
 #[ignore = "needs root"]
-fn a_restore_whose_disk_fails_can_be_repeated() {
+fn a_restore_can_be_retried_after_a_disk_error() {
     let shim = Shim::build();
     let source = Source::new();
     for (kind, sample_size) in [(FaultKind::Io, 4), (FaultKind::Full, 2), (FaultKind::Half, 2)] {
@@ -107,7 +107,7 @@ fn a_restore_whose_disk_fails_can_be_repeated() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_restore_whose_power_is_lost_is_whole_or_is_repeated() {
+fn a_restore_is_complete_or_can_be_retried_after_a_power_failure() {
     let shim = Shim::build();
     let source = Source::new();
     let (recorded, watched) = recorded(&shim, &source, None);

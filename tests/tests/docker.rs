@@ -59,7 +59,7 @@ impl Swarm {
 
 #[test]
 #[ignore = "needs root"]
-fn a_swarm_has_keyholes_secrets() {
+fn swarm_services_get_their_secrets_from_keyhole() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         for (name, value) in [("db_v1", "one"), ("db_v2", "two")] {
@@ -210,7 +210,7 @@ fn stack_file(secrets: &[(&str, &str)], more: &str) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_stack_has_templates_with_the_names_of_its_file() {
+fn stack_templates_use_the_secret_names_of_the_stack_file() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         let Machine { cluster, node } = &swarm.machine;
@@ -265,7 +265,7 @@ fn a_stack_has_templates_with_the_names_of_its_file() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_stack_changes_only_what_is_its_own_and_a_refused_one_changes_nothing() {
+fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         let cluster = &swarm.machine.cluster;
@@ -407,7 +407,7 @@ fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_
 /// Everything that is not about secrets is the engine's, also what takes over its connection.
 #[test]
 #[ignore = "needs root"]
-fn other_commands_are_dockers_own() {
+fn other_commands_pass_through_to_docker() {
     in_task_directories(|| {
         Docker::hide_others();
         let machine = Machine::start();
@@ -456,7 +456,7 @@ fn a_script_can_stand_for_docker(machine: &Machine, host: &str) {
 /// Programs that speak Docker's protocol use a socket that only its owner can open.
 #[test]
 #[ignore = "needs root"]
-fn a_served_socket_is_private_and_goes_away() {
+fn the_proxy_socket_is_private_and_removed_on_exit() {
     let machine = Machine::start();
     let socket = machine.node.ground().folder().join("docker.sock");
     let path = socket.display().to_string();

@@ -158,7 +158,7 @@ fn documents() -> Vec<(PathBuf, String)> {
 }
 
 #[test]
-fn no_block_is_left_out_and_none_deletes_a_cluster() {
+fn no_block_is_untested_or_deletes_a_cluster() {
     for (path, page) in documents() {
         let name = path.strip_prefix(root()).unwrap().to_str().unwrap();
         let mut prose = page.clone();
@@ -195,7 +195,7 @@ fn anchors(page: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     // Errors of released programs name these places.
     let released = "](KEYS.md#when-a-root-ca-expires) ](KEYS.md#where-a-key-file-can-be) \
                     ](MANAGERS.md#old-disks) ](MANAGERS.md#managers-differ)";
@@ -217,7 +217,7 @@ fn every_link_leads_somewhere() {
 }
 
 #[test]
-fn every_action_of_the_audit_is_listed() {
+fn every_audit_action_is_documented() {
     let page = fs::read_to_string(root().join("docs/AUDIT-FORMAT.md")).unwrap();
     let (changes, _) = page.split_once("## Other lines").unwrap();
     let code =

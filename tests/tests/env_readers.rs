@@ -37,7 +37,7 @@ fn read_with(reader: &str, directory: &Path, text: &str) -> Value {
 
 #[test]
 #[ignore = "needs root"]
-fn import_agrees_with_compose_and_python_dotenv_unless_it_objects() {
+fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
     const FIRST_LINE: &str = "EARLIER=' $x\\n#\"'\n";
     let ground = Ground::new();
     let pieces = [

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 /// the node nor the task, but must not make the node hide the task's files.
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_a_manager_has_not_heard_of_yet_keeps_its_files() {
+fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
@@ -46,7 +46,7 @@ fn a_node_that_a_manager_has_not_heard_of_yet_keeps_its_files() {
 /// more time. No manager accepts them before there is a new leader.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
+fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"none");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
@@ -139,7 +139,7 @@ fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
 /// managers, and the tasks can still read.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_without_a_quorum_sends_its_nodes_away_and_tasks_read_on() {
+fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);

@@ -34,7 +34,7 @@ fn tar(args: &[&str], archive: &std::path::Path, folder: &std::path::Path) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_data_folder_of_format_1_is_opened_with_all_that_is_in_it() {
+fn a_format_1_data_directory_opens_completely() {
     let ground = Arc::new(Ground::new());
     let data = ground.folder().join("m");
     std::fs::create_dir(&data).unwrap();
@@ -56,7 +56,7 @@ fn a_data_folder_of_format_1_is_opened_with_all_that_is_in_it() {
 /// `cluster rotate-store-keys`, just before it renamed the file after which its folder is named.
 #[test]
 #[ignore = "needs root"]
-fn a_folder_of_format_1_that_was_killed_during_a_rewrite_is_opened() {
+fn a_format_1_data_directory_opens_after_an_interrupted_rewrite() {
     for folder in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
         let ground = Arc::new(Ground::new());
         tar(&["-xzf", folder], &golden("rewrites.tar.gz"), ground.folder());
@@ -72,7 +72,7 @@ fn a_folder_of_format_1_that_was_killed_during_a_rewrite_is_opened() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_nodes_identity_of_format_1_is_read_and_a_newer_one_is_refused() {
+fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
     let file = golden("node.identity");
     let facts = golden("node.txt");
     if is_writing() {
@@ -113,7 +113,7 @@ fn a_nodes_identity_of_format_1_is_read_and_a_newer_one_is_refused() {
 /// identity, or refuses the file and names it.
 #[test]
 #[ignore = "needs root"]
-fn a_flipped_bit_of_a_nodes_identity_is_found() {
+fn a_bit_flip_in_a_node_identity_is_detected() {
     let ground = Ground::new();
     let store = IdentityStore::open(&ground.folder().join("n")).unwrap();
     std::fs::copy(golden("node.identity"), store.path()).unwrap();
@@ -183,7 +183,7 @@ fn part() -> v1::AssignmentPart {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_and_a_manager_of_two_builds_understand_each_other() {
+fn dispatch_messages_are_compatible_across_builds() {
     let revision = Some(v1::RevisionRef { incarnation: 1, index: 2 });
     let messages = [
         ("part", part().encode_to_vec()),

@@ -102,7 +102,7 @@ fn a_node_of_2a1432cf_still_knows_which_version_a_service_has_read() {
 ///
 /// A store of format 1 has the whole log beside the rows.
 #[test]
-fn each_log_of_format_1_leads_to_the_same_rows_as_in_its_release() {
+fn format_1_logs_replay_to_the_same_rows_as_in_their_release() {
     for release in &RELEASES[..FIRST_OF_FORMAT_2] {
         let folder = unpack(release);
         let key = std::fs::read(folder.path().join("unlock-key")).unwrap();
@@ -130,7 +130,7 @@ fn each_log_of_format_1_leads_to_the_same_rows_as_in_its_release() {
 /// and `RELEASE.rows` has what the release's rules made of its log. `KEYHOLE_GOLDEN=write` writes this
 /// file if it is missing.
 #[test]
-fn each_log_of_format_2_leads_to_the_same_rows_as_in_its_release() {
+fn format_2_logs_replay_to_the_same_rows_as_in_their_release() {
     for release in &RELEASES[FIRST_OF_FORMAT_2..] {
         let folder = unpack(release);
         let data = folder.path().join("early");

@@ -20,7 +20,7 @@ fn stand() -> (Arc<Ground>, Probe) {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_refused_in_the_mount_works_elsewhere() {
+fn calls_that_the_mount_rejects_work_outside_it() {
     let (ground, probe) = stand();
     let at = |name: &str| ground.folder().join(name);
     fs::write(at("file"), "hunter2").unwrap();
@@ -101,7 +101,7 @@ fn the_probe_maps_forks_and_becomes_another_user() {
 /// name.
 #[test]
 #[ignore = "needs root"]
-fn a_cgroup_that_was_left_behind_is_passed_over() {
+fn a_leftover_cgroup_is_skipped() {
     let first = TestCgroup::create();
     let name = first.path().file_name().unwrap().to_str().unwrap();
     let (start, number) = name.rsplit_once('-').unwrap();

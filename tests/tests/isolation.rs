@@ -338,7 +338,7 @@ async fn rotate(socket: &Path, counters: &SharedCounters, end: &AtomicBool) -> R
 
 #[test]
 #[ignore = "needs root"]
-fn no_caller_sees_what_is_not_its_own_and_current() {
+fn callers_see_only_their_own_current_values() {
     stress(NodeOptions::default(), &scale(15_000, 5_000_000));
 }
 
@@ -346,7 +346,7 @@ fn no_caller_sees_what_is_not_its_own_and_current() {
 /// from `/proc`.
 #[test]
 #[ignore = "needs root"]
-fn nor_when_callers_are_known_by_proc() {
+fn callers_identified_through_proc_see_only_their_own_current_values() {
     let args = ["--identity", "proc"].map(str::to_owned).to_vec();
     stress(NodeOptions { args, ..NodeOptions::default() }, &scale(8_000, 1_000_000));
 }

@@ -25,7 +25,7 @@ impl Drop for StopAtEnd<'_> {
 
 #[test]
 #[ignore = "needs root"]
-fn tasks_read_on_after_a_rotation_a_restart_a_reload_and_each_death_of_the_worker() {
+fn reads_survive_rotation_restart_reload_and_worker_crashes() {
     let mut machine = Machine::start();
     let task = machine.web("first");
     let pw = machine.at("pw");

@@ -79,7 +79,7 @@ fn assert_not_in_memory(who: &str, pid: i32, needles: &[Needle]) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_canary_is_nowhere_after_it_went_the_whole_path() {
+fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     // With this limit, the kernel writes a core file when a daemon crashes, if the daemon allows
     // it.
     let unlimited = Rlimit { current: None, maximum: None };
@@ -240,7 +240,7 @@ fn assert_not_in_files(ground: &Ground, needles: &[Needle]) {
 /// Checks the scanner itself: it has to find a canary on the heap of another process.
 #[test]
 #[ignore = "needs root"]
-fn the_scanner_finds_a_planted_canary() {
+fn the_scanner_finds_a_planted_marker() {
     let canary = canary();
     let mut scan_target = Command::new(scan_target_binary())
         .stdin(Stdio::piped())
@@ -269,7 +269,7 @@ const QUOTED: &str = "q7Zk2mVx9Lp4Tn8Rw3Hc";
 /// Each program that handles values is replaced by one that quotes a value in its error, as the real ones can.
 #[test]
 #[ignore = "needs root"]
-fn the_error_output_of_other_programs_reaches_only_the_person_who_checks() {
+fn stderr_of_external_programs_is_shown_only_by_check() {
     let mut shop = Follower::new();
     let script = format!("#!/bin/sh\necho 'ERROR: connection refused near {QUOTED}' >&2; exit 7");
     std::fs::create_dir(shop.at("bin")).unwrap();
@@ -314,7 +314,7 @@ fn the_error_output_of_other_programs_reaches_only_the_person_who_checks() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_known_value_is_removed_from_the_deliberate_error_of_a_source() {
+fn known_values_are_redacted_from_source_errors() {
     let shop = Follower::new();
     let fields = serde_json::json!({"": STANDARD.encode(QUOTED)});
     let item = serde_json::json!({"name": "token", "stamp": "1", "fields": fields});
@@ -334,7 +334,7 @@ fn a_known_value_is_removed_from_the_deliberate_error_of_a_source() {
 /// Vault and kubectl take `NAME=VALUE`, and people swap arguments. The error may end up in the log of a CI job.
 #[test]
 #[ignore = "needs root"]
-fn a_value_that_is_typed_in_place_of_a_name_is_not_repeated() {
+fn a_value_passed_as_a_name_is_not_echoed() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db", "-"], b"x");
     let verbs = ["inspect", "rm", "history", "status", "access", "rollback", "rotate", "create"];

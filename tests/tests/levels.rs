@@ -22,7 +22,7 @@ pub(super) fn upgraded() -> Cluster {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_new_works_after_the_level_has_risen_also_for_running_tasks() {
+fn raising_the_level_enables_new_features_for_running_tasks() {
     let cluster = upgraded();
     let level = || cluster.ok(["cluster", "status", "-f", "{{.Level}}"]);
     assert_eq!(level(), "0\n", "an operator can still go back");
@@ -47,7 +47,7 @@ fn what_is_new_works_after_the_level_has_risen_also_for_running_tasks() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_level_rises_only_if_every_manager_answers() {
+fn raising_the_level_requires_every_manager() {
     let cluster = upgraded();
     let mut second = cluster.join();
     let mut third = cluster.join();

@@ -18,7 +18,7 @@ fn open_files(pid: i32) -> Vec<u64> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_task_needs_no_open_file_of_the_node() {
+fn a_task_costs_the_node_no_file_descriptor() {
     let machine = Machine::start();
     let first = machine.web("kept");
     let worker = machine.node.worker().expect("a worker runs");
@@ -33,7 +33,7 @@ fn a_task_needs_no_open_file_of_the_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn at_the_limit_of_open_files_running_tasks_read_on_and_new_ones_are_refused() {
+fn at_the_descriptor_limit_running_tasks_keep_reading_and_new_ones_are_refused() {
     let machine = Machine::start();
     let task = machine.web("kept");
     let pw = machine.at("pw");

@@ -7,7 +7,7 @@ use keyhole_tests::{bench_binary, run};
 
 #[test]
 #[ignore = "needs root"]
-fn every_node_of_a_load_gets_its_files_and_a_rotation() {
+fn every_simulated_node_gets_its_files_and_a_rotation() {
     let mut bench = Command::new(bench_binary());
     bench.arg("f").env("KEYHOLE_BENCH_NODES", "200");
     let ran = run(bench, b"");

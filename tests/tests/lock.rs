@@ -63,7 +63,7 @@ fn opens(data: &Path, key: &str) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_is_started_is_locked_and_only_the_key_opens_it() {
+fn a_manager_starts_locked_and_requires_the_unlock_key() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let key = lock(&managers[0]);
@@ -139,7 +139,7 @@ fn a_manager_that_is_started_is_locked_and_only_the_key_opens_it() {
 /// may be lost, and all managers may be killed. The operator still has a key that opens the stores.
 #[test]
 #[ignore = "needs root"]
-fn no_store_is_under_an_unlock_key_that_nobody_has_seen() {
+fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
     let mut managers = Cluster::of(3);
     let unseen = |of: &Cluster| {
         wait::until("all three to wait", || {
@@ -218,7 +218,7 @@ fn the_unlock_key_is_written_nowhere() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_was_away_while_the_key_was_rotated_opens_with_the_one_before() {
+fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     let mut managers = Cluster::of(3);
     let old = lock(&managers[0]);
     all_written(&managers[0]);
@@ -272,7 +272,7 @@ fn a_manager_that_was_away_while_the_key_was_rotated_opens_with_the_one_before()
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_killed_while_it_rewrites_its_store_goes_on() {
+fn a_manager_recovers_from_a_kill_during_a_database_rewrite() {
     let mut cluster = Cluster::start();
     let value = vec![7; 60_000];
     cluster.fill((0..30).map(|number| format!("s{number}")), &value);
@@ -298,7 +298,7 @@ fn a_manager_killed_while_it_rewrites_its_store_goes_on() {
 /// of one manager keeps autolock.
 #[test]
 #[ignore = "needs root"]
-fn a_locked_manager_goes_on_alone_by_force_once_it_is_unlocked() {
+fn force_new_cluster_works_after_unlocking() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let key = lock(&managers[0]);
@@ -334,7 +334,7 @@ fn a_locked_manager_goes_on_alone_by_force_once_it_is_unlocked() {
 /// refuses a key file that other users can read.
 #[test]
 #[ignore = "needs root"]
-fn the_next_key_may_be_brought_and_an_exposed_one_is_refused() {
+fn the_next_key_file_can_be_supplied_but_must_be_private() {
     let mut cluster = Cluster::start();
     let next = cluster.data().join("kek.next");
     Kek::create(&next).unwrap();

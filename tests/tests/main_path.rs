@@ -113,7 +113,7 @@ fn listing_and_inspecting_secrets() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_secret_in_use_stays() {
+fn a_secret_in_use_cannot_be_removed() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok_with(["secret", "create", "free", "-"], b"v");
@@ -181,7 +181,7 @@ fn rotating_and_rolling_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn services_and_the_rules_of_grants() {
+fn services_enforce_the_grant_rules() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     machine.secret("pw", "hunter2");
@@ -270,7 +270,7 @@ fn constraints_decide_which_nodes_hold_a_task() {
 
 #[test]
 #[ignore = "needs root"]
-fn run_becomes_the_command() {
+fn run_execs_the_command() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
     machine.service("web", &["source=pw,uid=1000,gid=2000,mode=0440"]);
@@ -316,7 +316,7 @@ fn add<'a>(args: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 #[ignore = "needs root"]
-fn cgroups_that_run_already_become_tasks() {
+fn existing_cgroups_can_be_added_as_tasks() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
     machine.service("web", &["pw"]);
@@ -389,7 +389,7 @@ fn only_root_reaches_the_node_and_the_manager() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_was_done_is_audited_and_no_value_with_it() {
+fn operations_are_audited_without_values() {
     let machine = Machine::start();
     let task = machine.web("kanarienvogel-77");
     task.slurp(machine.at("pw")).unwrap();

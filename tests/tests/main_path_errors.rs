@@ -74,7 +74,7 @@ fn node(ground: &Ground, before: &[&str]) -> Command {
 
 #[test]
 #[ignore = "needs root"]
-fn a_taken_port() {
+fn reports_a_port_in_use() {
     let ground = Ground::new();
     let address = free_address();
     let _taken = TcpListener::bind(address).unwrap();
@@ -85,7 +85,7 @@ fn a_taken_port() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_unusable_data_folder() {
+fn reports_an_unusable_data_directory() {
     let ground = Ground::new();
     let listen = free_address().to_string();
     let file = ground.folder().join("file");
@@ -102,7 +102,7 @@ fn an_unusable_data_folder() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_clock_that_is_wrong() {
+fn reports_a_wrong_clock() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
     let ground = Arc::clone(machine.node.ground());
@@ -136,7 +136,7 @@ fn a_clock_that_is_wrong() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_data_folder_on_a_read_only_disk() {
+fn reports_a_read_only_data_directory() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 16);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
@@ -152,7 +152,7 @@ fn a_data_folder_on_a_read_only_disk() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_full_disk_under_the_store_loses_nothing_that_was_acknowledged() {
+fn a_full_database_disk_loses_nothing_acknowledged() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 8);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
@@ -192,7 +192,7 @@ fn a_full_disk_under_the_store_loses_nothing_that_was_acknowledged() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_empty_data_folder_without_init() {
+fn an_empty_data_directory_requires_init() {
     let ground = Ground::new();
     let mut command = plain_command();
     let data = ground.folder().join("m");
@@ -203,7 +203,7 @@ fn an_empty_data_folder_without_init() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_managers_on_one_folder() {
+fn two_managers_cannot_share_a_data_directory() {
     let cluster = Cluster::start();
     let listen = free_address().to_string();
     let line = complaint(cluster.ground(), manager(cluster.data(), &listen, cluster.ground()));
@@ -212,7 +212,7 @@ fn two_managers_on_one_folder() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_damaged_store_and_a_wrong_key() {
+fn reports_a_damaged_database_and_a_wrong_key() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.stop(Signal::TERM);
@@ -239,7 +239,7 @@ fn a_damaged_store_and_a_wrong_key() {
 
 #[test]
 #[ignore = "needs root"]
-fn not_root() {
+fn reports_missing_root_privileges() {
     let ground = Ground::new();
     let mut command = node(&ground, &[]);
     command.uid(1000).gid(1000);
@@ -248,7 +248,7 @@ fn not_root() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_old_kernel() {
+fn reports_an_old_kernel() {
     let ground = Ground::new();
     let command = node(&ground, &["setarch", "--uname-2.6"]);
     names(&complaint(&ground, command), &["kernel 2.6", "5.10"]);
@@ -256,7 +256,7 @@ fn an_old_kernel() {
 
 #[test]
 #[ignore = "needs root"]
-fn no_fuse_device() {
+fn reports_a_missing_fuse_device() {
     let ground = Ground::new();
     let hide = "mount -t tmpfs none /dev && exec \"$@\"";
     let command = node(&ground, &["unshare", "-m", "sh", "-c", hide, "sh"]);
@@ -265,7 +265,7 @@ fn no_fuse_device() {
 
 #[test]
 #[ignore = "needs root"]
-fn no_cgroup_v2() {
+fn reports_missing_cgroup_v2() {
     let ground = Ground::new();
     let hide = format!("umount -l {} && exec \"$@\"", cgroup_root().display());
     let command = node(&ground, &["unshare", "-m", "sh", "-c", &hide, "sh"]);
@@ -275,7 +275,7 @@ fn no_cgroup_v2() {
 /// Such a node would start, but no task would see a secret.
 #[test]
 #[ignore = "needs root"]
-fn a_container_that_is_cut_off_from_the_machine() {
+fn a_node_refuses_to_run_outside_the_host_namespaces() {
     if let Err(refusal) = check_namespaces() {
         // The tests themselves run in such a container, so the node has to refuse this one.
         let ground = Ground::new();
@@ -312,7 +312,7 @@ fn a_container_that_is_cut_off_from_the_machine() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_wrong_token() {
+fn reports_a_wrong_token() {
     let cluster = Cluster::start();
     let ground = cluster.ground();
     let right = cluster.node_token();
@@ -333,7 +333,7 @@ fn a_wrong_token() {
 
 #[test]
 #[ignore = "needs root"]
-fn no_manager_at_the_first_join() {
+fn reports_an_unreachable_manager_at_the_first_join() {
     let mut cluster = Cluster::start();
     let ground = Arc::clone(cluster.ground());
     let address = cluster.address().to_string();
@@ -349,7 +349,7 @@ fn no_manager_at_the_first_join() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_mount_point_that_is_not_free() {
+fn reports_an_occupied_mount_point() {
     let machine = Machine::start();
     let ground = machine.node.ground();
     let full = ground.folder().join("full");
@@ -369,7 +369,7 @@ fn a_mount_point_that_is_not_free() {
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_at_the_sockets() {
+fn reports_that_no_daemon_is_listening() {
     let ground = Ground::new();
     let nothing = ground.folder().join("nothing.sock");
     for words in [["--host", "secret", "ls"], ["--node-socket", "task", "ls"]] {

@@ -11,7 +11,7 @@ fn is_mounted(at: &Path) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn a_restarted_manager_knows_everything_and_tasks_go_on() {
+fn state_and_tasks_survive_a_manager_restart() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     machine.rotate("pw", "two");
@@ -35,7 +35,7 @@ fn a_restarted_manager_knows_everything_and_tasks_go_on() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_is_ended_ends_cleanly() {
+fn a_manager_shuts_down_cleanly() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     let status = cluster.stop(Signal::TERM);
@@ -50,7 +50,7 @@ fn a_manager_that_is_ended_ends_cleanly() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_restarted_node_keeps_the_tasks_whose_cgroup_lives() {
+fn a_restarted_node_keeps_tasks_with_a_live_cgroup() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     machine.node.stop(Signal::TERM);
@@ -65,7 +65,7 @@ fn a_restarted_node_keeps_the_tasks_whose_cgroup_lives() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_task_that_ended_while_its_node_was_down_is_dropped() {
+fn a_task_that_exited_while_its_node_was_down_is_dropped() {
     let mut machine = Machine::start();
     let lives = machine.web("one");
     let ended = machine.task("web");
@@ -94,7 +94,7 @@ fn a_task_that_ended_while_its_node_was_down_is_dropped() {
 /// tasks are over.
 #[test]
 #[ignore = "needs root"]
-fn tasks_of_before_a_reboot_are_over() {
+fn tasks_from_before_a_reboot_are_released() {
     let mut machine = Machine::start();
     let before = machine.web("one");
     let running = || {
@@ -131,7 +131,7 @@ fn a_killed_nodes_stale_mount_is_cleaned_at_the_next_start() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_is_ended_unmounts_although_the_mount_is_in_use() {
+fn a_stopping_node_unmounts_a_busy_mount() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     let _held = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
@@ -187,7 +187,7 @@ fn a_worker_restarts_without_a_manager() {
 /// It must continue.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_outlives_a_hangup() {
+fn a_manager_survives_sighup() {
     let mut cluster = Cluster::start();
     cluster.manager().signal(Signal::HUP);
     keyhole_tests::wait::until("the manager to log it", || {
@@ -234,7 +234,7 @@ fn two_nodes_each_hold_their_own_tasks() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_that_was_off_for_three_days_comes_back_by_itself() {
+fn a_cluster_recovers_after_three_days_offline() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     machine.node.stop(Signal::TERM);
@@ -253,7 +253,7 @@ fn a_cluster_that_was_off_for_three_days_comes_back_by_itself() {
 /// issue a certificate for itself.
 #[test]
 #[ignore = "needs root"]
-fn several_managers_that_were_off_for_three_days_come_back_by_themselves() {
+fn several_managers_recover_after_three_days_offline() {
     let mut managers = Cluster::of(4);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"one");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
@@ -293,7 +293,7 @@ fn several_managers_that_were_off_for_three_days_come_back_by_themselves() {
 
 #[test]
 #[ignore = "needs root"]
-fn certificates_renew_while_all_runs() {
+fn certificates_renew_without_downtime() {
     let cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);
     let machine = Machine { node: cluster.node(), cluster };

@@ -34,7 +34,7 @@ fn create(by: &Cluster, name: &str) -> i32 {
 
 #[test]
 #[ignore = "needs root"]
-fn every_manager_takes_every_request_and_shows_one_history() {
+fn every_manager_accepts_requests_and_shows_the_same_state() {
     let managers = Cluster::of(3);
     for round in 0..6 {
         let writer = &managers[round % 3];
@@ -66,7 +66,7 @@ fn every_manager_takes_every_request_and_shows_one_history() {
 /// be lost because a manager does not have another manager's change yet.
 #[test]
 #[ignore = "needs root"]
-fn labels_that_are_changed_through_several_managers_at_once_all_stay() {
+fn concurrent_label_updates_through_different_managers_are_not_lost() {
     let managers = Cluster::of(3);
     let _node = managers[0].node();
     let node = managers[0].ok(["node", "ls", "-q"]);
@@ -100,7 +100,7 @@ fn labels_that_are_changed_through_several_managers_at_once_all_stay() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_change_reaches_tasks_whichever_manager_it_and_its_node_are_on() {
+fn a_change_reaches_tasks_connected_to_any_manager() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
@@ -149,7 +149,7 @@ fn a_change_reaches_tasks_whichever_manager_it_and_its_node_are_on() {
 
 #[test]
 #[ignore = "needs root"]
-fn managers_are_demoted_promoted_and_removed_and_numbers_are_not_given_again() {
+fn demote_promote_and_remove_never_reuse_a_manager_number() {
     let mut managers = Cluster::of(3);
     let gone = managers.pop().unwrap();
     let address = |m: &Cluster| m.address().to_string();
@@ -186,7 +186,7 @@ fn managers_are_demoted_promoted_and_removed_and_numbers_are_not_given_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_would_lose_the_quorum_is_refused_and_so_is_what_needs_one() {
+fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
     let mut managers = Cluster::of(3);
     let only = Cluster::start();
     let refused = only.refused(["manager", "rm", &only.address().to_string()]);
@@ -272,7 +272,7 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
 /// even if the leader is killed during the command.
 #[test]
 #[ignore = "needs root"]
-fn a_killed_leader_leaves_nobody_in_doubt() {
+fn clients_learn_the_outcome_when_the_leader_is_killed() {
     const WRITERS: usize = 4;
     let mut managers = Cluster::of(3);
     for writer in 0..WRITERS {
@@ -397,7 +397,7 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
 /// manager gets a snapshot. The other managers accept changes all the time.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_was_away_catches_up() {
+fn a_manager_that_was_offline_catches_up() {
     let mut managers = Cluster::of(3);
     let away = (Cluster::leader(&managers) + 1) % 3;
     let by = (away + 1) % 3;
@@ -454,7 +454,7 @@ fn led(by: &Cluster) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn managers_far_apart_keep_their_leader_and_take_every_write() {
+fn high_latency_causes_no_election_and_no_failed_write() {
     let managers = Cluster::start_with_latency(3, HALF_WAY);
     let before = led(&managers[Cluster::leader(&managers)]);
     let mut written = 0;
@@ -480,7 +480,7 @@ fn managers_far_apart_keep_their_leader_and_take_every_write() {
 
 #[test]
 #[ignore = "needs root"]
-fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_snapshot() {
+fn high_latency_managers_fail_over_and_catch_up_by_log_and_snapshot() {
     let mut managers = Cluster::start_with_latency(3, HALF_WAY);
     // While the last manager becomes a voter, the first two managers can decide nothing without
     // each other. That change is complete when these writes are answered.
@@ -527,7 +527,7 @@ fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_sna
 /// seconds.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_behind_a_slow_line_catches_up() {
+fn a_manager_behind_a_slow_link_catches_up() {
     let managers = Cluster::of(2);
     let mut slow = managers[0].join_behind(&Relay::with_rate(512 << 10));
     comes_to(&managers[0], &slow, "{{.Role}} {{.Behind}}", "Voter 0");
@@ -547,7 +547,7 @@ fn a_manager_behind_a_slow_line_catches_up() {
 /// The first manager has no vote. Otherwise, the new one would get none while the first one is off.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_follows_a_leader_that_joined_while_it_was_off() {
+fn a_manager_follows_a_leader_that_joined_while_it_was_offline() {
     let mut managers = Cluster::of(3);
     managers[0].ok(["manager", "demote", &managers[2].address().to_string()]);
     comes_to(&managers[0], &managers[2], "{{.Role}}", "Learner");
@@ -602,7 +602,7 @@ fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
 /// stopped the manager too early, the cluster would have no quorum.
 #[test]
 #[ignore = "needs root"]
-fn demote_and_rm_say_when_the_vote_is_still_needed() {
+fn demote_and_rm_report_when_the_vote_is_still_needed() {
     for verb in ["demote", "rm"] {
         let mut managers = Cluster::of(2);
         let link = Relay::default();
@@ -631,7 +631,7 @@ fn demote_and_rm_say_when_the_vote_is_still_needed() {
 /// notices this only at its next request. It has to connect again and repeat the request.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_asks_one_that_was_restarted_on_a_new_connection() {
+fn a_manager_reconnects_to_a_restarted_peer() {
     let mut managers = Cluster::of(3);
     let node = managers[0].node();
     let on = || node.ok(["node", "status", "--format", "{{.Manager}}"]).trim().to_owned();
@@ -658,7 +658,7 @@ fn a_manager_asks_one_that_was_restarted_on_a_new_connection() {
 /// cluster would lose its quorum at once, and could not take the vote back.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_is_promoted_while_it_is_off_votes_when_it_is_back() {
+fn a_manager_promoted_while_offline_becomes_a_voter_on_return() {
     let mut managers = Cluster::of(2);
     let stays = Cluster::leader(&managers);
     let off = 1 - stays;
@@ -678,7 +678,7 @@ fn a_manager_that_is_promoted_while_it_is_off_votes_when_it_is_back() {
 /// can tell it about the promotion. This must not become a deadlock.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_whose_certificate_ended_before_it_heard_of_its_promotion_votes_when_it_is_back() {
+fn a_manager_promoted_while_offline_becomes_a_voter_despite_an_expired_certificate() {
     let mut managers = Cluster::of(2);
     let stays = Cluster::leader(&managers);
     let off = 1 - stays;
@@ -706,7 +706,7 @@ fn a_manager_whose_certificate_ended_before_it_heard_of_its_promotion_votes_when
 /// for a timeout.
 #[test]
 #[ignore = "needs root"]
-fn a_leader_that_stops_has_another_one_lead_first() {
+fn a_stopping_leader_transfers_leadership() {
     let args = ["--log-level", "info,openraft=info"];
     let first = Cluster::start_with(Arc::new(Ground::new()), &args);
     let second = first.join();
@@ -729,7 +729,7 @@ fn a_leader_that_stops_has_another_one_lead_first() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_whose_large_packets_are_lost_gives_way() {
+fn a_leader_whose_large_packets_are_dropped_is_replaced() {
     let ground = Arc::new(Ground::new());
     let network = Network::new(3);
     let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));

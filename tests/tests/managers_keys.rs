@@ -9,7 +9,7 @@ use rustix::process::Signal;
 /// G19: a removed manager knew the keys, so none of them may open anything that is stored now.
 #[test]
 #[ignore = "needs root"]
-fn keys_rotate_when_a_manager_goes_and_when_an_operator_says_so() {
+fn keys_rotate_on_manager_removal_and_on_request() {
     let mut managers = Cluster::of(3);
     let node = managers[1].node();
     for (at, by) in managers.iter().enumerate() {
@@ -72,7 +72,7 @@ fn a_manager_keeps_no_value_key_that_the_cluster_has_dropped() {
 /// during this work, the next leader continues it (docs/ARCHITECTURE.md, "Keys follow membership").
 #[test]
 #[ignore = "needs root"]
-fn another_leader_continues_to_seal_values_again() {
+fn a_new_leader_resumes_resealing() {
     const VALUES: usize = 40;
     for count in [1, 3] {
         let mut managers = Cluster::of(count);

@@ -38,7 +38,7 @@ async fn fill(operator: &Operator, service: usize) {
 /// (docs/ARCHITECTURE.md, "A change's way", step 5).
 #[test]
 #[ignore = "needs root"]
-fn a_rotation_among_thousands_of_secrets_moves_under_two_kilobytes() {
+fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {
     let services = if is_soak() { 10 } else { 3 };
     let relay = Relay::default();
     let advertise = relay.address().to_string();

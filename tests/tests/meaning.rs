@@ -6,7 +6,7 @@ use keyhole_tests::{Cluster, Machine};
 
 #[test]
 #[ignore = "needs root"]
-fn a_word_that_begins_an_id_changes_removes_and_grants_nothing() {
+fn a_short_id_prefix_cannot_change_remove_or_grant() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let secret = cluster.ok_with(["secret", "create", "pw", "-"], b"hunter2");
@@ -78,7 +78,7 @@ fn a_word_that_begins_an_id_changes_removes_and_grants_nothing() {
 /// message length too large".
 #[test]
 #[ignore = "needs root"]
-fn a_rotation_that_is_too_large_says_how_many_secrets_fit() {
+fn an_oversized_rotation_reports_how_many_secrets_fit() {
     let cluster = Cluster::start();
     let value = vec![b'x'; 512_000];
     let file = cluster.ground().folder().join("value");
@@ -100,7 +100,7 @@ fn a_rotation_that_is_too_large_says_how_many_secrets_fit() {
 /// manager has to shorten long errors.
 #[test]
 #[ignore = "needs root"]
-fn a_long_refusal_is_cut_and_comes_through() {
+fn a_long_error_is_truncated_and_delivered() {
     let machine = Machine::start();
     let refused =
         machine.cluster.refused(["secret", "update", "--label-rm", &"k".repeat(50_000), "pw"]);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 #[test]
 #[ignore = "needs root"]
-fn a_replaced_token_is_refused_and_its_nodes_stay() {
+fn a_rotated_token_is_rejected_and_joined_nodes_remain() {
     let cluster = Cluster::start();
     let mut node = cluster.node();
     let old = cluster.node_token();
@@ -50,7 +50,7 @@ fn a_replaced_token_is_refused_and_its_nodes_stay() {
 /// The node joined when there was only the first manager. The others came later.
 #[test]
 #[ignore = "needs root"]
-fn a_node_finds_managers_that_came_while_it_ran_also_after_a_reboot() {
+fn a_node_remembers_new_managers_across_a_reboot() {
     let mut managers = vec![Cluster::start()];
     let mut node = managers[0].node();
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
@@ -87,7 +87,7 @@ fn kept_state(supervisor: i32) -> u64 {
 
 #[test]
 #[ignore = "needs root"]
-fn a_removed_node_is_wiped_at_once_and_says_so_at_its_next_start() {
+fn a_removed_node_is_wiped_immediately_and_reports_it_at_the_next_start() {
     let mut machine = Machine::start();
     let mut canary = vec![0; 300_000];
     getrandom::fill(&mut canary).unwrap();
@@ -156,7 +156,7 @@ fn until_reached_by(leader: &Cluster) {
 /// find the leader itself.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_moves_while_the_lead_changes_is_found_again() {
+fn a_manager_that_changes_address_during_a_leader_change_reconnects() {
     let mut managers = Cluster::of(3);
     let leads = Cluster::leader(&managers);
     let moves = (leads + 1) % 3;
@@ -175,7 +175,7 @@ fn a_manager_that_moves_while_the_lead_changes_is_found_again() {
 /// wrong one. It has to announce its address anyway.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_was_where_nobody_reaches_it_is_found_again_where_it_was_before() {
+fn a_manager_recovers_from_advertising_an_unreachable_address() {
     let mut managers = Cluster::of(3);
     let leads = Cluster::leader(&managers);
     let moves = (leads + 1) % 3;
@@ -202,7 +202,7 @@ fn a_manager_that_was_where_nobody_reaches_it_is_found_again_where_it_was_before
 /// about managers that joined after it.
 #[test]
 #[ignore = "needs root"]
-fn a_node_goes_to_managers_that_joined_after_it() {
+fn a_node_fails_over_to_managers_that_joined_later() {
     let mut managers = vec![Cluster::start()];
     managers[0].ok_with(["secret", "create", "pw", "-"], b"old");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
@@ -228,7 +228,7 @@ fn a_node_goes_to_managers_that_joined_after_it() {
 /// of one of them. So the removed manager must not stop too early.
 #[test]
 #[ignore = "needs root"]
-fn of_two_managers_either_can_be_removed_by_itself_or_by_the_other() {
+fn either_of_two_managers_can_remove_itself_or_the_other() {
     for (gone, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         let mut managers = Cluster::of(2);
         let address = managers[gone].address().to_string();
@@ -269,7 +269,7 @@ fn a_manager_that_has_missed_a_promotion_follows_the_promoted_leader() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_changed_host_name_is_refused_aloud() {
+fn a_changed_hostname_is_rejected_and_reported() {
     let cluster = Cluster::start();
     let args = vec!["--hostname".to_owned(), "before".to_owned()];
     let mut node = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });

@@ -172,7 +172,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_says_whether_it_can_make_changes() {
+fn readiness_reflects_whether_a_manager_can_write() {
     let (mut managers, addresses) = managers(3);
     is_ready(addresses[0], 200, "ok");
     checks(&managers[0], 0, "ok");
@@ -201,7 +201,7 @@ fn a_manager_says_whether_it_can_make_changes() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_locked_manager_and_none_at_all_are_reported() {
+fn locked_and_unreachable_managers_are_reported() {
     let address = free_address();
     let mut manager = Cluster::start();
     let told = manager.ok(["cluster", "update", "--autolock=true"]);

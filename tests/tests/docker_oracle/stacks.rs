@@ -166,12 +166,12 @@ fn run_seeds(first: u64) {
 
 #[test]
 #[ignore = "needs root"]
-fn even_seeds_have_dockers_files() {
+fn even_seeds_match_plain_docker() {
     run_seeds(0);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn odd_seeds_have_dockers_files() {
+fn odd_seeds_match_plain_docker() {
     run_seeds(1);
 }
