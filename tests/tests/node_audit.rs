@@ -89,7 +89,7 @@ fn fill(machine: &Machine) {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_done_to_the_files_of_a_node_is_found_across_restarts_and_files() {
+fn tampering_is_detected_across_restarts_and_files() {
     let mut machine = Machine::start();
     drop(machine.web("v"));
     read_pw(&machine, 3);
@@ -152,7 +152,7 @@ fn a_restart_does_not_accept_an_added_line_or_a_removed_file() {
 /// The files from before the chain stay, and are not taken for a problem.
 #[test]
 #[ignore = "needs root"]
-fn a_node_begins_the_chain_after_the_lines_of_an_earlier_version() {
+fn the_hash_chain_starts_after_legacy_lines() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
     let old = vec!["{\"at\":\"x\",\"event\":\"open\"}".to_owned(); 3];
@@ -169,7 +169,7 @@ fn a_node_begins_the_chain_after_the_lines_of_an_earlier_version() {
 /// With hashes that fit each other, only the manager's audit shows that the lines are others.
 #[test]
 #[ignore = "needs root"]
-fn the_managers_audit_shows_that_the_end_of_a_nodes_audit_was_cut_or_rewritten() {
+fn manager_checkpoints_reveal_a_truncated_or_rewritten_node_audit_log() {
     let mut machine = Machine::start();
     drop(machine.web("v"));
     read_pw(&machine, 3);

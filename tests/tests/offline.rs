@@ -14,7 +14,7 @@ fn machine(args: &[&str]) -> Machine {
 
 #[test]
 #[ignore = "needs root"]
-fn a_task_starts_with_the_files_of_an_ended_task_of_its_service() {
+fn a_task_starts_offline_with_the_cached_files_of_its_service() {
     let mut machine = machine(&[]);
     drop(machine.task("web"));
     machine.until("the task to end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
@@ -42,7 +42,7 @@ fn a_task_starts_with_the_files_of_an_ended_task_of_its_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_task_that_the_managers_refuse_later_ends_at_once() {
+fn an_offline_task_is_revoked_as_soon_as_the_managers_reject_it() {
     let mut machine = machine(&[]);
     let before = machine.task("web");
     machine.cluster.stop(Signal::KILL);
@@ -93,7 +93,7 @@ fn a_revocation_empties_the_cache_of_a_connected_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn without_a_grace_no_task_starts() {
+fn no_task_starts_offline_without_a_grace_period() {
     let mut machine = machine(&["--offline-grace", "0s"]);
     let _runs = machine.task("web");
     machine.cluster.stop(Signal::KILL);

@@ -62,7 +62,7 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
 /// If each start added a voter, the second one would cost the healthy managers their quorum.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_comes_back_empty_replaces_itself() {
+fn a_manager_that_rejoins_with_an_empty_disk_replaces_its_old_membership() {
     let mut managers = Cluster::of(3);
     let token = managers[0].ground().folder().join("token");
     let seed = managers[0].address().to_string();
@@ -90,7 +90,7 @@ fn a_manager_that_comes_back_empty_replaces_itself() {
 /// Somebody starts a copy of a manager's disk, for example a cloned VM, with an address of its own.
 #[test]
 #[ignore = "needs root"]
-fn a_copy_of_a_manager_takes_nothing_from_it() {
+fn a_cloned_manager_does_not_displace_the_original() {
     let managers = Cluster::of(3);
     let data = managers[2].data().with_extension("copy");
     let real = managers[2].address();
@@ -121,7 +121,7 @@ fn a_copy_of_a_manager_takes_nothing_from_it() {
 /// Whatever the cause is: one row of a manager's state has changed behind its back.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_with_another_state_is_named() {
+fn a_manager_with_diverged_state_is_reported() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "-l", "team=red", "pw", "-"], b"v");
     let health = |by: &Cluster| by.ok(["cluster", "status", "--format", "{{.Health}}"]);

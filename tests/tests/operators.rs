@@ -101,7 +101,7 @@ fn audit(of: &Cluster) -> Vec<Value> {
 
 #[test]
 #[ignore = "needs root"]
-fn each_role_does_its_part_through_a_follower_and_nothing_else() {
+fn roles_are_enforced_through_a_follower() {
     let managers = Cluster::of(3);
     let root = &managers[0];
     let at = Some(follower(&managers));
@@ -184,7 +184,7 @@ fn wait_for(child: Child) -> Output {
 
 #[test]
 #[ignore = "needs root"]
-fn a_removed_operator_waits_for_nothing_any_more_and_a_namesake_is_another() {
+fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity() {
     let managers = Cluster::of(3);
     let root = &managers[0];
     root.ok_with(["secret", "create", "pw", "-"], b"one");
@@ -224,7 +224,7 @@ fn a_removed_operator_waits_for_nothing_any_more_and_a_namesake_is_another() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_context_goes_to_another_manager_when_one_is_gone_or_silent() {
+fn a_context_fails_over_from_a_dead_or_hung_manager() {
     let mut managers = Cluster::of(3);
     let ann = Person::new(&managers[0], "ann", &["--role", "admin"], None);
     let known = ann.ok(&["context", "inspect", "-f", "{{len .Managers}}"]);
@@ -252,7 +252,7 @@ fn a_context_goes_to_another_manager_when_one_is_gone_or_silent() {
 /// like a value, so that only the manager's process can read it.
 #[test]
 #[ignore = "needs root"]
-fn a_backup_to_a_passphrase_is_taken_from_elsewhere_and_opens() {
+fn a_remote_operator_can_create_a_passphrase_backup() {
     let mut machine = Cluster::start();
     machine.ok_with(["secret", "create", "pw", "-"], b"one");
     let ann = Person::new(&machine, "ann", &["--role", "admin"], None);
@@ -288,7 +288,7 @@ fn a_backup_to_a_passphrase_is_taken_from_elsewhere_and_opens() {
 /// has chosen the addresses.
 #[test]
 #[ignore = "needs root"]
-fn a_context_learns_where_the_managers_are_unless_somebody_said_so() {
+fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
     let mut managers = vec![Cluster::start()];
     let ann = Person::new(&managers[0], "ann", &["--role", "auditor"], None);
     let bob = Person::new(&managers[0], "bob", &["--role", "admin"], Some(&managers[0]));
@@ -326,7 +326,7 @@ fn a_context_learns_where_the_managers_are_unless_somebody_said_so() {
 /// the command to the next manager. A change must be made only once.
 #[test]
 #[ignore = "needs root"]
-fn a_context_goes_to_another_manager_when_one_is_cut_off_or_demoted() {
+fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
     let ground = Arc::new(Ground::new());
     // The fourth host is the operator's machine.
     let network = Network::new(4);
@@ -392,7 +392,7 @@ fn a_root_ca_is_replaced_from_a_context() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_is_renewed_in_its_context_and_ends_if_it_is_not() {
+fn a_context_certificate_expires_unless_renewed() {
     let machine = Cluster::start();
     let ann = Person::new(&machine, "ann", &["--role", "auditor", "--expiry", "1h"], None);
     let ends = || ann.ok(&["context", "inspect", "-f", "{{.ExpiresAt}}"]);

@@ -138,19 +138,19 @@ fn first_use(distribution: &str) {
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn the_readme_leads_from_the_package_to_a_secret_in_a_container_on_debian_12() {
+fn the_readme_quickstart_works_on_debian_12() {
     first_use("bookworm");
 }
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn the_readme_leads_from_the_package_to_a_secret_in_a_container_on_debian_13() {
+fn the_readme_quickstart_works_on_debian_13() {
     first_use("trixie");
 }
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn the_package_takes_over_what_was_set_up_by_hand() {
+fn the_package_adopts_a_manual_installation() {
     let ground = Ground::new();
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, "bookworm");

@@ -88,7 +88,7 @@ fn has(manager: &Cluster, metrics: SocketAddr, kind: &str, line: &str, exit: i32
 
 #[test]
 #[ignore = "needs root"]
-fn tasks_without_files_and_absent_nodes() {
+fn reports_tasks_without_files_and_offline_nodes() {
     let mut watched = Watched::start();
     let Machine { node, cluster } = &watched.machine;
     let id = cluster.ok(["node", "ls", "-q"]);
@@ -109,7 +109,7 @@ fn tasks_without_files_and_absent_nodes() {
 
 #[test]
 #[ignore = "needs root"]
-fn old_versions_and_those_that_are_not_known() {
+fn reports_outdated_and_unknown_versions() {
     let mut watched = Watched::start();
     let soon = certificate(DAY * 5);
     watched.machine.rotate("pw", &soon);
@@ -135,7 +135,7 @@ fn old_versions_and_those_that_are_not_known() {
 
 #[test]
 #[ignore = "needs root"]
-fn tasks_that_end_of_a_version() {
+fn reports_tasks_that_crash_after_a_rotation() {
     let watched = Watched::start();
     let script =
         "read x <pw; echo ready; while [ $x != bad ]; do sleep 0.05; read x <pw; done; exit 3";
@@ -155,7 +155,7 @@ fn tasks_that_end_of_a_version() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_quota_the_backup_and_secrets_without_a_service() {
+fn reports_quota_backup_and_unused_secrets() {
     let watched = Watched::start();
     let cluster = &watched.machine.cluster;
     cluster.fill((0..20).map(|number| format!("large{number}")), &[b'x'; 51_000]);
@@ -175,7 +175,7 @@ fn the_quota_the_backup_and_secrets_without_a_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_rotator_that_fails() {
+fn reports_a_failing_rotator() {
     let watched = Watched::start();
     let Machine { node, cluster } = &watched.machine;
     let [settings, admin] = ["rotator.toml", "admin"].map(|it| node.ground().folder().join(it));
@@ -207,7 +207,7 @@ mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc && exec "
 
 #[test]
 #[ignore = "needs root"]
-fn a_rotation_that_is_late_or_has_no_rotator_and_a_token_that_ends() {
+fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
     let metrics = free_address();
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
     let mut command = std::process::Command::new("unshare");
@@ -230,7 +230,7 @@ fn a_rotation_that_is_late_or_has_no_rotator_and_a_token_that_ends() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_shred_that_waits_for_a_person() {
+fn reports_a_shred_that_needs_attention() {
     let ground = std::sync::Arc::new(keyhole_tests::Ground::new());
     let keys = ground.small_disk("keys", 1);
     let metrics = free_address();
@@ -247,7 +247,7 @@ fn a_shred_that_waits_for_a_person() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_root_ca_that_ends() {
+fn reports_an_expiring_root_ca() {
     let metrics = free_address();
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
     let end = manager.ok(["cluster", "status", "--format", "{{.CAExpiresAt}}"]);
@@ -261,7 +261,7 @@ fn a_root_ca_that_ends() {
 
 #[test]
 #[ignore = "needs root"]
-fn missing_managers_and_a_locked_one() {
+fn reports_missing_and_locked_managers() {
     let (mut managers, addresses) = crate::metrics::managers(3);
     let leader = Cluster::leader(&managers);
     let has = |managers: &[Cluster], kind, line, exit| {
@@ -289,7 +289,7 @@ fn missing_managers_and_a_locked_one() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_joins_again_gets_its_labels_from_an_admin_and_its_tasks_their_files() {
+fn tasks_of_a_rejoined_node_get_their_files_once_an_admin_restores_its_labels() {
     let mut watched = Watched::start();
     let Machine { node, cluster } = &mut watched.machine;
     let old = cluster.ok(["node", "ls", "-q"]);
@@ -313,7 +313,7 @@ fn a_node_that_joins_again_gets_its_labels_from_an_admin_and_its_tasks_their_fil
 
 #[test]
 #[ignore = "needs root"]
-fn a_token_for_managers_that_was_shown_without_an_end_is_noted_after_a_day() {
+fn reports_a_revealed_manager_token_without_expiry_after_a_day() {
     let metrics = free_address();
     let args = ["--metrics", &metrics.to_string()];
     let mut cluster = Cluster::start_with(Default::default(), &args);
@@ -335,7 +335,7 @@ fn a_token_for_managers_that_was_shown_without_an_end_is_noted_after_a_day() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_file_that_would_not_open_the_database() {
+fn reports_a_key_file_that_would_not_open_the_database() {
     let mut watched = Watched::start();
     let key_file = watched.machine.cluster.data().join("kek");
     let old = std::fs::read(&key_file).unwrap();
@@ -355,7 +355,7 @@ fn a_key_file_that_would_not_open_the_database() {
 
 #[test]
 #[ignore = "needs root"]
-fn database_files_that_were_replaced_or_damaged() {
+fn reports_replaced_or_damaged_database_files() {
     let watched = Watched::start();
     let data = watched.machine.cluster.data();
     std::fs::copy(data.join("log-1"), data.join("copy")).unwrap();
@@ -375,7 +375,7 @@ fn database_files_that_were_replaced_or_damaged() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_joins_under_the_name_of_a_forcibly_removed_one() {
+fn reports_a_node_that_reuses_the_name_of_a_forcibly_removed_node() {
     let watched = Watched::start();
     let cluster = &watched.machine.cluster;
     let hostname = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
@@ -395,7 +395,7 @@ fn a_node_that_joins_under_the_name_of_a_forcibly_removed_one() {
 
 #[test]
 #[ignore = "needs root"]
-fn starts_that_are_refused() {
+fn reports_refused_task_starts() {
     let watched = Watched::start();
     let Machine { node, cluster } = &watched.machine;
     let updated =

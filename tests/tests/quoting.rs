@@ -70,7 +70,7 @@ fn fill(machine: &Machine, numbers: &[usize], line: &str, function: &str) -> Str
 
 #[test]
 #[ignore = "needs root"]
-fn files_of_settings_and_variables_give_each_password_back() {
+fn passwords_round_trip_through_config_and_env_formats() {
     let machine = Machine::start();
     let passwords = passwords();
     prepare(&machine, &passwords);

@@ -43,7 +43,7 @@ fn machine() -> Machine {
 /// text is what the status names.
 #[test]
 #[ignore = "needs root"]
-fn each_way_to_keep_an_old_version_is_found() {
+fn every_way_of_holding_an_old_version_is_detected() {
     for (script, program) in [
         ("read x <pw; echo ready; sleep 100; true", "sh"),
         ("x=$(cat pw); echo ready; sleep 100; true", "sh"),
@@ -111,7 +111,7 @@ fn a_rotation_waits_for_the_last_reader() {
 
 #[test]
 #[ignore = "needs root"]
-fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_away() {
+fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_offline() {
     let mut machine = machine();
     let mut child = job(&machine, "x=$(cat pw); echo ready; sleep 100; true");
     until(&machine, "current", "version 1");
@@ -131,7 +131,7 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_away() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
+fn setting_a_grants_read_mode_disturbs_no_open_file() {
     let machine = machine();
     let regrant = |reads: &str| {
         let grant = format!("source=pw,reads={reads}");
@@ -243,7 +243,7 @@ fn a_damaged_record_is_unknown_until_there_is_new_evidence() {
 /// The kernel cuts the name of a program after 15 bytes, also inside a letter.
 #[test]
 #[ignore = "needs root"]
-fn a_program_with_a_cut_name_is_told_and_found() {
+fn a_program_with_a_truncated_name_is_notified_and_reported() {
     let machine = machine();
     machine.update("jobs", &["--on-rotate", "signal:HUP"]);
     let script = "printf 'ääääääää' >/proc/self/comm; read x <pw; trap 'echo told' HUP; echo ready
@@ -270,7 +270,7 @@ fn a_mount_of_one_file_holds_its_version_without_a_read() {
 /// The kernel goes on serving such a file from its cache.
 #[test]
 #[ignore = "needs root"]
-fn a_file_that_is_open_or_mapped_since_before_a_stop_of_the_node_is_not_known() {
+fn files_open_or_mapped_across_a_node_stop_have_an_unknown_version() {
     for is_mapped in [false, true] {
         let mut machine = machine();
         let probe = machine.task("jobs");

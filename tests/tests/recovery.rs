@@ -193,7 +193,7 @@ fn check_list(list: &[v1::SecretInfo], books: &Books) {
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_acknowledged_is_lost_by_kills_under_writes() {
+fn acknowledged_writes_survive_kills() {
     // After each kill there is more to read back. With a thousand kills of one store, this would
     // take hours.
     let (stores, kills) = if is_soak() { (20, 50) } else { (1, 10) };
@@ -274,7 +274,7 @@ impl Drop for Trace {
 
 #[test]
 #[ignore = "needs root"]
-fn every_acknowledgement_was_synced_first() {
+fn writes_are_synced_before_they_are_acknowledged() {
     const ACKS: usize = 100;
     let mut cluster = Cluster::start();
     let output = cluster.ground().folder().join("strace");

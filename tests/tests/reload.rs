@@ -30,7 +30,7 @@ fn says(app: &Daemon, lines: &[&str]) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_program_is_told_once_of_each_version_whatever_restarts() {
+fn a_program_is_notified_once_per_version_across_restarts() {
     let mut machine = Machine::start();
     machine.secret("pw", "a1");
     machine.secret("other", "b1");
@@ -84,7 +84,7 @@ read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
 
 #[test]
 #[ignore = "needs root"]
-fn the_programs_of_a_service_are_told_one_after_the_other() {
+fn the_programs_of_a_service_are_notified_one_at_a_time() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
     machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
@@ -106,7 +106,7 @@ fn the_programs_of_a_service_are_told_one_after_the_other() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_program_that_does_not_read_after_its_signal_is_shown() {
+fn a_program_that_does_not_read_after_its_signal_is_reported() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
     machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
@@ -123,7 +123,7 @@ fn a_program_that_does_not_read_after_its_signal_is_shown() {
 
 #[test]
 #[ignore = "needs root"]
-fn mistakes_in_on_rotate_are_named() {
+fn invalid_on_rotate_values_are_reported() {
     let machine = Machine::start();
     for (how, word) in [("signal:HUB", "HUP, INT, QUIT"), ("reboot", "signal:HUP"), ("", "none")] {
         let ran = machine.cluster.keyhole(["service", "create", "web", "--on-rotate", how]);
@@ -202,7 +202,7 @@ fn certificate(folder: &Path, name: &str) -> PathBuf {
 /// `nginx` and PostgreSQL in a container are in `containers.rs`.
 #[test]
 #[ignore = "needs root"]
-fn postgresql_below_keyhole_run_takes_a_new_certificate_and_no_login_fails() {
+fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() {
     let machine = Machine::start();
     let folder = machine.node.ground().folder();
     let id = run(
@@ -262,7 +262,7 @@ frontend site
 
 #[test]
 #[ignore = "needs root"]
-fn haproxy_in_a_unit_takes_a_new_certificate_and_no_request_fails() {
+fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("proxy.service", HAPROXY)]);
     let folder = systemd.folder();

@@ -41,7 +41,7 @@ fn log_becomes(systemd: &Systemd, name: &str, lines: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn units_take_turns_and_the_turns_stop_when_one_does_not_come_back() {
+fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     let ground = Ground::new();
     let systemd = boot(
         &ground,
@@ -86,7 +86,7 @@ fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
 
 #[test]
 #[ignore = "needs root"]
-fn containers_take_turns_also_if_one_ignores_the_signal() {
+fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
     let ground = Ground::new();
     let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);
     start_engine(&systemd);

@@ -215,7 +215,7 @@ const TEMPLATE_CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
 
 #[test]
 #[ignore = "needs root"]
-fn no_login_fails_for_clients_of_templates_and_their_old_password_stays_while_they_have_it() {
+fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_hold_it() {
     let shop = Shop::open();
     let file = shop.at("rotator.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "format = \"json\"\n").unwrap();
@@ -257,7 +257,7 @@ fn no_login_fails_for_clients_of_templates_and_their_old_password_stays_while_th
 /// A rotator that died has to leave no trace. The pauses let it die at other steps each time.
 #[test]
 #[ignore = "needs root"]
-fn rotators_that_die_or_work_at_the_same_time_harm_nobody() {
+fn crashing_and_concurrent_rotators_are_safe() {
     let shop = Shop::open();
     let mut first = shop.rotator();
     let second = shop.rotator();
@@ -436,7 +436,7 @@ fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_database_that_goes_back_in_time_is_repaired() {
+fn a_rolled_back_database_is_repaired() {
     let shop = Shop::open();
     let file = shop.folder.join("rotator.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
@@ -465,7 +465,7 @@ fn a_database_that_goes_back_in_time_is_repaired() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_role_or_a_secret_of_somebody_else_is_changed_only_after_adopt() {
+fn foreign_roles_and_secrets_require_adopt() {
     let shop = Shop::open();
     shop.as_admin("ALTER ROLE shop_a LOGIN PASSWORD 'theirs'");
     let theirs = shop.service("theirs", "shop_a", "theirs");
@@ -492,7 +492,7 @@ fn a_role_or_a_secret_of_somebody_else_is_changed_only_after_adopt() {
 
 #[test]
 #[ignore = "needs root"]
-fn status_names_the_login_of_the_old_role_until_it_ends() {
+fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
     let shop = Shop::open();
     shop.as_admin("ALTER ROLE shop LOGIN PASSWORD 'old' CONNECTION LIMIT 7");
     let file = shop.at("rotator.toml");
@@ -547,7 +547,7 @@ esac
 
 #[test]
 #[ignore = "needs root"]
-fn the_unit_runs_a_source_of_ones_own_with_a_secret() {
+fn the_unit_runs_a_custom_source_with_a_secret() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[]);
     systemd.start_manager("admin");

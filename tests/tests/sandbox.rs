@@ -69,7 +69,7 @@ fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_file_elsewhere_keeps_working_with_the_sandbox_or_else_without_it() {
+fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
     let option = |line: &str| {
@@ -129,7 +129,7 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_user_of_a_unit_cannot_make_it_root() {
+fn the_user_of_a_unit_cannot_escalate_to_root() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
     let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like shop db";

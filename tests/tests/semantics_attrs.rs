@@ -14,7 +14,7 @@ fn now_nanos() -> i128 {
 
 #[test]
 #[ignore = "needs root"]
-fn s31_a_files_attributes() {
+fn s31_file_attributes() {
     in_both_views(s31);
 }
 
@@ -39,7 +39,7 @@ fn s31() {
 
 #[test]
 #[ignore = "needs root"]
-fn s32_a_directorys_attributes() {
+fn s32_directory_attributes() {
     in_both_views(s32);
 }
 
@@ -116,7 +116,7 @@ fn s34() {
 
 #[test]
 #[ignore = "needs root"]
-fn s35_times_say_when_a_version_came() {
+fn s35_timestamps_follow_the_version() {
     in_both_views(s35);
 }
 
@@ -158,7 +158,7 @@ fn s36() {
 
 #[test]
 #[ignore = "needs root"]
-fn s37_access_judges_as_open_does() {
+fn s37_access_agrees_with_open() {
     in_both_views(s37);
 }
 
@@ -224,7 +224,7 @@ fn s38() {
 
 #[test]
 #[ignore = "needs root"]
-fn s39_for_others_a_file_has_no_attributes() {
+fn s39_other_callers_see_no_extended_attributes() {
     in_both_views(s39);
 }
 
@@ -252,7 +252,7 @@ fn s39() {
 
 #[test]
 #[ignore = "needs root"]
-fn s40_statfs_says_nothing() {
+fn s40_statfs_reveals_nothing() {
     in_both_views(s40);
 }
 

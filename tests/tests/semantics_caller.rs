@@ -22,7 +22,7 @@ fn in_both_ways(check: fn(Machine)) {
 
 #[test]
 #[ignore = "needs root"]
-fn s01_the_cgroup_makes_the_task() {
+fn s01_the_cgroup_identifies_the_task() {
     in_both_ways(s01);
 }
 
@@ -72,7 +72,7 @@ fn s02() {
 
 #[test]
 #[ignore = "needs root"]
-fn s03_a_process_is_judged_where_it_is() {
+fn s03_access_follows_the_current_cgroup() {
     in_both_ways(s03);
 }
 
@@ -114,7 +114,7 @@ fn s04(machine: Machine) {
 
 #[test]
 #[ignore = "needs root"]
-fn s05_children_and_threads_are_the_tasks() {
+fn s05_children_and_threads_belong_to_the_task() {
     in_both_ways(s05);
 }
 
@@ -131,7 +131,7 @@ fn s05(machine: Machine) {
 
 #[test]
 #[ignore = "needs root"]
-fn s06_ids_do_not_make_a_task() {
+fn s06_uid_and_gid_do_not_identify_a_task() {
     in_both_views(s06);
 }
 
@@ -231,7 +231,7 @@ fn s09(machine: Machine) {
 
 #[test]
 #[ignore = "needs root"]
-fn s10_ways_around_the_name_show_the_callers_own_files() {
+fn s10_indirect_paths_show_only_the_callers_files() {
     in_both_views(s10);
 }
 

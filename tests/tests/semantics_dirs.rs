@@ -24,7 +24,7 @@ fn rest(probe: &Probe, dir: Fd, size: usize) -> Vec<DirEntry> {
 
 #[test]
 #[ignore = "needs root"]
-fn s28_a_listing_is_ones_own() {
+fn s28_listings_are_per_caller() {
     in_both_views(s28);
 }
 
@@ -52,7 +52,7 @@ fn s28() {
 
 #[test]
 #[ignore = "needs root"]
-fn s29_listings_go_on_where_they_were() {
+fn s29_listings_resume_at_their_offset() {
     in_both_views(s29);
 }
 
@@ -96,7 +96,7 @@ fn s29() {
 
 #[test]
 #[ignore = "needs root"]
-fn s30_a_directorys_descriptor_carries_no_right() {
+fn s30_a_directory_descriptor_grants_no_access() {
     in_both_views(s30);
 }
 

@@ -173,7 +173,7 @@ fn s49() {
 
 #[test]
 #[ignore = "needs root"]
-fn s50_a_descriptor_for_reading_does_not_write() {
+fn s50_a_read_only_descriptor_cannot_write() {
     in_both_views(s50);
 }
 
@@ -205,7 +205,7 @@ fn s51() {
 
 #[test]
 #[ignore = "needs root"]
-fn s52_the_mode_may_forbid_first() {
+fn s52_permission_errors_may_precede_erofs() {
     in_both_views(s52);
 }
 
@@ -237,7 +237,7 @@ fn s52() {
 
 #[test]
 #[ignore = "needs root"]
-fn s53_remounted_read_write_the_node_refuses() {
+fn s53_writes_fail_after_a_read_write_remount() {
     in_both_views(s53);
 }
 

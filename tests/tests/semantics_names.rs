@@ -78,7 +78,7 @@ fn s13() {
 
 #[test]
 #[ignore = "needs root"]
-fn s14_no_name_is_remembered_between_callers() {
+fn s14_lookups_are_not_cached_across_callers() {
     in_both_views(s14);
 }
 
@@ -123,7 +123,7 @@ fn s15() {
 
 #[test]
 #[ignore = "needs root"]
-fn s16_a_set_stays_what_it_was() {
+fn s16_a_set_is_an_immutable_snapshot() {
     in_both_views(s16);
 }
 

@@ -110,7 +110,7 @@ fn s26() {
 
 #[test]
 #[ignore = "needs root"]
-fn s27_maps() {
+fn s27_mmap() {
     in_both_views(s27);
 }
 

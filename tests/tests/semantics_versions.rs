@@ -26,7 +26,7 @@ fn revoked(machine: &Machine, probe: &Probe, fd: Fd) {
 
 #[test]
 #[ignore = "needs root"]
-fn s56_a_descriptor_carries_the_right() {
+fn s56_a_passed_descriptor_grants_access() {
     in_both_views(s56);
 }
 
@@ -91,7 +91,7 @@ fn s58() {
 
 #[test]
 #[ignore = "needs root"]
-fn s59_rotation_keeps_what_is_open() {
+fn s59_open_files_keep_their_version_after_a_rotation() {
     in_both_views(s59);
 }
 
@@ -126,7 +126,7 @@ fn s59() {
 
 #[test]
 #[ignore = "needs root"]
-fn s60_a_map_keeps_its_version() {
+fn s60_a_mapping_keeps_its_version() {
     in_both_views(s60);
 }
 
@@ -199,7 +199,7 @@ fn s61() {
 
 #[test]
 #[ignore = "needs root"]
-fn s62_a_pinned_grant_stays() {
+fn s62_a_pinned_grant_ignores_rotations() {
     in_both_views(s62);
 }
 
@@ -266,7 +266,7 @@ fn s64() {
 
 #[test]
 #[ignore = "needs root"]
-fn s65_a_removed_grant_is_gone_also_where_it_is_open() {
+fn s65_removing_a_grant_revokes_open_files() {
     in_both_views(s65);
 }
 
@@ -292,7 +292,7 @@ fn s65() {
 
 #[test]
 #[ignore = "needs root"]
-fn s66_revoked_maps_raise_sigbus() {
+fn s66_revoked_mappings_raise_sigbus() {
     in_both_views(s66);
 }
 
@@ -336,7 +336,7 @@ fn s67() {
 
 #[test]
 #[ignore = "needs root"]
-fn s68_a_task_that_ended_takes_its_descriptors_along() {
+fn s68_descriptors_are_revoked_when_their_task_exits() {
     in_both_views(s68);
 }
 
@@ -420,7 +420,7 @@ fn s70() {
 
 #[test]
 #[ignore = "needs root"]
-fn s71_the_workers_death_is_not_seen() {
+fn s71_a_worker_crash_is_invisible_to_readers() {
     in_both_views(s71);
 }
 

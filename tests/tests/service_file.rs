@@ -35,7 +35,7 @@ fn machine() -> Machine {
 
 #[test]
 #[ignore = "needs root"]
-fn services_match_the_file_all_or_none_and_the_second_time_nothing_happens() {
+fn apply_is_atomic_and_idempotent() {
     let machine = machine();
     let cluster = &machine.cluster;
     let ran = apply(cluster, "a.toml", &FILE.replace("source=key", "source=kye"), &[]);
@@ -81,7 +81,7 @@ fn services_match_the_file_all_or_none_and_the_second_time_nothing_happens() {
 
 #[test]
 #[ignore = "needs root"]
-fn prune_removes_only_what_this_file_has_made_and_a_field_can_change_hands() {
+fn prune_removes_only_this_files_services_and_a_field_can_move_between_services() {
     let machine = machine();
     let cluster = &machine.cluster;
     machine.service("manual", &[]);

@@ -122,7 +122,7 @@ fn without_systemd_two_commands_start_the_new_cluster() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_token_that_ends_lets_a_manager_join_by_a_name_whose_first_address_is_silent() {
+fn a_manager_joins_with_an_expiring_token_by_a_hostname_whose_first_address_is_unreachable() {
     let first = Ground::new();
     let second = Ground::new();
     let one = Systemd::boot(&first, &[]);
@@ -148,7 +148,7 @@ fn a_token_that_ends_lets_a_manager_join_by_a_name_whose_first_address_is_silent
 
 #[test]
 #[ignore = "needs root"]
-fn a_line_that_systemd_ignores_is_never_ignored_silently() {
+fn settings_that_systemd_ignores_are_reported() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
     machine.ok("cp /etc/default/keyhole /tmp/clean || touch /tmp/clean");
@@ -167,7 +167,7 @@ fn a_line_that_systemd_ignores_is_never_ignored_silently() {
 
 #[test]
 #[ignore = "needs root"]
-fn status_sees_settings_that_would_break_the_next_start() {
+fn status_detects_settings_that_would_break_the_next_start() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
     init(&machine);
@@ -186,7 +186,7 @@ fn status_sees_settings_that_would_break_the_next_start() {
 
 #[test]
 #[ignore = "needs root"]
-fn init_keeps_the_key_file_where_it_is_told_to() {
+fn init_honours_the_key_file_path() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
     let init = "cd /mnt && keyhole cluster init --kek-file 'my stick/kek'";
@@ -200,7 +200,7 @@ fn init_keeps_the_key_file_where_it_is_told_to() {
 
 #[test]
 #[ignore = "needs root"]
-fn without_a_manager_the_advice_fits_the_machine() {
+fn the_hint_for_a_missing_manager_depends_on_the_machine() {
     let first = Ground::new();
     let second = Ground::new();
     let one = Systemd::boot(&first, &[]);

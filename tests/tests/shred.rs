@@ -76,7 +76,7 @@ fn keys_of(managers: &[Cluster]) -> Vec<Kek> {
 
 #[test]
 #[ignore = "needs root"]
-fn copies_of_the_old_folders_and_todays_keys_give_nothing() {
+fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
     let mut managers = Cluster::of(3);
     let id = managers[0].ok_with(["secret", "create", "gone", "-"], &[7; 400]);
     let id = id.trim();
@@ -131,7 +131,7 @@ fn copies_of_the_old_folders_and_todays_keys_give_nothing() {
 /// Shredding replaces the unlock key too. The new unlock key opens no older copy.
 #[test]
 #[ignore = "needs root"]
-fn with_autolock_todays_unlock_key_opens_no_older_copy() {
+fn the_current_unlock_key_cannot_decrypt_older_copies() {
     let managers = vec![Cluster::start()];
     let cluster = &managers[0];
     cluster.ok(["cluster", "update", "--autolock=true"]);
@@ -167,7 +167,7 @@ fn with_autolock_todays_unlock_key_opens_no_older_copy() {
 /// manager does not delay the shredding.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_is_away_holds_it_up_until_it_is_back_or_removed() {
+fn an_offline_manager_blocks_a_shred_until_it_returns_or_is_removed() {
     let mut managers = Cluster::of(3);
     managers[2].stop(Signal::KILL);
     let away = managers[2].address().to_string();
@@ -199,7 +199,7 @@ fn a_manager_that_is_away_holds_it_up_until_it_is_back_or_removed() {
 /// key already opens data that this request has to make unreadable. So the store needs a third key.
 #[test]
 #[ignore = "needs root"]
-fn a_key_that_was_the_next_one_is_not_the_next_again() {
+fn a_pending_key_is_not_reused_for_a_second_rotation() {
     let cluster = Cluster::start();
     for n in 0..40 {
         cluster.ok_with(["secret", "create", &format!("s{n}"), "-"], &[n; 500_000]);
@@ -230,7 +230,7 @@ fn a_key_that_was_the_next_one_is_not_the_next_again() {
 /// working, says that space is missing, and rewrites the store when there is enough space.
 #[test]
 #[ignore = "needs root"]
-fn a_rewritten_store_leaves_room_on_the_disk() {
+fn a_database_rewrite_leaves_free_disk_space() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 40);
     let cluster = Cluster::start_on(Arc::clone(&ground));
@@ -277,7 +277,7 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_log_that_has_grown_into_the_reserve_goes_when_secrets_are_removed() {
+fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 96);
     let cluster = Cluster::start_on(Arc::clone(&ground));
@@ -299,7 +299,7 @@ fn a_log_that_has_grown_into_the_reserve_goes_when_secrets_are_removed() {
 /// says why.
 #[test]
 #[ignore = "needs root"]
-fn a_key_file_that_is_mounted_by_itself_is_left_as_it_is() {
+fn a_bind_mounted_key_file_is_left_unchanged() {
     let ground = Arc::new(Ground::new());
     let [real, place] = ["real", "kek"].map(|name| ground.folder().join(name));
     drop(Kek::create(&real).unwrap());
@@ -320,7 +320,7 @@ fn a_key_file_that_is_mounted_by_itself_is_left_as_it_is() {
 /// The new key replaces the old key in the same file, and no other key file is left.
 #[test]
 #[ignore = "needs root"]
-fn key_files_follow_each_other() {
+fn the_new_key_file_replaces_the_old_one() {
     let cluster = Cluster::start();
     let file = cluster.data().join("kek");
     let place = KeyFile::new(file.clone());

@@ -30,7 +30,7 @@ fn ending(of: &Cluster) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_ends_with_its_version() {
+fn certificate_expiry_follows_the_current_version() {
     let cluster = Cluster::start();
     let soon = certificate(DAY * 9 + DAY / 2);
     let with = |words: &[&str], value: &str| cluster.ok_with(words, value.as_bytes());
@@ -70,7 +70,7 @@ fn a_certificate_ends_with_its_version() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_password_ends_when_the_operator_says_so() {
+fn an_operator_can_set_the_expiry_of_a_password() {
     let cluster = Cluster::start();
     let day = |days: u32| {
         let time = humantime::format_rfc3339_seconds(SystemTime::now() + DAY * days).to_string();
@@ -94,7 +94,7 @@ fn a_password_ends_when_the_operator_says_so() {
 
 #[test]
 #[ignore = "needs root"]
-fn machines_are_away_since_they_left() {
+fn offline_machines_show_when_they_disconnected() {
     let Machine { mut node, cluster } = Machine::start();
     // A node serves its mount before it has connected.
     wait::until("the node to connect", || match status(&cluster)["Away"].get(0) {
@@ -115,7 +115,7 @@ fn machines_are_away_since_they_left() {
 
 #[test]
 #[ignore = "needs root"]
-fn any_manager_says_which_others_are_away() {
+fn any_manager_reports_unreachable_peers() {
     let mut managers = Cluster::of(3);
     let leader = Cluster::leader(&managers);
     managers[leader].stop(Signal::KILL);
@@ -136,7 +136,7 @@ fn any_manager_says_which_others_are_away() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_operator_with_a_scope_is_told_that_there_is_more() {
+fn a_scoped_operator_is_told_that_the_output_is_filtered() {
     let cluster = Cluster::start();
     for name in ["web-tls", "db"] {
         cluster.ok_with(["secret", "create", name, "-"], b"x");

@@ -90,7 +90,7 @@ fn follow_vault(shop: &Follower, path: &str) {
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
-fn vault_stays_the_truth_through_deletions_and_a_seal() {
+fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
     let (shop, _vault) = vault();
     says(&shop.ask(&["check"]), 1, "mistyped");
     shell(
@@ -123,7 +123,7 @@ fn vault_stays_the_truth_through_deletions_and_a_seal() {
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
-fn vaults_first_engine_is_followed_without_a_hash_of_a_value() {
+fn vault_kv1_syncs_without_a_hash_of_the_value() {
     let (shop, _vault) = vault();
     shell(&shop, "vault secrets enable -path=old -version=1 kv; vault kv put old/db password=a");
     follow_vault(&shop, "old");
@@ -193,7 +193,7 @@ fn only_a_token_that_cannot_be_renewed_gets_a_warning() {
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
-fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
+fn five_hundred_vault_items_are_imported_despite_a_rate_limit() {
     let (shop, _vault) = vault();
     let fill = |value: &str| {
         let data = format!(r#"{{"data": {{"v": "{value}"}}}}"#);
@@ -227,7 +227,7 @@ fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
 
 #[test]
 #[ignore = "scripts/test-stores installs SOPS"]
-fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
+fn a_sops_file_syncs_and_numeric_values_are_flagged() {
     let mut shop = Follower::new();
     shop.env.extend([
         ("SOPS_AGE_KEY_FILE", shop.at("key")),
@@ -329,7 +329,7 @@ fn every_byte_comes_from_sops_intact_or_is_refused() {
 
 #[test]
 #[ignore = "scripts/test-stores installs moto"]
-fn aws_gives_the_current_values_of_exactly_one_folder() {
+fn aws_returns_the_current_values_under_exactly_one_prefix() {
     let mut shop = Follower::new();
     let address = free_address();
     shop.env.extend([
@@ -384,7 +384,7 @@ fn aws_gives_the_current_values_of_exactly_one_folder() {
 
 #[test]
 #[ignore = "scripts/test-stores installs the API server of Kubernetes"]
-fn the_secrets_of_a_namespace_are_followed() {
+fn kubernetes_secrets_sync_from_a_namespace() {
     let mut shop = Follower::new();
     let [client, peer, api] = [(); 3].map(|()| free_address());
     shop.env.push(("KUBECONFIG", shop.at("kubeconfig")));

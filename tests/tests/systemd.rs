@@ -169,7 +169,7 @@ fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_cannot_start_hangs_nobody() {
+fn a_node_that_cannot_start_blocks_no_other_unit() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[]);
     systemd.start_manager("one");

@@ -31,7 +31,7 @@ fn answers(machine: &Machine) -> f64 {
 
 #[test]
 #[ignore = "needs root"]
-fn a_repeated_open_costs_two_requests_also_beside_a_reader_of_the_same_name() {
+fn a_repeated_open_costs_two_requests_even_with_a_concurrent_reader_of_the_same_name() {
     in_task_directories(|| {
         let machine = Machine::start();
         drop(machine.web("hunter2"));

@@ -49,7 +49,7 @@ fn read(machine: &Machine, service: &str, name: &str) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_result_follows_each_change_of_its_inputs() {
+fn a_template_is_rendered_again_whenever_an_input_changes() {
     let machine = shop();
     let cluster = &machine.cluster;
     let task = machine.task("web");
@@ -199,7 +199,7 @@ fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field()
 
 #[test]
 #[ignore = "needs root"]
-fn fields_are_files_that_change_together_and_go_with_their_grants() {
+fn field_files_change_atomically_and_are_removed_with_their_grants() {
     let machine = shop();
     let cluster = &machine.cluster;
     machine.service("api", &["source=db,field=user", "source=db,field=password,target=pw"]);
@@ -263,7 +263,7 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_template_outlives_new_keys_and_a_restore() {
+fn a_template_survives_key_rotation_and_a_restore() {
     let mut machine = shop();
     let folder = machine.node.ground().folder().display().to_string();
     let phrase = format!("{folder}/phrase");
@@ -431,7 +431,7 @@ fn a_dry_run_reports_what_the_real_command_would() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_field_gets_the_checks_of_a_whole_value() {
+fn a_field_is_validated_like_a_whole_value() {
     let machine = Machine::start();
     machine.secret("db", r#"{"pw": "a\n", "none": ""}"#);
     for (words, input, code, said) in [

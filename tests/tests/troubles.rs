@@ -53,7 +53,7 @@ fn comes_to_health(manager: &Cluster, wanted: &str) {
 /// A manager that is off costs one line, and one more when it is back. Both are for people.
 #[test]
 #[ignore = "needs root"]
-fn a_manager_that_is_off_is_named_with_the_reason() {
+fn an_offline_manager_is_reported_with_the_reason() {
     let mut managers = three_managers();
     let [leader, follower, off] = managers.as_mut_slice() else { panic!("three") };
     let address = off.address().to_string();
@@ -86,7 +86,7 @@ fn a_manager_that_is_off_is_named_with_the_reason() {
 
 #[test]
 #[ignore = "needs root"]
-fn clocks_that_differ_are_named() {
+fn clock_skew_is_reported() {
     let mut managers = three_managers();
     let [leader, _, wrong] = managers.as_mut_slice() else { panic!("three") };
     wrong.stop(Signal::TERM);
@@ -102,7 +102,7 @@ fn clocks_that_differ_are_named() {
 /// A slow disk looks like a bad network, so its manager reports it.
 #[test]
 #[ignore = "needs root"]
-fn a_slow_disk_is_named() {
+fn a_slow_disk_is_reported() {
     let shim = Shim::build();
     let ground = Arc::new(Ground::new());
     let disk = WatchedFolder::new(&shim, &ground, &ground.folder().join("m"));

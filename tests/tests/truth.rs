@@ -281,12 +281,12 @@ fn run_seeds(first: u64) {
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_is_said_only_when_it_is_true_for_even_seeds() {
+fn no_holder_is_missed_for_even_seeds() {
     run_seeds(0);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_is_said_only_when_it_is_true_for_odd_seeds() {
+fn no_holder_is_missed_for_odd_seeds() {
     run_seeds(1);
 }

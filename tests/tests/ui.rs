@@ -52,7 +52,7 @@ impl Ui {
 
 #[test]
 #[ignore = "needs root"]
-fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
+fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_stop() {
     let mut machine = Machine::start();
     let tasks = [machine.web("hunter2"), machine.task("web")];
     let read = |task: usize| tasks[task].text(machine.at("pw")).unwrap();
@@ -93,7 +93,7 @@ fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_search_finds_only_the_scope_and_texts_stay_text() {
+fn search_respects_the_scope_and_html_is_escaped() {
     const LABEL: &str = "note=<script>window.hit=1</script><img src=x onerror=hit=1>";
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -159,7 +159,7 @@ fn a_search_finds_only_the_scope_and_texts_stay_text() {
 
 #[test]
 #[ignore = "needs root"]
-fn only_the_token_at_the_printed_host_gets_data_and_a_formula_stays_text() {
+fn data_requires_the_token_and_host_and_formulas_are_escaped() {
     let machine = Machine::start();
     let task = machine.web("one");
     let program = task.scratch().join("=cmd");
@@ -305,7 +305,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
 
 #[test]
 #[ignore = "needs root"]
-fn dev_serves_the_page_of_its_own_cluster() {
+fn dev_serves_the_web_ui_for_its_cluster() {
     let ground = Ground::new();
     let mut command = plain_command();
     command.args(["dev", "--ui"]);

@@ -159,7 +159,7 @@ fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: 
 
 #[test]
 #[ignore = "needs root"]
-fn three_managers_with_tpms_come_back_without_a_person() {
+fn three_managers_auto_unlock_with_tpms() {
     let ground = Arc::new(Ground::new());
     let mut managers = three(&ground, &tpm_program(&ground));
     let folders = Vec::from_iter(managers.iter().map(|it| it.data().to_owned()));
@@ -176,7 +176,7 @@ fn three_managers_with_tpms_come_back_without_a_person() {
 
 #[test]
 #[ignore = "needs root"]
-fn three_managers_with_tang_come_back_without_a_person() {
+fn three_managers_auto_unlock_with_tang() {
     let ground = Arc::new(Ground::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
@@ -218,7 +218,7 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
+fn a_manager_waits_for_an_unresponsive_or_late_server() {
     let ground = Arc::new(Ground::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
@@ -281,7 +281,7 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
+fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
     let ground = Arc::new(Ground::new());
     let program = write_program(&ground, "exec rev");
     let (mut cluster, key) = alone(&ground, &program);
@@ -308,7 +308,7 @@ fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_store_gets_no_key_that_its_program_does_not_give_back() {
+fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
     let ground = Arc::new(Ground::new());
     let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));
     for (wrap, why) in
@@ -332,7 +332,7 @@ fn a_store_gets_no_key_that_its_program_does_not_give_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_lost_wrapped_key_is_written_again_and_a_manager_without_a_program_is_noted() {
+fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
     let ground = Arc::new(Ground::new());
     let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));
     fs::remove_file(cluster.data().join("wrapped-key-1")).unwrap();
@@ -352,7 +352,7 @@ fn a_lost_wrapped_key_is_written_again_and_a_manager_without_a_program_is_noted(
 
 #[test]
 #[ignore = "needs root"]
-fn a_restore_keeps_autolock_or_says_that_it_is_off() {
+fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     let ground = Arc::new(Ground::new());
     let program = write_program(&ground, "exec rev");
     let (mut cluster, _) = alone(&ground, &program);

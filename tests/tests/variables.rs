@@ -126,7 +126,7 @@ fn a_container_is_outdated_until_it_restarts_and_the_engine_has_no_value() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_compose_file_says_all_that_a_grant_can_and_mistakes_change_nothing() {
+fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
     in_task_directories(|| {
         let shop = Shop::on(Cluster::start());
         shop.write("db.json", r#"{"user": "shop", "password": "a b"}"#);
@@ -186,7 +186,7 @@ fn a_compose_file_says_all_that_a_grant_can_and_mistakes_change_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_project_gives_up_its_files_and_leaving_keyhole_is_noticed() {
+fn a_project_can_drop_its_secret_files_and_leaving_keyhole_is_detected() {
     in_task_directories(|| {
         let shop = Shop::on(Cluster::start());
         let file = shop.folder.join("compose.yaml").display().to_string();
@@ -221,7 +221,7 @@ fn a_project_gives_up_its_files_and_leaving_keyhole_is_noticed() {
 
 #[test]
 #[ignore = "needs root"]
-fn docker_run_takes_podmans_option_and_leaves_no_service() {
+fn docker_run_accepts_podmans_option_and_leaves_no_service() {
     in_task_directories(|| {
         let shop = Shop::on(Cluster::start());
         shop.machine.secret("pw", "one\n");

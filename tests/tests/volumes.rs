@@ -81,7 +81,7 @@ fn mounts(process: &str, folder: &Path) -> Vec<(PathBuf, u32)> {
 
 #[test]
 #[ignore = "needs root"]
-fn after_restarts_of_the_node_no_dead_mount_is_left() {
+fn node_restarts_leave_no_dead_mount() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();
         let containers: Vec<_> = ["one", "two", "three"].map(|id| volumes.container(id)).into();
@@ -122,7 +122,7 @@ fn after_restarts_of_the_node_no_dead_mount_is_left() {
 /// Clause S71.
 #[test]
 #[ignore = "needs root"]
-fn watchers_hear_that_the_node_was_stopped_and_started() {
+fn watchers_are_notified_of_a_node_restart() {
     in_task_directories(|| {
         let mut machine = Machine::start();
         let task = machine.web("hunter2");
@@ -202,7 +202,7 @@ fn inodes(machine: &mut Machine) -> usize {
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_forgets_the_files_of_ended_tasks() {
+fn the_kernel_forgets_the_files_of_exited_tasks() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();
         drop(volumes.machine.task("web"));

@@ -45,7 +45,7 @@ fn rotate(cluster: &Cluster, name: &str, bytes: &[u8]) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn a_hundred_readers_notice_no_death_of_the_worker() {
+fn a_hundred_readers_notice_no_worker_crash() {
     let kills = if is_soak() { 500 } else { 20 };
     let mut cluster = Cluster::start();
     let node = cluster.node();
@@ -109,7 +109,7 @@ fn a_hundred_readers_notice_no_death_of_the_worker() {
 /// manager answers, and nothing can be written to the data folder.
 #[test]
 #[ignore = "needs root"]
-fn a_worker_that_dies_long_after_the_certificate_ended_is_replaced_and_tasks_read_on() {
+fn a_worker_is_replaced_long_after_certificate_expiry_and_tasks_keep_reading() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
     let mut cluster = Cluster::start_on(ground);
