@@ -1,20 +1,20 @@
-//! The commands of scripts that run again and again: `secret apply`, and the usual rotation, which
-//! ends with `secret rm`.
+//! Commands for scripts that run repeatedly: `secret apply`, and the usual rotation, which finishes
+//! with `secret rm`.
 
 use std::path::PathBuf;
 
 use keyhole_tests::{Cluster, Machine};
 use serde_json::Value;
 
-/// The lines about equal values in the audit of a manager.
+/// The audit events that record an unchanged value.
 fn confirmed(of: &Cluster) -> Vec<Value> {
     let text = std::fs::read_to_string(of.data().join("audit/audit-000001.jsonl")).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     lines.filter_map(|line| line.get("same_values").cloned()).collect()
 }
 
-/// Any manager compares the value. The one that was asked records an equal value, and its audit is
-/// still whole.
+/// Any manager can compare the value. The manager that received the request records the match, and
+/// its audit log stays intact.
 #[test]
 #[ignore = "needs root"]
 fn any_manager_applies_a_value_and_records_a_match() {
@@ -89,7 +89,7 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
     assert_eq!(before.ino, task.stat(machine.at("db")).unwrap().ino);
 }
 
-/// G18: the second value is too much for the quota, or its name is outside the scope.
+/// G18: the second value exceeds the quota, or its name is outside the scope.
 #[test]
 #[ignore = "needs root"]
 fn a_rejected_apply_changes_nothing() {

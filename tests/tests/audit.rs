@@ -1,6 +1,6 @@
-//! The audit of managers (GUARANTEES G10, G11 and G21). Each line has a hash that depends on the
-//! previous line. The cluster keeps some of these hashes as checkpoints. With the hashes and the
-//! checkpoints, `audit verify` finds changes to the files, and names the changed place.
+//! The managers' audit log (GUARANTEES G10, G11 and G21). Its lines form a hash chain, and the
+//! cluster keeps some hashes as checkpoints. `audit verify` uses both to detect and locate
+//! tampering.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -40,7 +40,7 @@ fn last_line(data: &Path) -> u64 {
     lines(data).last().and_then(|line| line["seq"].as_u64()).unwrap_or(0)
 }
 
-/// Waits until the cluster has a checkpoint that covers all present lines of a manager.
+/// Waits until the cluster has a checkpoint that covers all current lines of a manager.
 fn wait_noted(of: &Cluster) {
     let last = last_line(of.data());
     let id = of.ok(["manager", "ls", "--format", "{{.Address}} {{.Member}}"]);
@@ -89,9 +89,8 @@ fn edit(file: &Path, change: impl FnOnce(&mut Vec<String>)) {
     fs::write(file, lines.join("\n") + "\n").unwrap();
 }
 
-/// G11: an operator asks one manager for a change, and all managers write a line about the change.
-/// The line has the pid of the operator's process. A pid says nothing without its machine, so the
-/// line also has to name the asked manager.
+/// G11: every manager logs a change, with the pid of the operator's process. A pid is meaningless
+/// without its machine, so the event also identifies the manager that received the request.
 #[test]
 #[ignore = "needs root"]
 fn change_events_record_the_manager_that_received_the_request() {
@@ -235,7 +234,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     tamper(&others, &["it was changed"], true);
 
     // Cut off a line while the manager is down. At its next start, the manager writes a line about
-    // the missing lines. So the gap stays visible for ever.
+    // the missing lines. So the gap stays visible forever.
     let victim = &mut managers[2];
     victim.stop(Signal::TERM);
     let data = victim.data().to_owned();
@@ -253,7 +252,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     assert!(managers[2].manager().log().contains("lines of the audit are missing"));
 }
 
-/// G11 after crashes: whenever a manager is killed, its audit is complete afterwards.
+/// G11 after crashes: whenever a manager is killed, its audit log is complete afterwards.
 #[test]
 #[ignore = "needs root"]
 fn the_audit_log_is_intact_after_a_kill_during_writes() {
@@ -301,8 +300,8 @@ fn writes(cluster: &Cluster, round: usize, writer: usize) -> Child {
     shell.spawn().unwrap()
 }
 
-/// G10: if the disk of the audit is full, changes still work. The audit's lines are written when
-/// there is space again.
+/// G10: if the disk of the audit log is full, changes still work. The audit log's lines are written
+/// when there is space again.
 #[test]
 #[ignore = "needs root"]
 fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
@@ -335,11 +334,11 @@ fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
     assert!(!said.contains("note: "), "no piece of a line is left: {said}");
 }
 
-/// A disk for the audit, which a test can freeze. Then each write to it hangs until the end of the
-/// freeze, and cannot even be killed.
+/// A disk for the audit log, which a test can freeze. Then each write to it hangs until the end of
+/// the freeze, and cannot even be killed.
 struct HangingDisk {
     at: PathBuf,
-    /// Ends the freeze after a while, even if this test is killed.
+    /// Thaws the disk after a while, even if this test is killed.
     guard: Mutex<Option<Child>>,
 }
 
@@ -350,7 +349,7 @@ impl HangingDisk {
         fs::create_dir_all(&at).unwrap();
         fs::File::create(&image).unwrap().set_len(16 << 20).unwrap();
         run_ok(Command::new("mkfs.ext4").arg("-q").arg(&image));
-        // The ground unmounts it at the end.
+        // The disk is unmounted with the test's directory.
         run_ok(Command::new("mount").args(["-o", "loop"]).args([&image, &at]));
         Self { at, guard: Mutex::new(None) }
     }
@@ -386,14 +385,15 @@ fn run_ok(command: &mut Command) {
     assert!(ran.status.success(), "{command:?}: {ran:?}");
 }
 
-/// G10: a disk that hangs stops only the audit. Its lines are written when the disk answers again.
+/// G10: a disk that hangs stops only the audit log. Its lines are written when the disk answers
+/// again.
 #[test]
 #[ignore = "needs root"]
 fn a_hung_disk_blocks_no_request_and_loses_no_event() {
     let ground = Arc::new(Ground::new());
     let mounted = HangingDisk::mount(&ground, "m/audit");
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
-    // Rust drops this first. So the disk answers again before the manager has to end.
+    // Dropped first, so that the disk thaws before the manager has to exit.
     let disk = mounted;
     cluster.ok_with(["secret", "create", "before", "-"], b"v");
     let before = last_line(cluster.data());
@@ -440,8 +440,8 @@ fn a_hung_disk_blocks_no_request_and_loses_no_event() {
     is_whole(&cluster, cluster.data());
 }
 
-/// A manager that starts needs the last line of its audit, so it waits for the disk. Here, a pipe that
-/// nobody writes to stands for a file on a disk that hangs.
+/// A manager that starts needs the last line of its audit log, so it waits for the disk. Here, a
+/// pipe that nobody writes to stands for a file on a disk that hangs.
 #[test]
 #[ignore = "needs root"]
 fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
@@ -509,7 +509,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
     assert!(ran.code == 0 && ran.stdout.starts_with("note: "), "{ran:?}");
 }
 
-/// G10: if audit and store are on the same disk, the audit leaves some space to the store.
+/// G10: if audit log and store are on the same disk, the audit log leaves some space to the store.
 #[test]
 #[ignore = "needs root"]
 fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
@@ -520,7 +520,7 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
     let before = last_line(cluster.data());
     // Another program fills the disk, up to the last 4 MiB. That is half of the space that the
-    // audit leaves to the store.
+    // audit log leaves to the store.
     let filler = disk.at().join("filler");
     let file = fs::File::create(&filler).unwrap();
     let free = rustix::fs::statvfs(disk.at()).unwrap();
@@ -538,8 +538,8 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
     is_whole(&cluster, cluster.data());
 }
 
-/// G10: a manager may have to stop before it could write all lines of its audit. Its log and its
-/// exit code then say so.
+/// G10: a manager may have to stop before it could write all lines of its audit log. Its log and
+/// its exit code then say so.
 #[test]
 #[ignore = "needs root"]
 fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
@@ -551,7 +551,7 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
     let mut file = fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
     drop(file);
-    // The first lines may still fit into the last page that the audit's file already has on the
+    // The first lines may still fit into the last page that the audit log's file already has on the
     // disk. So make changes until a line has to wait.
     let mut made = 0;
     while !cluster.manager().log().contains("its lines wait in memory") {
@@ -578,7 +578,7 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
 }
 
 /// If a manager fails after it has joined, an operator has to remove it and join it again. So a new
-/// manager checks that it can write its audit before it asks to join. If the check fails, the
+/// manager checks that it can write its audit log before it asks to join. If the check fails, the
 /// manager can simply be started again.
 #[test]
 #[ignore = "needs root"]
@@ -603,8 +603,8 @@ fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     assert!(refused.log().contains("cannot keep the audit in"), "{}", refused.log());
     assert_eq!(cluster.ok(["manager", "ls", "-q"]).lines().count(), 1);
     disk.resize(1);
-    // This start fails after the check of the audit, because there is no token file. It must not
-    // leave anything that prevents the next start.
+    // This start fails after the check of the audit log, because there is no token file. It must
+    // not leave anything that prevents the next start.
     let none = ground.folder().join("none");
     let mut refused = run(&none);
     assert_eq!(refused.wait().code(), Some(1));

@@ -1,4 +1,4 @@
-//! The questions that the managers answer from their audits (GUARANTEES G33).
+//! Audit queries (GUARANTEES G33).
 
 use std::fs;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ fn is_incomplete(cluster: &Cluster, words: &str, why: &str) -> Ran {
     })
 }
 
-/// Returns what runs a command as a new operator.
+/// Creates an operator, and returns a function that runs commands as that operator.
 fn operator(cluster: &Cluster, name: &str, options: &str) -> impl Fn(&str) -> Ran + use<> {
     let folder = cluster.ground().folder().join(name);
     let file = folder.with_extension("toml").display().to_string();
@@ -396,7 +396,7 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     task.text(machine.at("pw")).unwrap();
     answers(&machine.cluster, "audit reads", "{{.Secret}}", &["pw"]);
     machine.cluster.stop(Signal::TERM);
-    // Without its line, the read is as good as old.
+    // Without its event, the read looks as if it predated the period.
     let file = machine.cluster.data().join("audit/audit-000001.jsonl");
     fs::write(
         &file,

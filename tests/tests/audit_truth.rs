@@ -1,5 +1,5 @@
-//! G23 and G33 for the audit. Operators with random roles and scopes run random commands, and real tasks read all
-//! their files after each one. Then viewers with random scopes ask every question.
+//! G23 and G33 for the audit log. Operators with random roles and scopes run random commands, and
+//! real tasks read all their files after each one. Then viewers with random scopes run every query.
 //!
 //! Each value has a serial number, so the bytes of a file tell which versions have reached a task. `KEYHOLE_SEED`
 //! repeats one run, and `KEYHOLE_SOAK` makes it 200 seeds.
@@ -78,7 +78,7 @@ struct Run {
     ticks: u64,
     values: BTreeMap<u64, Value>,
     deliveries: BTreeSet<Delivery>,
-    /// What has happened, for the message of a failure.
+    /// What has happened, for failure messages.
     story: Vec<String>,
 }
 
@@ -331,8 +331,8 @@ impl Run {
         self.read_all();
     }
 
-    /// A node gets changes in their order, and reports reads in their order. So a new version of `tick` shows that
-    /// it has all changes, and the line about its read that the audit has all reads.
+    /// A node receives changes and reports reads in order. A new version of `tick` therefore shows
+    /// that the node has all changes, and the event for its read shows that all reads are logged.
     fn read_all(&mut self) {
         self.ticks += 1;
         self.cluster.ok_with(["secret", "rotate", "--wait", "tick", "-"], b"tick");

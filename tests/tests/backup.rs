@@ -30,7 +30,7 @@ fn passphrase(cluster: &Cluster) -> PathBuf {
     file
 }
 
-/// Makes a new age identity. Returns its file, its recipient and the identity itself.
+/// Creates a new age identity. Returns its file, its recipient and the identity itself.
 fn identity(cluster: &Cluster, name: &str) -> (PathBuf, String, age::pq::Identity) {
     let identity = age::pq::Identity::generate();
     let file = cluster.ground().folder().join(name);
@@ -88,7 +88,7 @@ fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("first"), "its tasks read on");
 }
 
-/// G30: the restored cluster gives the number 2 to other bytes than the program has read.
+/// G30: the restored cluster reuses version number 2 for a value that the program has not read.
 #[test]
 #[ignore = "needs root"]
 fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version() {
@@ -132,7 +132,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// G22: all managers are lost with their disks. The cluster is restored from a backup to a new
-/// folder, at the same address. The running tasks read all the time, the node comes back by itself,
+/// folder, at the same address. The running tasks read continuously, the node comes back by itself,
 /// and a rotation reaches it.
 #[test]
 #[ignore = "needs root"]
@@ -222,7 +222,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     assert_eq!(restored.ok(["manager", "ls", "--format", "{{.Member}}"]), "4\n");
     let refused = block_on(Member::join(restored.address(), &old_worker, "late"));
     assert!(refused.unwrap_err().to_string().contains("root is not the token's"));
-    // A node that was off during the restore still has a certificate of the previous CA. The
+    // A node that was offline during the restore still has a certificate of the previous CA. The
     // cluster trusts this certificate until the operator runs `keyhole cluster update
     // --forget-former-ca`.
     let manager = block_on(Operator::connect(restored.socket())).expect("it serves");
@@ -380,8 +380,8 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
         ["cluster", "restore", "--from", text(&file), "--identity-file", text(&ours), "--data-dir"];
     let refused = cluster.refused(restored.iter().chain(&[text(cluster.data())]));
     assert!(refused.contains("is not empty"), "{refused}");
-    // This is also true for a folder that has only an old audit. The restore must not continue that
-    // audit.
+    // This is also true for a folder that has only an old audit log. The restore must not continue
+    // that audit log.
     let kept = cluster.ground().folder().join("kept");
     fs::create_dir_all(kept.join("audit")).unwrap();
     let lines = "audit/audit-000001.jsonl";
@@ -398,8 +398,8 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     assert!(!folder.exists(), "nothing is left");
 }
 
-/// G22: `--check` opens a backup as a restore does, but writes nothing. It names the secrets that are
-/// newer in the running cluster.
+/// G22: `--check` opens a backup as a restore does, but writes nothing. It lists the secrets that
+/// are newer in the running cluster.
 #[test]
 #[ignore = "needs root"]
 fn a_backup_can_be_checked_while_its_cluster_runs() {
@@ -441,7 +441,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     assert!(ran.stderr.contains("not compared with the running cluster"), "{}", ran.stderr);
 }
 
-/// If a restored manager started beside its cluster, nodes would go from one to the other.
+/// If a restored manager started while the original cluster runs, nodes would flap between the two.
 #[test]
 #[ignore = "needs root"]
 fn a_restored_manager_refuses_to_start_while_the_original_cluster_runs() {
@@ -498,7 +498,7 @@ fn only_a_stored_backup_counts_as_the_last_backup() {
     assert_eq!(audit(cluster.data()).matches(done).count(), 2);
 }
 
-/// G22: a restore detects every changed bit and every missing end of a backup. The error has one
+/// G22: a restore detects every changed bit and every truncation of a backup. The error has one
 /// line, and the restore leaves no folder.
 #[test]
 #[ignore = "needs root"]
@@ -570,8 +570,8 @@ fn a_backup_waits_for_its_reader() {
     cluster.ok(from.iter().chain(&["--data-dir", text(&data)]));
 }
 
-/// The audit may be on a disk of its own that is full or read-only. In that case the restore must
-/// not create a store, because the audit would have no line about the restore.
+/// The audit log may be on a disk of its own that is full or read-only. In that case the restore
+/// must not create a store, because the audit log would have no line about the restore.
 #[test]
 #[ignore = "needs root"]
 fn a_restore_that_cannot_be_audited_creates_nothing() {

@@ -142,7 +142,7 @@ fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     cluster.ok(["cluster", "shred", "--wait"]);
     cluster.restart(Signal::TERM);
     let process = cluster.manager().pid();
-    // Writing 5 to this file resets the peak memory to the present memory.
+    // Writing 5 to this file resets the peak memory to the current memory.
     fs::write(format!("/proc/{process}/clear_refs"), "5").expect("root may");
     let before = memory(process, "VmRSS:");
     let ground = cluster.ground();

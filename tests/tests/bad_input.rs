@@ -1,5 +1,6 @@
-//! Strangers and faulty programs send invalid input to every port and socket (GUARANTEES G15 and
-//! G16). Clocks jump, and disks fail. The caller gets a clear error, and the daemons keep running.
+//! Unauthenticated callers and faulty programs send invalid input to every port and socket
+//! (GUARANTEES G15 and G16). Clocks jump, and disks fail. The caller gets a clear error, and the
+//! daemons keep running.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -58,7 +59,7 @@ impl Door {
     }
 }
 
-/// A machine with one task. Its daemons must not end or restart, whatever a test sends to them.
+/// A machine with one task. Its daemons must not exit or restart, whatever a test sends to them.
 struct Scene {
     machine: Machine,
     task: Probe,

@@ -1,5 +1,5 @@
-//! A rotation to a value that cannot work is no success: programs that end of it, and a certificate with
-//! another key.
+//! A rotation to an unusable value must not report success. Examples are a value that crashes its
+//! program, and a certificate that does not match its key.
 
 use keyhole_tests::{Cluster, Machine, Ran, keyhole_binary, wait};
 use rcgen::{CertificateParams, KeyPair};

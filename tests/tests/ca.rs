@@ -1,5 +1,5 @@
-//! The root CA is replaced while everything runs (GUARANTEES G26, docs/KEYS.md). Tasks read all the
-//! time, and in the end nobody trusts the previous CA.
+//! The root CA is replaced while everything runs (GUARANTEES G26, docs/KEYS.md). Tasks read
+//! continuously, and in the end nobody trusts the previous CA.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -52,7 +52,7 @@ fn prepared(managers: Vec<Cluster>) -> Vec<Cluster> {
     managers
 }
 
-/// G26: tasks can read all the time while the root CA is replaced. In the end, all managers and
+/// G26: tasks can read continuously while the root CA is replaced. In the end, all managers and
 /// nodes trust only the new CA, and old join tokens are refused.
 #[test]
 #[ignore = "needs root"]
@@ -101,7 +101,7 @@ fn while_they_read<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: imp
             })
         };
         let readers: Vec<_> = tasks.map(read).collect();
-        // Stop the readers also if `work` panics. Otherwise the scope would wait for them for ever.
+        // Stop the readers even if `work` panics. Otherwise the scope would wait for them forever.
         let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         stop.store(true, Ordering::Relaxed);
         worked.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -109,7 +109,7 @@ fn while_they_read<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: imp
     });
 }
 
-/// Makes a root CA with openssl, as an organisation may do. Returns the files of its certificate
+/// Creates a root CA with openssl, as an organisation may do. Returns the files of its certificate
 /// and its key.
 fn own_root(by: &Cluster, key: &str) -> [String; 2] {
     let files = ["ca.pem", "ca.key"].map(|name| by.ground().folder().join(name));
@@ -220,9 +220,9 @@ fn the_leader_rotates_a_root_ca_that_expires_soon() {
     managers[2].ok_with(["secret", "rotate", "--wait", "pw", "-"], b"w");
 }
 
-/// G26: while a node or manager is off, the cluster still trusts the previous CA. `cluster status`
-/// counts the certificates of that CA. When the node or manager is started again, it gets a new
-/// certificate by itself.
+/// G26: while a node or manager is offline, the cluster still trusts the previous CA. `cluster
+/// status` counts the certificates of that CA. When the node or manager is started again, it gets a
+/// new certificate by itself.
 #[test]
 #[ignore = "needs root"]
 fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
@@ -249,8 +249,8 @@ fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
     assert_eq!(here.text(off.path("pw")).as_deref(), Ok("v"));
 }
 
-/// G16: if the clock is wrong for a moment, the cluster neither ends the trust in the previous root CA
-/// nor replaces the current one. Otherwise, machines that were off could not come back.
+/// G16: if the clock is wrong for a moment, the cluster neither stops trusting the previous root CA
+/// nor replaces the current one. Otherwise, machines that were offline could not come back.
 #[test]
 #[ignore = "needs root"]
 fn a_brief_clock_jump_locks_nobody_out() {
@@ -316,8 +316,8 @@ fn a_node_reconnects_after_missing_six_ca_rotations() {
     assert_eq!(succession(&manager).split_once(' ').unwrap().0, "7");
 }
 
-/// While the node is cut off, it is removed and the root CA is replaced. So no manager accepts the
-/// node's certificate any more. But the node has to trust the manager that tells it about the
+/// While the node is partitioned, it is removed and the root CA is replaced. So no manager accepts
+/// the node's certificate any more. But the node has to trust the manager that tells it about the
 /// removal. The node does so, because the old CA has signed the new CA.
 #[test]
 #[ignore = "needs root"]
@@ -348,7 +348,7 @@ fn a_node_removed_while_partitioned_serves_nothing_after_reconnecting() {
     assert!(trouble.contains("the root CA that signed it was replaced"), "{trouble}");
 }
 
-/// G26: an open connection ends when the CA of its certificate is no longer trusted. A new
+/// G26: an open connection is closed when the CA of its certificate is no longer trusted. A new
 /// connection with that certificate is refused.
 #[test]
 #[ignore = "needs root"]

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::readers::job;
 use crate::systemd::{DOCKER, start_engine};
 
-/// It reads at each signal, and ends a moment after a bad value.
+/// Reads on each signal, and exits shortly after reading a bad value.
 const JOB: &str = "trap 'read x <pw; [ $x != bad ] || { sleep 2.5; exit 3; }' HUP; read x <pw; echo ready; while :; do sleep 0.05; done";
 
 fn machine() -> Machine {
@@ -204,7 +204,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
         command.wait_for_word("trial");
         command
     };
-    // The first leaves the trial before the time is over, the second during its check.
+    // The first stops being the canary before the time is over, the second during its check.
     begin(&managers[0], "true").kill();
     versions_become(&managers[0], "12");
     assert_eq!(begin(&managers[0], "kill -9 $PPID").wait().code(), None);
@@ -233,7 +233,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     );
 }
 
-/// It reads only at its start, and ends of a bad value.
+/// Reads only at startup, and exits on a bad value.
 const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/t/log; [ "$it" != bad ] || exit 3; sleep 999 & wait"#;
 
 #[test]

@@ -103,7 +103,7 @@ fn invalid_values_are_rejected() {
 }
 
 /// Somebody may type a value, a passphrase or a key where Keyhole expects a file. The error often
-/// ends in the log of a CI system, so it must not have this text.
+/// ends up in the log of a CI system, so it must not contain this text.
 #[test]
 #[ignore = "needs root"]
 fn errors_never_echo_a_secret_passed_as_an_argument() {

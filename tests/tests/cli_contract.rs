@@ -1,7 +1,6 @@
 //! People and scripts rely on this behaviour of the CLI. Examples are names, labels, rollback and
 //! errors as JSON. Options come from the command line, the environment or a file. A rotation of
-//! several secrets is done completely or not at all. The tests run the real binary against a real
-//! manager.
+//! several secrets is atomic. The tests run the real binary against a real manager.
 
 use std::process::Command;
 
@@ -21,7 +20,7 @@ fn objects_resolve_by_id_then_name_then_id_prefix() {
     for text in [&id, "one", &id[..1], &id[..24]] {
         assert_eq!(meant(text), "one\n", "{text}");
     }
-    // A name wins over the beginning of an id. A whole id wins over a name.
+    // A name takes precedence over an id prefix, and a full id over a name.
     cluster.ok_with(["secret", "create", &id[..2], "-"], b"v");
     assert_eq!(meant(&id[..2]), format!("{}\n", &id[..2]));
     cluster.ok_with(["secret", "create", &id, "-"], b"v");

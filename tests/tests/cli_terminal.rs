@@ -33,7 +33,7 @@ fn terminal(shell: &str, environment: &[(&str, &str)]) -> Command {
     command
 }
 
-/// Runs a shell command at a terminal, waits for the question, and types the answer. Returns
+/// Runs a shell command at a terminal, waits for the prompt, and types the answer. Returns
 /// everything that the terminal showed.
 fn answered(shell: &str, environment: &[(&str, &str)], question: &str, answer: &str) -> String {
     let mut command = terminal(shell, environment);
@@ -175,8 +175,8 @@ fn ctrl_c_at_a_prompt_exits_and_restores_the_terminal() {
     }
 }
 
-/// G24: the terminal never shows the typed unlock key. The test types the key as soon as the
-/// question appears.
+/// G24: the terminal never shows the typed unlock key. The test types the key as soon as the prompt
+/// appears.
 #[test]
 #[ignore = "needs root"]
 fn unlock_prompts_for_the_key_without_echo() {
@@ -379,8 +379,8 @@ fn asked(cluster: &Cluster, words: &str, answer: &str) -> (String, bool) {
     (ran.stdout, ran.code == 0)
 }
 
-/// Commands that take files from running tasks say from how many, and ask first. Enter alone means
-/// no. Scripts are never asked.
+/// Commands that revoke files from running tasks show the number of tasks, and ask for
+/// confirmation. The default is no. Scripts are never prompted.
 #[test]
 #[ignore = "needs root"]
 fn revoking_files_from_running_tasks_needs_confirmation() {
@@ -427,7 +427,7 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
     {
         let (shown, done) = asked(cluster, words, "y\n");
         assert!(done && shown.contains("Continue? [y/N] "), "{words}: {shown}");
-        // The command has taken the files already, so there is nothing to ask any more.
+        // The files are already revoked, so there is nothing to confirm.
         if !undo.is_empty() {
             let again = asked(cluster, words, "");
             assert!(again.1 && !again.0.contains("Continue"), "{words}: {again:?}");
@@ -477,7 +477,7 @@ fn force_json_and_pipes_skip_confirmation() {
     assert_eq!(cluster.ok(["service", "rm", "three"]), "three\n");
 }
 
-/// Ending the trust in the previous CA locks out every machine that has no new certificate.
+/// Forgetting the previous CA locks out every machine that has no new certificate.
 #[test]
 #[ignore = "needs root"]
 fn forgetting_a_ca_that_is_still_in_use_needs_confirmation() {

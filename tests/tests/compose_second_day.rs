@@ -1,5 +1,5 @@
-//! `keyhole docker compose` beside an operator, with files as people have them, and below cluster level 2.
-//! `docker_oracle` has what plain Docker can judge.
+//! Day-two use of `keyhole docker compose`: alongside an operator's changes, with real-world files,
+//! and below cluster level 2. `docker_oracle` covers what can be compared with plain Docker.
 
 use keyhole_tests::{Cluster, Daemon, in_task_directories, run, wait};
 use rustix::process::Signal;
@@ -193,7 +193,7 @@ fn below_level_2_a_project_works_and_reports_missing_features() {
             "{ran:?}"
         );
         shop.machine.rotate("shop_pw", "rotated");
-        // In the foreground, the command does not end before the grant has to go.
+        // In the foreground, the command is still running when the grant has to be revoked.
         describe(&shop, "secrets: [pw]");
         let up = Daemon::start(shop.machine.node.ground(), "up", shop.command("compose up"));
         reads(&shop, "cd /run/secrets; echo *; cat pw", "pw\nrotated");

@@ -172,7 +172,7 @@ const PROGRAMS: [&str; 11] = [
     "--tmpfs=/run:mode=1777",
 ];
 
-/// Makes a key and a certificate with this name, and returns their files.
+/// Creates a key and a certificate with this name, and returns their files.
 fn certificate(machine: &Machine, name: &str) -> [String; 2] {
     let folder = machine.node.ground().folder();
     let [crt, key] =
@@ -207,7 +207,7 @@ fn application(machine: &Machine, docker: &Docker, name: &str, user: &str, scrip
     docker.ok(options.iter().chain(&PROGRAMS).chain(&["bb", "sh", "-c", script]));
 }
 
-/// Rotates certificate and key together. The node tells the application.
+/// Rotates certificate and key together. The node notifies the application.
 fn rotate_certificate(machine: &Machine, name: &str, to: &str, wait: &str) {
     let [crt, key] = certificate(machine, to);
     let crt = format!("{name}_crt={crt}");
@@ -248,7 +248,8 @@ fn postgresql(machine: &Machine, docker: &Docker) {
     docker.ok(["rm", "-f", "db"]);
 }
 
-/// A certificate is rotated three times while a client asks all the time, and no request fails.
+/// A certificate is rotated three times while a client sends requests continuously, and no request
+/// fails.
 fn nginx(machine: &Machine, docker: &Docker) {
     let text = "daemon off; pid /run/nginx.pid; error_log stderr; events {} http { access_log off;
         client_body_temp_path /tmp/b; proxy_temp_path /tmp/p; fastcgi_temp_path /tmp/f; uwsgi_temp_path /tmp/u;
@@ -336,7 +337,7 @@ fn another_program_disturbs_no_reader(machine: &Machine, docker: &Docker) {
     docker.ok(["rm", "reader"]);
 }
 
-/// The new service may belong to another team. A restart of the container takes it.
+/// The new service may belong to another team. The container switches to it when restarted.
 fn another_service_with_the_same_name(machine: &Machine, docker: &Docker) {
     machine.cluster.ok(["service", "rm", "web"]);
     machine.service("web", &["source=other,target=pw"]);
@@ -374,7 +375,7 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
         machine.until("the files to be back", || {
             read(docker) == "rotated" && read_bound() == "rotated"
         });
-        // On a machine that does nothing else, it takes less than two seconds.
+        // On an idle machine, it takes less than two seconds.
         wait::assert_time_in_soak(
             "the return of the files",
             start.elapsed(),

@@ -1,5 +1,5 @@
-//! Somebody has copied a data folder, for example with a cloned VM. The copy takes nothing from a node, and
-//! never votes for a manager.
+//! A data directory was copied, for example with a cloned VM. A node's copy does not disturb the
+//! original, and a manager's copy never votes.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use keyhole_tests::{Cluster, Ground, NodeOptions, wait};
 use rustix::process::Signal;
 
-/// The life of a certificate in this test.
+/// The lifetime of a certificate in this test.
 const LIFE: Duration = Duration::from_secs(10);
 
 /// The node changes its manager and renews its certificate twice, while the copy tries to connect to

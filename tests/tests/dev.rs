@@ -1,5 +1,5 @@
 //! `keyhole dev` (GUARANTEES G14): a command finds its secrets, and nothing is left behind, however
-//! `keyhole dev` ends.
+//! `keyhole dev` exits.
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;

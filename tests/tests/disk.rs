@@ -1,15 +1,14 @@
-//! A manager on a failing disk (GUARANTEES G7 and G8). A fixed script makes changes again and
-//! again. In each run, a different file operation of the manager fails. In other runs, the power
-//! fails after an operation. At the next start, every acknowledged change is there, and no change
-//! is there by half. If a file is damaged, the manager may refuse to start, but has to name the
-//! file.
+//! A manager on a failing disk (GUARANTEES G7 and G8). A fixed script makes changes repeatedly. In
+//! each run, a different file operation of the manager fails. In other runs, the power fails after
+//! an operation. At the next start, every acknowledged change is there, and no change is partly
+//! applied. If a file is damaged, the manager may refuse to start, but has to name the file.
 //!
 //! This tests the real program with all its files: store, mark, key file and audit.
 //! `manager/tests/store/faults.rs` tests every operation of the store, in memory.
 //!
-//! Each run takes a part of a second. So by default, the test tries a sample of the operations. With
-//! `KEYHOLE_SOAK`, it tries all of them.
-//! `KEYHOLE_FAULT` selects a single case, and each failure message shows the value for its case.
+//! Each run takes a fraction of a second. So by default, the test tries a sample of the operations.
+//! With `KEYHOLE_SOAK`, it tries all of them. `KEYHOLE_FAULT` selects a single case, and each
+//! failure message shows the value for its case.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,7 +28,8 @@ use keyhole_tests::{free_address, is_soak, wait};
 use tonic::Status;
 
 /// Every start has the option `--init`, also the starts after a fault. The option must not create a
-/// second cluster in the same folder. The small file size makes the audit use more than one file.
+/// second cluster in the same folder. The small file size makes the audit log use more than one
+/// file.
 const ARGS: [&str; 3] = ["--init", "--audit-file-size", "4KiB"];
 
 fn case(address: SocketAddr, what: &str) -> Case {
@@ -166,13 +166,13 @@ fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
             assert!(fits, "{what}: after change {} there is {found:?}", ran.acknowledged);
             vouched_for(&case);
         }
-        // Only a mark that was written by half may prevent the start.
+        // Only a partly written mark may prevent the start.
         Err(line) => {
             assert!(
                 fault.kind == FaultKind::Half && line.contains("mark-"),
                 "{what}: it does not start any more: {line}"
             );
-            // Before the first acknowledged change, the audit may not exist yet.
+            // Before the first acknowledged change, the audit log may not exist yet.
             if ran.acknowledged > 0 {
                 vouched_for(&case);
             }
@@ -180,8 +180,7 @@ fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
     }
 }
 
-/// Checks the files of the audit. They have to be complete, or to name the missing lines
-/// themselves.
+/// The audit log must be complete, or must itself record which lines are missing.
 fn vouched_for(case: &Case) {
     let folder = case.data.join("audit");
     let mut verifier = Verifier::new(None, true);

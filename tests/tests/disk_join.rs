@@ -50,7 +50,7 @@ impl Leader {
         Self { cluster, token, secrets }
     }
 
-    /// Makes a new folder for a manager, and gives this manager a valid join token.
+    /// Creates a new folder for a manager, and gives this manager a valid join token.
     fn case(&self, address: SocketAddr, what: &str) -> Case {
         self.admit();
         let to = self.cluster.address().to_string();
@@ -59,7 +59,7 @@ impl Leader {
         Case::new("disk_join", address, what, &args)
     }
 
-    /// Writes the present join token to the file. The token changes each time that a manager is
+    /// Writes the current join token to the file. The token changes each time that a manager is
     /// removed.
     fn admit(&self) {
         let token = self.cluster.ok(["cluster", "join-token", "-q", "manager"]);

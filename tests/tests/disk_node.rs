@@ -1,6 +1,6 @@
 //! A node's own files on a failing disk: its identity and its list of tasks (GUARANTEES G8). In
 //! each run, a different operation fails, or the power fails after an operation. Every acknowledged
-//! change is there afterwards, and no change is there by half.
+//! change is there afterwards, and no change is partly applied.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -39,7 +39,7 @@ fn found(data: &Path) -> Result<Found, String> {
     Ok((stored.map(|stored| stored.managers.concat()), tasks.iter().count()))
 }
 
-/// Makes the input folder of the program `node_files`, with an identity and the path of a cgroup.
+/// Creates the input folder of the program `node_files`, with an identity and the path of a cgroup.
 fn given(ground: &Ground) -> std::path::PathBuf {
     let folder = ground.folder().join("given");
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/node.identity");
@@ -99,7 +99,7 @@ fn node_files_survive_an_error_at_any_operation() {
             let found = found(&data).unwrap_or_else(|error| panic!("{fault:?}: {error}"));
             let acknowledged = ran.acknowledged.len();
             let fits = states()[acknowledged..].contains(&found);
-            // The end of a task need not be on the disk. A restarted node sees it, because the
+            // The removal of a task need not be on the disk. A restarted node sees it, because the
             // task's cgroup no longer exists.
             let ended = acknowledged == 5 && found == states()[4];
             assert!(fits || ended, "{fault:?}: {found:?} after {ran:?}");

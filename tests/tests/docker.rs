@@ -404,7 +404,8 @@ fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_
     });
 }
 
-/// Everything that is not about secrets is the engine's, also what takes over its connection.
+/// Requests that do not concern secrets go to the engine, including those that hijack the
+/// connection.
 #[test]
 #[ignore = "needs root"]
 fn other_commands_pass_through_to_docker() {
@@ -420,7 +421,7 @@ fn other_commands_pass_through_to_docker() {
         };
         let bytes: Vec<u8> = (0..=255).cycle().take(1 << 20).collect();
         let bare = ["run", "--rm", "-i", "--network", "none", "bb"];
-        // The end of the input ends `cat`, and all of its output arrives.
+        // EOF makes `cat` exit, and all of its output arrives.
         let count =
             through(&[&bare[..], &["sh", "-c", "cat | head -c 2000000 | md5sum"]].concat(), &bytes);
         let sum = run(Command::new("md5sum"), &bytes).stdout;

@@ -39,7 +39,7 @@ struct Engines {
     /// Has the folders of the projects, which both engines share.
     ground: Ground,
     choices: Choices,
-    /// What has happened, for the message of a failure.
+    /// What has happened, for failure messages.
     story: Vec<String>,
 }
 

@@ -21,7 +21,8 @@ const ELSEWHERE: [&str; 4] =
     ["cargo test ", "scripts/package ", "apt update && apt install ", "alias docker="];
 /// `scripts/test-kubernetes` types this page.
 const IN_KUBERNETES: &str = "docs/KUBERNETES.md";
-/// Commands that only look. A person types them later than this test, so they are repeated for a while.
+/// Read-only commands. A person would type them later than this test does, so they are retried for
+/// a while.
 const LOOKS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
 
 fn root() -> PathBuf {
@@ -196,7 +197,7 @@ fn anchors(page: &str) -> Vec<String> {
 
 #[test]
 fn every_link_resolves() {
-    // Errors of released programs name these places.
+    // Error messages of released programs link to these targets.
     let released = "](KEYS.md#when-a-root-ca-expires) ](KEYS.md#where-a-key-file-can-be) \
                     ](MANAGERS.md#old-disks) ](MANAGERS.md#managers-differ)";
     let link = Regex::new(r"\]\(([^):#]*)#?([^):]*)\)").unwrap();

@@ -1,4 +1,5 @@
-//! Generated files of variables: Keyhole gets the value that the format's own readers get, or it refuses or warns.
+//! On generated dotenv files, Keyhole must get the same values as other parsers, or else refuse or
+//! warn.
 
 use std::fs;
 use std::path::Path;

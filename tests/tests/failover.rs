@@ -1,13 +1,13 @@
 //! When a node's manager is killed, silent or without a quorum, the node connects to another
-//! manager. Its tasks can read their files all the time (GUARANTEES G17 and G20).
+//! manager. Its tasks can read their files continuously (GUARANTEES G17 and G20).
 
 use std::time::{Duration, Instant};
 
 use keyhole_tests::{Cluster, wait};
 use rustix::process::Signal;
 
-/// The only manager that still runs was off when the node joined and got its task. It knows neither
-/// the node nor the task, but must not make the node hide the task's files.
+/// The only manager that still runs was offline when the node joined and got its task. It knows
+/// neither the node nor the task, but must not make the node hide the task's files.
 #[test]
 #[ignore = "needs root"]
 fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
@@ -127,7 +127,7 @@ fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
     });
     assert_eq!(read(), before, "nothing goes back");
     all.sort();
-    // On a machine that does nothing else, it takes less than a second.
+    // On an idle machine, it takes less than a second.
     wait::assert_time_in_soak(
         "leaving a follower",
         all[all.len() / 2],

@@ -65,7 +65,7 @@ fn a_format_1_data_directory_opens_after_an_interrupted_rewrite() {
         let node = cluster.node();
         assert_eq!(node.task("web").text(node.path("pw")), Ok("first".to_owned()), "{folder}");
         assert_eq!(cluster.ok(["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
-        // The audit, the key file, one generation, and the notice for older programs.
+        // The audit log, the key file, one generation, and the notice for older programs.
         assert_eq!(std::fs::read_dir(cluster.data()).unwrap().count(), 6, "{folder}");
     }
 }

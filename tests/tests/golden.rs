@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 /// The releases with a set.
 const RELEASES: [&str; 4] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf"];
-/// The place of the first release in [`RELEASES`] whose stores have format 2.
+/// The index of the first release in [`RELEASES`] whose stores have format 2.
 const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
 const SETS: [&str; 5] = [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3]];

@@ -158,7 +158,7 @@ fn a_node_that_hangs_is_torn_down() {
     for pid in pids {
         wait::until("its processes to be gone", || {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // A zombie has ended too. Only its parent process can remove it.
+            // A zombie has exited too. Only its parent process can remove it.
             if stat.is_empty() || stat.contains(") Z ") { Ok(()) } else { Err(stat) }
         });
     }

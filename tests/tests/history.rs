@@ -26,7 +26,7 @@ const EACH: usize = 40;
 const ENOUGH: usize = 300;
 const READS: [Input; 2] = [Input::Read, Input::ReadGrant];
 
-/// Random choices that follow from a seed (splitmix64).
+/// A seeded random number generator (splitmix64).
 pub(super) struct Choices(pub(super) u64);
 
 impl Choices {
@@ -59,7 +59,7 @@ impl Shared {
 
 type History = Vec<(String, Operation)>;
 
-/// Keeps an error only if it is a certain answer, such as "not found". After any other error,
+/// Keeps an error only if it is a definite answer, such as "not found". After any other error,
 /// nobody knows whether the change was made, and the result is `Err(None)`.
 fn certain(answer: Result<Output, Status>) -> Result<Output, Option<Status>> {
     answer.map_err(|status| match status.code() {
@@ -226,8 +226,8 @@ impl Faults<'_> {
         kill_process(Pid::from_raw(self.managers[at].manager().pid()).unwrap(), signal).unwrap();
     }
 
-    /// Causes one fault, and ends it after a moment. Other managers still work, so that clients get
-    /// answers.
+    /// Injects one fault, and heals it after a moment. Other managers still work, so that clients
+    /// get answers.
     fn strike(&mut self) -> &'static str {
         let hosts = self.network.hosts();
         let leader = self.leader();

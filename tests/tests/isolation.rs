@@ -9,7 +9,7 @@
 //! - a process of a task of service `right`, in a cgroup below the task's cgroup
 //! - a process outside of all tasks
 //!
-//! Another process is moved between the two tasks again and again. More processes are killed in the
+//! Another process is moved between the two tasks repeatedly. More processes are killed in the
 //! middle of their work. All the time, an operator rotates eight secrets at a steady rate.
 //!
 //! [`planted`] describes two faults. If you add one of them to the product by hand, this test has
@@ -46,7 +46,7 @@ const RIGHT: [(&str, u32); 5] = [("pw", 4), ("right", 5), ("tls/key", 4), ("a", 
 const SECRETS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 /// The first of the slots in which the readers count their cycles.
 const DONE: usize = MIN_SEQUENCES + SECRETS.len();
-/// A time limit that no run reaches. If something hangs, nextest ends the test earlier.
+/// A time limit that no run reaches. If something hangs, nextest stops the test earlier.
 const LONGEST: Duration = Duration::from_secs(6 * 3600);
 
 fn view(files: &[(&str, u32)], foreign: &[&str]) -> ExpectedView {

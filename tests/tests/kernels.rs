@@ -14,7 +14,7 @@ const READERS: usize = 4;
 /// After the death of a worker, all readers have read again within this time.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Ends the readers, also if the test panics. Otherwise it would wait for them.
+/// Stops the readers, even if the test panics. Otherwise it would wait for them.
 struct StopAtEnd<'a>(&'a AtomicBool);
 
 impl Drop for StopAtEnd<'_> {
@@ -67,7 +67,7 @@ fn reads_survive_rotation_restart_reload_and_worker_crashes() {
                 read.then_some(()).ok_or_else(|| format!("before {before:?}, now {now:?}"))
             });
         };
-        // The worker that is replaced answers what it has taken, on every kernel.
+        // On every kernel, the outgoing worker answers the requests that it has dequeued.
         for _ in 0..reloads {
             all_have_read();
             machine.node.ok(["node", "reload"]);
@@ -88,8 +88,8 @@ fn reads_survive_rotation_restart_reload_and_worker_crashes() {
     let errors = errors.into_inner().unwrap();
     let kinds: BTreeSet<String> = errors.iter().map(|error| format!("{error:?}")).collect();
     println!("{kills} deaths, {} failed reads {kinds:?}, longest pause {longest:?}", errors.len());
-    // An older kernel cannot send again what a worker had taken. On a small machine, a worker takes
-    // one request at a time.
+    // An older kernel cannot resend requests that a worker had dequeued. On a small machine, a
+    // worker dequeues one request at a time.
     let lost = if kernel_is_at_least(RESEND_KERNEL) { 0 } else { kills };
     assert!(errors.len() <= lost, "{errors:?}");
 }

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 /// An engine may wait 3 s for the files. The rest is for a busy machine.
 const SOON: Duration = Duration::from_secs(20);
 
-/// A machine that knows the volume `web`. Its manager is away, and the node has just started.
+/// A machine that knows the volume `web`. Its manager is offline, and the node has just started.
 fn booted_early() -> (Machine, Docker) {
     let args = vec!["--volume-plugin".to_owned(), format!("{PLUGINS}/keyhole.sock")];
     let mut machine = Machine::start_with(NodeOptions { args, ..NodeOptions::default() });
@@ -67,7 +67,7 @@ fn a_container_waits_for_its_files_and_nobody_else_does() {
         assert!(docker.ok(["logs", "ends"]).ends_with("ended"));
         docker.ok(["rm", "-f", "dies"]);
         assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
-        // The next worker goes on with the same requests.
+        // The next worker resumes the same requests.
         machine.node.ok(["node", "reload"]);
         let worker = machine.node.worker().and_then(rustix::process::Pid::from_raw).unwrap();
         rustix::process::kill_process(worker, Signal::KILL).unwrap();
@@ -143,7 +143,7 @@ fn a_unit_waits_for_its_files_and_systemd_does_not() {
     until_written("bound", "one");
 }
 
-/// A busy node may hear of the end of a unit only after the same unit has started again.
+/// A busy node may learn that a unit has stopped only after the same unit has started again.
 #[test]
 #[ignore = "needs root"]
 fn a_unit_that_restarts_while_the_node_is_busy_has_its_files() {

@@ -1,8 +1,8 @@
 //! Secret values exist only where they have to be (GUARANTEES G12 and G13). Random values, called
-//! canaries, pass through the whole system. Then the test searches every place where a Keyhole
+//! markers, pass through the whole system. Then the test searches every place where a Keyhole
 //! process could have left them.
 //!
-//! The test searches for both halves of each canary, so that it also finds a partly overwritten
+//! The test searches for both halves of each marker, so that it also finds a partly overwritten
 //! copy. In files and in logs at trace level, it also searches for hex, base 64, numbers and
 //! escapes. The worker of the node decrypts a value for each READ request of the kernel. The search
 //! begins after the last READ was answered. So it must find no value in plaintext, not even in the
@@ -31,7 +31,7 @@ fn canary() -> Vec<u8> {
     bytes
 }
 
-/// Searches the arguments and environments of all processes again and again.
+/// Searches the arguments and environments of all processes repeatedly.
 struct Watch {
     ending: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<(u64, Vec<String>)>,
@@ -134,7 +134,7 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     }
     assert_not_in_files(&ground, &printed);
     drop(machine);
-    // The daemons have ended now. They must not have written a value at their end.
+    // The daemons must not have written a value while they exited.
     assert_not_in_files(&ground, &printed);
 }
 
@@ -237,7 +237,7 @@ fn assert_not_in_files(ground: &Ground, needles: &[Needle]) {
     }
 }
 
-/// Checks the scanner itself: it has to find a canary on the heap of another process.
+/// Checks the scanner itself: it has to find a marker on the heap of another process.
 #[test]
 #[ignore = "needs root"]
 fn the_scanner_finds_a_planted_marker() {
@@ -248,7 +248,7 @@ fn the_scanner_finds_a_planted_marker() {
         .spawn()
         .expect("the keeper runs");
     let mut input = scan_target.stdin.take().expect("piped");
-    // The canary is in a larger heap, near the border between two chunks of the scan.
+    // The marker is in a larger heap, near the border between two chunks of the scan.
     let mut bytes = vec![7; 9 << 20];
     let at = (4 << 20) - 20;
     bytes[at..at + 48].copy_from_slice(&canary);

@@ -112,7 +112,7 @@ fn a_manager_starts_locked_and_requires_the_unlock_key() {
         assert!(refused.contains(why) && !refused.contains("hunter2"), "{refused}");
     }
     assert_eq!(status(locked, "Locked"), "true");
-    // The audit has the failed attempt even if nobody ever unlocks the manager.
+    // The audit log has the failed attempt even if nobody ever unlocks the manager.
     let audit =
         |of: &Cluster| fs::read_to_string(of.data().join("audit/audit-000001.jsonl")).unwrap();
     assert_eq!(audit(locked).matches("a wrong unlock key").count(), 1);
@@ -199,7 +199,7 @@ fn lost(of: &Cluster, arguments: &[&str]) -> String {
     String::from_utf8(ran.stderr).unwrap()
 }
 
-/// The unlock key is in no log, audit or other file of a manager.
+/// The unlock key is in no log, audit log or other file of a manager.
 #[test]
 #[ignore = "needs root"]
 fn the_unlock_key_is_written_nowhere() {

@@ -1,5 +1,4 @@
-//! The usual work with the CLI from start to end: secrets, services, and the tasks that read the
-//! secrets.
+//! The everyday CLI workflow, end to end: secrets, services, and the tasks that read the secrets.
 
 use keyhole_tests::{Cluster, EACCES, ENOENT, Machine, ProbeRequest};
 use serde_json::Value;

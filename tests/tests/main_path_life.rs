@@ -1,4 +1,4 @@
-//! Managers, nodes and workers are restarted, killed and stopped, and the tasks go on.
+//! Managers, nodes and workers are restarted, killed and stopped, and the tasks keep running.
 
 use std::path::Path;
 
@@ -303,7 +303,7 @@ fn certificates_renew_without_downtime() {
     // replace a connection that it opened with a renewed certificate.
     let mut seen = vec![expires()];
     for round in 0.. {
-        // The node has to be connected all the time. Otherwise `--wait` would not wait for it.
+        // The node has to be connected continuously. Otherwise `--wait` would not wait for it.
         let value = format!("value {round}");
         machine.rotate("pw", &value);
         assert_eq!(task.text(machine.at("pw")), Ok(value), "after {} renewals", seen.len() - 1);

@@ -11,7 +11,7 @@ use keyhole_tests::operate::create_secrets;
 use keyhole_tests::{Clock, Cluster, Ground, Relay, is_soak, run, wait};
 use rustix::process::Signal;
 
-/// What manager `by` shows in a field about manager `of`.
+/// The value of a field that manager `via` reports for `manager`.
 fn told(by: &Cluster, of: &Cluster, field: &str) -> String {
     let format = format!("{{{{.Address}}}} {field}");
     let list = by.keyhole(["manager", "ls", "--format", &format]);
@@ -173,7 +173,7 @@ fn demote_promote_and_remove_never_reuse_a_manager_number() {
     assert!(told(first, &gone, "").starts_with("not listed"));
     let third = first.join();
     comes_to(second, &third, "{{.Role}} {{.Member}}", "Voter 4");
-    // If a manager is removed while it is off, it learns of the removal at its next start.
+    // If a manager is removed while it is offline, it learns of the removal at its next start.
     let mut third = third;
     third.stop(Signal::TERM);
     first.ok(["manager", "rm", &address(&third)]);
@@ -268,8 +268,8 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
     wait::assert_time_in_soak("the median failover", took[took.len() / 2], Duration::from_secs(2));
 }
 
-/// G18: an operator sends a command to a manager that does not lead. The operator learns the result
-/// even if the leader is killed during the command.
+/// G18: an operator sends a command to a follower. The operator learns the result even if the
+/// leader is killed during the command.
 #[test]
 #[ignore = "needs root"]
 fn clients_learn_the_outcome_when_the_leader_is_killed() {
@@ -393,8 +393,8 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
     });
 }
 
-/// G17: a manager that was off gets the missed log entries. If the leader no longer has them, the
-/// manager gets a snapshot. The other managers accept changes all the time.
+/// G17: a manager that was offline gets the missed log entries. If the leader no longer has them,
+/// the manager gets a snapshot. The other managers accept changes continuously.
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_was_offline_catches_up() {
@@ -426,8 +426,8 @@ fn a_manager_that_was_offline_catches_up() {
     }
     let log = managers[away].manager().log();
     assert!(log.contains("installing a snapshot"), "{log}");
-    // The audit of this manager says which changes came in a snapshot. The audits of the other
-    // managers have a line for each of these changes.
+    // The audit log of this manager says which changes came in a snapshot. The audit logs of the
+    // other managers have a line for each of these changes.
     let verified =
         managers[by].ok(["audit", "verify", "--data-dir", managers[away].data().to_str().unwrap()]);
     let skipped = "came in a snapshot: other managers' audits have them";
@@ -541,10 +541,12 @@ fn a_manager_behind_a_slow_link_catches_up() {
     assert!(!slow.manager().log().contains("installing a snapshot"));
 }
 
-/// While a manager is off, a new manager joins and becomes the leader. When the first manager is
-/// back, it does not know that the leader is a member. It has to learn that from the leader itself.
+/// While a manager is offline, a new manager joins and becomes the leader. When the first manager
+/// is back, it does not know that the leader is a member. It has to learn that from the leader
+/// itself.
 ///
-/// The first manager has no vote. Otherwise, the new one would get none while the first one is off.
+/// The first manager has no vote. Otherwise, the new one would get none while the first one is
+/// offline.
 #[test]
 #[ignore = "needs root"]
 fn a_manager_follows_a_leader_that_joined_while_it_was_offline() {
@@ -654,7 +656,7 @@ fn a_manager_reconnects_to_a_restarted_peer() {
     assert_eq!(said(&managers[asked]), "Ready\n");
 }
 
-/// A manager that is promoted while it is off gets its vote only when it is back. Otherwise the
+/// A manager that is promoted while it is offline gets its vote only when it is back. Otherwise the
 /// cluster would lose its quorum at once, and could not take the vote back.
 #[test]
 #[ignore = "needs root"]
@@ -673,9 +675,9 @@ fn a_manager_promoted_while_offline_becomes_a_voter_on_return() {
     assert_eq!(managers[off].ok(["secret", "ls", "--format", "{{.Name}}"]), "meanwhile\n");
 }
 
-/// A manager is promoted while it is off, and its certificate expires. It does not know about the
-/// promotion, so it asks the other managers for a new certificate. Without a certificate, nobody
-/// can tell it about the promotion. This must not become a deadlock.
+/// A manager is promoted while it is offline, and its certificate expires. It does not know about
+/// the promotion, so it asks the other managers for a new certificate. Without a certificate,
+/// nobody can tell it about the promotion. This must not become a deadlock.
 #[test]
 #[ignore = "needs root"]
 fn a_manager_promoted_while_offline_becomes_a_voter_despite_an_expired_certificate() {
@@ -702,8 +704,8 @@ fn a_manager_promoted_while_offline_becomes_a_voter_despite_an_expired_certifica
     comes_to(&managers[stays], &managers[off], "{{.Role}}", "Voter");
 }
 
-/// Before a leader stops, it makes another manager the leader. So the other managers need not wait
-/// for a timeout.
+/// A leader transfers leadership before it stops, so that the others need not wait for an election
+/// timeout.
 #[test]
 #[ignore = "needs root"]
 fn a_stopping_leader_transfers_leadership() {

@@ -99,7 +99,7 @@ fn a_new_leader_resumes_resealing() {
     }
 }
 
-/// The number of values that were encrypted again, according to the manager's audit.
+/// The number of values that were encrypted again, according to the manager's audit log.
 fn resealed(manager: &Cluster) -> usize {
     let files = fs::read_dir(manager.data().join("audit")).unwrap();
     let lines = |path| fs::read_to_string(path).unwrap();

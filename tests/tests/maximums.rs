@@ -10,7 +10,7 @@ fn write(cluster: &Cluster, name: &str, content: impl AsRef<[u8]>) -> String {
     file.display().to_string()
 }
 
-/// Runs `command` with one more word for each number below `count`.
+/// Runs `command` with one more argument for each number below `count`.
 fn repeat(cluster: &Cluster, command: &str, count: usize, word: impl Fn(usize) -> String) -> Ran {
     cluster.keyhole(command.split(' ').map(str::to_owned).chain((0..count).map(word)))
 }

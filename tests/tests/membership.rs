@@ -151,8 +151,8 @@ fn until_reached_by(leader: &Cluster) {
     });
 }
 
-/// While a manager is off, another manager becomes the leader. The first manager then starts at a
-/// new address, but the leader calls it at the old one. So the manager at the new address has to
+/// While a manager is offline, another manager becomes the leader. The first manager then starts at
+/// a new address, but the leader calls it at the old one. So the manager at the new address has to
 /// find the leader itself.
 #[test]
 #[ignore = "needs root"]

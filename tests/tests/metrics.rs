@@ -101,7 +101,7 @@ fn node(cluster: &Cluster, address: SocketAddr) -> Node {
     cluster.node_with(NodeOptions { args, ..NodeOptions::default() })
 }
 
-/// Returns the dashboard, after Prometheus has taken each of its queries as a rule.
+/// Returns the dashboard, after Prometheus has accepted each of its queries as a rule.
 fn checked_dashboard(folder: &Path) -> String {
     let text = include_str!("../../packaging/grafana/keyhole.json");
     let dashboard: serde_json::Value =

@@ -57,7 +57,7 @@ enum Step {
     RemoveSecret(u8),
     CreateService(u8, Vec<Granted>, Vec<Zone>),
     /// If the last field is `false`, the command expects another state of the service than the
-    /// present one. Such a command is refused.
+    /// current one. Such a command is refused.
     UpdateService(u8, Vec<Granted>, Vec<Zone>, bool),
     RollbackService(u8),
     RemoveService(u8),
@@ -266,7 +266,7 @@ struct BookedNode {
     availability: Availability,
 }
 
-/// The simple definition: what the accepted commands said.
+/// The reference model: what the accepted commands said.
 #[derive(Debug, Default)]
 struct Books {
     deny: bool,
@@ -278,7 +278,7 @@ struct Books {
 }
 
 impl Books {
-    /// Writes down what an accepted command has changed.
+    /// Records what an accepted command has changed.
     fn note(&mut self, step: &Step, applied: &CommandEffects) {
         match step {
             Step::Create(n, len) => {
@@ -542,7 +542,7 @@ fn bytes(state: &State) -> Vec<Vec<u8>> {
     rows.map(|row| encode_row(&row).encode_to_vec()).collect()
 }
 
-/// Two replicas of the state, the simple definition, and the nodes.
+/// Two replicas of the state, the reference model, and the nodes.
 struct World {
     one: State,
     two: State,

@@ -1,6 +1,6 @@
-//! The audit of nodes (GUARANTEES G11 and G21). Its lines form a chain, as those of managers do. The
-//! node's manager keeps the last line of some moments in its own audit. With both, `audit verify` finds
-//! changes to a node's files.
+//! The nodes' audit log (GUARANTEES G11 and G21). Its lines form a hash chain, as on managers. The
+//! node's manager periodically records the head of this chain in its own audit log. `audit verify`
+//! uses both to detect tampering.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ fn write(file: &Path, lines: &[String]) {
     fs::write(file, lines.join("\n") + "\n").unwrap();
 }
 
-/// The line of the chain in this text.
+/// The chain head that this line represents.
 fn head(line: &str) -> ChainHead {
     ChainedLine::parse(line.as_bytes()).unwrap().head
 }
@@ -52,7 +52,8 @@ fn is_whole(machine: &Machine, more: &[&str]) -> String {
     ran.stdout
 }
 
-/// Changes the lines of a file, verifies the audit, and puts the file back. Returns the first problem.
+/// Changes the lines of a file, verifies the audit log, and puts the file back. Returns the first
+/// problem.
 #[track_caller]
 fn problem_after(
     machine: &Machine,
@@ -149,7 +150,7 @@ fn a_restart_does_not_accept_an_added_line_or_a_removed_file() {
     assert!(found.starts_with("opens.jsonl:1: ") && found.contains("missing before it"), "{found}");
 }
 
-/// The files from before the chain stay, and are not taken for a problem.
+/// Files that predate the hash chain are kept, and are not reported as a problem.
 #[test]
 #[ignore = "needs root"]
 fn the_hash_chain_starts_after_legacy_lines() {
@@ -166,7 +167,7 @@ fn the_hash_chain_starts_after_legacy_lines() {
     assert!(said.starts_with("note: opens.jsonl.1:1: lines without hashes"), "{said}");
 }
 
-/// With hashes that fit each other, only the manager's audit shows that the lines are others.
+/// If the forged hashes are consistent, only the manager's audit log reveals the change.
 #[test]
 #[ignore = "needs root"]
 fn manager_checkpoints_reveal_a_truncated_or_rewritten_node_audit_log() {

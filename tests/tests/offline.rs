@@ -1,4 +1,4 @@
-//! Applications can be restarted while no manager is in reach (GUARANTEES G9).
+//! Applications can be restarted while no manager is reachable (GUARANTEES G9).
 
 use keyhole_tests::{Machine, NodeOptions, free_address, wait};
 use rustix::process::{Pid, Signal, kill_process};

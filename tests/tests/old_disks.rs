@@ -1,4 +1,4 @@
-//! Managers never go on with different secrets. If it happens anyway, everybody can see it.
+//! Managers must not keep running with diverged state. If they diverge anyway, this is reported.
 
 use std::path::Path;
 use std::process::Command;
@@ -50,7 +50,7 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
     assert_eq!(managers[0].stop(Signal::TERM).code(), Some(0));
     assert_eq!(managers[1].ok(["secret", "ls", "--format", "{{.Name}}"]), "after\nyesterday\n");
 
-    // The operator decides for today's secrets.
+    // The operator chooses today's secrets.
     for manager in &mut managers[1..] {
         manager.stop(Signal::TERM);
     }

@@ -45,7 +45,7 @@ impl Person {
         person
     }
 
-    /// The same person, on a host of a network.
+    /// The same operator, on a host of a network.
     fn on(self, on: Vec<String>) -> Self {
         Self { on, ..self }
     }
@@ -84,7 +84,6 @@ impl Person {
     }
 }
 
-/// A manager that does not lead.
 fn follower(managers: &[Cluster]) -> &Cluster {
     let leader =
         managers[0].ok(["manager", "ls", "-f", "status=leader", "--format", "{{.Address}}"]);
@@ -112,7 +111,7 @@ fn roles_are_enforced_through_a_follower() {
     let admin = Person::new(root, "ann@example.org", &["--role", "admin"], at);
 
     // Values can be sent to a follower too. The CLI encrypts them for the follower's process and
-    // this connection, and the follower passes them on to the leader.
+    // this connection, and the follower forwards them to the leader.
     writer.ok_with(&["secret", "create", "web-a", "-"], b"value");
     assert_eq!(
         writer.ok_with(&["secret", "rotate", "--wait", "web-a", "-"], b"next"),
@@ -322,8 +321,8 @@ fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
     assert_eq!(known(&ann), one);
 }
 
-/// A manager that is cut off or demoted answers, but cannot carry out the command. So the CLI sends
-/// the command to the next manager. A change must be made only once.
+/// A manager that is partitioned or demoted answers, but cannot carry out the command. So the CLI
+/// sends the command to the next manager. A change must be made only once.
 #[test]
 #[ignore = "needs root"]
 fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {

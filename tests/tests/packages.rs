@@ -30,7 +30,7 @@ fn package() -> PathBuf {
         .expect("it was made")
 }
 
-/// Makes a package of the same program with a higher version.
+/// Creates a package of the same program with a higher version.
 fn next_package(to: &Path) {
     let script = format!(
         "set -e; dpkg-deb -R \"$0\" next; rm -f next/DEBIAN/md5sums\n\
@@ -65,7 +65,7 @@ fn provide_image(machine: &Systemd) {
     machine.until("the engine", "docker import /tmp/test/image.tar busybox");
 }
 
-/// Starts a container that reads the secret `pw` all the time.
+/// Starts a container that reads the secret `pw` continuously.
 fn start_reader(machine: &Systemd) {
     machine.ok("docker run -d --name reader --mount type=volume,src=pw,dst=/run/secrets,volume-driver=keyhole,readonly \
                 -v /tmp/test/reader:/reader busybox sh /reader");
@@ -204,7 +204,7 @@ fn the_package_adopts_a_manual_installation() {
     assert_eq!(machine.ok(FIND_ID), cluster);
 }
 
-/// Makes the package of 0.2.0, with the program, the units and the scripts of its commit.
+/// Creates the package of 0.2.0, with the program, the units and the scripts of its commit.
 fn released_package(to: &Path) {
     let script = "set -e; mkdir -p old/DEBIAN; install -D \"$0/keyhole\" old/usr/bin/keyhole\n\
         install -D -m 644 -t old/usr/lib/systemd/system \"$0\"/packaging/systemd/*\n\

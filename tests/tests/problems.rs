@@ -193,7 +193,8 @@ fn reports_a_failing_rotator() {
     assert_eq!(watched.has("rotation", "ROTATION db"), "keyhole rotator check db");
 }
 
-/// Starts a rotator with an `/etc` of its own. Its source makes one token for five days, and then hangs.
+/// Starts a rotator with an `/etc` of its own. Its source issues one token for five days, and then
+/// hangs.
 const ROTATOR: &str = r#"cd "$0"; mkdir -p upper/keyhole/sources work
 cat >upper/keyhole/sources/token <<'END'
 #!/bin/sh

@@ -1,4 +1,5 @@
-//! Passwords of all printable signs go through each function of a template to the program that reads this form.
+//! Passwords with every printable character pass through each template function, and are parsed by
+//! a real consumer of that format.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +23,7 @@ const PROPERTIES_AS_JSON: &str = r#"class Read { public static void main(String[
     System.out.print("\"\": 0}");
 } }"#;
 
-/// Each sign in the middle and at both ends of a password, and some that mean something together.
+/// Each character in the middle and at both ends of a password, and some special sequences.
 fn passwords() -> Vec<String> {
     let signs = (' '..='~').filter(|sign| !sign.is_ascii_alphanumeric());
     let together = [
@@ -49,7 +50,7 @@ fn passwords() -> Vec<String> {
         .collect()
 }
 
-/// Makes the secret `p{number}` for each password, and the service `web` with the file `out`.
+/// Creates the secret `p{number}` for each password, and the service `web` with the file `out`.
 fn prepare(machine: &Machine, passwords: &[String]) {
     for (number, password) in passwords.iter().enumerate() {
         machine.secret(&format!("p{number}"), password);

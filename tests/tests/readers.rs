@@ -40,7 +40,7 @@ fn machine() -> Machine {
 }
 
 /// Each script uses version 1 after the rotation, and a health check beside it reads version 2. The
-/// text is what the status names.
+/// text is what the status shows.
 #[test]
 #[ignore = "needs root"]
 fn every_way_of_holding_an_old_version_is_detected() {
@@ -240,7 +240,7 @@ fn a_damaged_record_is_unknown_until_there_is_new_evidence() {
     machine.until("the loss to clear", || !said().contains("lost"));
 }
 
-/// The kernel cuts the name of a program after 15 bytes, also inside a letter.
+/// The kernel truncates a program's name to 15 bytes, even inside a multi-byte character.
 #[test]
 #[ignore = "needs root"]
 fn a_program_with_a_truncated_name_is_notified_and_reported() {
@@ -267,7 +267,7 @@ fn a_mount_of_one_file_holds_its_version_without_a_read() {
     child.kill();
 }
 
-/// The kernel goes on serving such a file from its cache.
+/// The kernel keeps serving such a file from its cache.
 #[test]
 #[ignore = "needs root"]
 fn files_open_or_mapped_across_a_node_stop_have_an_unknown_version() {

@@ -227,7 +227,7 @@ fn kill_again_and_again(rounds: u64) {
     assert!(acknowledged > rounds * 4, "hardly anything was written: {acknowledged}");
 }
 
-/// A running strace of the manager. When this value is dropped, strace ends.
+/// A running strace of the manager. When this value is dropped, strace stops.
 struct Trace {
     strace: Child,
     output: std::path::PathBuf,

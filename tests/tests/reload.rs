@@ -1,4 +1,4 @@
-//! `--on-rotate`: the node tells programs of new versions, once each, and no client notices.
+//! `--on-rotate`: the node notifies programs of new versions, once each, and no client notices.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -77,8 +77,8 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     says(&app, &lines);
 }
 
-/// Notes when it is told, and reads the secret a little later. The next program may be told as soon as
-/// this one has opened the file. So it notes the read before it opens the file.
+/// Logs each notification, and reads the secret a little later. It logs the read before opening the
+/// file, because the open may already trigger the next program's notification.
 const SLOW: &str = r#"trap 'echo told >> "$1"; sleep 0.3; echo reads >> "$1"; read x < "$0"; echo "$x" >> "$1"' HUP
 read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
 
@@ -142,7 +142,8 @@ fn invalid_on_rotate_values_are_reported() {
     assert_eq!(labels(), "\n");
 }
 
-/// Connects all the time, and checks each answer. Ends when the server shows the certificate of the name `$3`.
+/// Connects continuously, and checks each answer. Exits when the server shows the certificate of
+/// the name `$3`.
 const CLIENT: &str = r#"import socket, ssl, struct, sys, time
 port, kind, last = int(sys.argv[1]), sys.argv[2], sys.argv[3].encode()
 context = ssl._create_unverified_context()
@@ -176,7 +177,7 @@ while last not in ask():
 print('done after', count, 'requests')
 "#;
 
-/// Makes a certificate with this name and its key, in one file.
+/// Creates a certificate with this name and its key, in one file.
 fn certificate(folder: &Path, name: &str) -> PathBuf {
     let file = folder.join(name).with_extension("pem");
     let mut openssl = Command::new("openssl");

@@ -7,7 +7,8 @@ use keyhole_tests::{Ground, wait};
 
 use crate::systemd::{DOCKER, start_engine};
 
-/// It says when it stops, and needs a moment before it reads. While a file says so, it ends without reading.
+/// Logs when it stops, and pauses before it reads. While a flag file exists, it exits without
+/// reading.
 const APP: &str = r#"trap 'echo stop >>$1; exit' TERM; sleep 0.3; [ ! -e $1.broken ] || exit 0
 read -r value </run/secrets/pw; echo "$value" >>$1; sleep 999 & wait"#;
 const UNIT: &str = "[Service]
@@ -63,7 +64,7 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
         let status = systemd.run("keyhole status --format json").stdout;
         status.contains("the rollout is paused").then_some(()).ok_or(status)
     });
-    // A new worker must not go on with the other one.
+    // A new worker must not proceed to the other unit.
     systemd.ok("keyhole node reload");
     systemd
         .until("the report", "keyhole status --format json | grep '1 task keeps its old version'");

@@ -1,5 +1,5 @@
-//! Random good and bad values for three replicas on two nodes, judged by a client (GUARANTEES G38).
-//! `tests/kubernetes/rollout.py` does the same with pods.
+//! Random good and bad values for three replicas on two nodes, observed by a client (GUARANTEES
+//! G38). `tests/kubernetes/rollout.py` does the same with pods.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};

@@ -1,4 +1,4 @@
-//! `keyhole rotator` changes the password of a live PostgreSQL, while clients log in all the time.
+//! `keyhole rotator` changes the password of a live PostgreSQL, while clients log in continuously.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{Daemon, Ground, Machine, free_address, is_soak, keyhole_binary, wait};
 use rustix::process::Signal;
 
-/// Two rotators that overtake each other need several looks.
+/// Two racing rotators need several passes.
 const MINUTE: Duration = Duration::from_secs(60);
 /// A server with the roles of the manual.
 const SERVER: &str = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /
@@ -91,7 +91,7 @@ impl Shop {
         path
     }
 
-    /// Logs in with a service file and asks. The error is that of the client.
+    /// Logs in with a service file and runs a query. The error is that of the client.
     fn ask(&self, file: &Path, service: &str, sql: &str) -> Result<String, String> {
         let mut command = Command::new("psql");
         command.env("PGSERVICEFILE", file).env("PGSERVICE", service).args(["-qtAc", sql]);
@@ -159,7 +159,7 @@ impl Shop {
         Daemon::start(self.machine.node.ground(), "clients", command)
     }
 
-    /// Ends the clients. Returns how many logins worked.
+    /// Stops the clients. Returns how many logins worked.
     fn close(&self, mut clients: Daemon) -> usize {
         fs::write(self.folder.join("stop"), "").unwrap();
         assert!(clients.wait().success());
@@ -289,8 +289,8 @@ fn crashing_and_concurrent_rotators_are_safe() {
     assert!(shop.close(clients) > 20);
 }
 
-/// The files of the secrets have to work again after each of these events. `api` is rotated all the time
-/// by its interval, and `db` only on request.
+/// The files of the secrets have to work again after each of these events. `api` is rotated
+/// continuously by its interval, and `db` only on request.
 #[test]
 #[ignore = "needs root"]
 fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
@@ -386,7 +386,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     });
     shop.ask(&copy, "db", "SELECT 1").unwrap();
     let _session = shop.session("installed");
-    // A try with the old password would be a login, and keep it alive.
+    // Trying the old password would be a login, and keep it alive.
     wait::until_within(MINUTE, "the end of the old password", || {
         let has_ended =
             shop.as_admin("SELECT rolcanlogin FROM pg_roles WHERE rolname = 'shop_a'") == "f";
@@ -534,7 +534,7 @@ fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
     shop.machine.until("the end of the reminder", || shop.list("{{.Problem}}") == "\n");
 }
 
-/// A source of one's own, which keeps its passwords in files.
+/// A custom source, which keeps its passwords in files.
 const SOURCE: &str = r#"#!/bin/sh
 ask=$(cat); cd /tmp/test
 case $1 in

@@ -53,7 +53,7 @@ fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
     let refused = machine.run(&format!("{stranger} --groups 7 keyhole secret ls"));
     assert!(refused.stderr.contains("neither root nor in the group"), "{refused:?}");
 
-    // A manager that was taken over must not get more through a link.
+    // A compromised manager must not gain privileges through a link.
     machine.ok("mkdir -p /etc/precious && systemctl stop keyhole-manager && ! ls /run/keyhole/manager.sock");
     machine.ok(&format!(
         "cd /var/lib/keyhole/manager && mv audit kept && {as_manager} ln -s /etc/precious audit"

@@ -501,7 +501,7 @@ fn s73() {
     let outsider = machine.node.outsider();
     assert_eq!(outsider.names(machine.node.mount()), Ok(vec![]));
     assert_eq!(outsider.open(machine.at("pw"), O_RDONLY), Err(ENOENT));
-    // They go on waiting when another worker serves (S71).
+    // They keep waiting when another worker serves (S71).
     machine.node.ok(["node", "reload"]);
     machine.cluster.resume();
     assert!(matches!(task.receive(&open), Ok(ProbeResponse::Number(_))));

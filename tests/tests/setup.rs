@@ -1,4 +1,4 @@
-//! How machines become parts of a cluster: `keyhole cluster init` and `keyhole cluster join`.
+//! How machines create and join a cluster: `keyhole cluster init` and `keyhole cluster join`.
 
 use keyhole_tests::Ground;
 use keyhole_tests::systemd::Systemd;

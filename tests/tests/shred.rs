@@ -163,8 +163,8 @@ fn the_current_unlock_key_cannot_decrypt_older_copies() {
     assert!(Store::sealed(&copies(&managers, "after")[0]).unwrap().opens_with(&now));
 }
 
-/// A manager that is off delays the shredding, and `cluster status` names this manager. A removed
-/// manager does not delay the shredding.
+/// A manager that is offline delays the shredding, and `cluster status` lists this manager. A
+/// removed manager does not delay the shredding.
 #[test]
 #[ignore = "needs root"]
 fn an_offline_manager_blocks_a_shred_until_it_returns_or_is_removed() {

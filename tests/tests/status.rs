@@ -1,5 +1,5 @@
-//! `keyhole status` shows what needs a person: machines that are away, certificates that end soon, and
-//! secrets that no service uses.
+//! `keyhole status` shows what needs attention: offline machines, certificates that expire soon,
+//! and unused secrets.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
-/// A private key and a certificate that ends after this time, in one file.
+/// A private key and a certificate that expires after this time, in one file.
 pub(super) fn certificate(left: Duration) -> String {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["shop".to_owned()]).unwrap();
@@ -22,7 +22,7 @@ fn status(of: &Cluster) -> Value {
     serde_json::from_str(&of.ok(["status", "--format", "json"])).unwrap()
 }
 
-/// The names of the secrets that end soon.
+/// The names of the secrets that expire soon.
 fn ending(of: &Cluster) -> Vec<String> {
     let all = status(of)["Expiring"].as_array().unwrap().clone();
     all.iter().map(|one| one["Name"].as_str().unwrap().to_owned()).collect()
@@ -52,14 +52,14 @@ fn certificate_expiry_follows_the_current_version() {
     assert_eq!(ending(&cluster), ["tls"]);
     with(&["secret", "rotate", "tls", "-"], &certificate(DAY * 90));
     assert!(ending(&cluster).is_empty());
-    // What is no certificate is a value like any other.
+    // A value that is not a certificate gets no special treatment.
     let broken = soon.replace("MII", "AAA");
     assert_eq!(with(&["secret", "rotate", "tls", "-"], &broken), "tls: version 4\n");
     assert!(ending(&cluster).is_empty());
     assert_eq!(with(&["secret", "apply", "tls", "-"], &soon), "tls: rotated, version 5\n");
     assert_eq!(with(&["secret", "apply", "tls", "-"], &soon), "tls: unchanged, version 5\n");
 
-    // Changes of the labels do not touch the end, and it is no label for operators.
+    // Label updates do not affect the expiry date, which operators do not see as a label.
     cluster.ok(["secret", "update", "--label-rm", "env", "--label-add", "a=b", "tls"]);
     assert_eq!(
         cluster.ok(["secret", "inspect", "-f", "{{json .Spec.Labels}}", "tls"]),

@@ -56,7 +56,7 @@ fn says(ran: &Ran, code: i32, text: &str) {
     );
 }
 
-/// A Vault with TLS, whose folder `secret/shop` the section follows with an AppRole.
+/// A Vault with TLS, whose folder `secret/shop` the section syncs from with an AppRole.
 fn vault() -> (Follower, Daemon) {
     let mut shop = Follower::new();
     let address = free_address();
@@ -267,7 +267,7 @@ fn a_sops_file_syncs_and_numeric_values_are_flagged() {
     says(&shop.ask(&["check"]), 1, "hunter2hunter2");
 }
 
-/// Encrypts a text as `shop.yaml`, which the section follows.
+/// Encrypts a text as `shop.yaml`, which the section syncs from.
 fn encrypt(shop: &Follower, yaml: &str) {
     shop.write("plain.yaml", yaml);
     shell(

@@ -11,7 +11,7 @@ const DB: &str = r#"{"user": "shop", "password": "a b&c"}"#;
 const ENV: &str = "URL=pg://{{ secret \"db\" | field \"user\" }}:{{ secret \"db\" | field \"password\" | url }}@db\n\
                    KEY={{ secret \"key\" | trim | sh }}\n";
 
-/// The service `web` has `app.env`, which is made from `db` and `key`.
+/// The service `web` has `app.env`, which is rendered from `db` and `key`.
 fn shop() -> Machine {
     let machine = Machine::start();
     machine.secret("db", DB);

@@ -26,7 +26,7 @@ fn logs(manager: &mut Cluster, parts: &[&str]) -> String {
     })
 }
 
-/// Waits until `cluster status` on this manager has a trouble with all these parts.
+/// Waits until `cluster status` on this manager reports a problem with all these parts.
 #[track_caller]
 fn shows(manager: &Cluster, parts: &[&str]) {
     wait::until(&format!("{parts:?}"), || {
@@ -50,7 +50,7 @@ fn comes_to_health(manager: &Cluster, wanted: &str) {
     });
 }
 
-/// A manager that is off costs one line, and one more when it is back. Both are for people.
+/// An offline manager causes one human-readable log line, and another when it returns.
 #[test]
 #[ignore = "needs root"]
 fn an_offline_manager_is_reported_with_the_reason() {
@@ -69,7 +69,7 @@ fn an_offline_manager_is_reported_with_the_reason() {
     let log = leader.manager().log();
     let new: Vec<_> = log.lines().skip(before).collect();
     assert!(new.len() <= 4, "{new:#?}");
-    // Everybody says who leads now.
+    // Every manager logs the new leader.
     leader.stop(Signal::KILL);
     let address = leader.address().to_string();
     logs(follower, &[&address, "leads now"]);
@@ -77,7 +77,7 @@ fn an_offline_manager_is_reported_with_the_reason() {
     let address = managers[at].address().to_string();
     managers[1..].iter_mut().for_each(|manager| drop(logs(manager, &[&address, "leads now"])));
     logs(&mut managers[at], &["is out of reach since 2"]);
-    // Without a quorum, the last manager says whom it misses.
+    // Without a quorum, the last manager reports which managers are missing.
     let mut last = managers.remove(3 - at);
     managers[1].stop(Signal::KILL);
     logs(&mut last, &[&address, "is out of reach since 2", "connection refused"]);

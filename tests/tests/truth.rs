@@ -1,5 +1,6 @@
-//! G30: Keyhole never says wrongly that nobody has an old version. Real processes tell the test which
-//! versions they have, while they read, fork, execute and end at random, and their node has its troubles.
+//! G30: Keyhole never wrongly reports that nobody holds an old version. Real processes report their
+//! versions to the test while they read, fork, exec and exit at random, and faults are injected
+//! into their node.
 //!
 //! `KEYHOLE_SEED` repeats one run. `KEYHOLE_SOAK` makes it 1,000 seeds.
 
@@ -16,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::history::Choices;
 
 const HOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/holder.py");
-/// Orders that make no new process, and those that make one.
+/// Commands that start no process, and commands that do.
 const READS: [&str; 4] = ["read", "thread", "keep", "substitute"];
 const BIRTHS: [&str; 4] = ["fork", "fork", "daemon", "pipe"];
 const MAX_PROCESSES: usize = 6;
@@ -38,7 +39,7 @@ struct Run {
     holders: BTreeMap<u32, Holder>,
     choices: Choices,
     version: u32,
-    /// What has happened, for the message of a failure.
+    /// What has happened, for failure messages.
     story: Vec<String>,
 }
 
@@ -126,7 +127,8 @@ impl Run {
         among[self.choices.below(among.len())]
     }
 
-    /// Some process does something. There is a check only at times, because it teaches the node, too.
+    /// A random process acts. Only some steps are checked, because a check also updates what the
+    /// node knows.
     fn step(&mut self) {
         let mut orders = READS.to_vec();
         orders.extend(["close", "exec", "relay"]);

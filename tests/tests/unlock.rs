@@ -120,7 +120,7 @@ fn wrapped_keys(of: &Cluster) -> usize {
     names.filter(|name| name.to_string_lossy().starts_with("wrapped-key-")).count()
 }
 
-/// `cut_power` ends what the program talks to, and starts it again.
+/// `cut_power` stops what the program talks to, and starts it again.
 fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: impl FnMut()) {
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let mut key = lock(&managers[0]);

@@ -99,7 +99,7 @@ fn a_container_is_outdated_until_it_restarts_and_the_engine_has_no_value() {
         });
         write_project(&shop, web.clone(), json!({"db": {"external": true}}));
         shop.ok("up --wait");
-        // The check keeps the application's value, also if no variable could hold the new one.
+        // The check keeps the application's value, even if no variable could hold the new one.
         for value in ["\0", "marker-two"] {
             shop.machine.rotate("db", json!({"password": value}).to_string());
             for _ in 0..2 {

@@ -1,5 +1,6 @@
-//! What is left of ended nodes and of ended tasks: mounts, watches and names. An engine is played here by
-//! requests to the plugin's socket, and a container by a process with the volume at a path of its own.
+//! What stopped nodes and exited tasks leave behind: mounts, watches and names. Requests to the
+//! plugin's socket simulate an engine, and a process with the volume at its own path simulates a
+//! container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};

@@ -1,5 +1,5 @@
-//! The worker of a node is killed again and again while a hundred threads read, also while no
-//! manager runs. No reader may see an error (SEMANTICS S71, GUARANTEES G9).
+//! The worker of a node is killed repeatedly while a hundred threads read, also while no manager
+//! runs. No reader may see an error (SEMANTICS S71, GUARANTEES G9).
 //!
 //! The supervisor keeps the mount, the node's encrypted state, and the key of that state. A new
 //! worker takes over, and the kernel sends it the requests that the killed worker had not answered.

@@ -1,4 +1,4 @@
-//! Asks every question about a run, and compares the answers with what has really happened.
+//! Runs every audit query, and compares the results with what really happened.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use keyhole_tests::Ran;
 use super::{Delivery, NODES, PLAIN, RESULTS, Run, SERVICES, Value, scope_options};
 use crate::operators::Person;
 
-/// Somebody who asks. An empty pattern matches all names.
+/// The operator who runs the queries. An empty pattern matches all names.
 struct Viewer<'a> {
     run: &'a Run,
     /// `None` is root.

@@ -1,7 +1,8 @@
 //! Two random projects of Docker Compose on one machine.
 //!
-//! Files are replaced, and never written in place. So each of Docker's containers keeps what it had at its
-//! start. Keyhole's have the same, except that running containers get the last value that was taken.
+//! Files are replaced, and never written in place. So each of Docker's containers keeps what it had
+//! at its start. Keyhole's have the same, except that running containers get the last value that
+//! was imported.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -37,7 +38,7 @@ struct Run {
     services: BTreeMap<&'static str, Value>,
     /// What the file or the variable of each secret has now.
     values: BTreeMap<String, String>,
-    /// What Keyhole has last taken from there.
+    /// What Keyhole last imported from there.
     taken: BTreeMap<String, String>,
     containers: BTreeMap<String, Started>,
 }
@@ -130,7 +131,7 @@ impl Run {
         both
     }
 
-    /// Runs a command that takes the values of these services.
+    /// Runs a command that imports the values of these services.
     fn both(&mut self, project: &str, line: &str, services: &[&str]) {
         let both = self.commands(project, line);
         let has_worked = self.engines.run_both(both);

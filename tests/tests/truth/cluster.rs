@@ -1,5 +1,6 @@
-//! G30 with three managers and two nodes, which are cut off, restarted and damaged while an operator rotates
-//! and revokes. After each step, the answer of every command is compared with what the tasks really have.
+//! G30 with three managers and two nodes, which are partitioned, restarted and damaged while an
+//! operator rotates and revokes. After each step, the answer of every command is compared with what
+//! the tasks really have.
 //!
 //! Version N of the secret has N bytes, so `stat` tells the version of a file without a read.
 
@@ -58,7 +59,7 @@ struct Run {
     version: usize,
     offline: Option<usize>,
     pinned: Option<&'static str>,
-    /// What has happened, for the message of a failure.
+    /// What has happened, for failure messages.
     story: Vec<String>,
 }
 
@@ -365,7 +366,7 @@ impl Run {
         }
     }
 
-    /// When everything is connected and has read again, no command has a doubt left.
+    /// When everything is connected and has read again, no command reports anything as unknown.
     fn settle(&mut self) {
         self.story.push("settle".to_owned());
         self.heal();
