@@ -47,8 +47,8 @@ impl Clock {
         std::fs::rename(&new, &self.file).expect("the folder is the test's");
     }
 
-    /// As [`Clock::environment`], but the daemon's timers follow the clock too. So if the clock is set
-    /// an hour ahead, an hour has passed for the daemon.
+    /// As [`Clock::environment`], but the daemon's timers follow the clock too. So if the clock is
+    /// set an hour ahead, an hour has passed for the daemon.
     pub fn environment_with_timers(&self) -> Vec<(String, String)> {
         let mut environment = self.environment();
         environment.retain(|(name, _)| name != "FAKETIME_DONT_FAKE_MONOTONIC");

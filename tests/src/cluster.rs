@@ -46,8 +46,8 @@ struct Placement {
     /// The address that other managers and nodes use.
     address: SocketAddr,
     listen: SocketAddr,
-    /// The command prefix that runs the manager on its host ([`Network::command_prefix`]). Empty for this
-    /// machine.
+    /// The command prefix that runs the manager on its host ([`Network::command_prefix`]). Empty
+    /// for this machine.
     command_prefix: Vec<String>,
     env: Vec<(String, String)>,
 }
@@ -345,7 +345,8 @@ impl Cluster {
         ran.stdout
     }
 
-    /// Runs the CLI and returns its one message on stderr, with its indented details. Panics unless the exit code is 1.
+    /// Runs the CLI and returns its one message on stderr, with its indented details. Panics unless
+    /// the exit code is 1.
     #[track_caller]
     pub fn refused<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> String {
         self.refused_with(args, b"")

@@ -20,8 +20,8 @@ pub fn plain_command() -> Command {
     command_on(&[])
 }
 
-/// As [`plain_command`], but runs `keyhole` on the host of this command prefix ([`Network::command_prefix`]).
-/// With an empty prefix, `keyhole` runs on this machine.
+/// As [`plain_command`], but runs `keyhole` on the host of this command prefix
+/// ([`Network::command_prefix`]). With an empty prefix, `keyhole` runs on this machine.
 pub fn command_on(command_prefix: &[String]) -> Command {
     let mut command = match command_prefix {
         [] => Command::new(keyhole_binary()),

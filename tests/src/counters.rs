@@ -15,8 +15,9 @@ pub const STOP: usize = 0;
 pub const STOP_MOVED: usize = 1;
 /// The slot with the current task of the moved reader, as encoded by [`encode_task`].
 pub const CURRENT_TASK: usize = 2;
-/// After each read, the moved reader copies the number at [`CURRENT_TASK`] to this slot. If it was moved
-/// during the read, it copies nothing. So the test learns when the reader has read as its new task.
+/// After each read, the moved reader copies the number at [`CURRENT_TASK`] to this slot. If it was
+/// moved during the read, it copies nothing. So the test learns when the reader has read as its new
+/// task.
 pub const LAST_READ_TASK: usize = 3;
 /// The first of the per-secret slots. Each holds the lowest sequence number that a new open may
 /// return.
@@ -24,13 +25,14 @@ pub const MIN_SEQUENCES: usize = 4;
 
 const TASK_STATES: u64 = 8;
 
-/// Encodes a value for [`CURRENT_TASK`]. `task` is the index of the reader's task, or `None` while the
-/// reader is being moved. `moves` counts the moves, so that no number is used twice.
+/// Encodes a value for [`CURRENT_TASK`]. `task` is the index of the reader's task, or `None` while
+/// the reader is being moved. `moves` counts the moves, so that no number is used twice.
 pub fn encode_task(moves: u64, task: Option<u64>) -> u64 {
     moves * TASK_STATES + task.map_or(0, |task| task + 1)
 }
 
-/// The index of the task in a number from [`encode_task`], or `None` while the reader is being moved.
+/// The index of the task in a number from [`encode_task`], or `None` while the reader is being
+/// moved.
 pub fn decode_task(encoded: u64) -> Option<usize> {
     (encoded % TASK_STATES).checked_sub(1).map(|task| task as usize)
 }

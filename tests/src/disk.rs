@@ -3,8 +3,8 @@
 //!
 //! A small library (`disk/shim.c`) is preloaded into the daemon. It counts the operations on files
 //! below one folder, and writes them to a trace. It can also let one operation fail, or make all
-//! syncs slow. From the trace, a test computes what the disk would contain if the power failed after
-//! any of the operations.
+//! syncs slow. From the trace, a test computes what the disk would contain if the power failed
+//! after any of the operations.
 //!
 //! Invariant: synced bytes survive every power failure. A file name survives if its folder was
 //! synced.

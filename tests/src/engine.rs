@@ -1,7 +1,7 @@
 //! Private instances of Docker and Podman for one test, with a busybox image.
 //!
-//! Invariant: an engine neither reads nor changes the machine's settings. It has its own options, its
-//! cgroups are below the test's, and Docker has a network of its own.
+//! Invariant: an engine neither reads nor changes the machine's settings. It has its own options,
+//! its cgroups are below the test's, and Docker has a network of its own.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -23,8 +23,8 @@ use crate::wait;
 /// Where the engine looks for volume plugins.
 pub const PLUGINS: &str = "/run/docker/plugins";
 
-/// A shell script that opens, reads and closes the secret `pw` every 10 ms. It prints each failure, and
-/// at the end the number of its reads. The secret must be the line `one`.
+/// A shell script that opens, reads and closes the secret `pw` every 10 ms. It prints each failure,
+/// and at the end the number of its reads. The secret must be the line `one`.
 pub const READER: &str = r#"n=0; trap 'echo "$n reads"; exit' TERM
 while :; do
     x=; { read x; } < /run/secrets/pw && [ "$x" = one ] && n=$((n+1)) || echo "failed after $n: $x"
@@ -46,8 +46,8 @@ pub struct Docker {
 }
 
 impl Docker {
-    /// Hides the machine's own Docker and containerd from this thread and its children. Call this inside
-    /// [`in_task_directories`](crate::in_task_directories), before the node starts.
+    /// Hides the machine's own Docker and containerd from this thread and its children. Call this
+    /// inside [`in_task_directories`](crate::in_task_directories), before the node starts.
     pub fn hide_others() {
         assert!(crate::own_directories(), "these mounts would stay on the machine");
         for folder in ["/run/docker", "/run/containerd", "/etc/docker"] {
@@ -158,7 +158,8 @@ pub struct DockerMachine {
 }
 
 impl DockerMachine {
-    /// Adds a node and an engine to a cluster. Call this inside [`in_task_directories`](crate::in_task_directories).
+    /// Adds a node and an engine to a cluster. Call this inside
+    /// [`in_task_directories`](crate::in_task_directories).
     pub fn start(cluster: Cluster) -> Self {
         Docker::hide_others();
         let args = vec!["--volume-plugin".to_owned(), format!("{PLUGINS}/keyhole.sock")];
@@ -225,7 +226,8 @@ impl Podman {
     }
 }
 
-/// The option that puts an engine's containers below the test's cgroup, with which they are removed.
+/// The option that puts an engine's containers below the test's cgroup, with which they are
+/// removed.
 fn cgroup_parent(ground: &Ground, engine: &str) -> String {
     format!("--cgroup-parent=/{}/{engine}", ground.cgroup().below_root().display())
 }

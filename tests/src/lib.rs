@@ -10,9 +10,9 @@
 //! Each wait has a deadline. If the deadline passes, the test fails and prints the logs of the
 //! daemons.
 //!
-//! The tests need root, `/dev/fuse` and a cgroup v2 hierarchy. So each has the attribute
-//! `#[ignore = "needs root"]`, and `scripts/test` runs them, after it has built the `keyhole` binary.
-//! The environment variable `KEYHOLE_BIN` can name another file.
+//! The tests need root, `/dev/fuse` and a cgroup v2 hierarchy. So each has the attribute `#[ignore
+//! = "needs root"]`, and `scripts/test` runs them, after it has built the `keyhole` binary. The
+//! environment variable `KEYHOLE_BIN` can name another file.
 
 mod binary;
 pub mod browser;

@@ -87,8 +87,8 @@ impl Model {
                 let highest = self.kept.keys().last().copied().unwrap_or(0);
                 (self.clone(), Output::Seen(self.current, highest))
             }
-            // If the previous version is no longer kept, the next older one counts. A rollback does not
-            // change the list of kept versions. Only the next rotation does.
+            // If the previous version is no longer kept, the next older one counts. A rollback does
+            // not change the list of kept versions. Only the next rotation does.
             Input::Rollback => match self.kept.range(..=self.kept[&self.current]).next_back() {
                 Some((to, _)) => (Self { current: *to, ..self.clone() }, Output::Version(*to)),
                 None => (self.clone(), Output::NothingBefore),

@@ -1,8 +1,8 @@
-//! The machines of the manual. Each prompt, such as `manager-1#`, is a machine with a real systemd and
-//! Keyhole's units, which boots when it is first named.
+//! The machines of the manual. Each prompt, such as `manager-1#`, is a machine with a real systemd
+//! and Keyhole's units, which boots when it is first named.
 //!
-//! Invariant: a command runs as it is written. Only `| ssh HOST` and `scp` go through the test, because
-//! the machines have no SSH.
+//! Invariant: a command runs as it is written. Only `| ssh HOST` and `scp` go through the test,
+//! because the machines have no SSH.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,8 +25,8 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Runs a command in root's folder. Its standard error is a part of the standard output. If there
-    /// is a file `/tmp/typed`, that is what the reader types into this command.
+    /// Runs a command in root's folder. Its standard error is a part of the standard output. If
+    /// there is a file `/tmp/typed`, that is what the reader types into this command.
     pub fn run(&mut self, host: &str, command: &str) -> Ran {
         let scp = Regex::new(r"^scp (.*) (\S+):(\S+)$").expect("it is one");
         let command = scp.replace(command, "cat $1 | ssh $2 'umask 077; cat > $3'");

@@ -114,7 +114,8 @@ impl Network {
         }
     }
 
-    /// As [`Self::isolate`], but the host notices it at once where the kernel can close its sockets.
+    /// As [`Self::isolate`], but the host notices it at once where the kernel can close its
+    /// sockets.
     pub fn unplug(&self, host: usize) {
         self.isolate(host);
         let _without_kernel_support = self.hosts[host].try_run("ss --tcp --kill");

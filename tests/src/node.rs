@@ -221,7 +221,8 @@ fn command(folder: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) 
     // An absolute path is needed here, because a relative path would start at the root of the
     // cgroup hierarchy.
     command.arg("--cgroup-parent").arg(cgroups);
-    // Some tests have namespaces of their own, and the machine that runs the tests may be a container.
+    // Some tests have namespaces of their own, and the machine that runs the tests may be a
+    // container.
     command.arg("--own-namespaces");
     let token = folder.join("token");
     if token.exists() {

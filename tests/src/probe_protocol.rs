@@ -1,8 +1,9 @@
 //! The protocol between a test and a [`Probe`](crate::Probe), a process that makes system calls on
 //! the test's behalf. Each request and each response is one line of JSON.
 //!
-//! Invariant: one `ProbeRequest` is one system call, or a few that belong together, such as open, read and
-//! close. The probe process makes the call, so the response shows what the kernel allows the probe.
+//! Invariant: one `ProbeRequest` is one system call, or a few that belong together, such as open,
+//! read and close. The probe process makes the call, so the response shows what the kernel allows
+//! the probe.
 
 use std::fmt;
 use std::path::PathBuf;

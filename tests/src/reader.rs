@@ -6,7 +6,7 @@
 //!
 //! Invariant: the test decides what is correct, not the reader. At the start, the reader gets the
 //! names that it must see. Before each read, it gets the lowest allowed version from the
-//! [`Board`](crate::counters::SharedCounters).
+//! [`SharedCounters`](crate::counters::SharedCounters).
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ pub struct ExpectedView {
 /// The input of a reader.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReaderSpec {
-    /// The file of the [`Board`](crate::counters::SharedCounters).
+    /// The file of the [`SharedCounters`](crate::counters::SharedCounters).
     pub counters: PathBuf,
     /// The cgroup that the reader joins first.
     pub cgroup: Option<PathBuf>,

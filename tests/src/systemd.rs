@@ -13,8 +13,9 @@ use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::{Ground, SmallDisk};
 use crate::wait;
 
-/// Starts systemd. `$1` is the test's folder, `$2` the keyhole binary, and `$3` a disk that outlives the
-/// machine, if there is one. `$4` has the files of another distribution, without Keyhole.
+/// Starts systemd. `$1` is the test's folder, `$2` the keyhole binary, and `$3` a disk that
+/// outlives the machine, if there is one. `$4` has the files of another distribution, without
+/// Keyhole.
 const BOOT: &str = r#"
 set -e; r=${3:-$1/root}; [ "$3" ] || { mkdir -p $r; mount -t tmpfs kht $r; }
 new=; [ -e $r/u ] || { new=1; mkdir $r/u $r/w $r/r; }
@@ -60,13 +61,14 @@ impl Systemd {
         Self::start(ground, units, None, None)
     }
 
-    /// Boots from a disk that outlives the machine. Only a new disk gets the units. `/tmp/test` outlives the
-    /// machine, too.
+    /// Boots from a disk that outlives the machine. Only a new disk gets the units. `/tmp/test`
+    /// outlives the machine, too.
     pub fn boot_from(ground: &Ground, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
         Self::start(ground, units, Some(disk.at()), None)
     }
 
-    /// Boots from a disk, on which a distribution is installed. `root` has the files of the distribution.
+    /// Boots from a disk, on which a distribution is installed. `root` has the files of the
+    /// distribution.
     pub fn boot_distribution(ground: &Ground, disk: &SmallDisk, root: &Path) -> Self {
         Self::start(ground, &[], Some(disk.at()), Some(root))
     }
@@ -189,9 +191,9 @@ impl Systemd {
 
     /// Stops all processes at once, and returns when they have exited.
     pub fn cut_power(mut self) {
-        // The kernel kills the processes one by one, and refuses each fork meanwhile. Freeze them first, so
-        // that none of them notices this. Don't wait for the cgroup to report "frozen". That never happens
-        // while a process waits for an answer of the frozen node.
+        // The kernel kills the processes one by one, and refuses each fork meanwhile. Freeze them
+        // first, so that none of them notices this. Don't wait for the cgroup to report "frozen".
+        // That never happens while a process waits for an answer of the frozen node.
         let freeze = self.cgroup.path().join("cgroup.freeze");
         std::fs::write(&freeze, "1").expect("the cgroup is ours");
         self.kill();

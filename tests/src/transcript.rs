@@ -1,10 +1,10 @@
 //! Reads the command blocks of a document. A block has the commands that a reader types, and the
 //! output of each command.
 //!
-//! A command block is fenced as `console`. A line that begins with `# ` or `HOST# ` is a command. If it ends
-//! with a backslash, the next line belongs to the command too. The lines after a command are its
-//! output. Ids and times differ from run to run. So an id in the document matches every
-//! id, and the same is true for times. A line `...` stands for any number of lines.
+//! A command block is fenced as `console`. A line that begins with `# ` or `HOST# ` is a command.
+//! If it ends with a backslash, the next line belongs to the command too. The lines after a command
+//! are its output. Ids and times differ from run to run. So an id in the document matches every id,
+//! and the same is true for times. A line `...` stands for any number of lines.
 //!
 //! Invariant: every line of a block is either typed or compared.
 

@@ -13,8 +13,8 @@ const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Calls `check` until it returns `Ok`. An `Err` says what is still missing. If the deadline passes,
-/// the panic message shows the last `Err`.
+/// Calls `check` until it returns `Ok`. An `Err` says what is still missing. If the deadline
+/// passes, the panic message shows the last `Err`.
 pub fn until<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
     until_within(DEFAULT_TIMEOUT, what, check)
 }

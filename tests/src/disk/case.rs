@@ -137,8 +137,8 @@ pub fn faults_for_run(kind: FaultKind, watched: &WatchedFolder, sample_size: usi
     faults(kind, watched.matching_operations() as usize, sample_size)
 }
 
-/// A [`sample`] of the moments for a power failure, each combined with each [`Survivors`]. A moment is
-/// the number of operations before the failure. The end of the run is always among them.
+/// A [`sample`] of the moments for a power failure, each combined with each [`Survivors`]. A moment
+/// is the number of operations before the failure. The end of the run is always among them.
 pub fn power_failures(trace: &[Operation], sample_size: usize) -> Vec<(usize, Survivors)> {
     let with_each_outcome = |moment| Survivors::ALL.map(|survivors| (moment, survivors));
     let mut cases = sample((0..trace.len()).flat_map(with_each_outcome), sample_size);

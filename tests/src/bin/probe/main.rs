@@ -1,8 +1,9 @@
 //! A process that makes system calls when a test asks. If it runs in a task's cgroup, the answers
 //! show what the task sees.
 //!
-//! First it writes its pid to stdout. Then it reads one `Ask` per line from stdin, and writes one
-//! `ProbeResponse` per line to stdout. It has one thread, except while it answers `Ask::Threaded`.
+//! First it writes its pid to stdout. Then it reads one `ProbeRequest` per line from stdin, and
+//! writes one `ProbeResponse` per line to stdout. It has one thread, except while it answers
+//! `ProbeRequest::Threaded`.
 //!
 //! With the arguments `slurp PATH`, it writes the content of the file to stdout instead. Tests of
 //! setuid programs use this.
