@@ -7,8 +7,8 @@ use keyhole_tests::{Cluster, Machine};
 use serde_json::Value;
 
 /// The audit events that record an unchanged value.
-fn confirmed(of: &Cluster) -> Vec<Value> {
-    let text = std::fs::read_to_string(of.data().join("audit/audit-000001.jsonl")).unwrap();
+fn match_events(manager: &Cluster) -> Vec<Value> {
+    let text = std::fs::read_to_string(manager.data().join("audit/audit-000001.jsonl")).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     lines.filter_map(|line| line.get("same_values").cloned()).collect()
 }
@@ -21,15 +21,15 @@ fn any_manager_applies_a_value_and_records_a_match() {
     let managers = Cluster::of(3);
     let leader = Cluster::leader(&managers);
     let follower = &managers[(leader + 1) % 3];
-    let apply = |by: &Cluster, value: &str| {
-        by.ok_with(["secret", "apply", "-l", "env=prod", "pw", "-"], value.as_bytes())
+    let apply = |via: &Cluster, value: &str| {
+        via.ok_with(["secret", "apply", "-l", "env=prod", "pw", "-"], value.as_bytes())
     };
     assert_eq!(apply(follower, "one"), "pw: created, version 1\n");
     assert_eq!(apply(&managers[leader], "one"), "pw: unchanged, version 1\n");
     assert_eq!(apply(follower, "two"), "pw: rotated, version 2\n");
     assert_eq!(apply(follower, "two"), "pw: unchanged, version 2\n");
     for (of, version) in [(&managers[leader], "pw v1"), (follower, "pw v2")] {
-        let lines = confirmed(of);
+        let lines = match_events(of);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert_eq!(
             (&lines[0]["action"], &lines[0]["actor"]["kind"]),
@@ -96,14 +96,14 @@ fn a_rejected_apply_changes_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "web-pw", "-"], b"old");
     let folder = cluster.ground().folder();
-    let [value, operator] = ["value", "ci"].map(|it| folder.join(it).display().to_string());
+    let [value, operator] = ["value", "ci"].map(|name| folder.join(name).display().to_string());
     std::fs::write(&value, vec![b'x'; 400_000]).unwrap();
     let items = ["web-pw", "web-a", "wbe-b"].map(|name| format!("{name}={value}"));
     let scope = ["--role", "writer", "--secrets", "web-*", "--out", &operator];
     cluster.ok(["operator", "create", "ci"].iter().chain(&scope));
-    let as_ci = |words: &[&str]| {
+    let as_ci = |args: &[&str]| {
         let mut command = keyhole_tests::plain_command();
-        command.arg("--context-dir").arg(folder.join("contexts")).args(words);
+        command.arg("--context-dir").arg(folder.join("contexts")).args(args);
         keyhole_tests::run(command, b"")
     };
     assert_eq!(as_ci(&["context", "create", "ci", "--from", &operator]).code, 0);

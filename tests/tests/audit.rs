@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// How long the test waits for a checkpoint. Managers report their checkpoints every 10 s.
-const NOTED_WITHIN: Duration = Duration::from_secs(40);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a manager with small audit files, so that there are many of them.
 fn start() -> Cluster {
@@ -41,13 +41,13 @@ fn last_line(data: &Path) -> u64 {
 }
 
 /// Waits until the cluster has a checkpoint that covers all current lines of a manager.
-fn wait_noted(of: &Cluster) {
-    let last = last_line(of.data());
-    let id = of.ok(["manager", "ls", "--format", "{{.Address}} {{.Member}}"]);
-    let address = format!("{} ", of.address());
+fn wait_for_checkpoint(target: &Cluster) {
+    let last = last_line(target.data());
+    let id = target.ok(["manager", "ls", "--format", "{{.Address}} {{.Member}}"]);
+    let address = format!("{} ", target.address());
     let id = id.lines().find_map(|line| line.strip_prefix(&address)).unwrap().to_owned();
-    wait::until_within(NOTED_WITHIN, "the audit to be noted", || {
-        let status = of.keyhole(["cluster", "status", "-f", "json"]).stdout;
+    wait::until_within(CHECKPOINT_TIMEOUT, "the audit to be noted", || {
+        let status = target.keyhole(["cluster", "status", "-f", "json"]).stdout;
         let status: Value = serde_json::from_str(&status).unwrap_or_default();
         let managers = status["Managers"].as_array().cloned().unwrap_or_default();
         let own = managers.iter().find(|manager| manager["ID"].as_u64() == id.parse().ok());
@@ -58,15 +58,15 @@ fn wait_noted(of: &Cluster) {
     });
 }
 
-fn verify(by: &Cluster, data: &Path, more: &[&str]) -> Ran {
-    let mut command = by.command(["audit", "verify", "--data-dir"]);
+fn verify(via: &Cluster, data: &Path, more: &[&str]) -> Ran {
+    let mut command = via.command(["audit", "verify", "--data-dir"]);
     command.arg(data).args(more);
     run(command, b"")
 }
 
 #[track_caller]
-fn is_whole(by: &Cluster, data: &Path) -> String {
-    let ran = verify(by, data, &[]);
+fn assert_intact(via: &Cluster, data: &Path) -> String {
+    let ran = verify(via, data, &[]);
     assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
     assert!(ran.stdout.contains("whole: "), "{}", ran.stdout);
     ran.stdout
@@ -74,8 +74,8 @@ fn is_whole(by: &Cluster, data: &Path) -> String {
 
 /// The first problem that `audit verify` reports. Panics if it reports none.
 #[track_caller]
-fn problem(by: &Cluster, data: &Path, more: &[&str]) -> String {
-    let ran = verify(by, data, more);
+fn first_problem(via: &Cluster, data: &Path, more: &[&str]) -> String {
+    let ran = verify(via, data, more);
     assert_eq!(ran.code, 1, "{}{}", ran.stdout, ran.stderr);
     assert!(ran.stderr.contains("is not whole: "), "{}", ran.stderr);
     assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
@@ -125,9 +125,9 @@ fn a_clean_stop_checkpoints_the_last_lines() {
         managers[of].refused_with(["secret", "create", &name, "-"], b"v");
         managers[of].stop(Signal::TERM);
         let by = &managers[(of + 1) % 3];
-        is_whole(by, managers[of].data());
+        assert_intact(by, managers[of].data());
         edit(files(managers[of].data()).last().unwrap(), |lines| drop(lines.pop()));
-        let found = problem(by, managers[of].data(), &[]);
+        let found = first_problem(by, managers[of].data(), &[]);
         assert!(found.contains("cut off: the files end at line "), "{found}");
         managers[of].resume();
         wait::until("it to say so", || {
@@ -153,10 +153,10 @@ fn verify_locates_tampering_in_any_managers_files() {
         by.ok_with(["secret", "create", &name, "-"], b"v");
         by.refused_with(["secret", "create", &name, "-"], b"v");
     }
-    managers.iter().for_each(wait_noted);
+    managers.iter().for_each(wait_for_checkpoint);
     for (at, of) in managers.iter().enumerate() {
         assert!(files(of.data()).len() > 3, "{:?}", files(of.data()));
-        let said = is_whole(&managers[(at + 1) % 3], of.data());
+        let said = assert_intact(&managers[(at + 1) % 3], of.data());
         assert!(said.contains("the cluster noted "), "{said}");
         let text = fs::read_to_string(files(of.data()).last().unwrap()).unwrap();
         assert!(!text.contains("audit.heads"), "telling of it is no line");
@@ -171,12 +171,12 @@ fn verify_locates_tampering_in_any_managers_files() {
             fs::copy(&file, copy.join("audit").join(file.file_name().unwrap())).unwrap();
         }
         change(&files(&copy));
-        let found = problem(by, &copy, &[]);
+        let found = first_problem(by, &copy, &[]);
         for part in wanted {
             assert!(found.contains(part), "{part:?} in {found}");
         }
         if offline {
-            drop(problem(by, &copy, &["--offline"]))
+            drop(first_problem(by, &copy, &["--offline"]))
         } else {
             assert_eq!(verify(by, &copy, &["--offline"]).code, 0)
         }
@@ -242,12 +242,12 @@ fn verify_locates_tampering_in_any_managers_files() {
     let newest = files(&data).pop().unwrap();
     edit(&newest, |l| drop(l.pop()));
     victim.resume();
-    wait::until_within(NOTED_WITHIN, "the manager to see that lines are missing", || {
+    wait::until_within(CHECKPOINT_TIMEOUT, "the manager to see that lines are missing", || {
         let told = lines(&data).iter().any(|line| !line["missing"].is_null());
         if told { Ok(()) } else { Err(format!("{} lines, {before} before", lines(&data).len())) }
     });
     for more in [&[][..], &["--offline"]] {
-        assert!(problem(&managers[0], &data, more).contains("missing before it"));
+        assert!(first_problem(&managers[0], &data, more).contains("missing before it"));
     }
     assert!(managers[2].manager().log().contains("lines of the audit are missing"));
 }
@@ -259,7 +259,7 @@ fn the_audit_log_is_intact_after_a_kill_during_writes() {
     let mut cluster = start();
     for round in 0..4 {
         let mut writers: Vec<Child> =
-            (0..4).map(|writer| writes(&cluster, round, writer)).collect();
+            (0..4).map(|writer| spawn_writer(&cluster, round, writer)).collect();
         let before = last_line(cluster.data());
         wait::until("lines to be written", || match last_line(cluster.data()) {
             last if last > before + 8 => Ok(()),
@@ -278,7 +278,7 @@ fn the_audit_log_is_intact_after_a_kill_during_writes() {
         }
         cluster.resume();
         cluster.ok_with(["secret", "create", &format!("after{round}"), "-"], b"v");
-        let said = is_whole(&cluster, cluster.data());
+        let said = assert_intact(&cluster, cluster.data());
         assert_eq!(said.contains("note: "), round == 3, "{said}");
     }
     let created = |name: &str| {
@@ -291,7 +291,7 @@ fn the_audit_log_is_intact_after_a_kill_during_writes() {
 }
 
 /// Starts a shell that creates secrets until it is killed.
-fn writes(cluster: &Cluster, round: usize, writer: usize) -> Child {
+fn spawn_writer(cluster: &Cluster, round: usize, writer: usize) -> Child {
     let keyhole = cluster.command(["secret", "create"]);
     let words: Vec<_> = std::iter::once(keyhole.get_program()).chain(keyhole.get_args()).collect();
     let mut shell = Command::new("sh");
@@ -330,7 +330,7 @@ fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
         last => Err(format!("{last} of {}", before + 42)),
     });
     assert_eq!(health().trim(), "ok");
-    let said = is_whole(&cluster, cluster.data());
+    let said = assert_intact(&cluster, cluster.data());
     assert!(!said.contains("note: "), "no piece of a line is left: {said}");
 }
 
@@ -418,13 +418,13 @@ fn a_hung_disk_blocks_no_request_and_loses_no_event() {
         "ok" => Ok(()),
         other => Err(other.to_owned()),
     });
-    is_whole(&cluster, cluster.data());
+    assert_intact(&cluster, cluster.data());
 
     // A manager that stops gives up after some seconds, and says what is lost.
     disk.freeze();
     cluster.ok_with(["secret", "create", "late", "-"], b"v");
     cluster.manager().signal(Signal::TERM);
-    wait::until_within(NOTED_WITHIN, "the manager to give up", || {
+    wait::until_within(CHECKPOINT_TIMEOUT, "the manager to give up", || {
         let log = cluster.manager().log();
         let said =
             "lost lines of its audit: the last lines of the audit (1) could not be written to ";
@@ -437,7 +437,7 @@ fn a_hung_disk_blocks_no_request_and_loses_no_event() {
     cluster.resume();
     assert!(disk.thaw());
     cluster.ok_with(["secret", "create", "after", "-"], b"v");
-    is_whole(&cluster, cluster.data());
+    assert_intact(&cluster, cluster.data());
 }
 
 /// A manager that starts needs the last line of its audit log, so it waits for the disk. Here, a
@@ -484,7 +484,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
         now if now.iter().filter(|packed| **packed).count() == all - 1 => Ok(()),
         now => Err(format!("{now:?}")),
     });
-    let said = is_whole(&cluster, cluster.data());
+    let said = assert_intact(&cluster, cluster.data());
     assert!(said.contains(&format!(" lines in {all} files ")), "{said}");
     let data = cluster.data().to_str().unwrap().to_owned();
     let tail = cluster.ok(["audit", "tail", "-n", "300", "--data-dir", &data]);
@@ -503,7 +503,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
         left if left.len() == 1 => Ok(()),
         left => Err(format!("{left:?}")),
     });
-    let said = problem(&cluster, cluster.data(), &[]);
+    let said = first_problem(&cluster, cluster.data(), &[]);
     assert!(said.contains("the manager has removed lines 1 to "), "{said}");
     let ran = verify(&cluster, cluster.data(), &["--allow-removed"]);
     assert!(ran.code == 0 && ran.stdout.starts_with("note: "), "{ran:?}");
@@ -535,7 +535,7 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
         last if last == before + 2 => Ok(()),
         last => Err(format!("{last} of {}", before + 2)),
     });
-    is_whole(&cluster, cluster.data());
+    assert_intact(&cluster, cluster.data());
 }
 
 /// G10: a manager may have to stop before it could write all lines of its audit log. Its log and
@@ -618,7 +618,7 @@ fn a_manager_with_an_unwritable_audit_log_does_not_join() {
 struct Lines(Child, Receiver<String>);
 
 impl Lines {
-    fn of(mut command: Command) -> Self {
+    fn spawn(mut command: Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
@@ -650,7 +650,7 @@ fn tail_follows_across_files_and_exits_on_a_signal() {
     let tail = cluster.ok(["audit", "tail", "-n", "1", "--data-dir", &data]);
     assert!(tail.contains("secret.create") && tail.lines().count() == 1, "{tail}");
     let last = last_line(cluster.data());
-    let mut follow = Lines::of(cluster.command(["audit", "tail", "-fn1", "--data-dir", &data]));
+    let mut follow = Lines::spawn(cluster.command(["audit", "tail", "-fn1", "--data-dir", &data]));
     assert_eq!(follow.next()["seq"], last);
     let begun = files(cluster.data()).len();
     let mut seen = last;

@@ -10,22 +10,22 @@ use keyhole_tests::{
 };
 use rustix::process::Signal;
 
-use crate::canary::id_of;
-use crate::operators::Person;
+use crate::canary::task_id;
+use crate::operators::RemoteOperator;
 use crate::templates::write;
 
 const EXPOSED: &str = "{{.Secret}} {{.Versions}} {{.Service}}{{.Because}} {{.StillInUse}}";
 const READS: &str = "{{.Secret}} {{.Version}} {{.Service}} {{.Program}} {{.Note}}";
 
-fn ask(cluster: &Cluster, words: &str, format: &str) -> Ran {
-    cluster.keyhole(words.split(' ').chain(["--format", format]))
+fn query(cluster: &Cluster, args: &str, format: &str) -> Ran {
+    cluster.keyhole(args.split(' ').chain(["--format", format]))
 }
 
 /// Waits for a complete answer with these lines, in any order.
 #[track_caller]
-fn answers(cluster: &Cluster, words: &str, format: &str, expected: &[&str]) {
-    wait::until(words, || {
-        let ran = ask(cluster, words, format);
+fn wait_for_rows(cluster: &Cluster, args: &str, format: &str, expected: &[&str]) {
+    wait::until(args, || {
+        let ran = query(cluster, args, format);
         let mut lines = Vec::from_iter(ran.stdout.lines().map(str::trim));
         lines.sort_unstable();
         (ran.code == 0 && lines == expected).then_some(()).ok_or(format!("{ran:?}"))
@@ -33,9 +33,9 @@ fn answers(cluster: &Cluster, words: &str, format: &str, expected: &[&str]) {
 }
 
 #[track_caller]
-fn is_incomplete(cluster: &Cluster, words: &str, why: &str) -> Ran {
-    wait::until(why, || match cluster.keyhole(words.split(' ')) {
-        ran if ran.code == 1 && ran.stderr.contains(why) => Ok(ran),
+fn assert_incomplete(cluster: &Cluster, args: &str, reason: &str) -> Ran {
+    wait::until(reason, || match cluster.keyhole(args.split(' ')) {
+        ran if ran.code == 1 && ran.stderr.contains(reason) => Ok(ran),
         ran => Err(format!("{ran:?}")),
     })
 }
@@ -45,13 +45,13 @@ fn operator(cluster: &Cluster, name: &str, options: &str) -> impl Fn(&str) -> Ra
     let folder = cluster.ground().folder().join(name);
     let file = folder.with_extension("toml").display().to_string();
     cluster.ok(["operator", "create", name, "--out", &file].into_iter().chain(options.split(' ')));
-    let call = move |words: &str| {
+    let call = move |args: &str| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(&folder).args(words.split(' '));
+        command.arg("--context-dir").arg(&folder).args(args.split(' '));
         run(command, b"a long value")
     };
     assert_eq!(call(&format!("context create own --from {file}")).code, 0);
-    move |words| call(&format!("-c own {words}"))
+    move |args| call(&format!("-c own {args}"))
 }
 
 #[test]
@@ -94,8 +94,8 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
 
         let exposed = format!("audit exposed --node {id} --since 30d");
         for manager in managers.iter().chain([&machine.cluster]) {
-            answers(manager, &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
-            answers(
+            wait_for_rows(manager, &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
+            wait_for_rows(
                 manager,
                 "audit reads --secret payroll --since 7d",
                 READS,
@@ -106,11 +106,16 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
                 "service.create job: granted payroll as payroll, uid 0, mode 0444",
                 "service.update job: revoked payroll as payroll, uid 0, mode 0444",
             ];
-            answers(manager, "audit changes --secret payroll", "{{.Action}} {{.Change}}", &changes);
+            wait_for_rows(
+                manager,
+                "audit changes --secret payroll",
+                "{{.Action}} {{.Change}}",
+                &changes,
+            );
         }
         managers[1].stop(Signal::TERM);
-        is_incomplete(&managers[0], "audit reads --secret payroll", "does not answer");
-        answers(&managers[0], &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
+        assert_incomplete(&managers[0], "audit reads --secret payroll", "does not answer");
+        wait_for_rows(&managers[0], &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
         assert!(
             managers[0].refused(["audit", "exposed", "--node", "mistyped"]).contains("not found")
         );
@@ -138,18 +143,33 @@ fn queries_identify_the_operator_and_respect_scopes() {
         assert_eq!(ci(words).code, 0, "{words}");
     }
     assert!(ci("audit changes").stderr.contains("may not do this"));
-    answers(cluster, "secret history web-db", "{{.Version}} {{.Author}}", &["1 uid 0", "2 ci"]);
-    let access = ask(cluster, "secret access payroll", "{{.Kind}}: {{.How}}").stdout;
+    wait_for_rows(
+        cluster,
+        "secret history web-db",
+        "{{.Version}} {{.Author}}",
+        &["1 uid 0", "2 ci"],
+    );
+    let access = query(cluster, "secret access payroll", "{{.Kind}}: {{.How}}").stdout;
     for line in ["service: has a grant of web-env", "node: may run web", "writer: can grant it"] {
         assert!(access.contains(line), "{access}");
     }
-    answers(cluster, "audit unused", "{{.Service}} {{.Secret}}", &["api web-key", "web web-env"]);
+    wait_for_rows(
+        cluster,
+        "audit unused",
+        "{{.Service}} {{.Secret}}",
+        &["api web-key", "web web-env"],
+    );
     let task = machine.task("web");
     task.text(machine.at("web-env")).unwrap();
-    answers(cluster, "audit reads --secret payroll", "{{.Version}} {{.Note}}", &["1 in web-env"]);
-    answers(cluster, "audit unused", "{{.Service}} {{.Secret}}", &["api web-key"]);
+    wait_for_rows(
+        cluster,
+        "audit reads --secret payroll",
+        "{{.Version}} {{.Note}}",
+        &["1 in web-env"],
+    );
+    wait_for_rows(cluster, "audit unused", "{{.Service}} {{.Secret}}", &["api web-key"]);
     let exposed = ["payroll 1 web yes", "web-db 2 web yes", "web-env 2 web yes"];
-    answers(cluster, "audit exposed --service web", EXPOSED, &exposed);
+    wait_for_rows(cluster, "audit exposed --service web", EXPOSED, &exposed);
 
     let watch = operator(cluster, "watch", "--role auditor --secrets web-*");
     for words in ["audit changes", "audit reads", "audit exposed --service web", "audit tail -n 99"]
@@ -171,11 +191,11 @@ fn queries_identify_the_operator_and_respect_scopes() {
     task.text(machine.at("web-env")).unwrap();
     let exposed =
         ["web-db 2 wrote it yes", "web-key 1 apichanged the service yes", "web-key 1 wrote it yes"];
-    answers(cluster, "audit exposed --operator ci", EXPOSED, &exposed);
-    let of_ann = ask(cluster, "audit exposed --operator ann", EXPOSED).stdout;
+    wait_for_rows(cluster, "audit exposed --operator ci", EXPOSED, &exposed);
+    let of_ann = query(cluster, "audit exposed --operator ann", EXPOSED).stdout;
     assert!(of_ann.contains("payroll 1, 2 saw the token for managers no"), "{of_ann}");
     let actions = ["audit.ask", "secret.create", "secret.rotate", "service.update"];
-    answers(cluster, "audit changes --actor ci", "{{.Action}}", &actions);
+    wait_for_rows(cluster, "audit changes --actor ci", "{{.Action}}", &actions);
 }
 
 #[test]
@@ -190,7 +210,7 @@ fn incomplete_results_report_what_is_missing() {
         fs::write(&template, text).unwrap();
         cluster.ok(["secret", "apply", "--template", "env", template.to_str().unwrap()]);
     }
-    let access = ask(cluster, "secret access old --since 1d", "{{.Kind}} {{.Name}}").stdout;
+    let access = query(cluster, "secret access old --since 1d", "{{.Kind}} {{.Name}}").stdout;
     assert!(access.contains("template env"), "{access}");
 
     machine.service("web", &["env"]);
@@ -200,19 +220,24 @@ fn incomplete_results_report_what_is_missing() {
     machine.rotate("db", "two");
     cluster.ok(["operator", "rm", "ci"]);
     machine.rotate("db", "three");
-    answers(
+    wait_for_rows(
         cluster,
         "audit exposed --operator ci",
         "{{.Secret}} {{.Versions}}",
         &["db 1, 2", "env 2, 3"],
     );
-    answers(cluster, "audit changes --actor ci", "{{.Outcome}}", &["done", "refused"]);
+    wait_for_rows(cluster, "audit changes --actor ci", "{{.Outcome}}", &["done", "refused"]);
     assert!(cluster.refused(["audit", "reads", "--actor", "ci"]).contains("not found"));
 
     machine.task("web").text(machine.at("env")).unwrap();
     let today = &humantime::format_rfc3339(std::time::SystemTime::now()).to_string()[..10];
-    answers(cluster, &format!("audit reads --secret db --until {today}"), "{{.Service}}", &["web"]);
-    answers(cluster, "audit unused --secret db", "{{.Secret}}", &[]);
+    wait_for_rows(
+        cluster,
+        &format!("audit reads --secret db --until {today}"),
+        "{{.Service}}",
+        &["web"],
+    );
+    wait_for_rows(cluster, "audit unused --secret db", "{{.Secret}}", &[]);
     let watch = operator(cluster, "watch", "--role auditor --services api-*");
     for words in ["audit reads --secret db", "audit changes --secret db"] {
         assert!(watch(words).stderr.contains("services outside your scope"), "{words}");
@@ -226,7 +251,7 @@ fn incomplete_results_report_what_is_missing() {
         ran if ran.code == 0 => Ok(()),
         ran => Err(ran.stderr),
     });
-    is_incomplete(cluster, "audit reads --secret db", "could not report all reads");
+    assert_incomplete(cluster, "audit reads --secret db", "could not report all reads");
 
     machine.cluster.stop(Signal::TERM);
     let file = machine.cluster.data().join("audit/audit-000001.jsonl");
@@ -234,7 +259,7 @@ fn incomplete_results_report_what_is_missing() {
     let kept = lines.split_inclusive('\n').filter(|line| !line.contains("service.update"));
     fs::write(&file, String::from_iter(kept)).unwrap();
     machine.cluster.resume();
-    is_incomplete(&machine.cluster, "audit changes", "has damaged lines");
+    assert_incomplete(&machine.cluster, "audit changes", "has damaged lines");
 }
 
 #[test]
@@ -247,7 +272,7 @@ fn operator_exposure_includes_values_reachable_through_their_templates_and_nodes
     }
     write(cluster, "env", "{{ secret `db` }}");
     machine.service("web", &["env"]);
-    let bob = Person::new(cluster, "bob", &["--role", "writer", "--secrets", "*"], None);
+    let bob = RemoteOperator::new(cluster, "bob", &["--role", "writer", "--secrets", "*"], None);
     bob.ok_with(&["secret", "apply", "--template", "env", "-"], b"{{ secret `payroll` }}");
     machine.update("web", &["--secret-add", "later"]);
     machine.service("api", &["env", "db"]);
@@ -262,8 +287,8 @@ fn operator_exposure_includes_values_reachable_through_their_templates_and_nodes
         "payroll 1, 2 apichanged its template no",
         "payroll 1, 2 webchanged its template no",
     ];
-    answers(cluster, "audit exposed --operator bob", EXPOSED, &of_bob);
-    let notes = ask(cluster, "audit exposed --operator bob", EXPOSED).stderr;
+    wait_for_rows(cluster, "audit exposed --operator bob", EXPOSED, &of_bob);
+    let notes = query(cluster, "audit exposed --operator bob", EXPOSED).stderr;
     assert!(
         notes.starts_with(
             "as writer for *, bob could reach 5 of today's 5 secrets\ntheir changes still apply"
@@ -271,19 +296,29 @@ fn operator_exposure_includes_values_reachable_through_their_templates_and_nodes
         "{notes}"
     );
     let since = || humantime::format_rfc3339_nanos(std::time::SystemTime::now());
-    answers(cluster, &format!("audit exposed --operator bob --since {}", since()), EXPOSED, &[]);
+    wait_for_rows(
+        cluster,
+        &format!("audit exposed --operator bob --since {}", since()),
+        EXPOSED,
+        &[],
+    );
 
     cluster.ok(["service", "create", "job", "--secret=zoned", "--constraint=node.labels.zone==a"]);
-    let ann = Person::new(cluster, "ann", &["--role", "admin"], None);
+    let ann = RemoteOperator::new(cluster, "ann", &["--role", "admin"], None);
     ann.ok(&["node", "update", "--label-add=zone=a", cluster.ok(["node", "ls", "-q"]).trim()]);
-    answers(cluster, "audit exposed --operator ann", EXPOSED, &[]);
+    wait_for_rows(cluster, "audit exposed --operator ann", EXPOSED, &[]);
     let _job = machine.task("job");
-    answers(cluster, "audit exposed --operator ann", EXPOSED, &["zoned 1 jobchanged its node yes"]);
+    wait_for_rows(
+        cluster,
+        "audit exposed --operator ann",
+        EXPOSED,
+        &["zoned 1 jobchanged its node yes"],
+    );
     let later = format!("audit exposed --operator ann --since {}", since());
     machine.rotate("zoned", "two");
-    answers(cluster, &later, EXPOSED, &["zoned 1, 2 jobchanged its node yes"]);
+    wait_for_rows(cluster, &later, EXPOSED, &["zoned 1, 2 jobchanged its node yes"]);
     ann.ok(&["cluster", "join-token", "worker"]);
-    let notes = ask(cluster, &later, EXPOSED).stderr;
+    let notes = query(cluster, &later, EXPOSED).stderr;
     assert!(notes.contains("join-token --rotate worker"), "{notes}");
 }
 
@@ -293,12 +328,12 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
     let mut machine = Machine::start();
     let task = machine.web("one");
     let cluster = &machine.cluster;
-    let bob = Person::new(cluster, "bob", &["--role", "writer"], None);
+    let bob = RemoteOperator::new(cluster, "bob", &["--role", "writer"], None);
     bob.ok_with(&["secret", "rotate", "--wait", "pw", "-"], b"known");
     task.text(machine.at("pw")).unwrap();
     cluster.ok(["operator", "rm", "bob"]);
     let expect = |in_use: &str, note: &str| {
-        let ran = ask(cluster, "audit exposed --operator bob", "{{.Versions}} {{.StillInUse}}");
+        let ran = query(cluster, "audit exposed --operator bob", "{{.Versions}} {{.StillInUse}}");
         assert!(ran.stdout == format!("2 {in_use}\n") && ran.stderr.contains(note), "{ran:?}");
     };
     machine.rotate("pw", "known");
@@ -312,7 +347,7 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
 
     let rollback = |cluster: &Cluster| cluster.keyhole(["secret", "rollback", "pw"]).stderr;
     assert_eq!(rollback(cluster), "");
-    let eve = Person::new(cluster, "eve", &["--role", "writer"], None);
+    let eve = RemoteOperator::new(cluster, "eve", &["--role", "writer"], None);
     eve.ok_with(&["secret", "rotate", "pw", "-"], b"eve knows it");
     cluster.ok(["operator", "rm", "eve"]);
     machine.rotate("pw", "newer");
@@ -333,25 +368,25 @@ fn secrets_that_reuse_a_name_are_distinguished() {
     let cluster = &machine.cluster;
     let task = machine.web("one");
     task.text(machine.at("pw")).unwrap();
-    answers(cluster, "audit reads", "{{.Secret}}", &["pw"]);
+    wait_for_rows(cluster, "audit reads", "{{.Secret}}", &["pw"]);
     task.end();
     cluster.ok(["service", "rm", "--force", "web"]);
     cluster.ok(["secret", "rm", "pw"]);
     machine.secret("pw", "two");
     machine.service("web", &["pw"]);
-    answers(cluster, "audit unused", "{{.Secret}}", &["pw"]);
+    wait_for_rows(cluster, "audit unused", "{{.Secret}}", &["pw"]);
     machine.task("web").text(machine.at("pw")).unwrap();
     let format = "{{.Version}} {{.Note}}";
-    answers(
+    wait_for_rows(
         cluster,
         "audit reads --secret pw",
         format,
         &["1", "1 an earlier secret with this name"],
     );
     let id = cluster.ok(["secret", "ls", "-q"]);
-    answers(cluster, &format!("audit reads --secret {}", id.trim()), format, &["1"]);
+    wait_for_rows(cluster, &format!("audit reads --secret {}", id.trim()), format, &["1"]);
     let changes = format!("audit changes --secret {}", id.trim());
-    answers(cluster, &changes, "{{.Action}}", &["secret.create", "service.create"]);
+    wait_for_rows(cluster, &changes, "{{.Action}}", &["secret.create", "service.create"]);
 }
 
 #[test]
@@ -360,10 +395,12 @@ fn the_audit_log_shows_which_command_ended_a_canary() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
-    cluster
-        .ok_with(["secret", "rotate", "--hold", "--canary-task", &id_of(&task), "pw", "-"], b"two");
+    cluster.ok_with(
+        ["secret", "rotate", "--hold", "--canary-task", &task_id(&task), "pw", "-"],
+        b"two",
+    );
     machine.rotate("pw", "three");
-    let changes = ask(cluster, "audit changes --secret pw", "{{.Change}}").stdout;
+    let changes = query(cluster, "audit changes --secret pw", "{{.Change}}").stdout;
     assert_eq!(changes.lines().last(), Some("pw v3: ended the canary of pw v2"));
 }
 
@@ -379,12 +416,12 @@ fn a_removed_manager_hides_its_requests_and_the_reads_of_its_last_day() {
     let id =
         list.lines().find_map(|row| row.strip_prefix(&format!("{} ", gone.address()))).unwrap();
     gone.stop(Signal::TERM);
-    is_incomplete(&managers[0], "audit changes --actor 0", "does not answer");
+    assert_incomplete(&managers[0], "audit changes --actor 0", "does not answer");
     managers[0].ok(["manager", "rm", id]);
-    is_incomplete(&managers[0], "audit changes --actor 0", "a manager was removed");
+    assert_incomplete(&managers[0], "audit changes --actor 0", "a manager was removed");
     assert_eq!(managers[0].keyhole(["audit", "changes"]).code, 0);
     // A node does not report a read again on the same day, so no earlier time would do.
-    let said = is_incomplete(&managers[0], "audit reads", "a manager was removed").stderr;
+    let said = assert_incomplete(&managers[0], "audit reads", "a manager was removed").stderr;
     assert!(said.contains("T00:00:00Z"), "{said}");
 }
 
@@ -394,7 +431,7 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     let mut machine = Machine::start();
     let task = machine.web("one");
     task.text(machine.at("pw")).unwrap();
-    answers(&machine.cluster, "audit reads", "{{.Secret}}", &["pw"]);
+    wait_for_rows(&machine.cluster, "audit reads", "{{.Secret}}", &["pw"]);
     machine.cluster.stop(Signal::TERM);
     // Without its event, the read looks as if it predated the period.
     let file = machine.cluster.data().join("audit/audit-000001.jsonl");
@@ -408,10 +445,10 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     .unwrap();
     machine.cluster.resume();
     machine.node.ok(["node", "status", "--wait"]);
-    assert_eq!(ask(&machine.cluster, "audit unused", "{{.Secret}}").stdout, "");
+    assert_eq!(query(&machine.cluster, "audit unused", "{{.Secret}}").stdout, "");
     task.end();
     machine.until("an unused grant", || {
-        ask(&machine.cluster, "audit unused", "{{.Secret}}").stdout == "pw\n"
+        query(&machine.cluster, "audit unused", "{{.Secret}}").stdout == "pw\n"
     });
 }
 
@@ -445,7 +482,10 @@ fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
     machine.node.stop(Signal::TERM);
     machine.cluster.resume();
     assert_eq!(
-        is_incomplete(&machine.cluster, "audit reads", "is not connected").stdout.lines().count(),
+        assert_incomplete(&machine.cluster, "audit reads", "is not connected")
+            .stdout
+            .lines()
+            .count(),
         1
     );
     machine.node.resume();
@@ -453,7 +493,7 @@ fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
     expected.push("(others) 8 or more opens a day".to_owned());
     expected.sort();
     let expected = Vec::from_iter(expected.iter().map(String::as_str));
-    answers(&machine.cluster, "audit reads", "{{.Program}} {{.Note}}", &expected);
+    wait_for_rows(&machine.cluster, "audit reads", "{{.Program}} {{.Note}}", &expected);
 }
 
 #[test]
@@ -473,14 +513,14 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
     assert_eq!(cluster.ok(["audit", "changes"]).matches("secret.create").count(), 500);
     let whole = fs::read(&first).unwrap();
     fs::write(&first, &whole[..whole.len() / 2]).unwrap();
-    is_incomplete(&cluster, "audit changes", "has damaged lines");
+    assert_incomplete(&cluster, "audit changes", "has damaged lines");
     fs::remove_file(&first).unwrap();
     for words in ["audit changes", "audit reads", "audit exposed --service web", "audit unused"] {
-        is_incomplete(&cluster, words, "no longer has its older files");
+        assert_incomplete(&cluster, words, "no longer has its older files");
     }
-    let said = is_incomplete(&cluster, "audit changes", "complete only with --since").stderr;
+    let said = assert_incomplete(&cluster, "audit changes", "complete only with --since").stderr;
     let since = said.split_once("--since ").unwrap().1.split_once(": ").unwrap().0;
-    answers(&cluster, &format!("audit exposed --service web --since {since}"), EXPOSED, &[]);
+    wait_for_rows(&cluster, &format!("audit exposed --service web --since {since}"), EXPOSED, &[]);
 }
 
 #[test]
@@ -496,7 +536,7 @@ fn events_record_the_sudo_user() {
         77 => eprintln!("this kernel has no login uids, or they cannot be changed"),
         code => {
             assert_eq!(code, 0);
-            answers(
+            wait_for_rows(
                 &cluster,
                 "audit changes --actor 1234",
                 "{{.Actor}} {{.Change}}",

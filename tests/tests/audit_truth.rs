@@ -12,9 +12,9 @@ use std::thread;
 
 use keyhole_tests::{Cluster, Node, NodeOptions, Probe, Ran, is_soak, wait};
 
-use crate::canary::id_of;
+use crate::canary::task_id;
 use crate::history::Choices;
-use crate::operators::Person;
+use crate::operators::RemoteOperator;
 
 const STEPS: usize = 30;
 const NODES: [&str; 2] = ["node0", "node1"];
@@ -54,7 +54,7 @@ struct Task {
 
 struct Operator {
     name: String,
-    person: Person,
+    person: RemoteOperator,
     is_removed: bool,
     /// The services and nodes whose secrets they may have redirected.
     redirected: BTreeSet<&'static str>,
@@ -70,7 +70,7 @@ struct Run {
     clocks: Vec<Probe>,
     nodes: Vec<Node>,
     cluster: Cluster,
-    choices: Choices,
+    rng: Choices,
     operators: Vec<Operator>,
     /// Who runs the commands of this step. `None` is root.
     actor: Option<usize>,
@@ -79,7 +79,7 @@ struct Run {
     values: BTreeMap<u64, Value>,
     deliveries: BTreeSet<Delivery>,
     /// What has happened, for failure messages.
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
 /// A scope does not hide the names of files, so they must not be those of secrets.
@@ -111,14 +111,14 @@ impl Run {
             clocks: nodes.iter().map(|node| node.task("tick")).collect(),
             nodes,
             cluster,
-            choices: Choices(seed),
+            rng: Choices(seed),
             operators: Vec::new(),
             actor: None,
             serial: 0,
             ticks: 1,
             values: BTreeMap::new(),
             deliveries: BTreeSet::new(),
-            story: vec![format!("KEYHOLE_SEED={seed}")],
+            transcript: vec![format!("KEYHOLE_SEED={seed}")],
         };
         for name in ["ann", "bob", "eve"] {
             run.add_operator(name);
@@ -134,7 +134,7 @@ impl Run {
     }
 
     fn pick<T: Copy>(&mut self, items: &[T]) -> T {
-        items[self.choices.below(items.len())]
+        items[self.rng.below(items.len())]
     }
 
     fn any_secret(&mut self) -> &'static str {
@@ -146,10 +146,15 @@ impl Run {
         // Mostly wide scopes, or hardly any command would succeed.
         let scope = scope_options(self.pick(&SECRET_SCOPES[..3]), self.pick(&SERVICE_SCOPES[..3]));
         let options = format!("--role {role}{scope}");
-        self.story.push(format!("{name}: {options}"));
+        self.transcript.push(format!("{name}: {options}"));
         self.operators.push(Operator {
             name: name.to_owned(),
-            person: Person::new(&self.cluster, name, &Vec::from_iter(options.split(' ')), None),
+            person: RemoteOperator::new(
+                &self.cluster,
+                name,
+                &Vec::from_iter(options.split(' ')),
+                None,
+            ),
             is_removed: false,
             redirected: BTreeSet::new(),
             known: BTreeSet::new(),
@@ -165,8 +170,8 @@ impl Run {
             None => self.cluster.keyhole_with(&words, stdin.as_bytes()),
         };
         let Ran { code, stdout, stderr } = &ran;
-        self.story.push(format!("  {command} <<< {stdin:?}: {code} {stdout:?} {stderr:?}"));
-        assert!(*code <= 1, "{}", self.story.join("\n"));
+        self.transcript.push(format!("  {command} <<< {stdin:?}: {code} {stdout:?} {stderr:?}"));
+        assert!(*code <= 1, "{}", self.transcript.join("\n"));
         if let (0, Some(place)) = (code, self.actor) {
             self.operators[place].changed.extend(changed);
         }
@@ -190,16 +195,16 @@ impl Run {
         pairs.map(|(name, id)| (name.to_owned(), id.to_owned())).collect()
     }
 
-    /// `how` is the subcommand of `secret` with its options.
-    fn write(&mut self, name: &'static str, how: &str) {
+    /// `subcommand` is the subcommand of `secret` with its options.
+    fn write(&mut self, name: &'static str, subcommand: &str) {
         let serial = self.next_serial();
         let value = format!("{{\"k\":\"<{serial}>\"}}");
         let is_written = match name.split_once('-') {
-            Some((team, key)) if how == "import" => {
+            Some((team, key)) if subcommand == "import" => {
                 let command = format!("secret import --force --prefix {team}- --env-file -");
                 self.act(&command, &format!("{key}='{value}'\n"), &[name])
             }
-            _ => self.act(&format!("secret {how} {name} -"), &value, &[name]),
+            _ => self.act(&format!("secret {subcommand} {name} -"), &value, &[name]),
         };
         if is_written {
             let history = self.cluster.ok(["secret", "history", name, "--format", "{{.Version}}"]);
@@ -260,9 +265,9 @@ impl Run {
     }
 
     fn start_task(&mut self, service: &'static str) {
-        let node = self.choices.below(NODES.len());
+        let node = self.rng.below(NODES.len());
         if let Ok(probe) = self.nodes[node].try_task(service, &[]) {
-            self.story.push(format!("  {service} starts on node{node}"));
+            self.transcript.push(format!("  {service} starts on node{node}"));
             self.tasks.push(Task { probe, node, service, granted: BTreeSet::new() });
         }
     }
@@ -272,16 +277,16 @@ impl Run {
         let pairs: Vec<_> = pairs.collect();
         let (service, secret) = self.pick(&pairs);
         if let Some(task) = self.tasks.iter().find(|task| task.service == service) {
-            let how = format!("rotate --hold --canary-task {}", id_of(&task.probe));
-            self.write(secret, &how);
+            let subcommand = format!("rotate --hold --canary-task {}", task_id(&task.probe));
+            self.write(secret, &subcommand);
         }
     }
 
     fn step(&mut self) {
         let action = self.pick(&Vec::from_iter(ACTIONS.split_whitespace()));
-        let place = self.choices.below(self.operators.len() + 1);
+        let place = self.rng.below(self.operators.len() + 1);
         self.actor = self.operators.get(place).is_some_and(|one| !one.is_removed).then_some(place);
-        self.story
+        self.transcript
             .push(format!("{action} by {:?}", self.actor.map(|place| &self.operators[place].name)));
         let plain = self.pick(&PLAIN);
         let secret = self.any_secret();
@@ -318,7 +323,7 @@ impl Run {
             "canary" => self.begin_canary(),
             "start" => self.start_task(service),
             "end" if !self.tasks.is_empty() => {
-                self.tasks.remove(self.choices.below(self.tasks.len())).probe.end();
+                self.tasks.remove(self.rng.below(self.tasks.len())).probe.end();
             }
             "leave" => {
                 if let Some(place) = self.actor {
@@ -386,11 +391,11 @@ fn queries_are_correct_or_fail_and_leak_no_name_outside_the_scope() {
                 for seed in share {
                     let mut run = Run::start(*seed);
                     (0..STEPS).for_each(|_| run.step());
-                    questions::ask_as_root(&run);
+                    questions::check_as_root(&run);
                     for name in ["first", "second"] {
                         let secrets = run.pick(&SECRET_SCOPES[1..]);
                         let services = run.pick(&SERVICE_SCOPES[1..]);
-                        questions::ask_as_auditor(&run, name, secrets, services);
+                        questions::check_as_auditor(&run, name, secrets, services);
                     }
                 }
             });

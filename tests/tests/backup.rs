@@ -18,7 +18,7 @@ use keyhole_tests::{Cluster, Ground, Node, wait};
 use prost::Message;
 use rustix::process::Signal;
 
-const CANARY: &[u8] = b"canary-7f3a91c2-a-value-that-is-in-no-backup-in-clear";
+const MARKER: &[u8] = b"canary-7f3a91c2-a-value-that-is-in-no-backup-in-clear";
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("our paths are UTF-8")
@@ -38,11 +38,11 @@ fn identity(cluster: &Cluster, name: &str) -> (PathBuf, String, age::pq::Identit
     (file, identity.to_public().to_string(), identity)
 }
 
-fn has(bytes: &[u8], needle: &[u8]) -> bool {
+fn contains(bytes: &[u8], needle: &[u8]) -> bool {
     bytes.windows(needle.len()).any(|window| window == needle)
 }
 
-fn connected(cluster: &Cluster, nodes: usize) {
+fn wait_for_nodes(cluster: &Cluster, nodes: usize) {
     wait::until("the nodes to be connected", || {
         match cluster.keyhole(["node", "ls", "--format", "{{.Status}}"]) {
             list if list.stdout.matches("Ready").count() == nodes => Ok(()),
@@ -66,7 +66,8 @@ fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     let phrase = passphrase(&cluster);
     let file = cluster.ground().folder().join("backup.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
-    let outdated = |of: &Cluster| of.ok(["cluster", "status", "-f", "{{.BackupOfFormerCA}}"]);
+    let outdated =
+        |manager: &Cluster| manager.ok(["cluster", "status", "-f", "{{.BackupOfFormerCA}}"]);
     assert_eq!(outdated(&cluster), "false\n");
     assert_eq!(cluster.ok(["cluster", "ca", "--rotate", "--wait"]), "root CA 1\n");
     assert_eq!(outdated(&cluster), "true\n");
@@ -114,7 +115,7 @@ fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version()
 }
 
 /// Everything that has to be the same after a restore: ids, versions, times and grants.
-fn facts(cluster: &Cluster) -> Vec<String> {
+fn describe_state(cluster: &Cluster) -> Vec<String> {
     let of = |args: &[&str]| cluster.ok(args);
     vec![
         of(&["secret", "inspect", "pw", "other"]),
@@ -139,7 +140,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 fn nodes_reconnect_automatically_to_a_restored_cluster() {
     let mut managers = Cluster::of(3);
     let first = &managers[0];
-    first.ok_with(["secret", "create", "pw", "-"], CANARY);
+    first.ok_with(["secret", "create", "pw", "-"], MARKER);
     first.ok_with(["secret", "create", "other", "-"], b"other");
     first.ok_with(["secret", "rotate", "pw", "-"], b"second");
     first.ok([
@@ -155,14 +156,14 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     let task = node.task("web");
     let stranger = block_on(Member::join(first.address(), &first.node_token(), "stranger"));
     let stranger = stranger.expect("it joins");
-    connected(first, 1);
+    wait_for_nodes(first, 1);
     let old_worker = first.node_token();
     let phrase = passphrase(first);
     let file = first.ground().folder().join("backup.age");
     let said =
         managers[1].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     assert!(said.starts_with(text(&file)), "{said}");
-    let before = facts(first);
+    let before = describe_state(first);
     // This task is newer than the backup. It keeps its files too.
     let later = node.task("web");
 
@@ -175,7 +176,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
             while !stopping.load(Ordering::Relaxed) {
                 assert_eq!(
                     task.text(&read[1]).as_deref(),
-                    Ok(std::str::from_utf8(CANARY).unwrap())
+                    Ok(std::str::from_utf8(MARKER).unwrap())
                 );
                 assert!(["second", "third"].contains(&task.text(&read[0]).unwrap().as_str()));
                 wait::pause();
@@ -200,7 +201,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
         let said = first.ok(["cluster", "restore", "--from", text(&file)].iter().chain(&args));
         assert!(said.contains(", 2 secrets, 1 services, 2 nodes"), "{said}");
         first.resume();
-        connected(first, 1);
+        wait_for_nodes(first, 1);
         first.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"third");
         first.ok(["secret", "rollback", "pw"]);
         first.ok(["secret", "rollback", "pw", "--to", "3"]);
@@ -213,7 +214,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     for manager in lost {
         assert!(!manager.data().exists());
     }
-    let now = facts(restored);
+    let now = describe_state(restored);
     assert_eq!((&now[4], &now[5][..25]), (&before[4], &before[5][..25]), "the nodes, the cluster");
     assert_eq!(restored.ok(["cluster", "status", "-f", "{{.KeyEpoch}}"]), "2\n");
     let incarnation = restored.ok(["cluster", "status", "-f", "{{.Incarnation}}"]);
@@ -227,7 +228,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     // --forget-former-ca`.
     let manager = block_on(Operator::connect(restored.socket())).expect("it serves");
     let files = block_on(stranger.files(&["web"], manager.manager())).expect("it is believed");
-    assert!(files.values().any(|file| file.bytes == CANARY));
+    assert!(files.values().any(|file| file.bytes == MARKER));
     restored.ok(["cluster", "update", "--forget-former-ca"]);
     wait::until("the former CA to be forgotten", || {
         match block_on(stranger.files(&["web"], manager.manager())) {
@@ -264,7 +265,7 @@ fn cli_output_is_identical_after_a_restore() {
     let file = cluster.ground().folder().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
-    let before = facts(&cluster);
+    let before = describe_state(&cluster);
     cluster.stop(Signal::KILL);
     fs::remove_dir_all(cluster.data()).expect("our folder");
     let data = cluster.data().to_owned();
@@ -282,14 +283,14 @@ fn cli_output_is_identical_after_a_restore() {
         b"correct horse battery staple",
     );
     cluster.resume();
-    connected(&cluster, 1);
-    assert_eq!(facts(&cluster), before);
+    wait_for_nodes(&cluster, 1);
+    assert_eq!(describe_state(&cluster), before);
     assert_eq!(task.text(node.path("t")).as_deref(), Ok("one"));
     // Restart the node. It knows only the previous root CA, but has to connect.
     drop(task);
     node.stop(Signal::TERM);
     node.resume();
-    connected(&cluster, 1);
+    wait_for_nodes(&cluster, 1);
 }
 
 /// After a restore, nodes get certificates of the new CA at their next renewal. From then on they
@@ -317,7 +318,7 @@ fn nodes_stop_trusting_the_former_ca_at_their_next_renewal() {
     });
     cluster.ok(["cluster", "update", "--forget-former-ca"]);
     cluster.restart(Signal::TERM);
-    connected(&cluster, 1);
+    wait_for_nodes(&cluster, 1);
 }
 
 fn roots(node: &Node) -> Vec<Vec<u8>> {
@@ -332,7 +333,7 @@ fn roots(node: &Node) -> Vec<Vec<u8>> {
 #[ignore = "needs root"]
 fn a_backup_requires_its_key_and_contains_no_plaintext() {
     let cluster = Cluster::start();
-    cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
+    cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
     let (ours, recipient, identity) = identity(&cluster, "identity");
     let (theirs, ..) = self::identity(&cluster, "another");
     let file = cluster.ground().folder().join("b.age");
@@ -342,12 +343,12 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     assert!(refused.contains("--overwrite"), "{refused}");
     cluster.ok(["cluster", "backup", "--overwrite", "--recipient", &recipient, text(&file)]);
     let sealed = fs::read(&file).unwrap();
-    assert!(sealed.starts_with(b"age-encryption.org/v1\n") && !has(&sealed, CANARY));
+    assert!(sealed.starts_with(b"age-encryption.org/v1\n") && !contains(&sealed, MARKER));
     let mut opened = Vec::new();
     let decryptor = age::Decryptor::new(&*sealed).unwrap();
     let identities = std::iter::once(&identity as &dyn age::Identity);
     decryptor.decrypt(identities).unwrap().read_to_end(&mut opened).unwrap();
-    assert!(opened.starts_with(b"keyhole backup\n") && !has(&opened, CANARY));
+    assert!(opened.starts_with(b"keyhole backup\n") && !contains(&opened, MARKER));
     assert!(audit(cluster.data()).contains(&recipient), "who made a backup to whom is recorded");
     let at = cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]);
     assert!(at.starts_with("20"), "{at}");
@@ -372,7 +373,8 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     assert!(refused.contains("recipient \"age1no\""), "{refused}");
     let left: Vec<_> = fs::read_dir(cluster.ground().folder()).unwrap().collect();
     assert!(
-        left.iter().all(|f| !has(f.as_ref().unwrap().file_name().as_encoded_bytes(), b".part"))
+        left.iter()
+            .all(|f| !contains(f.as_ref().unwrap().file_name().as_encoded_bytes(), b".part"))
     );
 
     // A restore refuses a folder that is not empty.
@@ -404,8 +406,8 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
 #[ignore = "needs root"]
 fn a_backup_can_be_checked_while_its_cluster_runs() {
     let mut cluster = Cluster::start();
-    cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
-    cluster.ok_with(["secret", "create", "other", "-"], CANARY);
+    cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
+    cluster.ok_with(["secret", "create", "other", "-"], MARKER);
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
     let file = cluster.ground().folder().join("b.age");
     let phrase = passphrase(&cluster);
@@ -424,7 +426,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     );
     assert_eq!(said, format!("{found}no secret of the cluster is newer\n"));
 
-    cluster.ok_with(["secret", "create", "new", "-"], CANARY);
+    cluster.ok_with(["secret", "create", "new", "-"], MARKER);
     cluster.ok_with(["secret", "rotate", "pw", "-"], b"second");
     cluster.ok(["secret", "rollback", "pw"]);
     let newer = "new: not in the backup\npw: version 2, in the backup version 1\n";
@@ -585,12 +587,12 @@ fn a_restore_that_cannot_be_audited_creates_nothing() {
     let disk = cluster.ground().small_disk("restored/audit", 1);
     let args = ["--identity-file", text(&key), "--data-dir", text(&data)];
     let restore = ["cluster", "restore", "--from", text(&file)];
-    let refuse = |why: &str| {
+    let refuse = |reason: &str| {
         let refused = cluster.refused(restore.iter().chain(&args));
-        assert!(refused.contains(text(disk.at())) && refused.contains(why), "{refused}");
+        assert!(refused.contains(text(disk.at())) && refused.contains(reason), "{refused}");
         let left = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().file_name());
-        assert_eq!(left.collect::<Vec<_>>(), ["audit"], "{why}");
-        assert_eq!(fs::read_dir(disk.at()).unwrap().count(), 0, "{why}");
+        assert_eq!(left.collect::<Vec<_>>(), ["audit"], "{reason}");
+        assert_eq!(fs::read_dir(disk.at()).unwrap().count(), 0, "{reason}");
     };
     // Fill the disk with a file that is deleted, but still open.
     let filler = disk.at().join("filler");
@@ -647,7 +649,7 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     for at in 0..20 {
         assert!(names.lines().any(|name| name == format!("s{at}")), "{names}");
     }
-    connected(&third, 1);
+    wait_for_nodes(&third, 1);
     third.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"second");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("second"));
     let incarnation = third.ok(["cluster", "status", "-f", "{{.Incarnation}}"]);
@@ -657,7 +659,7 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     third.resume_with(&["--force-new-cluster"]);
     assert!(third.manager().log().contains("nothing was changed"));
     assert_eq!(third.ok(["cluster", "status", "-f", "{{.Incarnation}}"]), incarnation);
-    connected(&third, 1);
+    wait_for_nodes(&third, 1);
     third.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"third");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("third"));
     // The other two managers come back with an outdated history, and the node does not follow them.
@@ -669,7 +671,7 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     }
     wait::until("the node to say what is wrong", || {
         let status = node.keyhole(["node", "status", "--format", "{{.Trouble}}"]);
-        if told.iter().any(|why| status.stdout.contains(why)) {
+        if told.iter().any(|reason| status.stdout.contains(reason)) {
             Ok(())
         } else {
             Err(status.stdout + &status.stderr)

@@ -22,7 +22,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("our paths are UTF-8")
 }
 
-fn written(ground: &Ground, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+fn write_file(ground: &Ground, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
     let file = ground.folder().join(name);
     fs::write(&file, content).expect("our folder");
     file
@@ -39,7 +39,7 @@ fn restore(ground: &Ground, backup: &Path, option: &str, key: &Path) -> Ran {
 }
 
 #[track_caller]
-fn opens(ground: &Ground, backup: &Path, option: &str, key: &Path) {
+fn assert_restores(ground: &Ground, backup: &Path, option: &str, key: &Path) {
     let ran = restore(ground, backup, option, key);
     assert!(ran.stdout.contains(", 1 secrets, "), "{}{}", ran.stdout, ran.stderr);
 }
@@ -52,22 +52,22 @@ fn passphrase_files_tolerate_editor_differences() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let ground = cluster.ground();
-    let typed = written(ground, "typed", PHRASE);
+    let typed = write_file(ground, "typed", PHRASE);
     let backup = ground.folder().join("b.age");
     let make = |file: &Path| {
         ["cluster", "backup", "--overwrite", "--passphrase-file", text(file), text(&backup)]
             .map(str::to_owned)
     };
     for saved in ["correct horse\n", "\u{feff}correct horse\r\n", "\r\ncorrect horse\n\n"] {
-        let file = written(ground, "saved", saved);
+        let file = write_file(ground, "saved", saved);
         cluster.ok(make(&file));
         let made = fs::read(&backup).unwrap();
         let recipient = made.split(|byte| *byte == b'\n').nth(1).unwrap();
         assert!(recipient.starts_with(b"-> scrypt ") && recipient.ends_with(b" 17"), "{saved:?}");
-        opens(ground, &backup, "--passphrase-file", &typed);
-        opens(ground, &backup, "--passphrase-file", &file);
+        assert_restores(ground, &backup, "--passphrase-file", &typed);
+        assert_restores(ground, &backup, "--passphrase-file", &file);
     }
-    let ran = cluster.keyhole(make(&written(ground, "saved", "correct horse \n")));
+    let ran = cluster.keyhole(make(&write_file(ground, "saved", "correct horse \n")));
     assert!(ran.code == 0 && ran.stderr.contains("ends with white space"), "{ran:?}");
     fs::remove_file(&backup).unwrap();
     let refusals: [(&[u8], &str); 4] = [
@@ -76,11 +76,11 @@ fn passphrase_files_tolerate_editor_differences() {
         (b"c\0o\0r\0r\0e\0c\0t\0", "is in UTF-16"),
         (b"\xef\xbb\xbf\r\n", "is empty"),
     ];
-    for (saved, why) in refusals {
-        let file = written(ground, "saved", saved);
+    for (saved, reason) in refusals {
+        let file = write_file(ground, "saved", saved);
         let refused = cluster.refused(make(&file));
-        assert!(refused.contains(text(&file)) && refused.contains(why), "{refused}");
-        assert!(!backup.exists(), "{why}");
+        assert!(refused.contains(text(&file)) && refused.contains(reason), "{refused}");
+        assert!(!backup.exists(), "{reason}");
     }
 }
 
@@ -95,9 +95,14 @@ fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
         ("backup-notes.age", "correct horse\nlogin: ann\n"),
     ];
     for (name, saved) in all {
-        opens(&ground, &golden.join(name), "--passphrase-file", &written(&ground, "saved", saved));
+        assert_restores(
+            &ground,
+            &golden.join(name),
+            "--passphrase-file",
+            &write_file(&ground, "saved", saved),
+        );
     }
-    let other = written(&ground, "saved", "wrong horse\nlogin: ann\n");
+    let other = write_file(&ground, "saved", "wrong horse\nlogin: ann\n");
     let refused = restore(&ground, &golden.join("backup-notes.age"), "--passphrase-file", &other);
     assert!(refused.stderr.contains("has several lines"), "{}", refused.stderr);
 }
@@ -113,7 +118,7 @@ fn a_slow_machine_restores_what_a_fast_one_backed_up() {
     let mut command = plain_command();
     move_clock(&mut command, 1);
     command.env("FAKETIME", "+0 x2000").args(["cluster", "restore", "--from"]).arg(golden);
-    command.arg("--passphrase-file").arg(written(&ground, "typed", PHRASE));
+    command.arg("--passphrase-file").arg(write_file(&ground, "typed", PHRASE));
     command.arg("--data-dir").arg(ground.folder().join("m"));
     let ran = run(command, b"");
     assert!(ran.stdout.contains(", 1 secrets, "), "{}{}", ran.stdout, ran.stderr);
@@ -146,7 +151,7 @@ fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     fs::write(format!("/proc/{process}/clear_refs"), "5").expect("root may");
     let before = memory(process, "VmRSS:");
     let ground = cluster.ground();
-    let phrase = written(ground, "phrase", PHRASE);
+    let phrase = write_file(ground, "phrase", PHRASE);
     let backup = ground.folder().join("b.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&backup)]);
     let grown = memory(process, "VmHWM:") - before;
@@ -179,9 +184,9 @@ fn classic_and_post_quantum_identities_decrypt_backups() {
         // Give the same recipient twice, the second time in capitals, as in a QR code. Try the
         // identity as it is, and as an editor may save it.
         cluster.ok(make([recipient, &recipient.to_uppercase()]));
-        opens(ground, &backup, "--identity-file", &written(ground, "key", identity));
+        assert_restores(ground, &backup, "--identity-file", &write_file(ground, "key", identity));
         let saved = format!("\u{feff}# a comment\r\n{}\r\n", identity.to_lowercase());
-        opens(ground, &backup, "--identity-file", &written(ground, "key", saved));
+        assert_restores(ground, &backup, "--identity-file", &write_file(ground, "key", saved));
     }
     let refused = cluster.refused(make([&recipient, CLASSIC[1]]));
     assert!(refused.contains("make a backup for each kind"), "{refused}");
@@ -202,24 +207,24 @@ fn the_backup_role_encrypts_only_to_its_recipients_and_cannot_read() {
     let create = ["operator", "create", "cron", "--role", "backup", "--out", text(&file)];
     assert!(cluster.refused(create).contains("give --recipient"));
     cluster.ok(create.into_iter().chain(["--recipient", &named]));
-    let as_cron = |words: &[&str]| {
+    let as_cron = |args: &[&str]| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(ground.folder().join("contexts")).args(words);
+        command.arg("--context-dir").arg(ground.folder().join("contexts")).args(args);
         run(command, b"a long passphrase")
     };
     assert_eq!(as_cron(&["context", "create", "cron", "--from", text(&file)]).code, 0);
-    for words in [
+    for args in [
         &["cluster", "backup", "-r", &other, text(&backup)][..],
         &["cluster", "backup", "-r", &named, "-r", &other, text(&backup)],
         &["cluster", "backup", "--passphrase-file", "-", text(&backup)],
         &["secret", "ls"],
     ] {
-        let ran = as_cron(&[&["-c", "cron"], words].concat());
+        let ran = as_cron(&[&["-c", "cron"], args].concat());
         assert!(ran.code == 1 && ran.stderr.contains("operator cron"), "{ran:?}");
         assert!(!backup.exists());
     }
     let made = as_cron(&["-c", "cron", "cluster", "backup", "-r", &named, text(&backup)]);
     assert_eq!((made.code, made.stderr.as_str()), (0, ""));
-    let key = written(ground, "key", identity.to_string().expose_secret());
-    opens(ground, &backup, "--identity-file", &key);
+    let key = write_file(ground, "key", identity.to_string().expose_secret());
+    assert_restores(ground, &backup, "--identity-file", &key);
 }

@@ -27,12 +27,12 @@ use tonic::{Code, Request, Status};
 
 /// A port or a socket where a daemon listens.
 #[derive(Debug, Clone)]
-enum Door {
+enum Listener {
     Port(SocketAddr),
     Socket(PathBuf),
 }
 
-impl Door {
+impl Listener {
     fn all(machine: &Machine) -> [Self; 3] {
         [
             Self::Port(machine.cluster.address()),
@@ -41,7 +41,7 @@ impl Door {
         ]
     }
 
-    fn knock(&self) -> File {
+    fn connect(&self) -> File {
         let limit = Some(Duration::from_secs(10));
         let fd: OwnedFd = match self {
             Self::Port(address) => {
@@ -60,14 +60,14 @@ impl Door {
 }
 
 /// A machine with one task. Its daemons must not exit or restart, whatever a test sends to them.
-struct Scene {
+struct Fixture {
     machine: Machine,
     task: Probe,
     round: u32,
     worker: i32,
 }
 
-impl Scene {
+impl Fixture {
     fn new(machine: Machine) -> Self {
         let task = machine.web("round 0");
         let worker = machine.node.worker().expect("it has a worker");
@@ -76,7 +76,7 @@ impl Scene {
 
     /// Checks that a rotation still reaches the task, and that no daemon has died.
     #[track_caller]
-    fn goes_on(&mut self) {
+    fn assert_healthy(&mut self) {
         self.round += 1;
         let value = format!("round {}", self.round);
         self.machine.rotate("pw", &value);
@@ -123,28 +123,28 @@ fn garbage() -> Vec<Vec<u8>> {
 #[test]
 #[ignore = "needs root"]
 fn daemons_survive_garbage_and_half_open_connections() {
-    let mut scene = Scene::new(Machine::start());
+    let mut fixture = Fixture::new(Machine::start());
     let mut open = Vec::new();
-    for door in Door::all(&scene.machine) {
+    for listener in Listener::all(&fixture.machine) {
         for bytes in garbage() {
-            let mut left = door.knock();
-            let mut held = door.knock();
+            let mut left = listener.connect();
+            let mut held = listener.connect();
             // Ignore errors: the daemon may close the connection before everything is written.
             let _ = left.write_all(&bytes);
             let _ = held.write_all(&bytes);
             open.push(held);
         }
-        scene.goes_on();
+        fixture.assert_healthy();
     }
     // A peer that speaks another protocol is disconnected.
     let mut answer = Vec::new();
-    let mut port = Door::Port(scene.machine.cluster.address()).knock();
+    let mut port = Listener::Port(fixture.machine.cluster.address()).connect();
     port.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     let _ = port.read_to_end(&mut answer);
-    scene.goes_on();
-    let _new = scene.machine.cluster.node();
+    fixture.assert_healthy();
+    let _new = fixture.machine.cluster.node();
     drop(open);
-    scene.goes_on();
+    fixture.assert_healthy();
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -156,23 +156,23 @@ fn runtime() -> tokio::runtime::Runtime {
 fn idle_connections_do_not_block_other_clients() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
-    let mut scene = Scene::new(Machine::start());
+    let mut fixture = Fixture::new(Machine::start());
     let mut idle = Vec::new();
-    for door in Door::all(&scene.machine) {
+    for listener in Listener::all(&fixture.machine) {
         let started = Instant::now();
-        idle.extend((0..1000).map(|_| door.knock()));
+        idle.extend((0..1000).map(|_| listener.connect()));
         assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
-        scene.goes_on();
+        fixture.assert_healthy();
     }
     // G15: 3,000 connections are idle, but a new node can still join, and operators can still
     // connect.
     let started = Instant::now();
-    let other = scene.machine.cluster.node();
+    let other = fixture.machine.cluster.node();
     let task = other.task("web");
-    assert_eq!(task.text(other.path("pw")), Ok(format!("round {}", scene.round)));
+    assert_eq!(task.text(other.path("pw")), Ok(format!("round {}", fixture.round)));
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
     // Open 300 more connections. Their peers speak TLS, but have no certificate.
-    let address = scene.machine.cluster.address().to_string();
+    let address = fixture.machine.cluster.address().to_string();
     let strangers: Vec<Channel> = runtime().block_on(async {
         let mut strangers = Vec::new();
         for _ in 0..300 {
@@ -180,61 +180,65 @@ fn idle_connections_do_not_block_other_clients() {
         }
         strangers
     });
-    let _third = scene.machine.cluster.node();
-    scene.goes_on();
+    let _third = fixture.machine.cluster.node();
+    fixture.assert_healthy();
     drop((idle, strangers));
 }
 
-async fn local(socket: &Path) -> Channel {
+async fn connect_unix(socket: &Path) -> Channel {
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).unwrap();
     endpoint.connect().await.unwrap()
 }
 
 #[track_caller]
-fn refused<T>(answer: Result<T, Status>, code: Code, why: &str) {
+fn assert_refused<T>(answer: Result<T, Status>, code: Code, reason: &str) {
     let status = answer.err().expect("it is refused");
     assert_eq!(status.code(), code, "{status:?}");
-    assert!(status.message().contains(why), "{why:?} in {status:?}");
+    assert!(status.message().contains(reason), "{reason:?} in {status:?}");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn oversized_messages_are_rejected() {
-    let mut scene = Scene::new(Machine::start());
+    let mut fixture = Fixture::new(Machine::start());
     let huge = "x".repeat(5 << 20);
     let bytes: Vec<u8> = huge.clone().into();
-    let machine = &scene.machine;
+    let machine = &fixture.machine;
     let address = machine.cluster.address();
     let token = machine.cluster.node_token();
     runtime().block_on(async {
-        let mut operator = OperatorClient::new(local(machine.cluster.socket()).await);
+        let mut operator = OperatorClient::new(connect_unix(machine.cluster.socket()).await);
         let value = v1::SealedInput { enc: vec![7; 32].into(), ciphertext: bytes.into() };
         let request = v1::CreateSecretRequest {
             name: "huge".into(),
             value: Some(value),
             ..Default::default()
         };
-        refused(operator.create_secret(request).await, Code::FailedPrecondition, "does not open");
+        assert_refused(
+            operator.create_secret(request).await,
+            Code::FailedPrecondition,
+            "does not open",
+        );
         let name = huge.repeat(2);
         let request = v1::CreateSecretRequest { name, ..Default::default() };
-        refused(operator.create_secret(request).await, Code::OutOfRange, "8388608");
+        assert_refused(operator.create_secret(request).await, Code::OutOfRange, "8388608");
 
         let stranger = fetch_unpinned(&address.to_string()).await.unwrap();
         let request = v1::JoinRequest { token: huge.clone(), ..Default::default() };
-        refused(CaClient::new(stranger).join(request).await, Code::OutOfRange, "4096");
+        assert_refused(CaClient::new(stranger).join(request).await, Code::OutOfRange, "4096");
 
         let member = Member::join(address, &token, "member").await.unwrap();
         let live = LiveTls::new(Some(member.identity()), member.roots()).unwrap();
         let (channel, _) = connect(&address.to_string(), &live).await.unwrap();
         let request = v1::ClaimTaskRequest { service: huge.clone(), ..Default::default() };
         let answer = DispatchClient::new(channel).claim_task(request).await;
-        refused(answer, Code::OutOfRange, "1048576");
+        assert_refused(answer, Code::OutOfRange, "1048576");
 
-        let mut node = ControlClient::new(local(&machine.node.socket()).await);
+        let mut node = ControlClient::new(connect_unix(&machine.node.socket()).await);
         let request = v1::RunTaskRequest { service: huge.clone(), wait_millis: 0 };
-        refused(node.run_task(request).await, Code::OutOfRange, "65536");
+        assert_refused(node.run_task(request).await, Code::OutOfRange, "65536");
     });
-    scene.goes_on();
+    fixture.assert_healthy();
 }
 
 #[test]
@@ -246,26 +250,26 @@ fn requests_in_a_newer_format_are_rejected() {
         request.metadata_mut().insert("user-agent", agent);
         request
     }
-    let mut scene = Scene::new(Machine::start());
-    let machine = &scene.machine;
+    let mut fixture = Fixture::new(Machine::start());
+    let machine = &fixture.machine;
     let address = machine.cluster.address().to_string();
-    let why = concat!(
+    let reason = concat!(
         "format 7, and this keyhole ",
         env!("CARGO_PKG_VERSION"),
         " reads formats up to 1: upgrade it"
     );
     runtime().block_on(async {
-        let mut operator = OperatorClient::new(local(machine.cluster.socket()).await);
+        let mut operator = OperatorClient::new(connect_unix(machine.cluster.socket()).await);
         let answer = operator.list_nodes(newer(v1::ListRequest {})).await;
-        refused(answer, Code::FailedPrecondition, why);
+        assert_refused(answer, Code::FailedPrecondition, reason);
         let stranger = fetch_unpinned(&address).await.unwrap();
         let answer = CaClient::new(stranger).get_root_ca(newer(v1::GetRootCaRequest {})).await;
-        refused(answer, Code::FailedPrecondition, why);
-        let mut node = ControlClient::new(local(&machine.node.socket()).await);
+        assert_refused(answer, Code::FailedPrecondition, reason);
+        let mut node = ControlClient::new(connect_unix(&machine.node.socket()).await);
         let answer = node.list_tasks(newer(v1::ListTasksRequest {})).await;
-        refused(answer, Code::FailedPrecondition, why);
+        assert_refused(answer, Code::FailedPrecondition, reason);
     });
-    scene.goes_on();
+    fixture.assert_healthy();
 }
 
 #[test]
@@ -295,9 +299,17 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
         let mut operator = OperatorClient::new(channel);
         let request =
             v1::JoinTokenRequest { role: v1::TokenRole::Manager.into(), rotate: true, seconds: 0 };
-        refused(operator.join_token(request).await, Code::PermissionDenied, "not an operator's");
+        assert_refused(
+            operator.join_token(request).await,
+            Code::PermissionDenied,
+            "not an operator's",
+        );
         let request = v1::RemoveNodeRequest { node: member.id().to_owned(), force: true };
-        refused(operator.remove_node(request).await, Code::PermissionDenied, "not an operator's");
+        assert_refused(
+            operator.remove_node(request).await,
+            Code::PermissionDenied,
+            "not an operator's",
+        );
     });
     assert_eq!(ours.ok(["node", "ls", "--format", "{{.Hostname}}"]), "ours\n");
     assert_eq!(ours.node_token(), token);
@@ -320,8 +332,8 @@ fn two_nodes_cannot_share_a_data_directory() {
     for part in ["another node", &data, "--data-dir"] {
         assert!(line.contains(part), "{part:?} in {log}");
     }
-    let mut scene = Scene::new(machine);
-    scene.goes_on();
+    let mut fixture = Fixture::new(machine);
+    fixture.assert_healthy();
 }
 
 #[test]
@@ -332,39 +344,39 @@ fn running_daemons_survive_clock_jumps() {
     let cluster = Cluster::start_in(ground, &[], clock.environment());
     let options = NodeOptions { env: clock.environment(), ..NodeOptions::default() };
     let node = cluster.node_with(options);
-    let mut scene = Scene::new(Machine { node, cluster });
-    let pw = scene.machine.at("pw");
-    let held = scene.task.open(&pw, libc::O_RDONLY).unwrap();
+    let mut fixture = Fixture::new(Machine { node, cluster });
+    let pw = fixture.machine.at("pw");
+    let held = fixture.task.open(&pw, libc::O_RDONLY).unwrap();
     let expiry = ["node", "status", "--format", "{{.CertificateExpiresAt}}"];
-    scene.goes_on();
+    fixture.assert_healthy();
     // G16: after two days, all certificates have expired. Running daemons renew their certificates
     // by themselves.
-    let before = scene.machine.node.ok(expiry);
+    let before = fixture.machine.node.ok(expiry);
     clock.set_days(2);
     let limit = Duration::from_secs(60);
     wait::until_within(limit, "the node to renew its certificate", || {
-        assert!(scene.task.text(&pw).is_ok(), "its tasks go on all the time");
-        let now = scene.machine.node.ok(expiry);
+        assert!(fixture.task.text(&pw).is_ok(), "its tasks go on all the time");
+        let now = fixture.machine.node.ok(expiry);
         if now == before { Err(now) } else { Ok(()) }
     });
-    scene.goes_on();
+    fixture.assert_healthy();
     // Set the clock back to the right time, and after that to three days before. Now no certificate
     // is valid yet, but open connections continue.
     clock.set_days(0);
-    scene.goes_on();
+    fixture.assert_healthy();
     clock.set_days(-3);
-    scene.goes_on();
-    assert_eq!(scene.task.pread(held, 7, 0), Ok(b"round 0".to_vec()), "it is that version still");
+    fixture.assert_healthy();
+    assert_eq!(fixture.task.pread(held, 7, 0), Ok(b"round 0".to_vec()), "it is that version still");
     // When the clock is right again, a new node can join.
     clock.set_days(0);
     wait::until_within(limit, "a new node to join", || {
         let joined = runtime().block_on(async {
-            let token = scene.machine.cluster.node_token();
-            Member::join(scene.machine.cluster.address(), &token, "new").await
+            let token = fixture.machine.cluster.node_token();
+            Member::join(fixture.machine.cluster.address(), &token, "new").await
         });
         joined.map(drop).map_err(|error| format!("{error:#}"))
     });
-    scene.goes_on();
+    fixture.assert_healthy();
 }
 
 #[test]
@@ -375,19 +387,19 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     let cluster = Cluster::start_on(Arc::clone(&ground));
     let data = disk.at().join("node");
     let node = cluster.node_with(NodeOptions { data: Some(data.clone()), ..Default::default() });
-    let mut scene = Scene::new(Machine { node, cluster });
+    let mut fixture = Fixture::new(Machine { node, cluster });
     let filler = disk.at().join("filler");
     let mut file = File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
     // A task begins all the same. Its file is written as soon as there is room.
-    let late = scene.machine.task("web");
-    assert_eq!(late.text(scene.machine.at("pw")), Ok(format!("round {}", scene.round)));
-    let log = scene.machine.node.supervisor().log();
+    let late = fixture.machine.task("web");
+    assert_eq!(late.text(fixture.machine.at("pw")), Ok(format!("round {}", fixture.round)));
+    let log = fixture.machine.node.supervisor().log();
     for part in ["data/node/tasks/", "No space left", "data folder"] {
         assert!(log.contains(part), "{part:?} in {log}");
     }
     // Running tasks are not affected, and still get new versions.
-    scene.goes_on();
+    fixture.assert_healthy();
     let stored = || {
         let files = std::fs::read_dir(data.join("tasks")).unwrap();
         files
@@ -397,19 +409,19 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     assert_eq!(stored(), 1);
     drop(file);
     std::fs::remove_file(&filler).unwrap();
-    scene.machine.until("the file of the task", || stored() == 2);
-    let other = scene.machine.task("web");
-    assert_eq!(other.text(scene.machine.at("pw")), Ok(format!("round {}", scene.round)));
-    assert_eq!(scene.machine.node.outsider().slurp(scene.machine.at("pw")), Err(ENOENT));
+    fixture.machine.until("the file of the task", || stored() == 2);
+    let other = fixture.machine.task("web");
+    assert_eq!(other.text(fixture.machine.at("pw")), Ok(format!("round {}", fixture.round)));
+    assert_eq!(fixture.machine.node.outsider().slurp(fixture.machine.at("pw")), Err(ENOENT));
 
     // Start a second node on a read-only disk.
     let disk = ground.small_disk("other", 1);
     disk.make_read_only();
     let mut command = plain_command();
-    let address = scene.machine.cluster.address().to_string();
+    let address = fixture.machine.cluster.address().to_string();
     let token = ground.folder().join("token");
     let new = disk.at().join("new");
-    std::fs::write(&token, scene.machine.cluster.node_token()).unwrap();
+    std::fs::write(&token, fixture.machine.cluster.node_token()).unwrap();
     command.args(["node", "run", "--join", &address, "--token-file"]).arg(&token);
     command.arg("--data-dir").arg(&new).arg("--mount").arg(ground.folder().join("mount"));
     command.arg("--control-socket").arg(ground.folder().join("other.sock"));

@@ -32,7 +32,7 @@ fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
 }
 
 #[track_caller]
-fn assert_names_the_end(ran: &Ran, pid: i32) {
+fn assert_reports_exit(ran: &Ran, pid: i32) {
     assert_eq!(ran.code, 1, "{ran:?}");
     for text in [&format!("pid {pid}"), "has exited", "keyhole secret rollback --to"] {
         assert!(ran.stderr.contains(text), "{}", ran.stderr);
@@ -49,7 +49,7 @@ fn a_main_process_that_exits_after_a_signal_or_read_is_reported() {
         let task = job(&machine, &format!("read x <pw; (sleep 0.1; echo ready) & {script}"));
         let good = rotate(&machine, "better");
         assert_eq!(good.code, 0, "children end all the time, and do not count: {good:?}");
-        assert_names_the_end(&rotate(&machine, "bad"), task.pid());
+        assert_reports_exit(&rotate(&machine, "bad"), task.pid());
     }
 }
 
@@ -63,7 +63,7 @@ fn the_crash_watch_survives_a_worker_restart() {
         "trap 'read x <pw; {keyhole} node reload; exit 3' HUP; echo ready; while :; do sleep 0.05; done"
     );
     let task = job(&machine, &script);
-    assert_names_the_end(&rotate(&machine, "bad"), task.pid());
+    assert_reports_exit(&rotate(&machine, "bad"), task.pid());
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn the_monitor_period_catches_a_late_crash_after_a_signal() {
         &machine,
         "trap 'read x <pw; sleep 4; exit 3' HUP; echo ready; while :; do sleep 0.05; done",
     );
-    assert_names_the_end(&rotate(&machine, "bad"), task.pid());
+    assert_reports_exit(&rotate(&machine, "bad"), task.pid());
 }
 
 /// It exits if it is notified of a certificate and a key that do not match.
@@ -160,8 +160,8 @@ fn a_server_is_never_notified_of_half_a_pair() {
     cluster.ok(["secret", "apply", &crt1, &key1]);
     machine.update("jobs", &["--secret-add", "crt", "--secret-add", "key"]);
     let mut server = job(&machine, TLS_SERVER);
-    let change = |words: &[&str]| {
-        cluster.keyhole([&["secret"], words, &["--wait=read", "--wait-timeout=20s"]].concat())
+    let change = |args: &[&str]| {
+        cluster.keyhole([&["secret"], args, &["--wait=read", "--wait-timeout=20s"]].concat())
     };
     let status = || cluster.keyhole(["status", "--format", "json"]).stdout;
 

@@ -29,12 +29,12 @@ fn roots(node: &Node) -> Vec<Vec<u8>> {
     identity.roots.iter().map(|root| root.to_vec()).collect()
 }
 
-fn succession(by: &Cluster) -> String {
-    by.ok(["cluster", "status", "-f", "{{.CANumber}} {{.FormerCertificates}} {{.FormerCAUntil}}"])
+fn succession(via: &Cluster) -> String {
+    via.ok(["cluster", "status", "-f", "{{.CANumber}} {{.FormerCertificates}} {{.FormerCAUntil}}"])
 }
 
-fn comes_to(by: &Cluster, wanted: &str) {
-    wait::until(wanted, || match succession(by) {
+fn wait_for_succession(via: &Cluster, wanted: &str) {
+    wait::until(wanted, || match succession(via) {
         now if now.trim_end() == wanted => Ok(()),
         now => Err(now),
     });
@@ -64,7 +64,7 @@ fn ca_rotation_does_not_disturb_reading_tasks() {
     let token = managers[0].node_token();
     assert!(before.starts_with("-----BEGIN CERTIFICATE-----\n"), "{before}");
     let former = roots(&nodes[0]);
-    while_they_read(tasks.into_iter().zip(&nodes), || {
+    with_readers(tasks.into_iter().zip(&nodes), || {
         assert_eq!(managers[1].ok(["cluster", "ca", "--rotate", "--wait"]), "root CA 1\n");
     });
     assert_eq!(succession(&managers[2]), "1 0 \n");
@@ -87,7 +87,7 @@ fn ca_rotation_does_not_disturb_reading_tasks() {
 }
 
 /// Lets the tasks read their files on their nodes while `work` runs.
-fn while_they_read<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: impl FnOnce()) {
+fn with_readers<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: impl FnOnce()) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let read = |(task, node): (Probe, &'a Node)| {
@@ -111,8 +111,8 @@ fn while_they_read<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: imp
 
 /// Creates a root CA with openssl, as an organisation may do. Returns the files of its certificate
 /// and its key.
-fn own_root(by: &Cluster, key: &str) -> [String; 2] {
-    let files = ["ca.pem", "ca.key"].map(|name| by.ground().folder().join(name));
+fn create_external_root(via: &Cluster, key: &str) -> [String; 2] {
+    let files = ["ca.pem", "ca.key"].map(|name| via.ground().folder().join(name));
     let [certificate, secret] = files.map(|file| file.display().to_string());
     let made = Command::new("openssl")
         .args(["req", "-x509", "-newkey", key, "-nodes", "-days", "3650"])
@@ -138,13 +138,13 @@ fn rotation_to_an_external_root_ca_does_not_disturb_reading_tasks() {
     let managers = three_managers();
     let nodes = [managers[0].node(), managers[1].node()];
     let tasks = nodes.each_ref().map(|node| node.task("web"));
-    let [certificate, key] = own_root(&managers[0], "ed25519");
+    let [certificate, key] = create_external_root(&managers[0], "ed25519");
     let bring =
         |key| ["cluster", "ca", "--rotate", "--wait", "--ca-cert", &certificate, "--ca-key", key];
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).expect("our file");
     assert!(managers[1].refused(bring(&key)).contains("chmod 600"));
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).expect("our file");
-    while_they_read(tasks.into_iter().zip(&nodes), || {
+    with_readers(tasks.into_iter().zip(&nodes), || {
         assert_eq!(managers[1].ok(bring(&key)), "root CA 1\n");
     });
     let brought = fs::read_to_string(&certificate).expect("our file");
@@ -159,7 +159,7 @@ fn rotation_to_an_external_root_ca_does_not_disturb_reading_tasks() {
     let task = other.task("web");
     assert_eq!(task.text(other.path("pw")).as_deref(), Ok("v"));
     let tasks = nodes.each_ref().map(|node| node.task("web"));
-    while_they_read(tasks.into_iter().zip(&nodes), || {
+    with_readers(tasks.into_iter().zip(&nodes), || {
         assert_eq!(fourth.ok(["cluster", "ca", "--rotate", "--wait"]), "root CA 2\n");
     });
     assert_ne!(managers[2].ok(["cluster", "ca"]), brought);
@@ -195,7 +195,7 @@ fn the_leader_rotates_a_root_ca_that_expires_soon() {
     fs::write(&key, pair.serialize_pem()).expect("our file");
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).expect("our file");
     let [certificate, key] = [certificate, key].map(|file| file.display().to_string());
-    while_they_read(std::iter::once((task, &node)), || {
+    with_readers(std::iter::once((task, &node)), || {
         let bring = ["cluster", "ca", "--rotate", "--ca-cert", &certificate, "--ca-key", &key];
         assert_eq!(managers[1].ok(bring), "root CA 1\n");
         // The leader replaces the CA when the clock has demanded this for an hour. A manager that
@@ -243,7 +243,7 @@ fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
         now => Err(now),
     });
     off.resume();
-    comes_to(&managers[2], "1 0");
+    wait_for_succession(&managers[2], "1 0");
     assert_eq!(task.text(stays.path("pw")).as_deref(), Ok("v"));
     let here = off.task("web");
     assert_eq!(here.text(off.path("pw")).as_deref(), Ok("v"));

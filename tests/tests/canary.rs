@@ -44,12 +44,14 @@ fn versions(cluster: &Cluster) -> String {
 }
 
 #[track_caller]
-fn versions_become(cluster: &Cluster, wanted: &str) {
-    wait::until(wanted, || Some(versions(cluster)).filter(|it| it != wanted).map_or(Ok(()), Err));
+fn wait_for_versions(cluster: &Cluster, wanted: &str) {
+    wait::until(wanted, || {
+        Some(versions(cluster)).filter(|seen| seen != wanted).map_or(Ok(()), Err)
+    });
 }
 
 #[track_caller]
-fn says(ran: &Ran, code: i32, text: &str) {
+fn assert_output(ran: &Ran, code: i32, text: &str) {
     assert!(
         ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
         "{ran:?}"
@@ -61,30 +63,30 @@ fn says(ran: &Ran, code: i32, text: &str) {
 fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
     let machine = machine();
     let cluster = &machine.cluster;
-    says(&rotate(cluster, &["--canary"], "x"), 1, "no running task");
+    assert_output(&rotate(cluster, &["--canary"], "x"), 1, "no running task");
     let mut jobs = [(); 3].map(|()| job(&machine, JOB));
     let check =
         r#"[ "$CANARY_SERVICE" = jobs ] && [ ${#CANARY_TASK} = 25 ] && [ -n "$CANARY_NODE" ]"#;
     let ran = rotate(cluster, &["--canary=1s", "--check", check], "two");
-    says(
+    assert_output(
         &ran,
         0,
         "has read it, and still runs after 1s\nthe check has passed\npw: version 2 is on every node\n",
     );
     assert_eq!(versions(cluster), "222");
 
-    says(
+    assert_output(
         &rotate(cluster, &["--canary=1s", "--check", "false"], "three"),
         1,
         "has failed (exit status: 1); version 2 stays",
     );
-    versions_become(cluster, "222");
+    wait_for_versions(cluster, "222");
     let ran = rotate(cluster, &["--canary=20s"], "bad");
-    says(&ran, 1, "has exited (exit code 3); version 2 stays");
+    assert_output(&ran, 1, "has exited (exit code 3); version 2 stays");
     let ended =
         Vec::from_iter(jobs.iter_mut().filter_map(|job| job.exit_status().map(|_| job.pid())));
     assert!(matches!(ended[..], [pid] if ran.stderr.contains(&format!("pid {pid},"))), "{ended:?}");
-    says(
+    assert_output(
         &cluster.keyhole(["audit", "changes", "--secret", "pw"]),
         0,
         "secret.trial-failed   pw v4: jobs: sh, pid",
@@ -103,12 +105,16 @@ fn an_unread_canary_is_not_promoted() {
     machine.update("jobs", &["--on-rotate", "none"]);
     let _job = job(&machine, JOB);
     let ran = machine.cluster.keyhole_with(["secret", "apply", "--canary=1s", "pw", "-"], b"two");
-    says(&ran, 1, "has no --on-rotate");
-    says(&ran, 1, "has read version 2 of pw (--canary-task chooses others); version 1 stays");
-    versions_become(&machine.cluster, "1");
+    assert_output(&ran, 1, "has no --on-rotate");
+    assert_output(
+        &ran,
+        1,
+        "has read version 2 of pw (--canary-task chooses others); version 1 stays",
+    );
+    wait_for_versions(&machine.cluster, "1");
 }
 
-pub(super) fn id_of(task: &Probe) -> String {
+pub(super) fn task_id(task: &Probe) -> String {
     task.cgroup().file_name().unwrap().to_str().unwrap().to_owned()
 }
 
@@ -132,7 +138,7 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
             "secret",
             "rotate",
             "--canary-task",
-            &id_of(&canary),
+            &task_id(&canary),
             "--hold",
             &values[0],
             &values[1],
@@ -141,7 +147,7 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
     };
     hold(&machine);
     assert_eq!(other.text(&url).as_deref(), Ok("a:one:a"));
-    says(&machine.cluster.keyhole(["status"]), 0, "ON TRIAL");
+    assert_output(&machine.cluster.keyhole(["status"]), 0, "ON TRIAL");
     assert!(
         machine
             .cluster
@@ -206,17 +212,17 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     };
     // The first stops being the canary before the time is over, the second during its check.
     begin(&managers[0], "true").kill();
-    versions_become(&managers[0], "12");
+    wait_for_versions(&managers[0], "12");
     assert_eq!(begin(&managers[0], "kill -9 $PPID").wait().code(), None);
-    versions_become(&managers[0], "13");
-    says(&managers[0].keyhole(["status"]), 0, "keyhole secret rollback --to 1 pw");
+    wait_for_versions(&managers[0], "13");
+    assert_output(&managers[0].keyhole(["status"]), 0, "keyhole secret rollback --to 1 pw");
 
     let leader = Cluster::leader(&managers);
     let mut command = begin(&managers[(leader + 1) % 3], "false");
     managers[leader].stop(Signal::KILL);
     command.wait_for_word("stays");
     managers[leader].resume();
-    versions_become(&managers[0], "11");
+    wait_for_versions(&managers[0], "11");
 
     let mut command = begin(&managers[0], "true");
     nodes[0].stop(Signal::KILL);
@@ -240,7 +246,8 @@ const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/
 #[ignore = "needs root"]
 fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     let grounds = [Ground::new(), Ground::new()];
-    let machines = grounds.each_ref().map(|it| Systemd::boot(it, &[("dockerd.service", DOCKER)]));
+    let machines =
+        grounds.each_ref().map(|ground| Systemd::boot(ground, &[("dockerd.service", DOCKER)]));
     let [one, two] = &machines;
     one.connect(two);
     one.ok("keyhole cluster init && echo one | keyhole secret create pw -");
@@ -266,9 +273,13 @@ fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
         logs.iter().for_each(|log| fs::write(log, "").unwrap());
     };
     logs_become(["one\n".repeat(5).as_str(); 2]);
-    says(&one.run("echo bad | keyhole secret rotate --canary=5s pw -"), 1, "version 1 stays");
+    assert_output(
+        &one.run("echo bad | keyhole secret rotate --canary=5s pw -"),
+        1,
+        "version 1 stays",
+    );
     logs_become(["", "bad\none\n"]);
-    says(
+    assert_output(
         &one.run("echo good | keyhole secret rotate --canary=1s pw -"),
         0,
         "version 3 is on every node",
@@ -299,9 +310,9 @@ fn only_the_restarted_unit_inherits_the_canary() {
     };
     becomes("log", "one\n");
     let hold = "echo two | keyhole secret rotate --canary --hold pw -";
-    says(&systemd.run(hold), 1, "--on-rotate restart");
+    assert_output(&systemd.run(hold), 1, "--on-rotate restart");
     systemd.ok("keyhole service update web --on-rotate restart --wait");
-    says(&systemd.run(hold), 0, "service idle has no canary");
+    assert_output(&systemd.run(hold), 0, "service idle has no canary");
     becomes("log", "one\ntwo\n");
     becomes("job", "one\n");
 
@@ -311,7 +322,7 @@ fn only_the_restarted_unit_inherits_the_canary() {
         ran => Err(ran.stdout),
     });
     let template = "echo '{{ secret `pw` }}' | keyhole secret apply --template env -";
-    says(&systemd.run(template), 0, "this ends the trial of pw");
+    assert_output(&systemd.run(template), 0, "this ends the trial of pw");
     assert!(!systemd.ok("keyhole secret history pw").contains("failed"), "it has had no verdict");
 }
 
@@ -375,6 +386,6 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
         "site.pem",
         &expired,
     ]);
-    says(&ran, 1, "failures: 1\n");
+    assert_output(&ran, 1, "failures: 1\n");
     machine.until("both servers", || serves(0) && serves(1));
 }

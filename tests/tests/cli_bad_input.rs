@@ -11,7 +11,7 @@ const USAGE: i32 = 2;
 /// Runs the CLI with this standard input. The CLI has to fail with the exit code `code`, and to
 /// print one line that contains all `parts`.
 #[track_caller]
-fn fails(cluster: &Cluster, args: &[&str], stdin: &[u8], code: i32, parts: &[&str]) {
+fn assert_fails(cluster: &Cluster, args: &[&str], stdin: &[u8], code: i32, parts: &[&str]) {
     let ran = cluster.keyhole_with(args, stdin);
     let shown: Vec<String> = args.iter().map(|arg| arg.chars().take(60).collect()).collect();
     assert_eq!(ran.code, code, "{shown:?}: {}{}", ran.stdout, ran.stderr);
@@ -55,15 +55,15 @@ fn invalid_names_are_rejected() {
         &huge,
     ] {
         let rule = if name.is_empty() { "is empty" } else { "[a-zA-Z0-9]" };
-        fails(
+        assert_fails(
             &cluster,
             &["secret", "create", "--", name, "-"],
             b"v",
             REFUSED,
             &["secret name", rule],
         );
-        fails(&cluster, &["service", "create", "--", name], b"", REFUSED, &["service name"]);
-        fails(
+        assert_fails(&cluster, &["service", "create", "--", name], b"", REFUSED, &["service name"]);
+        assert_fails(
             &cluster,
             &["secret", "inspect", "--format", "x", "--", name],
             b"",
@@ -73,7 +73,7 @@ fn invalid_names_are_rejected() {
     }
     for (noun, verb) in [("secret", "history"), ("service", "rollback"), ("secret", "status")] {
         for name in ["", "..", "a\nb", &huge] {
-            fails(&cluster, &[noun, verb, "--", name], b"", REFUSED, &[noun, "not found"]);
+            assert_fails(&cluster, &[noun, verb, "--", name], b"", REFUSED, &[noun, "not found"]);
         }
     }
     assert_eq!(state(&cluster), before);
@@ -88,16 +88,22 @@ fn invalid_values_are_rejected() {
     for verb in ["create", "rotate"] {
         let name = if verb == "create" { "new" } else { "pw" };
         let words = ["secret", verb, name, "-"];
-        fails(&cluster, &words, b"", REFUSED, &[name, "standard input", "empty", "512000"]);
-        fails(&cluster, &words, &large, REFUSED, &[name, "512001", "512000"]);
+        assert_fails(&cluster, &words, b"", REFUSED, &[name, "standard input", "empty", "512000"]);
+        assert_fails(&cluster, &words, &large, REFUSED, &[name, "512001", "512000"]);
         let words = ["secret", verb, name, "/nonexistent/file"];
-        fails(&cluster, &words, b"", REFUSED, &[name, "No such file", "path", "standard input"]);
+        assert_fails(
+            &cluster,
+            &words,
+            b"",
+            REFUSED,
+            &[name, "No such file", "path", "standard input"],
+        );
         let words = ["secret", verb, name, "/"];
-        fails(&cluster, &words, b"", REFUSED, &[name, "directory"]);
+        assert_fails(&cluster, &words, b"", REFUSED, &[name, "directory"]);
         // The file is endless, but the CLI reads it only up to the limit.
         let words = ["secret", verb, name, "/dev/zero"];
-        fails(&cluster, &words, b"", REFUSED, &[name, "/dev/zero", "512000"]);
-        fails(&cluster, &["secret", verb, name], b"", USAGE, &["secret file is required"]);
+        assert_fails(&cluster, &words, b"", REFUSED, &[name, "/dev/zero", "512000"]);
+        assert_fails(&cluster, &["secret", verb, name], b"", USAGE, &["secret file is required"]);
     }
     assert_eq!(state(&cluster), before);
 }
@@ -157,19 +163,25 @@ fn label_limits_are_enforced() {
         let name = if noun == "secret" { "pw" } else { "web" };
         let mut words = vec![noun, "update", name];
         words.extend(many.iter().map(String::as_str));
-        fails(&cluster, &words, b"", REFUSED, &["10000 labels given", "the limit is"]);
+        assert_fails(&cluster, &words, b"", REFUSED, &["10000 labels given", "the limit is"]);
     }
     let many: Vec<String> = (0..10_000).map(|number| format!("--label=k{number}")).collect();
     let mut words = vec!["secret", "create", "new", "-"];
     words.extend(many.iter().map(String::as_str));
-    fails(&cluster, &words, b"v", REFUSED, &["10000 labels given", "the limit is"]);
+    assert_fails(&cluster, &words, b"v", REFUSED, &["10000 labels given", "the limit is"]);
     // On Linux, an argument cannot be 1 MiB long, but a value in a configuration file can.
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keyhole.toml");
     let label = "x".repeat(1 << 20);
     std::fs::write(&file, format!("[secret.update]\nlabel-add = [\"big={label}\"]\n")).unwrap();
     let words = ["--config", file.to_str().unwrap(), "secret", "update", "pw"];
-    fails(&cluster, &words, b"", REFUSED, &["the labels have 1048579 bytes", "the limit is"]);
+    assert_fails(
+        &cluster,
+        &words,
+        b"",
+        REFUSED,
+        &["the labels have 1048579 bytes", "the limit is"],
+    );
     for (label, part) in [
         ("=v", "must not be empty"),
         ("a b=v", "\"a b\""),
@@ -178,10 +190,10 @@ fn label_limits_are_enforced() {
         ("k=\x1b[2J", "control characters"),
     ] {
         let words = ["secret", "update", "pw", "--label-add", label];
-        fails(&cluster, &words, b"", REFUSED, &["label", part]);
+        assert_fails(&cluster, &words, b"", REFUSED, &["label", part]);
     }
-    fails(&cluster, &["secret", "update", "pw"], b"", USAGE, &["--label-add", "--label-rm"]);
-    fails(&cluster, &["service", "update", "web"], b"", USAGE, &["--secret-add"]);
+    assert_fails(&cluster, &["secret", "update", "pw"], b"", USAGE, &["--label-add", "--label-rm"]);
+    assert_fails(&cluster, &["service", "update", "web"], b"", USAGE, &["--secret-add"]);
     assert_eq!(state(&cluster), before);
 }
 
@@ -220,13 +232,13 @@ fn invalid_grants_are_rejected() {
         ("source=a\nb", &["name"]),
     ] {
         let words = ["service", "create", "new", "--secret", spec];
-        fails(&cluster, &words, b"", REFUSED, parts);
+        assert_fails(&cluster, &words, b"", REFUSED, parts);
         let words = ["service", "update", "web", "--secret-add", spec];
-        fails(&cluster, &words, b"", REFUSED, parts);
+        assert_fails(&cluster, &words, b"", REFUSED, parts);
     }
     for constraint in ["", "x", "node.role==x", "node.labels.==x", "node.id=x", "a\nb==c"] {
         let words = ["service", "create", "new", "--constraint", constraint];
-        fails(&cluster, &words, b"", REFUSED, &["constraint"]);
+        assert_fails(&cluster, &words, b"", REFUSED, &["constraint"]);
     }
     // An argument cannot contain a NUL character, but a value in a configuration file can.
     let folder = tempfile::tempdir().unwrap();
@@ -236,10 +248,10 @@ fn invalid_grants_are_rejected() {
     {
         std::fs::write(&file, format!("[service.create]\nsecret = [\"{spec}\"]\n")).unwrap();
         let words = ["--config", file.to_str().unwrap(), "service", "create", "new"];
-        fails(&cluster, &words, b"", REFUSED, &[part]);
+        assert_fails(&cluster, &words, b"", REFUSED, &[part]);
     }
     let words = ["service", "update", "web", "--secret-add", "source=pw,target=pw/x"];
-    fails(&cluster, &words, b"", REFUSED, &["conflict"]);
+    assert_fails(&cluster, &words, b"", REFUSED, &["conflict"]);
     assert_eq!(state(&cluster), before);
 }
 
@@ -277,7 +289,7 @@ fn unknown_and_conflicting_options_are_rejected() {
         (&["secrets", "ls"], &["'secret'"]),
         (&["secret", "delete", "pw"], &["delete"]),
     ] {
-        fails(&cluster, words, b"v", USAGE, parts);
+        assert_fails(&cluster, words, b"v", USAGE, parts);
     }
     let mut command = plain_command();
     command.args(["--host", "nowhere", "secret", "ls"]);
@@ -285,9 +297,9 @@ fn unknown_and_conflicting_options_are_rejected() {
     assert_eq!(ran.code, USAGE);
     assert!(ran.stderr.contains("nowhere") && ran.stderr.contains("unix:///PATH"), "{ran:?}");
     let words = ["--config", "/nonexistent/x.toml", "secret", "ls"];
-    fails(&cluster, &words, b"", REFUSED, &["/nonexistent/x.toml", "No such file"]);
+    assert_fails(&cluster, &words, b"", REFUSED, &["/nonexistent/x.toml", "No such file"]);
     let words = ["cluster", "update", "--cert-expiry", "1s"];
-    fails(&cluster, &words, b"", REFUSED, &["certificate"]);
+    assert_fails(&cluster, &words, b"", REFUSED, &["certificate"]);
 }
 
 #[test]
@@ -309,10 +321,10 @@ fn missing_objects_and_files_are_reported() {
         (&["node", "ps", "nothing"], "node nothing"),
         (&["node", "update", "nothing", "--label-add", "a"], "node nothing"),
     ] {
-        fails(&cluster, words, b"", REFUSED, &[name, "not found"]);
+        assert_fails(&cluster, words, b"", REFUSED, &[name, "not found"]);
     }
     // A folder where a file is expected: the error names the option for folders.
-    fails(
+    assert_fails(
         &cluster,
         &["audit", "verify", "--offline", "/tmp"],
         b"",
@@ -363,7 +375,7 @@ fn damaged_keys() -> Vec<Vec<u8>> {
 }
 
 /// The marker and its text in the key file, in the forms in which a message might show them.
-fn traces() -> Vec<String> {
+fn marker_encodings() -> Vec<String> {
     let pem = key_pem();
     let body = pem.lines().nth(1).unwrap().as_bytes();
     let mut traces = Vec::new();
@@ -418,7 +430,7 @@ fn errors_and_logs_never_quote_a_damaged_key() {
     let restore = ["cluster", "restore", "--data-dir", &data, "--from", &backup];
     let host = ["--host", &port];
     let create = ["--context-dir", &contexts, "context", "create", "x", "--from"];
-    let traces = traces();
+    let traces = marker_encodings();
     for damaged in damaged_keys() {
         write_private(&key, &damaged);
         let typed = String::from_utf8_lossy(&damaged).replace('\0', "");

@@ -35,14 +35,14 @@ fn terminal(shell: &str, environment: &[(&str, &str)]) -> Command {
 
 /// Runs a shell command at a terminal, waits for the prompt, and types the answer. Returns
 /// everything that the terminal showed.
-fn answered(shell: &str, environment: &[(&str, &str)], question: &str, answer: &str) -> String {
+fn answer_prompt(shell: &str, environment: &[(&str, &str)], prompt: &str, answer: &str) -> String {
     let mut command = terminal(shell, environment);
     let mut ran = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut keys = ran.stdin.take().unwrap();
     let mut screen = ran.stdout.take().unwrap();
     let mut shown = Vec::new();
     let mut byte = [0];
-    while !shown.ends_with(question.as_bytes()) {
+    while !shown.ends_with(prompt.as_bytes()) {
         let read = screen.read(&mut byte).unwrap();
         assert_eq!(read, 1, "it ended with {}", String::from_utf8_lossy(&shown));
         shown.push(byte[0]);
@@ -60,7 +60,7 @@ fn folder_of_binary() -> String {
 }
 
 /// Asks bash how it would complete `line`.
-fn completed(cluster: &Cluster, line: &str) -> Vec<String> {
+fn bash_completions(cluster: &Cluster, line: &str) -> Vec<String> {
     let script = r#"
         source <(keyhole completion bash)
         complete -p keyhole >/dev/null || exit 9
@@ -95,7 +95,7 @@ fn bash_completes_commands_and_live_names() {
     }
     machine.service("web", &["tls"]);
     machine.service("api", &["tls"]);
-    let all = |line: &str| completed(cluster, line);
+    let all = |line: &str| bash_completions(cluster, line);
     assert_eq!(all("keyhole sec"), ["secret"]);
     assert_eq!(all("keyhole secret rot"), ["rotate"]);
     assert_eq!(all("keyhole secret rotate --wa"), ["--wait", "--wait-timeout"]);
@@ -164,7 +164,7 @@ fn ctrl_c_at_a_prompt_exits_and_restores_the_terminal() {
         // The shell continues after the command. So it can print the terminal's settings before and
         // after the command.
         let shell = format!("trap : INT QUIT; stty -a; {backup}; echo \"ended with $?\"; stty -a");
-        let shown = answered(&shell, &environment, "Passphrase for the backup: ", key);
+        let shown = answer_prompt(&shell, &environment, "Passphrase for the backup: ", key);
         assert!(shown.contains(&format!("ended with {code}\r\n")), "{shown}");
         let (before, after) = shown.split_once("Passphrase for the backup: ").unwrap();
         let (_, after) = after.split_once("ended with").unwrap();
@@ -203,7 +203,7 @@ fn unlock_prompts_for_the_key_without_echo() {
     cluster.stop(Signal::TERM);
     cluster.resume_locked();
     let unlock = format!("{} cluster unlock", keyhole_binary().display());
-    let shown = answered(&unlock, &environment, "Enter unlock key: ", &key);
+    let shown = answer_prompt(&unlock, &environment, "Enter unlock key: ", &key);
     assert!(!shown.contains("KHKEY"), "{shown}");
     wait::until("it to serve", || match cluster.keyhole(["secret", "ls"]) {
         ran if ran.code == 0 => Ok(()),
@@ -228,7 +228,7 @@ fn a_typed_value_is_read_completely_without_echo_or_trailing_newline() {
         ("long", "hunter2-".repeat(1000) + "\r\x04", "8kB\n"),
     ] {
         let create = format!("{} secret create {name} -", keyhole_binary().display());
-        let shown = answered(&create, &environment, "then Ctrl-D: ", &value);
+        let shown = answer_prompt(&create, &environment, "then Ctrl-D: ", &value);
         assert!(!shown.contains("hunter2"), "{shown}");
         assert_eq!(size(name), bytes, "{name}");
     }
@@ -248,7 +248,7 @@ fn a_typed_value_is_read_completely_without_echo_or_trailing_newline() {
 
 /// Types an incomplete command with tabs into an interactive shell. The shell has to complete the
 /// command and run it.
-fn finds_the_rest(shell: &str, rc: &str, start: &str) {
+fn assert_tab_completes(shell: &str, rc: &str, start: &str) {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password_of_the_shop", "-"], b"v");
     let folder = cluster.ground().folder();
@@ -272,14 +272,14 @@ fn finds_the_rest(shell: &str, rc: &str, start: &str) {
 #[ignore = "needs root"]
 fn the_tab_key_completes_a_name_in_an_interactive_bash() {
     let start = "PS1='> '\nsource <(keyhole completion bash)\n";
-    finds_the_rest("bash --noprofile -i", ".bashrc", start);
+    assert_tab_completes("bash --noprofile -i", ".bashrc", start);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_tab_key_completes_a_name_in_an_interactive_zsh() {
     let start = "autoload -U compinit; compinit -u -D; source <(keyhole completion zsh)\n";
-    finds_the_rest("zsh -d -i", ".zshrc", start);
+    assert_tab_completes("zsh -d -i", ".zshrc", start);
 }
 
 #[test]
@@ -372,9 +372,9 @@ fn progress_is_shown_only_on_a_terminal() {
 
 /// Runs a command at a terminal, and types the answer if it asks whether to continue. Returns what the
 /// terminal showed, and whether the command succeeded.
-fn asked(cluster: &Cluster, words: &str, answer: &str) -> (String, bool) {
+fn run_with_confirmation(cluster: &Cluster, args: &str, answer: &str) -> (String, bool) {
     let host = format!("unix://{}", cluster.socket().display());
-    let command = format!("{} {words}", keyhole_binary().display());
+    let command = format!("{} {args}", keyhole_binary().display());
     let ran = at_terminal(&command, &[("KEYHOLE_HOST", &host)], answer);
     (ran.stdout, ran.code == 0)
 }
@@ -408,15 +408,15 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
             + &cluster.ok(["cluster", "status", "--format", "{{.Unconstrained}}"])
     };
     let before = settings();
-    for (words, question) in [
+    for (words, prompt) in [
         ("service rm web idle web", of_web),
         (&drain, of_node.as_str()),
         (deny, of_web),
         (&prune, of_web),
     ] {
         for answer in ["\n", "n\n", "yess\n", "\x04"] {
-            let (shown, done) = asked(cluster, words, answer);
-            assert!(!done && shown.contains(question), "{words}: {shown}");
+            let (shown, done) = run_with_confirmation(cluster, words, answer);
+            assert!(!done && shown.contains(prompt), "{words}: {shown}");
             assert!(shown.ends_with("nothing was changed\r\n"), "{words}: {shown}");
             assert_eq!(settings(), before, "{words}");
         }
@@ -425,18 +425,18 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
     for (words, undo) in
         [(deny, allow), (&drain, &drain.replace("drain", "active")), ("service rm web", "")]
     {
-        let (shown, done) = asked(cluster, words, "y\n");
+        let (shown, done) = run_with_confirmation(cluster, words, "y\n");
         assert!(done && shown.contains("Continue? [y/N] "), "{words}: {shown}");
         // The files are already revoked, so there is nothing to confirm.
         if !undo.is_empty() {
-            let again = asked(cluster, words, "");
+            let again = run_with_confirmation(cluster, words, "");
             assert!(again.1 && !again.0.contains("Continue"), "{words}: {again:?}");
-            assert!(asked(cluster, undo, "").1, "{undo}");
+            assert!(run_with_confirmation(cluster, undo, "").1, "{undo}");
         }
     }
     drop(task);
     for words in ["service rm idle", "service rm empty", deny, &drain] {
-        let (shown, done) = asked(cluster, words, "");
+        let (shown, done) = run_with_confirmation(cluster, words, "");
         assert!(done && !shown.contains("Continue"), "no task loses anything: {shown}");
     }
 }
@@ -447,9 +447,10 @@ fn label_changes_that_revoke_files_need_confirmation() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
-    let update = |words: &str, answer| {
+    let update = |args: &str, answer| {
         let node = cluster.ok(["node", "ls", "-q"]);
-        let (shown, done) = asked(cluster, &format!("node update {words} {}", node.trim()), answer);
+        let (shown, done) =
+            run_with_confirmation(cluster, &format!("node update {args} {}", node.trim()), answer);
         (shown.contains("loses its files now"), done)
     };
     assert_eq!(update("--label-add zone=a", ""), (false, true));
@@ -471,7 +472,7 @@ fn force_json_and_pipes_skip_confirmation() {
     }
     let _tasks = [machine.task("two"), machine.task("three")];
     for words in ["service rm --force web", "--output json service rm two"] {
-        let (shown, done) = asked(cluster, words, "");
+        let (shown, done) = run_with_confirmation(cluster, words, "");
         assert!(done && !shown.contains("Continue"), "{words}: {shown}");
     }
     assert_eq!(cluster.ok(["service", "rm", "three"]), "three\n");
@@ -484,7 +485,7 @@ fn forgetting_a_ca_that_is_still_in_use_needs_confirmation() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let forget = "cluster update --forget-former-ca";
-    let (shown, done) = asked(cluster, forget, "");
+    let (shown, done) = run_with_confirmation(cluster, forget, "");
     assert!(done && !shown.contains("Continue"), "there is no previous CA: {shown}");
     // A stopped node cannot get a new certificate.
     let Machine { mut node, cluster } = machine;
@@ -495,15 +496,15 @@ fn forgetting_a_ca_that_is_still_in_use_needs_confirmation() {
         "1" => Ok(()),
         other => Err(other.to_owned()),
     });
-    let (shown, done) = asked(&cluster, forget, "\n");
+    let (shown, done) = run_with_confirmation(&cluster, forget, "\n");
     assert!(
         !done && shown.contains("1 member has no certificate of the current root CA"),
         "{shown}"
     );
     assert_eq!(former(), "1\n");
-    assert!(asked(&cluster, forget, "y\n").1);
+    assert!(run_with_confirmation(&cluster, forget, "y\n").1);
     assert_eq!(cluster.ok(["cluster", "status", "--format", "{{.FormerCAUntil}}"]), "\n");
-    let (shown, done) = asked(&cluster, forget, "");
+    let (shown, done) = run_with_confirmation(&cluster, forget, "");
     assert!(done && !shown.contains("Continue"), "no previous CA is trusted: {shown}");
 }
 

@@ -42,15 +42,15 @@ volumes:
 "#;
 
 /// A project in a folder of its own.
-pub(super) struct Shop {
+pub(super) struct ComposeProject {
     pub(super) docker: Docker,
     pub(super) machine: Machine,
     pub(super) folder: PathBuf,
 }
 
-impl Shop {
+impl ComposeProject {
     /// An empty folder `shop`, on a new machine of this cluster.
-    pub(super) fn on(cluster: Cluster) -> Self {
+    pub(super) fn new(cluster: Cluster) -> Self {
         let DockerMachine { docker, machine } = DockerMachine::start(cluster);
         let folder = machine.node.ground().folder().join("shop");
         std::fs::create_dir_all(folder.join("data")).unwrap();
@@ -58,7 +58,7 @@ impl Shop {
     }
 
     fn start() -> Self {
-        let shop = Self::on(Cluster::start());
+        let shop = Self::new(Cluster::start());
         shop.write("compose.yaml", FILE);
         shop.write("pw.txt", "one");
         shop.write("data/file", "of the project");
@@ -113,7 +113,7 @@ impl Shop {
 #[ignore = "needs root"]
 fn an_unchanged_compose_file_works() {
     in_task_directories(|| {
-        let shop = Shop::start();
+        let shop = ComposeProject::start();
         assert_eq!(shop.run("--dry-run up -d", b"").code, 0);
         assert_eq!(
             (shop.names("secret").as_str(), shop.names("service").as_str()),
@@ -126,14 +126,14 @@ fn an_unchanged_compose_file_works() {
         assert_eq!(modes, "-rw-r--r-- 0 0\n-r--r----- 0 0\n-r-------- 1000 1001");
         assert_eq!(shop.sh("echo $MONEY; cat /data/file"), "$5\nof the project");
         assert!(shop.ok("logs web").ends_with("$HOME ${X}\n"), "{}", shop.ok("logs web"));
-        again_and_rotated(&shop);
+        check_second_up_and_rotation(&shop);
         other_commands(&shop);
         down(&shop);
     });
 }
 
 /// A second `up` changes nothing. A new value reaches the running container.
-fn again_and_rotated(shop: &Shop) {
+fn check_second_up_and_rotation(shop: &ComposeProject) {
     let containers = shop.containers();
     let constraint = "node.hostname != elsewhere";
     shop.machine.cluster.ok(["service", "update", "shop_web", "--constraint-add", constraint]);
@@ -161,7 +161,7 @@ fn again_and_rotated(shop: &Shop) {
     assert_eq!(shop.sh("cd /run/secrets; echo *; cat new"), "new sub token.txt\ntwo");
 }
 
-fn other_commands(shop: &Shop) {
+fn other_commands(shop: &ComposeProject) {
     let ran = shop.run("run --rm -T web cat /run/secrets/new -", b" from stdin");
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "two from stdin"), "{}", ran.stderr);
     assert_eq!(shop.run("run --rm -T web sh -c false", b"").code, 1);
@@ -182,7 +182,7 @@ fn other_commands(shop: &Shop) {
 }
 
 /// `down` keeps the secrets, and `down -v` removes those of the project.
-fn down(shop: &Shop) {
+fn down(shop: &ComposeProject) {
     let constraint = "node.hostname != elsewhere";
     shop.machine.cluster.ok(["service", "update", "shop_web", "--constraint-rm", constraint]);
     shop.ok("down web");

@@ -118,8 +118,8 @@ impl Project {
     }
 
     #[track_caller]
-    fn compose(&self, words: &str) -> String {
-        self.0.ok(&format!("cd /tmp/test/shop && umask 022 && keyhole docker compose {words}"))
+    fn compose(&self, args: &str) -> String {
+        self.0.ok(&format!("cd /tmp/test/shop && umask 022 && keyhole docker compose {args}"))
     }
 
     fn url(&self) -> String {
@@ -134,7 +134,7 @@ impl Project {
 
     /// Waits until both applications work with the current login.
     #[track_caller]
-    fn serves(&self) {
+    fn wait_until_serving(&self) {
         let since = self.0.ok("date +%s.%N");
         wait::until_within(STEP_TIMEOUT, "the applications", || {
             let url = self.0.run("docker exec shop-reader-1 cat /run/secrets/db_login").stdout;
@@ -155,11 +155,11 @@ impl Project {
             refusal.contains("authentication failed") || refusal.contains("Access denied"),
             "{refusal}"
         );
-        self.serves();
+        self.wait_until_serving();
     }
 
     #[track_caller]
-    fn status_becomes_clean(&self) {
+    fn wait_for_clean_status(&self) {
         wait::until_within(STEP_TIMEOUT, "a clean status", || {
             let status = self.0.run("keyhole status --check");
             (status.code == 0 && !status.stdout.contains("NO LOGIN"))
@@ -169,12 +169,12 @@ impl Project {
     }
 }
 
-fn goes_through_its_second_day(server: &Server) {
+fn check_lifecycle(server: &Server) {
     let ground = Ground::new();
     let project = Project::new(Systemd::boot(&ground, UNITS), server);
     let machine = &project.0;
     project.compose("up -d");
-    project.serves();
+    project.wait_until_serving();
     assert!(project.url().contains("@db:"));
     let schema =
         "CREATE TABLE t (n INT); INSERT INTO t VALUES (7); CREATE VIEW v AS SELECT n FROM t";
@@ -197,9 +197,9 @@ fn goes_through_its_second_day(server: &Server) {
     project.compose("down");
     machine.ok("systemctl restart keyhole-rotator");
     machine.until("the pause", "keyhole rotator ls | grep paused");
-    project.status_becomes_clean();
+    project.wait_for_clean_status();
     project.compose("up -d");
-    project.serves();
+    project.wait_until_serving();
 
     project.compose("down");
     machine
@@ -208,26 +208,26 @@ fn goes_through_its_second_day(server: &Server) {
     assert_eq!(project.request(&project.url(), "SELECT n FROM v").unwrap(), "7\n");
 
     machine.ok("systemctl restart dockerd keyhole-rotator");
-    project.serves();
+    project.wait_until_serving();
     project.rotate();
-    project.status_becomes_clean();
+    project.wait_for_clean_status();
 
     project.compose("down -v");
     assert_eq!(machine.ok("keyhole secret ls --format '{{.Name}}'"), "shop_db_admin\n");
     assert_eq!(machine.ok("ls /etc/keyhole/rotator.d; docker network ls -q -f name=keyhole"), "");
-    project.status_becomes_clean();
+    project.wait_for_clean_status();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_pooled_client_of_postgresql_gets_rotating_logins() {
-    goes_through_its_second_day(&POSTGRES);
+    check_lifecycle(&POSTGRES);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn wordpress_with_mariadb_gets_rotating_logins() {
-    goes_through_its_second_day(&MARIADB);
+    check_lifecycle(&MARIADB);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
         ran.code != 0 && ran.stderr.contains("the administrator cannot log in to service db"),
         "{ran:?}"
     );
-    project.serves();
+    project.wait_until_serving();
 
     // `reader` logs in with the new password, and `web` crashes.
     let ran = machine.run("keyhole secret rotate --wait --wait-timeout 150s shop_db_login");
@@ -257,7 +257,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
         list.contains("has yet to be healthy").then_some(()).ok_or(list)
     });
     machine.ok("keyhole secret rollback --to 1 shop_db_login");
-    project.serves();
+    project.wait_until_serving();
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
     project.compose("up -d db");
     project.compose("exec -T db psql -U shop < roles.sql");
     project.compose("up -d");
-    project.serves();
+    project.wait_until_serving();
 
     let registered = "keyhole secret ls -q; keyhole operator ls -q";
     let before = machine.ok(registered);
@@ -295,13 +295,13 @@ fn the_rotation_survives_a_reboot() {
     let disk = ground.small_disk("disk", 512);
     let project = Project::new(Systemd::boot_from(&ground, &disk, UNITS), &POSTGRES);
     project.compose("up -d");
-    project.serves();
+    project.wait_until_serving();
     project.0.power_off();
 
     let project = Project(Systemd::boot_from(&ground, &disk, &[]));
     project.0.ok("systemctl start multi-user.target");
     start_engine(&project.0);
-    project.serves();
+    project.wait_until_serving();
     project.rotate();
-    project.status_becomes_clean();
+    project.wait_for_clean_status();
 }

@@ -4,33 +4,33 @@
 use keyhole_tests::{Cluster, Daemon, in_task_directories, run, wait};
 use rustix::process::Signal;
 
-use crate::compose::Shop;
+use crate::compose::ComposeProject;
 
 const SLEEPS: &str = "image: bb, command: sleep 1000, network_mode: none, stop_signal: KILL";
 
 /// Writes a project whose service `web` has these settings. The secrets `pw` and `key` have files.
-fn describe(shop: &Shop, web: &str) {
+fn write_project(shop: &ComposeProject, web: &str) {
     let secrets = "secrets: {pw: {file: ./pw}, key: {file: ./key}}";
     shop.write("compose.yaml", &format!("services: {{web: {{{SLEEPS}, {web}}}}}\n{secrets}"));
 }
 
-fn shop(cluster: Cluster, web: &str) -> Shop {
-    let shop = Shop::on(cluster);
+fn shop(cluster: Cluster, web: &str) -> ComposeProject {
+    let shop = ComposeProject::new(cluster);
     shop.write("pw", "one");
     shop.write("key", "key");
-    describe(&shop, web);
+    write_project(&shop, web);
     shop
 }
 
 #[track_caller]
-fn reads(shop: &Shop, script: &str, expected: &str) {
+fn wait_for_output(shop: &ComposeProject, script: &str, expected: &str) {
     wait::until(script, || {
         let read = shop.docker.run(["exec", "shop-web-1", "sh", "-c", script]).stdout;
         if read.trim_end() == expected { Ok(()) } else { Err(read) }
     });
 }
 
-fn spec(shop: &Shop, format: &str) -> String {
+fn spec(shop: &ComposeProject, format: &str) -> String {
     shop.machine.cluster.ok(["service", "inspect", "-f", format, "shop_web"]).trim_end().to_owned()
 }
 
@@ -112,7 +112,7 @@ fn operator_settings_survive_changes_and_down() {
             --secret-rm shop_key --secret-rm shop_pw --secret-add source=shop_pw,target=pw,version=1 --secret-add extra";
         shop.machine.update("shop_web", &Vec::from_iter(changes.split_whitespace()));
         shop.write("pw", "two");
-        describe(
+        write_project(
             &shop,
             "secrets: [{source: pw, mode: 0400}, key], labels: {keyhole.on-rotate: 'signal:USR1'}",
         );
@@ -194,9 +194,9 @@ fn below_level_2_a_project_works_and_reports_missing_features() {
         );
         shop.machine.rotate("shop_pw", "rotated");
         // In the foreground, the command is still running when the grant has to be revoked.
-        describe(&shop, "secrets: [pw]");
+        write_project(&shop, "secrets: [pw]");
         let up = Daemon::start(shop.machine.node.ground(), "up", shop.command("compose up"));
-        reads(&shop, "cd /run/secrets; echo *; cat pw", "pw\nrotated");
+        wait_for_output(&shop, "cd /run/secrets; echo *; cat pw", "pw\nrotated");
         drop(up);
         for number in 0..12 {
             shop.machine.rotate("shop_pw", format!("rotated {number}"));
@@ -215,7 +215,7 @@ fn below_level_2_a_project_works_and_reports_missing_features() {
         assert!(refused.contains("--level 2"), "{refused}");
         shop.machine.cluster.ok(["cluster", "update", "--level", "2"]);
         shop.machine.cluster.ok(["secret", "rotate", "--allow-empty", "shop_pw", "/dev/null"]);
-        reads(&shop, "busybox wc -c </run/secrets/pw", "0");
+        wait_for_output(&shop, "busybox wc -c </run/secrets/pw", "0");
         assert!(
             shop.machine
                 .cluster

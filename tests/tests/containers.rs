@@ -46,7 +46,7 @@ fn a_container_has_its_secrets_before_its_application_starts() {
         kinds_of_containers(&docker);
         postgresql(&machine, &docker);
         nginx(&machine, &docker);
-        volumes_of_others(&docker);
+        check_foreign_volumes(&docker);
         // A crashed engine forgets to free volumes, so look at this before it crashes below.
         machine.until("the tasks to end with their containers", || tasks(&machine) == 0);
         let volumes = machine.node.socket().with_file_name("volumes");
@@ -64,7 +64,7 @@ fn a_container_has_its_secrets_before_its_application_starts() {
             "sleep",
             "1000",
         ]);
-        it_is_live(&machine, &docker);
+        check_live_updates(&machine, &docker);
         others_can_list_but_not_read(&machine, &docker);
         another_program_disturbs_no_reader(&machine, &docker);
         restarts(&mut machine, &mut docker);
@@ -286,7 +286,7 @@ print('done')";
 }
 
 /// The official image of PostgreSQL has such a `VOLUME`, and people give it a named volume.
-fn volumes_of_others(docker: &Docker) {
+fn check_foreign_volumes(docker: &Docker) {
     docker.image("postgres", &["var/lib/postgresql/data/x"], &["VOLUME /var/lib/postgresql/data"]);
     let write = ["sh", "-c", "cat /run/secrets/pw && touch /var/lib/postgresql/data/y"];
     assert_eq!(docker.container(&["-v", WEB, "postgres"], &write), "hunter2");
@@ -295,7 +295,7 @@ fn volumes_of_others(docker: &Docker) {
     assert_eq!(docker.ok(["volume", "inspect", "-f", "{{.Driver}}", "pgdata"]), "local");
 }
 
-fn it_is_live(machine: &Machine, docker: &Docker) {
+fn check_live_updates(machine: &Machine, docker: &Docker) {
     assert_eq!(read(docker), "hunter2");
     machine.rotate("pw", "rotated");
     assert_eq!(read(docker), "rotated");
@@ -344,7 +344,9 @@ fn another_service_with_the_same_name(machine: &Machine, docker: &Docker) {
     machine.until("the refusal", || {
         let states = ["task", "ls", "-f", "service=web", "--format", "{{.State}} {{.Error}}"];
         let states = machine.node.ok(states);
-        states.lines().all(|it| it.starts_with("Rejected") && it.contains("restart the container"))
+        states
+            .lines()
+            .all(|state| state.starts_with("Rejected") && state.contains("restart the container"))
     });
     assert_eq!(read(docker), "");
     docker.ok(["restart", "-t", "0", "app"]);

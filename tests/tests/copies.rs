@@ -32,11 +32,13 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
     std::fs::remove_dir_all(data.join("tasks")).unwrap();
     let copy = managers[0].node_with(NodeOptions { data: Some(data), ..NodeOptions::default() });
     let trouble = || copy.ok(["node", "status", "--format", "{{.Trouble}}"]);
-    let refused = |why: &str| why.contains("another process with the identity of this node");
+    let refused = |reason: &str| reason.contains("another process with the identity of this node");
     let asked = |manager: &Cluster| {
         wait::until("the copy to be refused", || match trouble() {
-            why if refused(&why) && why.starts_with(&manager.address().to_string()) => Ok(()),
-            why => Err(why),
+            reason if refused(&reason) && reason.starts_with(&manager.address().to_string()) => {
+                Ok(())
+            }
+            reason => Err(reason),
         });
     };
     managers.iter().for_each(asked);
@@ -48,7 +50,10 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
         assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"), "after {:?}", start.elapsed());
         reads += 1;
         if !moved && start.elapsed() > LIFE / 2 {
-            let at = managers.iter().position(|it| it.address().to_string() == before).unwrap();
+            let at = managers
+                .iter()
+                .position(|manager| manager.address().to_string() == before)
+                .unwrap();
             managers[at].restart(Signal::KILL);
             moved = true;
         }
@@ -78,8 +83,8 @@ fn a_stale_clone_of_a_node_cannot_reconnect() {
     let mut copy = cluster.node_with(NodeOptions { data: Some(data), ..NodeOptions::default() });
     copy.supervisor().wait_for_word("renew");
     wait::until("the refusal", || match copy.ok(["node", "status", "--format", "{{.Trouble}}"]) {
-        why if why.contains("this identity is an old copy") => Ok(()),
-        why => Err(why),
+        reason if reason.contains("this identity is an old copy") => Ok(()),
+        reason => Err(reason),
     });
     node.resume();
     node.ok(["node", "status", "--wait"]);

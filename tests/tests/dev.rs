@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Shell code for a command under `keyhole dev`. It prints the paths of the control socket and the
 /// mount, and the inodes of the folder and the cgroup.
-fn say_where() -> String {
+fn print_resources_script() -> String {
     let cgroup = cgroup_root().join("keyhole-dev-");
     let folder = "${KEYHOLE_NODE_SOCKET%/*}";
     let cgroup = cgroup.display();
@@ -25,18 +25,18 @@ fn dev(args: &[&str]) -> Ran {
     run(dev_command(args), b"")
 }
 
-/// Reads the line that the code of [`say_where`] has printed.
+/// Reads the line that the code of [`print_resources_script`] has printed.
 fn resources(line: &str) -> Resources {
     let words: Vec<&str> = line.split_whitespace().collect();
     let inode = |at: usize| words[at].parse().unwrap();
     Resources::find(Path::new(words[1]), Path::new(words[2])).with_inodes(inode(3), inode(4))
 }
 
-fn started(ground: &Ground, args: &[&str], then: &str) -> (Daemon, Resources) {
-    started_with(ground, args, &format!("{}; {then}", say_where()))
+fn start_dev(ground: &Ground, args: &[&str], then: &str) -> (Daemon, Resources) {
+    start_dev_with(ground, args, &format!("{}; {then}", print_resources_script()))
 }
 
-fn started_with(ground: &Ground, args: &[&str], script: &str) -> (Daemon, Resources) {
+fn start_dev_with(ground: &Ground, args: &[&str], script: &str) -> (Daemon, Resources) {
     let mut command = dev_command(args);
     command.args(["--", "sh", "-c", script]).process_group(0);
     let mut daemon = Daemon::start(ground, "dev", command);
@@ -59,7 +59,7 @@ fn the_command_gets_its_secrets_and_its_exit_code_is_propagated() {
     let file = ground.folder().join("pw");
     std::fs::write(&file, "hunter2").unwrap();
     let secret = format!("db_password={}", file.display());
-    let script = format!("{}; cat $KEYHOLE_SECRETS/db_password; exit 7", say_where());
+    let script = format!("{}; cat $KEYHOLE_SECRETS/db_password; exit 7", print_resources_script());
     let ran = dev(&["--secret", &secret, "--", "sh", "-c", &script]);
     assert_eq!((ran.code, ran.stderr.as_str()), (7, ""), "nothing but the command speaks");
     let (line, value) = ran.stdout.split_once('\n').unwrap();
@@ -120,7 +120,7 @@ fn commands_work_in_the_dev_shell() {
     command.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh").env("PS1", "");
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut shell = command.spawn().unwrap();
-    let place = say_where();
+    let place = print_resources_script();
     let typed = format!(
         "printf 'correct horse' | keyhole secret create db_password - > /dev/null\n\
          keyhole service create web --secret db_password > /dev/null 2>&1\n\
@@ -147,7 +147,7 @@ fn commands_work_in_the_dev_shell() {
 #[ignore = "needs root"]
 fn ctrl_c_leaves_nothing() {
     let ground = Ground::new();
-    let (mut with_command, its) = started(&ground, &[], "exec sleep 1000");
+    let (mut with_command, its) = start_dev(&ground, &[], "exec sleep 1000");
     interrupt(&with_command);
     assert_eq!(with_command.wait().code(), Some(130), "as the command was ended");
     assert_eq!(its.leftovers(), [""; 0]);
@@ -203,9 +203,9 @@ fn ctrl_c_during_startup_leaves_nothing() {
 #[ignore = "needs root"]
 fn termination_signals_are_forwarded_to_the_command() {
     let ground = Ground::new();
-    let place = say_where();
+    let place = print_resources_script();
     let script = format!("trap 'exit 9' TERM; {place}; while :; do sleep 0.01; done");
-    let (mut daemon, its) = started_with(&ground, &[], &script);
+    let (mut daemon, its) = start_dev_with(&ground, &[], &script);
     assert_eq!(daemon.terminate().code(), Some(9));
     assert_eq!(its.leftovers(), [""; 0]);
 }
@@ -219,7 +219,13 @@ fn killing_dev_kills_its_daemons() {
     let mut command = Command::new("unshare");
     let alone = "mount -t tmpfs kht /run && mount -t tmpfs kht /dev/shm && exec \"$@\"";
     command.args(["-m", "sh", "-c", alone, "sh"]).arg(keyhole_tests::keyhole_binary());
-    command.args(["dev", "--", "sh", "-c", &format!("{}; exec sleep 1000", say_where())]);
+    command.args([
+        "dev",
+        "--",
+        "sh",
+        "-c",
+        &format!("{}; exec sleep 1000", print_resources_script()),
+    ]);
     let mut daemon = Daemon::start(&ground, "dev", command);
     let its = resources(&daemon.wait_for_word("started"));
     // No later `keyhole dev` sees the private `/run`, and so none removes the cgroup. The test has
@@ -244,7 +250,7 @@ fn the_next_run_cleans_up_after_a_killed_run() {
     let mount = ground.folder().join("made/secrets");
     let args = ["--mount", mount.to_str().unwrap()];
     let then = "setsid sleep 1000 >/dev/null 2>&1 </dev/null & echo; exec sleep 1000";
-    let (mut daemon, its) = started(&ground, &args, then);
+    let (mut daemon, its) = start_dev(&ground, &args, then);
     daemon.kill();
     assert_eq!(dev(&["--", "true"]).code, 0);
     assert_eq!(its.leftovers(), [""; 0]);
@@ -274,7 +280,7 @@ fn the_next_run_cleans_up_after_all_processes_were_killed() {
 fn dev_exits_with_an_error_when_a_daemon_is_killed() {
     let ground = Ground::new();
     for part in ["manager", "node"] {
-        let (mut daemon, its) = started(&ground, &[], "exec sleep 1000");
+        let (mut daemon, its) = start_dev(&ground, &[], "exec sleep 1000");
         kill(its.find_process(&format!("{part} run")));
         assert_eq!(daemon.wait().code(), Some(125));
         assert_eq!(its.leftovers(), [""; 0]);

@@ -38,7 +38,7 @@ fn case(address: SocketAddr, what: &str) -> Case {
 
 /// The result of the script.
 #[derive(Default)]
-struct Ran {
+struct ScriptResult {
     /// The number of changes that were acknowledged.
     acknowledged: usize,
     /// For each acknowledged change: the number of disk operations until its acknowledgement.
@@ -74,16 +74,16 @@ fn states() -> Vec<Secrets> {
 }
 
 /// Makes the changes until one fails. Then it tries one more change.
-async fn script(socket: &Path, watched: &WatchedFolder) -> Ran {
-    let mut ran = Ran::default();
+async fn script(socket: &Path, watched: &WatchedFolder) -> ScriptResult {
+    let mut ran = ScriptResult::default();
     let Ok(operator) = Operator::connect(socket).await else { return ran };
     for (change, name, size) in CHANGES {
         let value = vec![b'x'; size];
         let done = match change {
             "create" => operator.create(name, &value).await.map(drop),
             "rotate" => operator.rotate(name, &value).await.map(drop),
-            "store keys" => rotated_store_keys(&operator).await,
-            "tokens" => rotated_tokens(&operator, size).await,
+            "store keys" => rotate_store_keys(&operator).await,
+            "tokens" => rotate_tokens(&operator, size).await,
             _ => {
                 let secret = name.to_owned();
                 let request = v1::RemoveSecretRequest { secret, forget_previous: false };
@@ -101,7 +101,7 @@ async fn script(socket: &Path, watched: &WatchedFolder) -> Ran {
 }
 
 /// Replaces the join token this many times. That writes enough lines to begin another audit file.
-async fn rotated_tokens(operator: &Operator, times: usize) -> Result<(), Status> {
+async fn rotate_tokens(operator: &Operator, times: usize) -> Result<(), Status> {
     let role = v1::TokenRole::Worker.into();
     for _ in 0..times {
         operator.api().join_token(v1::JoinTokenRequest { role, rotate: true, seconds: 0 }).await?;
@@ -111,7 +111,7 @@ async fn rotated_tokens(operator: &Operator, times: usize) -> Result<(), Status>
 
 /// Lets the manager rewrite its store with new keys. Waits until this is done and the previous keys
 /// are gone.
-async fn rotated_store_keys(operator: &Operator) -> Result<(), Status> {
+async fn rotate_store_keys(operator: &Operator) -> Result<(), Status> {
     let mut api = operator.api();
     let wanted = api.rotate_store_keys(v1::RotateStoreKeysRequest {}).await?.into_inner();
     let started = Instant::now();
@@ -129,7 +129,7 @@ async fn rotated_store_keys(operator: &Operator) -> Result<(), Status> {
 }
 
 /// Runs the script without a fault, and records its operations.
-fn recorded(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedFolder, Ran) {
+fn record_run(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedFolder, ScriptResult) {
     let case = case(free_address(), "no fault");
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
     let (mut manager, ready) =
@@ -143,14 +143,14 @@ fn recorded(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedFolder, Ran) 
 }
 
 /// Runs the script with one failing operation. Then starts the manager on a healthy disk.
-fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
+fn run_with_fault(shim: &Shim, fault: Fault, address: SocketAddr) {
     let case = case(address, &format!("{:?} {}", fault.kind, fault.at));
     let what = &case.what;
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
     let (mut manager, ready) = case.start(watched.environment(Some(fault)));
     let ran = match ready {
         Ok(()) => block_on(script(&case.socket(), &watched)),
-        Err(_) => Ran::default(),
+        Err(_) => ScriptResult::default(),
     };
     match manager.exit_status() {
         Some(_) => case.assert_error_names_file(&manager.log()),
@@ -164,7 +164,7 @@ fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
             assert!(late || !ran.late, "{what}: a late change was acknowledged and is gone");
             let fits = states()[ran.acknowledged..].contains(&found);
             assert!(fits, "{what}: after change {} there is {found:?}", ran.acknowledged);
-            vouched_for(&case);
+            verify_audit_log(&case);
         }
         // Only a partly written mark may prevent the start.
         Err(line) => {
@@ -174,14 +174,14 @@ fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
             );
             // Before the first acknowledged change, the audit log may not exist yet.
             if ran.acknowledged > 0 {
-                vouched_for(&case);
+                verify_audit_log(&case);
             }
         }
     }
 }
 
 /// The audit log must be complete, or must itself record which lines are missing.
-fn vouched_for(case: &Case) {
+fn verify_audit_log(case: &Case) {
     let folder = case.data.join("audit");
     let mut verifier = Verifier::new(None, true);
     for (_, file) in files(&folder).expect("the folder is there") {
@@ -192,37 +192,37 @@ fn vouched_for(case: &Case) {
     assert!(problems.is_empty(), "{}: {problems:?}", case.what);
 }
 
-fn each_fails(kind: FaultKind, sample_size: usize) {
+fn run_with_each_fault(kind: FaultKind, sample_size: usize) {
     let shim = Shim::build();
-    let (_case, watched, _) = recorded(&shim, Some(kind));
+    let (_case, watched, _) = record_run(&shim, Some(kind));
     run_cases(faults_for_run(kind, &watched, sample_size), |fault, address| {
-        one_fails(&shim, fault, address)
+        run_with_fault(&shim, fault, address)
     });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn an_io_error_at_any_operation_loses_nothing() {
-    each_fails(FaultKind::Io, 6);
+    run_with_each_fault(FaultKind::Io, 6);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_full_disk_at_any_moment_loses_nothing() {
-    each_fails(FaultKind::Full, 4);
+    run_with_each_fault(FaultKind::Full, 4);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_partial_write_loses_nothing() {
-    each_fails(FaultKind::Half, 4);
+    run_with_each_fault(FaultKind::Half, 4);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_power_failure_loses_nothing_acknowledged() {
     let shim = Shim::build();
-    let (recorded, watched, ran) = recorded(&shim, None);
+    let (recorded, watched, ran) = record_run(&shim, None);
     let trace = watched.trace();
     assert_eq!(trace.len(), watched.operations(), "the trace has every operation");
     run_cases(power_failures(&trace, 6), |(moment, left), address| {
@@ -244,7 +244,7 @@ fn a_power_failure_loses_nothing_acknowledged() {
 }
 
 /// Copies the folder of a stopped manager, and flips one bit of one file.
-fn flipped(from: &Path, to: &Path, file: &str, bit: usize) {
+fn copy_with_bit_flip(from: &Path, to: &Path, file: &str, bit: usize) {
     fs::create_dir(to).expect("the ground is ours");
     fs::create_dir(to.join("audit")).expect("the folder is ours");
     for name in FILES {
@@ -271,7 +271,7 @@ const FILES: [&str; 6] = [
 #[ignore = "needs root"]
 fn a_bit_flip_is_harmless_or_fails_startup_with_the_file_name() {
     let shim = Shim::build();
-    let (stopped, ..) = recorded(&shim, None);
+    let (stopped, ..) = record_run(&shim, None);
     let places = if is_soak() { 200 } else { 4 };
     let cases = FILES.into_iter().flat_map(|file| {
         let bytes = fs::read(stopped.data.join(file)).expect("it is there");
@@ -283,7 +283,7 @@ fn a_bit_flip_is_harmless_or_fails_startup_with_the_file_name() {
     let refused = Mutex::new(BTreeSet::new());
     run_cases(asked, |(file, bit), address| {
         let case = case(address, &format!("{file} {bit}"));
-        flipped(&stopped.data, &case.data, file, bit);
+        copy_with_bit_flip(&stopped.data, &case.data, file, bit);
         match case.reopen() {
             Ok(found) => assert_eq!(Some(&found), states().last(), "{}", case.what),
             Err(line) => {
@@ -303,7 +303,7 @@ fn a_bit_flip_is_harmless_or_fails_startup_with_the_file_name() {
 #[ignore = "needs root"]
 fn a_bit_flip_in_the_audit_log_is_detected() {
     let shim = Shim::build();
-    let (stopped, ..) = recorded(&shim, None);
+    let (stopped, ..) = record_run(&shim, None);
     let bytes = fs::read(stopped.data.join(FILES[4])).expect("it is ours");
     for bit in sample(0..bytes.len() * 8, 1000) {
         let mut bad = bytes.clone();

@@ -52,7 +52,7 @@ impl Leader {
 
     /// Creates a new folder for a manager, and gives this manager a valid join token.
     fn case(&self, address: SocketAddr, what: &str) -> Case {
-        self.admit();
+        self.write_join_token();
         let to = self.cluster.address().to_string();
         let token = self.token.to_str();
         let args = ["--join", &to, "--token-file", token.expect("our paths are UTF-8")];
@@ -61,7 +61,7 @@ impl Leader {
 
     /// Writes the current join token to the file. The token changes each time that a manager is
     /// removed.
-    fn admit(&self) {
+    fn write_join_token(&self) {
         let token = self.cluster.ok(["cluster", "join-token", "-q", "manager"]);
         fs::write(&self.token, token).expect("the ground is ours");
     }
@@ -76,7 +76,7 @@ impl Leader {
     }
 
     /// Checks that the manager of this case serves all secrets of the cluster.
-    fn is_all_at(&self, case: &Case) -> Result<(), String> {
+    fn check_caught_up(&self, case: &Case) -> Result<(), String> {
         match block_on(list_secrets(&case.socket())) {
             Ok(found) if found == self.secrets => Ok(()),
             other => Err(format!("{}: {other:?}", case.what)),
@@ -84,8 +84,8 @@ impl Leader {
     }
 
     /// Waits until the new manager has all secrets, and removes it from the cluster.
-    fn has_it_all(&self, case: &Case, mut joiner: Daemon) {
-        wait::until("all secrets there", || self.is_all_at(case));
+    fn wait_and_remove(&self, case: &Case, mut joiner: Daemon) {
+        wait::until("all secrets there", || self.check_caught_up(case));
         self.remove_others();
         joiner.terminate();
     }
@@ -101,20 +101,20 @@ impl Leader {
 }
 
 /// Joins without a fault, and returns the number of disk operations.
-fn recorded(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
+fn record_run(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
     let case = leader.case(free_address(), "no fault");
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
     let (joiner, ready) = case.start(watched.environment(Some(Fault { kind, at: u64::MAX })));
     ready.expect("it joins on a disk that is well");
-    wait::until("all secrets there", || leader.is_all_at(&case));
+    wait::until("all secrets there", || leader.check_caught_up(&case));
     assert!(joiner.log().contains("installing a snapshot"), "{}", joiner.log());
     let operations = watched.matching_operations() as usize;
-    leader.has_it_all(&case, joiner);
+    leader.wait_and_remove(&case, joiner);
     operations
 }
 
 /// Joins with a fault, and then again on a healthy disk.
-fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
+fn run_with_fault(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     let case = leader.case(address, &format!("{:?} {}", fault.kind, fault.at));
     let what = &case.what;
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
@@ -124,7 +124,7 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
             return Ok(());
         }
         // The number of operations varies, so this run may end before it reaches the fault.
-        leader.is_all_at(&case)
+        leader.check_caught_up(&case)
     });
     if fault.kind == FaultKind::Kill {
         joiner.kill();
@@ -141,7 +141,7 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     }
     let (joiner, again) = case.start(Vec::new());
     match again {
-        Ok(()) => leader.has_it_all(&case, joiner),
+        Ok(()) => leader.wait_and_remove(&case, joiner),
         Err(line) => {
             assert!(ready.is_err(), "{what}: it had joined, and does not start any more: {line}");
             assert!(!joiner.log().contains("keyhole: internal error"), "{what}: {}", joiner.log());
@@ -150,33 +150,33 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
             // remove the manager without its help. Then it can join again with an empty folder.
             leader.remove_others();
             fs::remove_dir_all(&case.data).expect("the ground is ours");
-            leader.admit();
+            leader.write_join_token();
             let (joiner, again) = case.start(Vec::new());
             again.unwrap_or_else(|line| panic!("{what}: it can't join again: {line}"));
-            leader.has_it_all(&case, joiner);
+            leader.wait_and_remove(&case, joiner);
         }
     }
     assert_eq!(leader.others(), [""; 0], "{what}");
 }
 
-fn each_fails(kind: FaultKind, sample_size: usize) {
+fn run_with_each_fault(kind: FaultKind, sample_size: usize) {
     let shim = Shim::build();
     let leader = Leader::new();
     let address = free_address();
-    let count = recorded(&shim, &leader, kind);
+    let count = record_run(&shim, &leader, kind);
     let faults = faults(kind, count, sample_size);
     println!("{} of {count} operations: {kind:?}", faults.len());
-    faults.into_iter().for_each(|fault| one_fails(&shim, &leader, fault, address));
+    faults.into_iter().for_each(|fault| run_with_fault(&shim, &leader, fault, address));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn joining_recovers_from_a_disk_error() {
-    each_fails(FaultKind::Io, 2);
+    run_with_each_fault(FaultKind::Io, 2);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn joining_recovers_from_a_power_failure() {
-    each_fails(FaultKind::Kill, 2);
+    run_with_each_fault(FaultKind::Kill, 2);
 }

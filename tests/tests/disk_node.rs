@@ -14,10 +14,10 @@ use keyhole_tests::disk::{Disk, Fault, FaultKind, Shim, Survivors, WatchedFolder
 use keyhole_tests::{Ground, node_files_binary};
 
 /// The managers that the identity names, and the number of tasks.
-type Found = (Option<String>, usize);
+type NodeState = (Option<String>, usize);
 
 /// What the files contain after each change of the program `node_files`.
-fn states() -> [Found; 6] {
+fn states() -> [NodeState; 6] {
     let first = Some("first:1".to_owned());
     let second = Some("second:2".to_owned());
     [
@@ -31,7 +31,7 @@ fn states() -> [Found; 6] {
 }
 
 /// Reads the files as a node does at its start.
-fn found(data: &Path) -> Result<Found, String> {
+fn load_state(data: &Path) -> Result<NodeState, String> {
     let stored = IdentityStore::open(data).and_then(|store| store.load());
     let stored = stored.map_err(|error| error.to_string())?;
     let root = CgroupRoot::find().expect("cgroup v2");
@@ -40,7 +40,7 @@ fn found(data: &Path) -> Result<Found, String> {
 }
 
 /// Creates the input folder of the program `node_files`, with an identity and the path of a cgroup.
-fn given(ground: &Ground) -> std::path::PathBuf {
+fn create_input(ground: &Ground) -> std::path::PathBuf {
     let folder = ground.folder().join("given");
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/node.identity");
     fs::create_dir(&folder).expect("the ground is ours");
@@ -54,14 +54,19 @@ fn given(ground: &Ground) -> std::path::PathBuf {
 
 /// The result of the program `node_files`.
 #[derive(Debug)]
-struct Ran {
+struct ScriptResult {
     /// The number of disk operations at each acknowledged change.
     acknowledged: Vec<usize>,
     succeeded: bool,
     error: String,
 }
 
-fn script(watched: &WatchedFolder, data: &Path, given: &Path, fault: Option<Fault>) -> Ran {
+fn script(
+    watched: &WatchedFolder,
+    data: &Path,
+    given: &Path,
+    fault: Option<Fault>,
+) -> ScriptResult {
     let mut script = Command::new(node_files_binary());
     // A backtrace would contain the word "panic", which the test looks for.
     script.arg(data).arg(given).envs(watched.environment(fault)).env("RUST_BACKTRACE", "0");
@@ -75,7 +80,7 @@ fn script(watched: &WatchedFolder, data: &Path, given: &Path, fault: Option<Faul
     }
     let output = child.wait_with_output().expect("our own child");
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    Ran { acknowledged, succeeded: output.status.success(), error }
+    ScriptResult { acknowledged, succeeded: output.status.success(), error }
 }
 
 #[test]
@@ -89,14 +94,14 @@ fn node_files_survive_an_error_at_any_operation() {
             let ground = Ground::new();
             let data = ground.folder().join("n");
             let watched = WatchedFolder::new(&shim, &ground, &data);
-            let ran = script(&watched, &data, &given(&ground), Some(fault));
+            let ran = script(&watched, &data, &create_input(&ground), Some(fault));
             if !watched.has_failed(fault) {
                 assert!(ran.succeeded, "without a fault: {ran:?}");
                 break;
             }
             let named = ran.succeeded || ran.error.contains(&*data.display().to_string());
             assert!(named && !ran.error.contains("panic"), "{fault:?}: {ran:?}");
-            let found = found(&data).unwrap_or_else(|error| panic!("{fault:?}: {error}"));
+            let found = load_state(&data).unwrap_or_else(|error| panic!("{fault:?}: {error}"));
             let acknowledged = ran.acknowledged.len();
             let fits = states()[acknowledged..].contains(&found);
             // The removal of a task need not be on the disk. A restarted node sees it, because the
@@ -117,7 +122,7 @@ fn node_files_survive_a_power_failure_at_any_point() {
     let ground = Ground::new();
     let data = ground.folder().join("n");
     let watched = WatchedFolder::new(&shim, &ground, &data);
-    let ran = script(&watched, &data, &given(&ground), None);
+    let ran = script(&watched, &data, &create_input(&ground), None);
     assert_eq!(ran.acknowledged.len(), 5, "{ran:?}");
     let trace = watched.trace();
     for moment in 0..=trace.len() {
@@ -125,7 +130,7 @@ fn node_files_survive_a_power_failure_at_any_point() {
         for left in Survivors::ALL {
             let image = ground.folder().join(format!("image-{moment}-{left:?}"));
             Disk::after(&trace[..moment]).lose_power(&data, &image, left);
-            let found = found(&image).unwrap_or_else(|e| panic!("{left:?} {moment}: {e}"));
+            let found = load_state(&image).unwrap_or_else(|e| panic!("{left:?} {moment}: {e}"));
             let last = states().len().min(acknowledged + 2);
             let fits = states()[acknowledged..last].contains(&found);
             assert!(fits, "{left:?} {moment}: {found:?} after change {acknowledged}");

@@ -54,20 +54,20 @@ impl Source {
     /// that the restore has reported success, so the manager has to start. With `by_hand`, the
     /// second restore may fail because of files of the first restore. Its error has to name the
     /// folder. The test then deletes the folder and restores once more.
-    fn is_there_or_is_restored(&self, case: &Case, done: bool, by_hand: bool) {
+    fn assert_complete_or_retry(&self, case: &Case, done: bool, by_hand: bool) {
         let what = &case.what;
-        let why = match case.reopen() {
+        let reason = match case.reopen() {
             Ok(found) => return assert_eq!(found, self.secrets, "{what}"),
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        assert!(!done, "{what}: it was said to be restored, and does not start: {why}");
+        assert!(!done, "{what}: it was said to be restored, and does not start: {reason}");
         let mut again = self.restore(case, Vec::new());
         if again.code != 0 && by_hand {
             case.assert_error_names_file(&again.stderr);
             fs::remove_dir_all(&case.data).expect("the ground is ours");
             again = self.restore(case, Vec::new());
         }
-        assert_eq!(again.code, 0, "{what}: not again, after {why}: {}", again.stderr);
+        assert_eq!(again.code, 0, "{what}: not again, after {reason}: {}", again.stderr);
         assert_eq!(case.reopen().as_ref(), Ok(&self.secrets), "{what}");
     }
 }
@@ -77,7 +77,7 @@ fn case(address: SocketAddr, what: &str) -> Case {
 }
 
 /// Restores without a fault, and records the disk operations.
-fn recorded(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, WatchedFolder) {
+fn record_run(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, WatchedFolder) {
     let case = case(free_address(), "no fault");
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
     let fault = kind.map(|kind| Fault { kind, at: u64::MAX });
@@ -92,7 +92,7 @@ fn a_restore_can_be_retried_after_a_disk_error() {
     let shim = Shim::build();
     let source = Source::new();
     for (kind, sample_size) in [(FaultKind::Io, 4), (FaultKind::Full, 2), (FaultKind::Half, 2)] {
-        let (_case, watched) = recorded(&shim, &source, Some(kind));
+        let (_case, watched) = record_run(&shim, &source, Some(kind));
         run_cases(faults_for_run(kind, &watched, sample_size), |fault, address| {
             let case = case(address, &format!("{kind:?} {}", fault.at));
             let watched = WatchedFolder::new(&shim, &case.ground, &case.data);
@@ -100,7 +100,7 @@ fn a_restore_can_be_retried_after_a_disk_error() {
             if ran.code != 0 {
                 case.assert_error_names_file(&ran.stderr);
             }
-            source.is_there_or_is_restored(&case, ran.code == 0, false);
+            source.assert_complete_or_retry(&case, ran.code == 0, false);
         });
     }
 }
@@ -110,11 +110,11 @@ fn a_restore_can_be_retried_after_a_disk_error() {
 fn a_restore_is_complete_or_can_be_retried_after_a_power_failure() {
     let shim = Shim::build();
     let source = Source::new();
-    let (recorded, watched) = recorded(&shim, &source, None);
+    let (recorded, watched) = record_run(&shim, &source, None);
     let trace = watched.trace();
     run_cases(power_failures(&trace, 5), |(moment, left), address| {
         let case = case(address, &format!("{left:?} {moment}"));
         Disk::after(&trace[..moment]).lose_power(&recorded.data, &case.data, left);
-        source.is_there_or_is_restored(&case, moment == trace.len(), true);
+        source.assert_complete_or_retry(&case, moment == trace.len(), true);
     });
 }

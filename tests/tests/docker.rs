@@ -22,7 +22,7 @@ impl Swarm {
         Self { docker, machine }
     }
 
-    fn words(&self, line: &str) -> Vec<String> {
+    fn split_args(&self, line: &str) -> Vec<String> {
         let host = format!("unix://{}", self.docker.socket().display());
         let words = line.split(' ').map(str::to_owned);
         ["docker".to_owned(), "-H".to_owned(), host].into_iter().chain(words).collect()
@@ -30,19 +30,19 @@ impl Swarm {
 
     #[track_caller]
     fn ok(&self, line: &str) -> String {
-        self.machine.cluster.ok(self.words(line)).trim_end().to_owned()
+        self.machine.cluster.ok(self.split_args(line)).trim_end().to_owned()
     }
 
     #[track_caller]
     fn refused(&self, line: &str) -> String {
-        let ran = self.machine.cluster.keyhole(self.words(line));
+        let ran = self.machine.cluster.keyhole(self.split_args(line));
         assert_eq!(ran.code, 1, "{line}: {}", ran.stdout);
         ran.stderr
     }
 
     /// Waits until a container of the service prints this.
     #[track_caller]
-    fn prints(&self, service: &str, command: &[&str], text: &str) -> String {
+    fn wait_for_output(&self, service: &str, command: &[&str], text: &str) -> String {
         let label = format!("label=com.docker.swarm.service.name={service}");
         wait::until("the container", || {
             let container = self.docker.ok(["ps", "-q", "--filter", &label]);
@@ -63,34 +63,34 @@ fn swarm_services_get_their_secrets_from_keyhole() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         for (name, value) in [("db_v1", "one"), ("db_v2", "two")] {
-            let words = swarm.words(&format!("secret create -l env=prod {name} -"));
+            let words = swarm.split_args(&format!("secret create -l env=prod {name} -"));
             swarm.machine.cluster.ok_with(words, value.as_bytes());
         }
         swarm.ok("service create -d --name app --network host --stop-grace-period 1s --secret source=db_v1,target=db bb sleep 1000");
-        swarm.prints("app", &["cat", "/run/secrets/db"], "one");
+        swarm.wait_for_output("app", &["cat", "/run/secrets/db"], "one");
         what_docker_refuses_changes_nothing(&swarm);
 
         swarm.ok("service update -d --secret-rm db_v1 --secret-add source=db_v2,target=db app");
-        let container = swarm.prints("app", &["cat", "/run/secrets/db"], "two");
+        let container = swarm.wait_for_output("app", &["cat", "/run/secrets/db"], "two");
         assert_eq!(swarm.grants("app"), "db_v2:db \n");
         let names = "{{range .Spec.TaskTemplate.ContainerSpec.Secrets}}{{.SecretName}}{{end}}";
-        let shown = swarm.words("service inspect --format");
+        let shown = swarm.split_args("service inspect --format");
         let shown: Vec<_> = shown.into_iter().chain([names.to_owned(), "app".to_owned()]).collect();
         assert_eq!(swarm.machine.cluster.ok(shown), "db_v2\n");
 
         // A rotation and other changes restart nothing.
         swarm.machine.rotate("db_v2", "three");
         swarm.ok("service update -d --label-add a=b app");
-        assert_eq!(swarm.prints("app", &["cat", "/run/secrets/db"], "three"), container);
+        assert_eq!(swarm.wait_for_output("app", &["cat", "/run/secrets/db"], "three"), container);
 
         // The previous spec of the Swarm still has the same secret. The one before it does not count.
         swarm.ok("secret rm db_v1");
         swarm.ok("service update -d --secret-rm db_v2 app");
         assert_eq!(swarm.grants("app"), "\n");
         swarm.ok("service rollback -d app");
-        swarm.prints("app", &["cat", "/run/secrets/db"], "three");
+        swarm.wait_for_output("app", &["cat", "/run/secrets/db"], "three");
         a_removed_service_has_its_files_until_it_has_stopped(&swarm);
-        ctrl_c_ends_the_wait_for_containers(&swarm);
+        ctrl_c_cancels_the_wait_for_containers(&swarm);
         the_first_lines_of_the_manual_work_as_typed(&swarm);
         // The engine never had a secret.
         assert_eq!(swarm.docker.ok(["secret", "ls", "-q"]), "");
@@ -119,10 +119,10 @@ fn a_removed_service_has_its_files_until_it_has_stopped(swarm: &Swarm) {
         "trap 'sleep 1; cp /run/secrets/db_v2 /last/words; exit' TERM; while :; do sleep 0.1; done";
     let mount = format!("type=bind,src={},dst=/last", folder.display());
     let mut words =
-        swarm.words("service create -d --name slow --network host --secret db_v2 --mount");
+        swarm.split_args("service create -d --name slow --network host --secret db_v2 --mount");
     words.extend([mount, "bb".into(), "sh".into(), "-c".into(), script.into()]);
     swarm.machine.cluster.ok(words);
-    swarm.prints("slow", &["cat", "/run/secrets/db_v2"], "three");
+    swarm.wait_for_output("slow", &["cat", "/run/secrets/db_v2"], "three");
     swarm.ok("service rm slow app");
     assert_eq!(std::fs::read_to_string(folder.join("words")).unwrap(), "three");
     assert_eq!(swarm.machine.cluster.ok(["service", "ls", "-q"]), "");
@@ -130,16 +130,16 @@ fn a_removed_service_has_its_files_until_it_has_stopped(swarm: &Swarm) {
     swarm.machine.secret("new", "four");
     swarm.ok("secret rm db_v2");
     swarm.ok("service create -d --name app --network host --stop-grace-period 1s --secret source=new,target=db bb sleep 1000");
-    swarm.prints("app", &["cat", "/run/secrets/db"], "four");
+    swarm.wait_for_output("app", &["cat", "/run/secrets/db"], "four");
     swarm.ok("service rm app");
 }
 
 /// Somebody who does not want to wait for the containers gets the prompt back.
-fn ctrl_c_ends_the_wait_for_containers(swarm: &Swarm) {
+fn ctrl_c_cancels_the_wait_for_containers(swarm: &Swarm) {
     let command = "service create -d --name stuck --network host --stop-grace-period 1m --secret new bb sleep 1000";
     swarm.ok(command);
-    let container = swarm.prints("stuck", &["cat", "/run/secrets/new"], "four");
-    let mut removal = swarm.machine.cluster.command(swarm.words("service rm stuck"));
+    let container = swarm.wait_for_output("stuck", &["cat", "/run/secrets/new"], "four");
+    let mut removal = swarm.machine.cluster.command(swarm.split_args("service rm stuck"));
     let mut removal = removal.stdout(std::process::Stdio::piped()).spawn().unwrap();
     // Docker's client has answered, and Keyhole waits.
     let mut said = [0; 6];
@@ -190,7 +190,7 @@ fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
     let read = ["head", "-c", "32", "/run/secrets/db_password"];
     let value = shell("docker exec $(docker compose ps -q) head -c 32 /run/secrets/db_password");
     assert_eq!(value.len(), 32);
-    swarm.prints("shop_web", &read, &value);
+    swarm.wait_for_output("shop_web", &read, &value);
     shell(
         "keyhole docker compose down; keyhole docker stack rm shop; keyhole secret rm db_password",
     );
@@ -226,7 +226,7 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
             std::fs::write(folder.join("pw"), pw).unwrap();
             std::fs::write(folder.join("conf"), conf).unwrap();
             let mut command =
-                cluster.command(swarm.words("stack deploy --resolve-image never -c - shop"));
+                cluster.command(swarm.split_args("stack deploy --resolve-image never -c - shop"));
             command.current_dir(folder);
             run(command, stack.as_bytes())
         };
@@ -253,7 +253,7 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
         let by_target = "services: {web: {image: bb, secrets: [a, {source: shared, target: pw}]}}\n\
                          secrets: {a: {file: ./conf, template_driver: golang}, shared: {external: true}}";
         std::fs::write(folder.join("conf"), "{{ secret `pw` }}").unwrap();
-        let mut command = cluster.command(swarm.words("stack deploy -c - blog"));
+        let mut command = cluster.command(swarm.split_args("stack deploy -c - blog"));
         command.current_dir(folder);
         let ran = run(command, by_target.as_bytes());
         assert!(ran.stderr.contains(r#"write {{ secret "shared" }}"#), "{}", ran.stderr);
@@ -272,8 +272,9 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
         let folder = swarm.machine.node.ground().folder();
         let write = |name: &str, text: &str| std::fs::write(folder.join(name), text).unwrap();
         let deploy = |stack: &str, file: &str| {
-            let mut command = cluster
-                .command(swarm.words(&format!("stack deploy --resolve-image never -c - {stack}")));
+            let mut command = cluster.command(
+                swarm.split_args(&format!("stack deploy --resolve-image never -c - {stack}")),
+            );
             command.current_dir(folder);
             run(command, file.as_bytes())
         };
@@ -298,7 +299,7 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
         write("conf", "pass={{ secret \"pw\" }}");
         let template = "  db: {image: bb, secrets: [pw], configs: [conf]}\nconfigs: {conf: {file: ./conf, template_driver: golang}}";
         let own = ("pw", "file: ./pw");
-        for (stack, file, why) in [
+        for (stack, file, reason) in [
             (
                 "blog",
                 stack_file(&[("a", "file: ./pw"), ("b", "name: shop_pw, file: ./pw")], ""),
@@ -312,8 +313,8 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
             ("shop", stack_file(&[own, ("new", "file: ./pw")], template), "is a template"),
         ] {
             let refused = deploy(stack, &file);
-            assert!(refused.code == 1 && refused.stderr.contains(why), "{refused:?}");
-            assert_eq!(versions(), "payroll:1 shop_pw:2 ", "{why}");
+            assert!(refused.code == 1 && refused.stderr.contains(reason), "{refused:?}");
+            assert_eq!(versions(), "payroll:1 shop_pw:2 ", "{reason}");
             assert_eq!(swarm.docker.ok(["config", "ls", "-q"]), "");
         }
         write(
@@ -322,7 +323,7 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
         );
         let mut shell = Command::new("bash");
         shell.args(["-c", r#""$@" <(cat stack.yaml) shop"#, "bash"]).arg(keyhole_binary());
-        shell.args(swarm.words("stack deploy -c")).current_dir(folder);
+        shell.args(swarm.split_args("stack deploy -c")).current_dir(folder);
         shell.env("KEYHOLE_HOST", format!("unix://{}", cluster.socket().display()));
         assert!(run(shell, b"").stderr.contains("nothing was deployed: secret payroll"));
         swarm.machine.update("shop_web", &["--constraint-add", "node.hostname==web-1"]);
@@ -390,9 +391,9 @@ fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_
         // The clean-up after a slow container must leave its successor alone.
         swarm.ok("service rm web");
         swarm.ok(&format!("service create {options} --stop-grace-period 1m --secret source=key_1,target=key bb sleep 1000"));
-        let old = swarm.prints("web", &["cat", "/run/secrets/key"], "better");
+        let old = swarm.wait_for_output("web", &["cat", "/run/secrets/key"], "better");
         let mut removal =
-            swarm.machine.cluster.command(swarm.words("service rm web")).spawn().unwrap();
+            swarm.machine.cluster.command(swarm.split_args("service rm web")).spawn().unwrap();
         swarm.machine.until("the removal", || swarm.docker.ok(["service", "ls", "-q"]).is_empty());
         swarm.ok(&format!("service create {options} --stop-signal KILL --secret source=key_2,target=key bb sleep 1000"));
         until_they_read(&["better", "untried"]);
@@ -428,14 +429,14 @@ fn other_commands_pass_through_to_docker() {
         assert_eq!((count.stdout, count.code), (sum, 0), "{}", count.stderr);
         assert_eq!(through(&[&bare[..], &["sh", "-c", "exit 7"]].concat(), b"").code, 7);
         assert_eq!(through(&["no-such-command"], b"").code, docker.run(["no-such-command"]).code);
-        a_script_can_stand_for_docker(&machine, &host);
+        a_wrapper_script_can_replace_docker(&machine, &host);
         let nowhere = through(&["-H", "unix:///nonexistent", "ps"], b"");
         assert!(nowhere.stderr.contains("cannot reach the Docker engine"), "{}", nowhere.stderr);
     });
 }
 
 /// Scripts do not see an alias. So people put a script before the real command.
-fn a_script_can_stand_for_docker(machine: &Machine, host: &str) {
+fn a_wrapper_script_can_replace_docker(machine: &Machine, host: &str) {
     let folder = machine.node.ground().folder().join("before");
     std::fs::create_dir(&folder).unwrap();
     let script = format!("#!/bin/sh\nexec {} docker \"$@\"\n", keyhole_binary().display());

@@ -38,25 +38,25 @@ struct Engines {
     keyhole: DockerMachine,
     /// Has the folders of the projects, which both engines share.
     ground: Ground,
-    choices: Choices,
+    rng: Choices,
     /// What has happened, for failure messages.
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
 impl Engines {
     fn start(seed: u64) -> Self {
         let keyhole = DockerMachine::start(Cluster::start());
         let ground = Ground::new();
-        let story = vec![format!("KEYHOLE_SEED={seed}")];
-        Self { plain: Docker::start(&ground), keyhole, ground, choices: Choices(seed), story }
+        let transcript = vec![format!("KEYHOLE_SEED={seed}")];
+        Self { plain: Docker::start(&ground), keyhole, ground, rng: Choices(seed), transcript }
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        all[self.choices.below(all.len())]
+        all[self.rng.below(all.len())]
     }
 
     fn one_in(&mut self, count: usize) -> bool {
-        self.choices.below(count) == 0
+        self.rng.below(count) == 0
     }
 
     fn folder(&self, name: &str) -> PathBuf {
@@ -67,7 +67,7 @@ impl Engines {
 
     /// The same line for plain Docker and for `keyhole docker`.
     fn commands(&mut self, folder: &Path, line: &str) -> [Command; 2] {
-        self.story.push(format!("{}$ docker {line}", folder.file_name().unwrap().display()));
+        self.transcript.push(format!("{}$ docker {line}", folder.file_name().unwrap().display()));
         let mut both = [self.plain.command(line.split(' ')), self.keyhole.command(line.split(' '))];
         for command in &mut both {
             command.current_dir(folder);
@@ -86,12 +86,17 @@ impl Engines {
     }
 
     fn check_outcomes(&self, [plain, keyhole]: &[Ran; 2]) -> bool {
-        assert_eq!(plain.code == 0, keyhole.code == 0, "{}\n{plain:?}\n{keyhole:?}", self.story());
+        assert_eq!(
+            plain.code == 0,
+            keyhole.code == 0,
+            "{}\n{plain:?}\n{keyhole:?}",
+            self.transcript()
+        );
         plain.code == 0
     }
 
-    fn story(&self) -> String {
-        self.story.join("\n")
+    fn transcript(&self) -> String {
+        self.transcript.join("\n")
     }
 }
 

@@ -17,13 +17,13 @@ use regex::Regex;
 
 /// Blocks that this test does not type. CI runs the demo and the tests, `scripts/soak` builds the package,
 /// `packages.rs` types the lines that install it, and `docker.rs` those for a Swarm.
-const ELSEWHERE: [&str; 4] =
+const TESTED_ELSEWHERE: [&str; 4] =
     ["cargo test ", "scripts/package ", "apt update && apt install ", "alias docker="];
 /// `scripts/test-kubernetes` types this page.
 const IN_KUBERNETES: &str = "docs/KUBERNETES.md";
 /// Read-only commands. A person would type them later than this test does, so they are retried for
 /// a while.
-const LOOKS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
+const READ_ONLY_COMMANDS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
 
 fn root() -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -31,7 +31,7 @@ fn root() -> PathBuf {
 }
 
 fn runs_elsewhere(block: &Block) -> bool {
-    ELSEWHERE.iter().any(|start| block.text.starts_with(start))
+    TESTED_ELSEWHERE.iter().any(|start| block.text.starts_with(start))
 }
 
 enum Action {
@@ -88,9 +88,10 @@ fn check(name: &str) {
     }
 }
 
-fn type_step(machines: &mut Machines, step: &Step, place: &str) {
+fn type_step(machines: &mut Machines, step: &Step, location: &str) {
     let Step { host, command, output, .. } = step;
-    let looks = Regex::new(LOOKS).unwrap().is_match(command) && !command.contains("--wait");
+    let looks =
+        Regex::new(READ_ONLY_COMMANDS).unwrap().is_match(command) && !command.contains("--wait");
     let is_error = |line: &String| {
         line.starts_with("keyhole: ") || line.starts_with("cat: ") || line.contains("\"error\"")
     };
@@ -104,7 +105,7 @@ fn type_step(machines: &mut Machines, step: &Step, place: &str) {
             let logs = machines.logs();
             let expected = output.join("\n");
             panic!(
-                "{place}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}\n--- logs:\n{logs}",
+                "{location}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}\n--- logs:\n{logs}",
                 ran.stdout, ran.stderr, ran.code
             );
         }

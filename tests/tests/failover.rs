@@ -24,17 +24,20 @@ fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
     others[1].resume();
     let behind = format!("{}: ", others[1].address());
     wait::until("the node to be put off by the one that is behind", || match trouble() {
-        why if why.contains(&behind) && why.contains("this manager does not lead the cluster") => {
+        reason
+            if reason.contains(&behind)
+                && reason.contains("this manager does not lead the cluster") =>
+        {
             Ok(())
         }
-        why => Err(why),
+        reason => Err(reason),
     });
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"));
     managers[0].resume();
     others[0].resume();
     wait::until("the node to be back", || match trouble() {
-        why if why == "\n" => Ok(()),
-        why => Err(why),
+        reason if reason == "\n" => Ok(()),
+        reason => Err(reason),
     });
     others[1].ok_with(["secret", "rotate", "--wait", "pw", "-"], b"w");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("w"));
@@ -155,14 +158,14 @@ fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
     others(&mut managers, Signal::STOP);
     let trouble = || node.ok(["node", "status", "--format", "{{.Trouble}}"]);
     wait::until("the node to be sent away", || match trouble() {
-        why if why.contains("cut off from the other managers") => Ok(()),
-        why => Err(why),
+        reason if reason.contains("cut off from the other managers") => Ok(()),
+        reason => Err(reason),
     });
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"));
     others(&mut managers, Signal::CONT);
     wait::until("the node to be back", || match trouble() {
-        why if why == "\n" => Ok(()),
-        why => Err(why),
+        reason if reason == "\n" => Ok(()),
+        reason => Err(reason),
     });
     managers[0].ok_with(["secret", "rotate", "--wait", "pw", "-"], b"w");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("w"));

@@ -142,7 +142,7 @@ fn a_bit_flip_in_a_node_identity_is_detected() {
     assert!(refused >= bytes.len() - 2, "{refused} of {} flips were found", bytes.len());
 }
 
-fn part() -> v1::AssignmentPart {
+fn chunk() -> v1::AssignmentPart {
     let revision = |index| Some(v1::RevisionRef { incarnation: 1, index });
     let value = || Some(v1::ValueRef { secret: "s".repeat(25), version: 2 });
     let grant = v1::AssignedGrantRecord {
@@ -186,7 +186,7 @@ fn part() -> v1::AssignmentPart {
 fn dispatch_messages_are_compatible_across_builds() {
     let revision = Some(v1::RevisionRef { incarnation: 1, index: 2 });
     let messages = [
-        ("part", part().encode_to_vec()),
+        ("part", chunk().encode_to_vec()),
         (
             "request",
             v1::AssignmentsRequest {

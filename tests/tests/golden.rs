@@ -46,7 +46,7 @@ fn each_release_has_its_test() {
 
 /// Managers, nodes, contexts and backups open. Tasks read the same values as before.
 #[track_caller]
-fn opens(release: &str) {
+fn assert_opens(release: &str) {
     let script = golden().join("../../scripts/make-golden");
     let keyhole = keyhole_tests::keyhole_binary();
     let mut check = Command::new(script);
@@ -58,31 +58,31 @@ fn opens(release: &str) {
 #[test]
 #[ignore = "needs root"]
 fn all_data_of_3df7d90_opens() {
-    opens("3df7d90");
+    assert_opens("3df7d90");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_data_of_4f0666a_opens() {
-    opens("4f0666a");
+    assert_opens("4f0666a");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_data_of_aeb4bae_opens() {
-    opens("aeb4bae");
+    assert_opens("aeb4bae");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_data_of_1c621bf_opens() {
-    opens("1c621bf");
+    assert_opens("1c621bf");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_data_of_2a1432cf_opens() {
-    opens("2a1432cf");
+    assert_opens("2a1432cf");
 }
 
 /// Only the rotator asks for this file, and only about a credential that it wants to revoke.

@@ -12,7 +12,7 @@ use keyhole_tests::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-fn stand() -> (Arc<Ground>, Probe) {
+fn setup() -> (Arc<Ground>, Probe) {
     let ground = Arc::new(Ground::new());
     let probe = Probe::outsider(&ground);
     (ground, probe)
@@ -21,7 +21,7 @@ fn stand() -> (Arc<Ground>, Probe) {
 #[test]
 #[ignore = "needs root"]
 fn calls_that_the_mount_rejects_work_outside_it() {
-    let (ground, probe) = stand();
+    let (ground, probe) = setup();
     let at = |name: &str| ground.folder().join(name);
     fs::write(at("file"), "hunter2").unwrap();
     for ask in [
@@ -69,7 +69,7 @@ fn calls_that_the_mount_rejects_work_outside_it() {
 #[test]
 #[ignore = "needs root"]
 fn the_probe_maps_forks_and_becomes_another_user() {
-    let (ground, probe) = stand();
+    let (ground, probe) = setup();
     let file = ground.folder().join("file");
     fs::write(&file, vec![7; 5000]).unwrap();
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();

@@ -21,9 +21,9 @@ use tonic::{Code, Status};
 const CLIENTS: usize = 6;
 /// The number of operations on one secret before the clients use the next secret. Short histories
 /// are checked quickly.
-const EACH: usize = 40;
+const OPERATIONS_PER_SECRET: usize = 40;
 /// A run with fewer operations than this shows little.
-const ENOUGH: usize = 300;
+const MIN_OPERATIONS: usize = 300;
 const READS: [Input; 2] = [Input::Read, Input::ReadGrant];
 
 /// A seeded random number generator (splitmix64).
@@ -61,7 +61,7 @@ type History = Vec<(String, Operation)>;
 
 /// Keeps an error only if it is a definite answer, such as "not found". After any other error,
 /// nobody knows whether the change was made, and the result is `Err(None)`.
-fn certain(answer: Result<Output, Status>) -> Result<Output, Option<Status>> {
+fn definite_result(answer: Result<Output, Status>) -> Result<Output, Option<Status>> {
     answer.map_err(|status| match status.code() {
         Code::NotFound
         | Code::AlreadyExists
@@ -72,7 +72,7 @@ fn certain(answer: Result<Output, Status>) -> Result<Output, Option<Status>> {
     })
 }
 
-async fn ask(operator: &Operator, name: &str, input: Input) -> Result<Output, Status> {
+async fn execute(operator: &Operator, name: &str, input: Input) -> Result<Output, Status> {
     let object = || v1::ObjectRequest { object: name.to_owned() };
     Ok(match input {
         Input::Create => Output::Version(operator.create(name, b"value").await?.version),
@@ -128,7 +128,7 @@ async fn update(
 }
 
 /// Translates a refusal into an answer of the model.
-fn refused(input: Input, status: &Status) -> Output {
+fn refusal_output(input: Input, status: &Status) -> Output {
     match (input, status.code()) {
         (_, Code::NotFound) => Output::Missing,
         (Input::Create, Code::AlreadyExists) => Output::Exists,
@@ -141,11 +141,11 @@ fn refused(input: Input, status: &Status) -> Output {
 
 /// Sends random requests to random managers until the test stops it.
 async fn client(shared: Arc<Shared>, seed: u64) -> History {
-    let mut choices = Choices(seed);
+    let mut rng = Choices(seed);
     let mut history = History::new();
     let mut operators: BTreeMap<usize, Operator> = BTreeMap::new();
     while !shared.stop.load(Ordering::Relaxed) {
-        let manager = choices.below(shared.sockets.len());
+        let manager = rng.below(shared.sockets.len());
         let known = operators.remove(&manager);
         let operator = match known {
             Some(operator) => operator,
@@ -161,7 +161,8 @@ async fn client(shared: Arc<Shared>, seed: u64) -> History {
                 }
             }
         };
-        let name = format!("s{}", shared.asked.fetch_add(1, Ordering::Relaxed) / EACH);
+        let name =
+            format!("s{}", shared.asked.fetch_add(1, Ordering::Relaxed) / OPERATIONS_PER_SECRET);
         let input = [
             Input::Create,
             Input::Rotate,
@@ -173,11 +174,11 @@ async fn client(shared: Arc<Shared>, seed: u64) -> History {
             Input::Revoke,
             Input::ReadGrant,
             Input::ReadGrant,
-        ][choices.below(10)];
+        ][rng.below(10)];
         let called = shared.now();
-        let asked = ask(&operator, &name, input);
+        let asked = execute(&operator, &name, input);
         let answer = tokio::time::timeout(Duration::from_secs(2), asked).await;
-        let answer = certain(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))));
+        let answer = definite_result(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))));
         let answered = match answer {
             // The manager was restarted and has a new key, so it cannot decrypt the value. Nothing
             // was done.
@@ -186,7 +187,7 @@ async fn client(shared: Arc<Shared>, seed: u64) -> History {
             // Nothing was done.
             Err(Some(status)) if status.code() == Code::Aborted => continue,
             Ok(output) => Some((shared.now(), output)),
-            Err(Some(status)) => Some((shared.now(), refused(input, &status))),
+            Err(Some(status)) => Some((shared.now(), refusal_output(input, &status))),
             Err(None) => None,
         };
         if answered.is_some() {
@@ -205,7 +206,7 @@ struct Faults<'a> {
     managers: &'a mut [Cluster],
     clocks: &'a [Clock],
     network: &'a Network,
-    choices: Choices,
+    rng: Choices,
 }
 
 impl Faults<'_> {
@@ -228,12 +229,12 @@ impl Faults<'_> {
 
     /// Injects one fault, and heals it after a moment. Other managers still work, so that clients
     /// get answers.
-    fn strike(&mut self) -> &'static str {
+    fn inject(&mut self) -> &'static str {
         let hosts = self.network.hosts();
         let leader = self.leader();
-        let other = (leader + 1 + self.choices.below(hosts - 1)) % hosts;
-        let moment = Duration::from_millis(300 + self.choices.next() % 1500);
-        let kind = self.choices.below(10);
+        let other = (leader + 1 + self.rng.below(hosts - 1)) % hosts;
+        let moment = Duration::from_millis(300 + self.rng.next() % 1500);
+        let kind = self.rng.below(10);
         match kind {
             0 | 1 => {
                 let lost = if kind == 0 { leader } else { other };
@@ -275,7 +276,7 @@ impl Faults<'_> {
                 "slowed"
             }
             _ => {
-                let seconds = self.choices.below(1200) as i64 - 600;
+                let seconds = self.rng.below(1200) as i64 - 600;
                 self.clocks[leader].set_seconds(seconds);
                 std::thread::sleep(moment);
                 self.clocks[leader].set_seconds(0);
@@ -305,18 +306,14 @@ fn run(hosts: usize) {
     let clients: Vec<_> = (0..CLIENTS)
         .map(|at| runtime.spawn(client(shared.clone(), seed ^ (at as u64 + 1) << 32)))
         .collect();
-    let mut faults = Faults {
-        managers: &mut managers,
-        clocks: &clocks,
-        network: &network,
-        choices: Choices(seed),
-    };
+    let mut faults =
+        Faults { managers: &mut managers, clocks: &clocks, network: &network, rng: Choices(seed) };
     let mut struck: BTreeMap<&str, usize> = BTreeMap::new();
     // A busy machine needs more time until there are enough operations.
     while shared.started.elapsed() < Duration::from_secs(seconds)
-        || shared.asked.load(Ordering::Relaxed) < ENOUGH + ENOUGH / 4
+        || shared.asked.load(Ordering::Relaxed) < MIN_OPERATIONS + MIN_OPERATIONS / 4
     {
-        *struck.entry(faults.strike()).or_default() += 1;
+        *struck.entry(faults.inject()).or_default() += 1;
         std::thread::sleep(Duration::from_millis(200));
     }
     shared.stop.store(true, Ordering::Relaxed);
@@ -336,10 +333,10 @@ fn run(hosts: usize) {
         for (name, operations) in &mut history {
             for input in READS {
                 let called = shared.now();
-                let read = certain(runtime.block_on(ask(&operator, name, input)));
+                let read = definite_result(runtime.block_on(execute(&operator, name, input)));
                 let output = match read {
                     Ok(output) => output,
-                    Err(Some(status)) => refused(input, &status),
+                    Err(Some(status)) => refusal_output(input, &status),
                     Err(None) => panic!("no answer in peace"),
                 };
                 let answered = Some((shared.now(), output));
@@ -353,15 +350,15 @@ fn run(hosts: usize) {
         history.sort_by_key(|operation| operation.called);
         operations += history.len();
         lost += history.iter().filter(|operation| operation.answered.is_none()).count();
-        if let Err(why) = check(history) {
-            panic!("{name}: {why}\n{history:#?}");
+        if let Err(reason) = check(history) {
+            panic!("{name}: {reason}\n{history:#?}");
         }
     }
     println!(
         "{operations} operations on {} secrets, {lost} without an answer; {struck:?}",
         history.len()
     );
-    assert!(operations > ENOUGH, "{operations} operations show little");
+    assert!(operations > MIN_OPERATIONS, "{operations} operations show little");
 }
 
 #[test]

@@ -45,9 +45,9 @@ const LEFT: [(&str, u32); 5] = [("pw", 0), ("left", 1), ("tls/key", 0), ("a", 2)
 const RIGHT: [(&str, u32); 5] = [("pw", 4), ("right", 5), ("tls/key", 4), ("a", 6), ("b", 7)];
 const SECRETS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 /// The first of the slots in which the readers count their cycles.
-const DONE: usize = MIN_SEQUENCES + SECRETS.len();
+const CYCLE_COUNTS: usize = MIN_SEQUENCES + SECRETS.len();
 /// A time limit that no run reaches. If something hangs, nextest stops the test earlier.
-const LONGEST: Duration = Duration::from_secs(6 * 3600);
+const TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 fn view(files: &[(&str, u32)], foreign: &[&str]) -> ExpectedView {
     let own = |text: &&str| (*text).to_owned();
@@ -81,13 +81,13 @@ struct Scale {
 }
 
 /// The planned time between two rotations, and the longest average that the test accepts.
-const PACE: Duration = Duration::from_millis(3);
-const AT_LEAST: Duration = Duration::from_millis(5);
+const ROTATION_INTERVAL: Duration = Duration::from_millis(3);
+const MAX_MEAN_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The nice value of the node and of all readers. These processes use all CPU time that they can
 /// get. But the thread that rotates needs CPU time at once, to keep its rate even on a slow
 /// machine.
-const STAND_BACK: i32 = 19;
+const READER_NICE: i32 = 19;
 
 fn scale(short: u64, long: u64) -> Scale {
     let opens = if is_soak() { long } else { short };
@@ -96,14 +96,14 @@ fn scale(short: u64, long: u64) -> Scale {
 }
 
 /// The two services with one task each, and the numbers that all processes share.
-struct Scene {
+struct Fixture {
     counters: Arc<SharedCounters>,
     mount: PathBuf,
     left: PathBuf,
     right: PathBuf,
 }
 
-impl Scene {
+impl Fixture {
     fn spec(&self, cgroup: Option<PathBuf>, views: Vec<ExpectedView>) -> ReaderSpec {
         ReaderSpec {
             counters: self.counters.path().to_owned(),
@@ -122,7 +122,7 @@ impl Scene {
 fn stress(options: NodeOptions, scale: &Scale) {
     let cluster = Cluster::start();
     // Every process and thread that this thread starts later inherits this nice value.
-    rustix::process::nice(STAND_BACK).expect("anyone may be nice");
+    rustix::process::nice(READER_NICE).expect("anyone may be nice");
     let node = cluster.node_with(options);
     let counters = Arc::new(SharedCounters::create(&cluster.ground().folder().join("board"), 16));
     for (number, name) in (0..).zip(SECRETS) {
@@ -138,11 +138,11 @@ fn stress(options: NodeOptions, scale: &Scale) {
     // As long as these two probes run, the two tasks do not end.
     let anchors = [node.task("left"), node.task("right")];
     let [left, right] = anchors.each_ref().map(|anchor| anchor.cgroup());
-    let scene = Scene { counters, mount: node.mount(), left, right };
+    let fixture = Fixture { counters, mount: node.mount(), left, right };
 
-    let rotation = Rotation::start(cluster.socket(), Arc::clone(&scene.counters));
+    let rotation = Rotation::start(cluster.socket(), Arc::clone(&fixture.counters));
     let start = Instant::now();
-    let report = read_all(&scene, scale);
+    let report = read_all(&fixture, scale);
     let took = start.elapsed();
     let rotated = rotation.stop();
     println!("{report:?} in {took:.1?}");
@@ -156,22 +156,22 @@ fn stress(options: NodeOptions, scale: &Scale) {
     assert!(report.changed > 100, "the readers hardly saw a rotation: {report:?}");
     assert!(report.listings > 100 && rotated.deliveries > 100);
     let every = rotated.took / u32::try_from(rotated.rotations).expect("not so many");
-    wait::assert_time_in_soak("an average rotation", every, AT_LEAST);
+    wait::assert_time_in_soak("an average rotation", every, MAX_MEAN_INTERVAL);
 }
 
-fn read_all(scene: &Scene, scale: &Scale) -> Report {
+fn read_all(fixture: &Fixture, scale: &Scale) -> Report {
     let nested = |parent: &Path, name: &str| {
         let cgroup = parent.join(name);
         std::fs::create_dir(&cgroup).expect("root can make a cgroup");
         cgroup
     };
     let counted = |at: usize, cgroup: Option<PathBuf>, view: ExpectedView| ReaderSpec {
-        cycles_slot: Some(DONE + at),
-        ..scene.spec(cgroup, vec![view])
+        cycles_slot: Some(CYCLE_COUNTS + at),
+        ..fixture.spec(cgroup, vec![view])
     };
-    let deep = nested(&nested(&scene.left, "inner"), "deeper");
-    let inner = nested(&scene.right, "inner");
-    let threaded = ReaderSpec { threads: 2, ..counted(0, Some(scene.left.clone()), left()) };
+    let deep = nested(&nested(&fixture.left, "inner"), "deeper");
+    let inner = nested(&fixture.right, "inner");
+    let threaded = ReaderSpec { threads: 2, ..counted(0, Some(fixture.left.clone()), left()) };
     let mut readers = [
         Reader::start("left, two threads", &threaded),
         Reader::start("left, nested twice", &counted(1, Some(deep), left())),
@@ -179,19 +179,19 @@ fn read_all(scene: &Scene, scale: &Scale) -> Report {
         Reader::start("outside", &counted(3, None, nobody())),
     ];
     let moved = std::thread::scope(|scope| {
-        let killer = scope.spawn(|| kill_callers(scene, scale.kills));
-        let moved = scope.spawn(|| move_between(scene, scale.moves));
+        let killer = scope.spawn(|| kill_callers(fixture, scale.kills));
+        let moved = scope.spawn(|| move_between(fixture, scale.moves));
         killer.join().expect("nobody was hurt by a killed caller");
         moved.join().expect("the moved process saw what it should")
     });
     println!("moved {} times: {moved:?}", scale.moves);
     assert!(moved.reads > u64::from(scale.moves) && moved.while_moving > 0, "{moved:?}");
-    wait::until_within(LONGEST, "the readers to have opened enough", || {
-        let done: u64 = (0..readers.len()).map(|at| scene.counters.get(DONE + at)).sum();
+    wait::until_within(TIMEOUT, "the readers to have opened enough", || {
+        let done: u64 = (0..readers.len()).map(|at| fixture.counters.get(CYCLE_COUNTS + at)).sum();
         let enough = done >= scale.opens || readers.iter_mut().any(Reader::has_exited);
         if enough { Ok(()) } else { Err(format!("{done} cycles")) }
     });
-    scene.counters.set(STOP, 1);
+    fixture.counters.set(STOP, 1);
     let reports = readers.map(Reader::finish);
     for report in &reports {
         assert!(report.opens > scale.opens / 16, "one of them hardly opened anything: {report:?}");
@@ -200,11 +200,11 @@ fn read_all(scene: &Scene, scale: &Scale) -> Report {
 }
 
 /// Starts readers, and kills them in the middle of their work.
-fn kill_callers(scene: &Scene, kills: u32) {
+fn kill_callers(fixture: &Fixture, kills: u32) {
     for number in 0..kills {
         let (cgroup, view) =
-            if number % 2 == 0 { (&scene.left, left()) } else { (&scene.right, right()) };
-        let spec = scene.spec(Some(cgroup.clone()), vec![view]);
+            if number % 2 == 0 { (&fixture.left, left()) } else { (&fixture.right, right()) };
+        let spec = fixture.spec(Some(cgroup.clone()), vec![view]);
         let mut victim = Reader::start("victim", &ReaderSpec { threads: 3, ..spec });
         std::thread::sleep(Duration::from_micros(u64::from(number * 379 % 5_000)));
         assert!(!victim.has_exited(), "a victim ended by itself: {:?}", victim.finish());
@@ -213,13 +213,13 @@ fn kill_callers(scene: &Scene, kills: u32) {
 }
 
 /// Moves one reader between the tasks of the two services.
-fn move_between(scene: &Scene, moves: u32) -> Report {
-    let counters = &scene.counters;
+fn move_between(fixture: &Fixture, moves: u32) -> Report {
+    let counters = &fixture.counters;
     counters.set(CURRENT_TASK, encode_task(0, Some(0)));
-    let spec = scene.spec(Some(scene.left.clone()), vec![left(), right()]);
+    let spec = fixture.spec(Some(fixture.left.clone()), vec![left(), right()]);
     let mut reader = Reader::start("moved", &ReaderSpec { stop_slot: STOP_MOVED, ..spec });
     for number in 1..=u64::from(moves) {
-        let (identity, cgroup) = [(0, &scene.left), (1, &scene.right)][number as usize % 2];
+        let (identity, cgroup) = [(0, &fixture.left), (1, &fixture.right)][number as usize % 2];
         counters.set(CURRENT_TASK, encode_task(number, None));
         reader.move_to(cgroup);
         let settled = encode_task(number, Some(identity));
@@ -240,11 +240,11 @@ fn move_between(scene: &Scene, moves: u32) -> Report {
 /// secrets, and each loop sends its commands at a fixed rate.
 struct Rotation {
     ending: Arc<AtomicBool>,
-    thread: std::thread::JoinHandle<Rotated>,
+    thread: std::thread::JoinHandle<RotationStats>,
 }
 
 /// What the operator has done in total.
-struct Rotated {
+struct RotationStats {
     rotations: u64,
     deliveries: u64,
     took: Duration,
@@ -256,14 +256,14 @@ impl Rotation {
         let socket = socket.to_owned();
         let end = Arc::clone(&ending);
         let thread = std::thread::spawn(move || {
-            rustix::process::nice(-STAND_BACK).expect("root may come forward");
+            rustix::process::nice(-READER_NICE).expect("root may come forward");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(rotate(&socket, &counters, &end))
         });
         Self { ending, thread }
     }
 
-    fn stop(self) -> Rotated {
+    fn stop(self) -> RotationStats {
         self.ending.store(true, Ordering::Relaxed);
         self.thread.join().expect("the operator has no trouble")
     }
@@ -272,7 +272,7 @@ impl Rotation {
 /// For each secret, the last acknowledged sequence number and its revision.
 type Acknowledged = Mutex<Vec<(u64, keyhole_proto::v1::RevisionRef)>>;
 
-async fn rotate(socket: &Path, counters: &SharedCounters, end: &AtomicBool) -> Rotated {
+async fn rotate(socket: &Path, counters: &SharedCounters, end: &AtomicBool) -> RotationStats {
     let operator = Operator::connect(socket).await.expect("the manager runs");
     let acknowledged: Acknowledged = Mutex::new(vec![Default::default(); SECRETS.len()]);
     let rotations = AtomicU64::new(0);
@@ -286,7 +286,7 @@ async fn rotate(socket: &Path, counters: &SharedCounters, end: &AtomicBool) -> R
         let rotations = &rotations;
         let another = &another;
         async move {
-            let mut turn = tokio::time::interval(PACE * SECRETS.len() as u32);
+            let mut turn = tokio::time::interval(ROTATION_INTERVAL * SECRETS.len() as u32);
             for sequence in 2.. {
                 turn.tick().await;
                 if end.load(Ordering::Relaxed) {
@@ -329,7 +329,7 @@ async fn rotate(socket: &Path, counters: &SharedCounters, end: &AtomicBool) -> R
         }
     };
     tokio::join!(rotate([0, 1, 4, 5]), rotate([2, 3, 6, 7]), watch);
-    Rotated {
+    RotationStats {
         rotations: rotations.into_inner(),
         deliveries: deliveries.into_inner(),
         took: start.elapsed(),

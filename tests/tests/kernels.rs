@@ -12,12 +12,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const READERS: usize = 4;
 /// After the death of a worker, all readers have read again within this time.
-const LIMIT: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stops the readers, even if the test panics. Otherwise it would wait for them.
-struct StopAtEnd<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopAtEnd<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -42,7 +42,7 @@ fn reads_survive_rotation_restart_reload_and_worker_crashes() {
     let errors = Mutex::new(Vec::new());
     let stop = AtomicBool::new(false);
     let longest = std::thread::scope(|scope| {
-        let _stop = StopAtEnd(&stop);
+        let _stop = StopOnDrop(&stop);
         for (task, reads) in tasks.into_iter().zip(&reads) {
             let pw = &pw;
             let errors = &errors;
@@ -61,7 +61,7 @@ fn reads_survive_rotation_restart_reload_and_worker_crashes() {
         let all_have_read = || {
             let before = reads.each_ref().map(|reads| reads.load(Ordering::Relaxed));
             // The read that is running now may have begun earlier. So wait for two.
-            wait::until_within(LIMIT, "all tasks to read", || {
+            wait::until_within(RECOVERY_TIMEOUT, "all tasks to read", || {
                 let now = reads.each_ref().map(|reads| reads.load(Ordering::Relaxed));
                 let read = before.iter().zip(now).all(|(before, now)| now >= before + 2);
                 read.then_some(()).ok_or_else(|| format!("before {before:?}, now {now:?}"))

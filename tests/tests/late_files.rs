@@ -11,7 +11,7 @@ use keyhole_tests::{Ground, Machine, NodeOptions, in_task_directories, wait};
 use rustix::process::Signal;
 
 /// An engine may wait 3 s for the files. The rest is for a busy machine.
-const SOON: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A machine that knows the volume `web`. Its manager is offline, and the node has just started.
 fn booted_early() -> (Machine, Docker) {
@@ -31,7 +31,7 @@ fn start(docker: &Docker, name: &str, script: &str) {
     let begun = Instant::now();
     let options = ["run", "-d", "--name", name, "--network=none", "-v", "web:/run/secrets:ro"];
     docker.ok(options.iter().chain(&["bb", "sh", "-c", script]));
-    assert!(begun.elapsed() < SOON, "the engine waited {:?}", begun.elapsed());
+    assert!(begun.elapsed() < START_TIMEOUT, "the engine waited {:?}", begun.elapsed());
 }
 
 fn volumes(machine: &Machine) -> Vec<PathBuf> {
@@ -54,7 +54,10 @@ fn a_container_waits_for_its_files_and_nobody_else_does() {
             log => Err(log),
         });
         let tasks = machine.node.ok(["task", "ls", "--format", "{{.State}} {{.Error}}"]);
-        assert!(tasks.lines().all(|it| it.starts_with("Pending no manager in reach")), "{tasks}");
+        assert!(
+            tasks.lines().all(|task| task.starts_with("Pending no manager in reach")),
+            "{tasks}"
+        );
         // The machine and the engine see the directories at any time.
         for volume in volumes(&machine) {
             assert_eq!(std::fs::read_dir(&volume).unwrap().count(), 1, "the placeholder");
@@ -66,7 +69,7 @@ fn a_container_waits_for_its_files_and_nobody_else_does() {
         docker.ok(["stop", "ends"]);
         assert!(docker.ok(["logs", "ends"]).ends_with("ended"));
         docker.ok(["rm", "-f", "dies"]);
-        assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < START_TIMEOUT, "{:?}", begun.elapsed());
         // The next worker resumes the same requests.
         machine.node.ok(["node", "reload"]);
         let worker = machine.node.worker().and_then(rustix::process::Pid::from_raw).unwrap();

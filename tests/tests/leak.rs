@@ -25,19 +25,19 @@ use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use crate::stores::Follower;
 
 /// 48 random bytes.
-fn canary() -> Vec<u8> {
+fn marker() -> Vec<u8> {
     let mut bytes = vec![0; 48];
     getrandom::fill(&mut bytes).expect("the kernel has random bytes");
     bytes
 }
 
 /// Searches the arguments and environments of all processes repeatedly.
-struct Watch {
+struct ArgumentScanner {
     ending: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<(u64, Vec<String>)>,
 }
 
-impl Watch {
+impl ArgumentScanner {
     fn start(needles: Vec<Needle>) -> Self {
         let ending = Arc::new(AtomicBool::new(false));
         let end = Arc::clone(&ending);
@@ -88,14 +88,14 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     let cluster = Cluster::start_with(Arc::new(Ground::new()), &loud);
     // The log has so many lines that another line may contain "ready" first. So ask the manager
     // itself.
-    wait::until("the manager to answer", || answers(&cluster.keyhole(["cluster", "status"])));
+    wait::until("the manager to answer", || check_success(&cluster.keyhole(["cluster", "status"])));
     let options = NodeOptions { args: loud.map(str::to_owned).to_vec(), ..Default::default() };
     let node = cluster.node_with(options);
-    wait::until("the node to answer", || answers(&node.keyhole(["node", "status"])));
+    wait::until("the node to answer", || check_success(&node.keyhole(["node", "status"])));
     let mut machine = Machine { node, cluster };
 
-    let canaries = [canary(), canary(), canary(), canary()];
-    let [from_file, from_stdin, rotated, last] = &canaries;
+    let markers = [marker(), marker(), marker(), marker()];
+    let [from_file, from_stdin, rotated, last] = &markers;
     let named = [
         ("the one from a file", from_file),
         ("the one from stdin", from_stdin),
@@ -106,8 +106,8 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     let printed: Vec<Needle> =
         named.iter().flat_map(|(what, c)| scan::encoded_halves(what, c)).collect();
 
-    let watch = Watch::start(printed.clone());
-    let told = whole_path(&machine, &canaries);
+    let watch = ArgumentScanner::start(printed.clone());
+    let told = run_lifecycle(&machine, &markers);
     watch.finish();
 
     // Search at once. Later, other data could have overwritten a copy that a daemon forgot to
@@ -138,14 +138,14 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     assert_not_in_files(&ground, &printed);
 }
 
-fn answers(ran: &Ran) -> Result<(), String> {
+fn check_success(ran: &Ran) -> Result<(), String> {
     if ran.code == 0 { Ok(()) } else { Err(ran.stderr.clone()) }
 }
 
 /// Creates, reads, rotates and rolls back secrets, and runs every command that shows something.
 /// Returns everything that the CLI printed.
-fn whole_path(machine: &Machine, canaries: &[Vec<u8>; 4]) -> String {
-    let [from_file, from_stdin, rotated, last] = canaries;
+fn run_lifecycle(machine: &Machine, markers: &[Vec<u8>; 4]) -> String {
+    let [from_file, from_stdin, rotated, last] = markers;
     let cluster = &machine.cluster;
     // The operator's own files are outside the folders that are searched.
     let own = tempfile::tempdir().expect("a temporary folder");
@@ -241,7 +241,7 @@ fn assert_not_in_files(ground: &Ground, needles: &[Needle]) {
 #[test]
 #[ignore = "needs root"]
 fn the_scanner_finds_a_planted_marker() {
-    let canary = canary();
+    let marker = marker();
     let mut scan_target = Command::new(scan_target_binary())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -251,13 +251,13 @@ fn the_scanner_finds_a_planted_marker() {
     // The marker is in a larger heap, near the border between two chunks of the scan.
     let mut bytes = vec![7; 9 << 20];
     let at = (4 << 20) - 20;
-    bytes[at..at + 48].copy_from_slice(&canary);
+    bytes[at..at + 48].copy_from_slice(&marker);
     input.write_all(&bytes).expect("it reads");
     drop(input);
     let mut line = String::new();
     BufReader::new(scan_target.stdout.take().expect("piped")).read_line(&mut line).expect("a pipe");
-    let found = scan::memory(scan_target.id() as i32, &scan::halves("it", &canary));
-    let absent = scan::memory(scan_target.id() as i32, &scan::halves("it", &self::canary()));
+    let found = scan::memory(scan_target.id() as i32, &scan::halves("it", &marker));
+    let absent = scan::memory(scan_target.id() as i32, &scan::halves("it", &self::marker()));
     scan_target.kill().and_then(|()| scan_target.wait()).expect("our own child");
     assert!(found.hits.iter().any(|hit| hit.starts_with("first half")), "{found:?}");
     assert!(found.hits.iter().any(|hit| hit.starts_with("last half")), "{found:?}");

@@ -60,9 +60,9 @@ fn raising_the_level_requires_every_manager() {
     let refused = cluster.refused(raise);
     let missing = format!("({}) does not answer", second.address());
     assert!(refused.contains(&missing) && refused.matches("answer").count() == 1, "{refused}");
-    let version = |of: &Cluster| {
+    let version = |manager: &Cluster| {
         let list = cluster.ok(["manager", "ls", "--format", "{{.Address}}={{.Version}}"]);
-        let address = format!("{}=", of.address());
+        let address = format!("{}=", manager.address());
         list.lines().find_map(|line| line.strip_prefix(&address)).unwrap().to_owned()
     };
     assert_eq!([version(&third), version(&second)], [env!("CARGO_PKG_VERSION"), ""]);

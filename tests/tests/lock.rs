@@ -13,22 +13,26 @@ use keyhole_tests::{Cluster, plain_command, scan, wait};
 use keyhole_wire::unlock_key::parse_unlock_key;
 use rustix::process::Signal;
 
-pub(super) fn status(of: &Cluster, field: &str) -> String {
-    of.keyhole(["cluster", "status", "-f", &format!("{{{{.{field}}}}}")]).stdout.trim().to_owned()
+pub(super) fn status(manager: &Cluster, field: &str) -> String {
+    manager
+        .keyhole(["cluster", "status", "-f", &format!("{{{{.{field}}}}}")])
+        .stdout
+        .trim()
+        .to_owned()
 }
 
 /// The addresses of the managers whose stores do not have the newest keys yet, as one manager
 /// reports them.
-fn behind(of: &Cluster) -> Vec<String> {
+fn managers_with_old_keys(manager: &Cluster) -> Vec<String> {
     let format = "{{range .Managers}}{{if .StoreBehind}}{{.Addr}} {{end}}{{end}}";
-    let ran = of.keyhole(["cluster", "status", "-f", format]);
+    let ran = manager.keyhole(["cluster", "status", "-f", format]);
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     ran.stdout.split_whitespace().map(str::to_owned).collect()
 }
 
 #[track_caller]
-pub(super) fn all_written(of: &Cluster) {
-    wait::until("all stores to be under the new keys", || match behind(of) {
+pub(super) fn wait_for_new_keys(manager: &Cluster) {
+    wait::until("all stores to be under the new keys", || match managers_with_old_keys(manager) {
         left if left.is_empty() => Ok(()),
         left => Err(left.join(" ")),
     });
@@ -42,7 +46,7 @@ pub(super) fn lock(cluster: &Cluster) -> String {
 
 /// Returns the cluster's new unlock key. A removed or demoted manager still knows the old key, so
 /// the cluster makes a new key by itself.
-pub(super) fn renewed(cluster: &Cluster, old: &str) -> String {
+pub(super) fn wait_for_new_unlock_key(cluster: &Cluster, old: &str) -> String {
     wait::until("a new unlock key", || match status(cluster, "UnlockKeyUnseen").as_str() {
         "true" => Ok(()),
         other => Err(other.to_owned()),
@@ -67,7 +71,7 @@ fn a_manager_starts_locked_and_requires_the_unlock_key() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let key = lock(&managers[0]);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     for manager in &managers {
         assert!(!manager.data().join("kek").exists(), "no key lies beside the store");
         assert_eq!(status(manager, "Autolock"), "true");
@@ -105,16 +109,17 @@ fn a_manager_starts_locked_and_requires_the_unlock_key() {
         "{refused}"
     );
     assert!(asked.elapsed() > Duration::from_millis(900), "the next attempt has to wait");
-    for (text, why) in
+    for (text, reason) in
         [("hunter2", "not an unlock key"), ("", "no unlock key"), (&key[..30], "cut off")]
     {
         let refused = locked.refused_with(["cluster", "unlock"], text.as_bytes());
-        assert!(refused.contains(why) && !refused.contains("hunter2"), "{refused}");
+        assert!(refused.contains(reason) && !refused.contains("hunter2"), "{refused}");
     }
     assert_eq!(status(locked, "Locked"), "true");
     // The audit log has the failed attempt even if nobody ever unlocks the manager.
-    let audit =
-        |of: &Cluster| fs::read_to_string(of.data().join("audit/audit-000001.jsonl")).unwrap();
+    let audit = |manager: &Cluster| {
+        fs::read_to_string(manager.data().join("audit/audit-000001.jsonl")).unwrap()
+    };
     assert_eq!(audit(locked).matches("a wrong unlock key").count(), 1);
     managers[2].stop(Signal::KILL);
     managers[2].resume_locked();
@@ -141,9 +146,9 @@ fn a_manager_starts_locked_and_requires_the_unlock_key() {
 #[ignore = "needs root"]
 fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
     let mut managers = Cluster::of(3);
-    let unseen = |of: &Cluster| {
+    let unseen = |manager: &Cluster| {
         wait::until("all three to wait", || {
-            let told = of.ok(["cluster", "status"]);
+            let told = manager.ok(["cluster", "status"]);
             let waits = told.contains("stores keep their old keys until you have seen");
             if waits && told.matches("waits for an operator to see").count() == 3 {
                 Ok(())
@@ -153,7 +158,7 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
         });
     };
     // The command cannot write its answer, so nobody sees the key.
-    let told = lost(&managers[0], &["cluster", "update", "--autolock=true"]);
+    let told = run_with_full_stdout(&managers[0], &["cluster", "update", "--autolock=true"]);
     assert!(told.contains("No space left"), "{told}");
     unseen(&managers[0]);
     for manager in &mut managers {
@@ -164,12 +169,12 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
     }
     unseen(&managers[1]);
     let first = managers[1].ok(["cluster", "unlock-key", "-q"]).trim().to_owned();
-    all_written(&managers[1]);
+    wait_for_new_keys(&managers[1]);
 
     let told = managers[0].keyhole(["cluster", "rotate-store-keys"]);
     assert!(told.stderr.contains("stores keep their old keys until you have seen"), "{told:?}");
     assert!(!told.stdout.contains("KHKEY"), "it may go to a log");
-    lost(&managers[2], &["cluster", "unlock-key", "--rotate"]);
+    run_with_full_stdout(&managers[2], &["cluster", "unlock-key", "--rotate"]);
     unseen(&managers[2]);
     for manager in &mut managers {
         manager.stop(Signal::KILL);
@@ -180,7 +185,7 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
     }
     let second = managers[0].ok(["cluster", "unlock-key"]);
     let second = second.lines().map(str::trim).find(|line| line.starts_with("KHKEY-1-")).unwrap();
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     for manager in &mut managers {
         manager.stop(Signal::KILL);
         assert!(opens(manager.data(), second) && !opens(manager.data(), &first));
@@ -190,10 +195,10 @@ fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
 }
 
 /// Runs a command whose standard output is full, and returns its error message.
-fn lost(of: &Cluster, arguments: &[&str]) -> String {
+fn run_with_full_stdout(manager: &Cluster, arguments: &[&str]) -> String {
     let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let mut command = plain_command();
-    command.env("KEYHOLE_HOST", format!("unix://{}", of.socket().display()));
+    command.env("KEYHOLE_HOST", format!("unix://{}", manager.socket().display()));
     let ran = command.args(arguments).stdout(full).output().unwrap();
     assert!(!ran.status.success(), "{ran:?}");
     String::from_utf8(ran.stderr).unwrap()
@@ -205,7 +210,7 @@ fn lost(of: &Cluster, arguments: &[&str]) -> String {
 fn the_unlock_key_is_written_nowhere() {
     let mut cluster = Cluster::start();
     let key = lock(&cluster);
-    all_written(&cluster);
+    wait_for_new_keys(&cluster);
     let raw = parse_unlock_key(key.as_bytes()).unwrap().expose().to_vec();
     let folder = cluster.ground().folder().to_owned();
     let needles =
@@ -221,16 +226,18 @@ fn the_unlock_key_is_written_nowhere() {
 fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     let mut managers = Cluster::of(3);
     let old = lock(&managers[0]);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);
     let told = managers[0].ok(["cluster", "unlock-key", "--rotate"]);
     assert!(told.contains("still opens with the previous key"), "{told}");
     let new = managers[0].ok(["cluster", "unlock-key", "-q"]).trim().to_owned();
     assert!(new != old && told.contains(&new));
     let away = managers[1].address().to_string();
-    wait::until("only the one that is away to be behind", || match behind(&managers[0]) {
-        left if left == [away.clone()] => Ok(()),
-        left => Err(left.join(" ")),
+    wait::until("only the one that is away to be behind", || {
+        match managers_with_old_keys(&managers[0]) {
+            left if left == [away.clone()] => Ok(()),
+            left => Err(left.join(" ")),
+        }
     });
     let named = managers[0].ok(["cluster", "status"]);
     let line = named.lines().find(|line| line.contains(&away)).unwrap_or_default();
@@ -239,7 +246,7 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     let refused = managers[1].refused_with(["cluster", "unlock"], new.as_bytes());
     assert!(refused.contains("it still opens with the previous key"), "{refused}");
     unlock(&managers[1], &old);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);
     assert!(opens(managers[1].data(), &new) && !opens(managers[1].data(), &old));
     managers[1].resume_locked();
@@ -247,7 +254,7 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
 
     // After autolock is turned off, each manager has a key file again.
     managers[2].ok(["cluster", "update", "--autolock=false"]);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     let refused = managers[0].refused(["cluster", "unlock-key"]);
     assert!(refused.contains("autolock is not turned on"), "{refused}");
     for manager in &mut managers {
@@ -258,13 +265,13 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
     let key = lock(&managers[0]);
     let joined = managers[0].join();
     managers.push(joined);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     managers[3].stop(Signal::TERM);
     managers[3].resume_locked();
     unlock(&managers[3], &key);
     managers[0].ok(["manager", "demote", &managers[3].address().to_string()]);
-    let new = renewed(&managers[0], &key);
-    all_written(&managers[0]);
+    let new = wait_for_new_unlock_key(&managers[0], &key);
+    wait_for_new_keys(&managers[0]);
     managers[3].restart(Signal::TERM);
     managers[0].stop(Signal::TERM);
     assert!(opens(managers[0].data(), &new) && !opens(managers[0].data(), &key));
@@ -283,7 +290,7 @@ fn a_manager_recovers_from_a_kill_during_a_database_rewrite() {
         std::thread::sleep(Duration::from_millis(round * 17 % 90));
         cluster.restart(Signal::KILL);
         assert_eq!(cluster.ok(["cluster", "status", "-f", format]).trim(), round.to_string());
-        all_written(&cluster);
+        wait_for_new_keys(&cluster);
     }
     assert_eq!(cluster.ok(["secret", "ls", "-q"]).lines().count(), 30);
     let mut left: Vec<_> = fs::read_dir(cluster.data())
@@ -302,7 +309,7 @@ fn force_new_cluster_works_after_unlocking() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let key = lock(&managers[0]);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     managers[2].ok(["secret", "ls"]);
     for manager in &mut managers {
         manager.stop(Signal::KILL);
@@ -321,8 +328,8 @@ fn force_new_cluster_works_after_unlocking() {
     served(&third);
     assert_eq!(third.ok(["manager", "ls", "--format", "{{.Member}} {{.Role}}"]), "3 Voter\n");
     assert_eq!(status(&third, "Autolock"), "true");
-    let key = renewed(&third, &key);
-    all_written(&third);
+    let key = wait_for_new_unlock_key(&third, &key);
+    wait_for_new_keys(&third);
     third.stop(Signal::TERM);
     third.resume_locked();
     unlock(&third, &key);
@@ -351,7 +358,7 @@ fn the_next_key_file_can_be_supplied_but_must_be_private() {
         if shown { Ok(()) } else { Err(told) }
     });
     exposed(&next, 0o600);
-    all_written(&cluster);
+    wait_for_new_keys(&cluster);
     let kek = cluster.data().join("kek");
     assert!(fs::read(&kek).unwrap() == brought && !next.exists());
     cluster.restart(Signal::TERM);

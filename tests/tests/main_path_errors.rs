@@ -16,7 +16,7 @@ use keyhole_tests::{
 use rustix::process::Signal;
 
 /// Runs a daemon that has to fail. Returns its error message, which must be one line.
-fn complaint(ground: &Ground, command: Command) -> String {
+fn startup_error(ground: &Ground, command: Command) -> String {
     let mut daemon = Daemon::start(ground, "failing", command);
     let status = daemon.wait();
     assert_eq!(status.code(), Some(1), "{status}: {}", daemon.log());
@@ -27,7 +27,7 @@ fn complaint(ground: &Ground, command: Command) -> String {
 }
 
 #[track_caller]
-fn names(line: &str, parts: &[&str]) {
+fn assert_mentions(line: &str, parts: &[&str]) {
     for part in parts {
         assert!(line.to_lowercase().contains(&part.to_lowercase()), "{part:?} in {line:?}");
     }
@@ -41,7 +41,7 @@ fn manager(data: &Path, listen: &str, ground: &Ground) -> Command {
 }
 
 /// `keyhole node run` that joins with this token.
-fn joining(ground: &Ground, address: &str, token: &str) -> Command {
+fn join_command(ground: &Ground, address: &str, token: &str) -> Command {
     let mut command = plain_command();
     node_arguments(&mut command, ground, address, token);
     command.arg("--mount").arg(ground.folder().join("secrets"));
@@ -79,8 +79,8 @@ fn reports_a_port_in_use() {
     let address = free_address();
     let _taken = TcpListener::bind(address).unwrap();
     let line =
-        complaint(&ground, manager(&ground.folder().join("m"), &address.to_string(), &ground));
-    names(&line, &[&address.to_string(), "in use", "--listen"]);
+        startup_error(&ground, manager(&ground.folder().join("m"), &address.to_string(), &ground));
+    assert_mentions(&line, &[&address.to_string(), "in use", "--listen"]);
 }
 
 #[test]
@@ -90,14 +90,17 @@ fn reports_an_unusable_data_directory() {
     let listen = free_address().to_string();
     let file = ground.folder().join("file");
     std::fs::write(&file, "x").unwrap();
-    let line = complaint(&ground, manager(&file, &listen, &ground));
-    names(&line, &[file.to_str().unwrap(), "not a directory", "--data-dir"]);
+    let line = startup_error(&ground, manager(&file, &listen, &ground));
+    assert_mentions(&line, &[file.to_str().unwrap(), "not a directory", "--data-dir"]);
     let closed = ground.folder().join("closed");
     std::fs::create_dir(&closed).unwrap();
     std::fs::set_permissions(&closed, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let mut command = manager(&closed.join("data"), &listen, &ground);
     command.uid(1000).gid(1000);
-    names(&complaint(&ground, command), &[closed.to_str().unwrap(), "permission denied"]);
+    assert_mentions(
+        &startup_error(&ground, command),
+        &[closed.to_str().unwrap(), "permission denied"],
+    );
 }
 
 #[test]
@@ -108,27 +111,30 @@ fn reports_a_wrong_clock() {
     let ground = Arc::clone(machine.node.ground());
     let mut command = machine.node.start_command();
     move_clock(&mut command, 40);
-    names(&complaint(&ground, command), &["expired 39 days ago", "clock"]);
+    assert_mentions(&startup_error(&ground, command), &["expired 39 days ago", "clock"]);
     // A clock that is behind may be corrected at any moment. So the node serves, and says what it
     // waits for.
     machine.node.set_days(-10);
     machine.node.resume();
     let trouble = || machine.node.ok(["node", "status", "--format", "{{.Trouble}}"]);
     machine.until("the node to name the clock", || trouble().contains("not valid yet"));
-    names(&trouble(), &["clock", &machine.cluster.address().to_string()]);
+    assert_mentions(&trouble(), &["clock", &machine.cluster.address().to_string()]);
     machine.node.stop(Signal::TERM);
     machine.node.set_days(0);
     // Let a new node join while its clock is ten days behind.
     let address = machine.cluster.address().to_string();
-    let mut command = joining(&ground, &address, &machine.cluster.node_token());
+    let mut command = join_command(&ground, &address, &machine.cluster.node_token());
     move_clock(&mut command, -10);
-    names(&complaint(&ground, command), &["not valid yet", "clock"]);
+    assert_mentions(&startup_error(&ground, command), &["not valid yet", "clock"]);
 
     machine.cluster.stop(Signal::TERM);
     for days in [-10, 36_500] {
         let mut command = manager(machine.cluster.data(), &address, &ground);
         move_clock(&mut command, days);
-        names(&complaint(&ground, command), &["clock says", "valid from", "set the clock"]);
+        assert_mentions(
+            &startup_error(&ground, command),
+            &["clock says", "valid from", "set the clock"],
+        );
     }
     machine.cluster.resume();
     machine.node.resume();
@@ -144,10 +150,10 @@ fn reports_a_read_only_data_directory() {
     cluster.stop(Signal::TERM);
     disk.make_read_only();
     let listen = cluster.address().to_string();
-    let line = complaint(&ground, manager(disk.at(), &listen, &ground));
-    names(&line, &[disk.at().to_str().unwrap(), "read-only file system"]);
-    let line = complaint(&ground, manager(&disk.at().join("new"), &listen, &ground));
-    names(&line, &[disk.at().to_str().unwrap(), "read-only file system", "--data-dir"]);
+    let line = startup_error(&ground, manager(disk.at(), &listen, &ground));
+    assert_mentions(&line, &[disk.at().to_str().unwrap(), "read-only file system"]);
+    let line = startup_error(&ground, manager(&disk.at().join("new"), &listen, &ground));
+    assert_mentions(&line, &[disk.at().to_str().unwrap(), "read-only file system", "--data-dir"]);
 }
 
 #[test]
@@ -175,7 +181,7 @@ fn a_full_database_disk_loses_nothing_acknowledged() {
     assert_eq!(status.code(), Some(1));
     let log = cluster.manager().log();
     let line = log.lines().find(|line| line.starts_with("keyhole: ")).unwrap();
-    names(line, &["log-1", "no space left", "free space"]);
+    assert_mentions(line, &["log-1", "no space left", "free space"]);
     disk.resize(64);
     cluster.resume();
     let shown = cluster.ok(["secret", "ls", "--format", "{{.Name}}"]);
@@ -198,7 +204,7 @@ fn an_empty_data_directory_requires_init() {
     let data = ground.folder().join("m");
     command.args(["manager", "run", "--listen", &free_address().to_string(), "--data-dir"]);
     command.arg(&data).arg("--socket").arg(ground.folder().join("x.sock"));
-    names(&complaint(&ground, command), &[data.to_str().unwrap(), "--init"]);
+    assert_mentions(&startup_error(&ground, command), &[data.to_str().unwrap(), "--init"]);
 }
 
 #[test]
@@ -206,8 +212,8 @@ fn an_empty_data_directory_requires_init() {
 fn two_managers_cannot_share_a_data_directory() {
     let cluster = Cluster::start();
     let listen = free_address().to_string();
-    let line = complaint(cluster.ground(), manager(cluster.data(), &listen, cluster.ground()));
-    names(&line, &[cluster.data().to_str().unwrap(), "another"]);
+    let line = startup_error(cluster.ground(), manager(cluster.data(), &listen, cluster.ground()));
+    assert_mentions(&line, &[cluster.data().to_str().unwrap(), "another"]);
 }
 
 #[test]
@@ -222,7 +228,7 @@ fn reports_a_damaged_database_and_a_wrong_key() {
     let store = data.join("snapshot-1");
     let whole = std::fs::read(&store).unwrap();
     std::fs::write(&store, &whole[..whole.len() / 2]).unwrap();
-    names(&complaint(&ground, manager(&data, &listen, &ground)), &["snapshot-1"]);
+    assert_mentions(&startup_error(&ground, manager(&data, &listen, &ground)), &["snapshot-1"]);
     std::fs::write(&store, &whole).unwrap();
     let key = data.join("kek");
     let right = std::fs::read_to_string(&key).unwrap();
@@ -230,8 +236,8 @@ fn reports_a_damaged_database_and_a_wrong_key() {
     let wrong = if last == '0' { '1' } else { '0' };
     std::fs::write(&key, format!("{}{wrong}\n", &right.trim_end()[..right.trim_end().len() - 1]))
         .unwrap();
-    let line = complaint(&ground, manager(&data, &listen, &ground));
-    names(&line, &["snapshot-1", "key"]);
+    let line = startup_error(&ground, manager(&data, &listen, &ground));
+    assert_mentions(&line, &["snapshot-1", "key"]);
     std::fs::write(&key, right).unwrap();
     cluster.resume();
     assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}}"]), "pw\n");
@@ -243,7 +249,7 @@ fn reports_missing_root_privileges() {
     let ground = Ground::new();
     let mut command = node(&ground, &[]);
     command.uid(1000).gid(1000);
-    names(&complaint(&ground, command), &["root", "1000"]);
+    assert_mentions(&startup_error(&ground, command), &["root", "1000"]);
 }
 
 #[test]
@@ -251,7 +257,7 @@ fn reports_missing_root_privileges() {
 fn reports_an_old_kernel() {
     let ground = Ground::new();
     let command = node(&ground, &["setarch", "--uname-2.6"]);
-    names(&complaint(&ground, command), &["kernel 2.6", "5.10"]);
+    assert_mentions(&startup_error(&ground, command), &["kernel 2.6", "5.10"]);
 }
 
 #[test]
@@ -260,7 +266,7 @@ fn reports_a_missing_fuse_device() {
     let ground = Ground::new();
     let hide = "mount -t tmpfs none /dev && exec \"$@\"";
     let command = node(&ground, &["unshare", "-m", "sh", "-c", hide, "sh"]);
-    names(&complaint(&ground, command), &["/dev/fuse", "modprobe fuse"]);
+    assert_mentions(&startup_error(&ground, command), &["/dev/fuse", "modprobe fuse"]);
 }
 
 #[test]
@@ -269,7 +275,7 @@ fn reports_missing_cgroup_v2() {
     let ground = Ground::new();
     let hide = format!("umount -l {} && exec \"$@\"", cgroup_root().display());
     let command = node(&ground, &["unshare", "-m", "sh", "-c", &hide, "sh"]);
-    names(&complaint(&ground, command), &["cgroup v2", "mount"]);
+    assert_mentions(&startup_error(&ground, command), &["cgroup v2", "mount"]);
 }
 
 /// Such a node would start, but no task would see a secret.
@@ -279,7 +285,10 @@ fn a_node_refuses_to_run_outside_the_host_namespaces() {
     if let Err(refusal) = check_namespaces() {
         // The tests themselves run in such a container, so the node has to refuse this one.
         let ground = Ground::new();
-        return names(&complaint(&ground, node(&ground, &[])), &[&refusal.to_string()]);
+        return assert_mentions(
+            &startup_error(&ground, node(&ground, &[])),
+            &[&refusal.to_string()],
+        );
     }
     for (before, wanted) in [
         (
@@ -290,19 +299,19 @@ fn a_node_refuses_to_run_outside_the_host_namespaces() {
         (&["unshare", "-C"], ["cgroup namespace", "--cgroupns=host", "--own-namespaces"]),
     ] {
         let ground = Ground::new();
-        names(&complaint(&ground, node(&ground, before)), &wanted);
+        assert_mentions(&startup_error(&ground, node(&ground, before)), &wanted);
     }
     let cluster = Cluster::start();
     let ground = cluster.ground();
     let start = Instant::now();
-    let mut joining = joining(ground, &cluster.address().to_string(), &cluster.node_token());
+    let mut joining = join_command(ground, &cluster.address().to_string(), &cluster.node_token());
     let mut command = Command::new("unshare");
     command.arg("-m").arg(joining.get_program()).args(joining.get_args());
-    names(&complaint(ground, command), &["rshared", "Bidirectional", "PrivateTmp="]);
+    assert_mentions(&startup_error(ground, command), &["rshared", "Bidirectional", "PrivateTmp="]);
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     let mounts = |process: &str| std::fs::read(format!("/proc/{process}/mountinfo")).unwrap();
     if mounts("1") != mounts("self") {
-        return names(&complaint(ground, joining), &["rshared"]);
+        return assert_mentions(&startup_error(ground, joining), &["rshared"]);
     }
     // The same node is ready if it has the machine's own namespaces.
     joining.arg("--volume-plugin=none");
@@ -324,9 +333,9 @@ fn reports_a_wrong_token() {
     for (token, part) in
         [("nonsense".to_owned(), "token"), (wrong_secret, told), (other.node_token(), told)]
     {
-        let command = joining(ground, &cluster.address().to_string(), &token);
-        let line = complaint(ground, command);
-        names(&line, &["token", part]);
+        let command = join_command(ground, &cluster.address().to_string(), &token);
+        let line = startup_error(ground, command);
+        assert_mentions(&line, &["token", part]);
         assert!(!line.contains(&token), "the token itself is never said: {line}");
     }
 }
@@ -337,12 +346,12 @@ fn reports_an_unreachable_manager_at_the_first_join() {
     let mut cluster = Cluster::start();
     let ground = Arc::clone(cluster.ground());
     let address = cluster.address().to_string();
-    let mut command = joining(&ground, &address, &cluster.node_token());
+    let mut command = join_command(&ground, &address, &cluster.node_token());
     command.args(["--own-namespaces", "--volume-plugin=none"]);
     cluster.stop(Signal::TERM);
     let mut node = Daemon::start(&ground, "node", command);
     let line = node.wait_for_word("waiting");
-    names(&line, &[&address, "connection refused", "stopped, waits to be unlocked"]);
+    assert_mentions(&line, &[&address, "connection refused", "stopped, waits to be unlocked"]);
     cluster.resume();
     node.wait_for_word("ready");
 }
@@ -362,7 +371,7 @@ fn reports_an_occupied_mount_point() {
         let address = machine.cluster.address().to_string();
         node_arguments(&mut command, ground, &address, &machine.cluster.node_token());
         command.arg("--mount").arg(mount);
-        names(&complaint(ground, command), &[mount.to_str().unwrap(), what]);
+        assert_mentions(&startup_error(ground, command), &[mount.to_str().unwrap(), what]);
     }
     assert!(full.join("file").exists());
 }
@@ -381,7 +390,7 @@ fn reports_that_no_daemon_is_listening() {
         command.arg(words[0]).arg(place).args(&words[1..]);
         let ran = keyhole_tests::run(command, b"");
         assert_eq!(ran.code, 1);
-        names(&ran.stderr, &[nothing.to_str().unwrap(), "running"]);
+        assert_mentions(&ran.stderr, &[nothing.to_str().unwrap(), "running"]);
         assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{}", ran.stderr);
     }
 }

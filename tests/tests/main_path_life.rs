@@ -262,8 +262,8 @@ fn several_managers_recover_after_three_days_offline() {
     let demoted = managers[3].address().to_string();
     managers[0].ok(["manager", "demote", &demoted]);
     let settled = ["cluster", "status", "-f", "{{.CANumber}} {{.UnderOldKeys}}"];
-    let is = |by: &Cluster, what: &str, words: &[&str], wanted: &str| {
-        wait::until(what, || match by.ok(words) {
+    let is = |via: &Cluster, what: &str, args: &[&str], wanted: &str| {
+        wait::until(what, || match via.ok(args) {
             now if now == wanted => Ok(()),
             now => Err(now),
         });

@@ -12,24 +12,24 @@ use keyhole_tests::{Clock, Cluster, Ground, Relay, is_soak, run, wait};
 use rustix::process::Signal;
 
 /// The value of a field that manager `via` reports for `manager`.
-fn told(by: &Cluster, of: &Cluster, field: &str) -> String {
+fn reported_field(via: &Cluster, manager: &Cluster, field: &str) -> String {
     let format = format!("{{{{.Address}}}} {field}");
-    let list = by.keyhole(["manager", "ls", "--format", &format]);
-    let address = format!("{} ", of.address());
+    let list = via.keyhole(["manager", "ls", "--format", &format]);
+    let address = format!("{} ", manager.address());
     let line = list.stdout.lines().find_map(|line| line.strip_prefix(&address));
     line.map_or_else(|| format!("not listed: {}", list.stderr), str::to_owned)
 }
 
 #[track_caller]
-fn comes_to(by: &Cluster, of: &Cluster, field: &str, wanted: &str) {
-    wait::until(&format!("{field} to be {wanted}"), || match told(by, of, field) {
+fn wait_for_field(via: &Cluster, manager: &Cluster, field: &str, wanted: &str) {
+    wait::until(&format!("{field} to be {wanted}"), || match reported_field(via, manager, field) {
         now if now == wanted => Ok(()),
         now => Err(now),
     });
 }
 
-fn create(by: &Cluster, name: &str) -> i32 {
-    by.keyhole_with(["secret", "create", name, "-"], b"value").code
+fn create(via: &Cluster, name: &str) -> i32 {
+    via.keyhole_with(["secret", "create", name, "-"], b"value").code
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn every_manager_accepts_requests_and_shows_the_same_state() {
     }
     for by in &managers {
         for of in &managers {
-            assert_eq!(told(by, of, "{{.Role}} {{.Trouble}}"), "Voter ");
+            assert_eq!(reported_field(by, of, "{{.Role}} {{.Trouble}}"), "Voter ");
         }
         assert_eq!(by.ok(["cluster", "status", "-f", "{{.Health}}"]), "ok\n");
     }
@@ -155,7 +155,7 @@ fn demote_promote_and_remove_never_reuse_a_manager_number() {
     let address = |m: &Cluster| m.address().to_string();
     let [first, second] = &managers[..] else { unreachable!() };
     first.ok(["manager", "demote", &address(&gone)]);
-    comes_to(second, &gone, "{{.Role}}", "Learner");
+    wait_for_field(second, &gone, "{{.Role}}", "Learner");
     // A demoted manager has no vote and no keys. So it refuses the request, and refers to the other
     // managers.
     let refused = gone.refused(["secret", "ls"]);
@@ -163,16 +163,16 @@ fn demote_promote_and_remove_never_reuse_a_manager_number() {
     assert_eq!(gone.ok(["cluster", "status", "-f", "{{.Health}}"]), "ok\n");
     let mut gone = gone;
     gone.restart(Signal::TERM);
-    comes_to(second, &gone, "{{.Role}} {{.Status}}", "Learner Reachable");
+    wait_for_field(second, &gone, "{{.Role}} {{.Status}}", "Learner Reachable");
     first.ok(["manager", "promote", &address(&gone)]);
-    comes_to(second, &gone, "{{.Role}}", "Voter");
+    wait_for_field(second, &gone, "{{.Role}}", "Voter");
     first.ok(["manager", "rm", &address(&gone)]);
     assert_eq!(gone.manager().wait().code(), Some(1), "it learns of it and stops");
     let log = gone.manager().log();
     assert!(log.contains("was removed from the cluster"), "{log}");
-    assert!(told(first, &gone, "").starts_with("not listed"));
+    assert!(reported_field(first, &gone, "").starts_with("not listed"));
     let third = first.join();
-    comes_to(second, &third, "{{.Role}} {{.Member}}", "Voter 4");
+    wait_for_field(second, &third, "{{.Role}} {{.Member}}", "Voter 4");
     // If a manager is removed while it is offline, it learns of the removal at its next start.
     let mut third = third;
     third.stop(Signal::TERM);
@@ -204,7 +204,7 @@ fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
     // The leader must refuse this even if it has not noticed yet that the killed manager is gone.
     let refused = managers[at].refused(["manager", "rm", &address]);
     assert!(refused.contains("would lose the quorum"), "{refused}");
-    comes_to(&managers[at], &managers[lost], "{{.Status}}", "Unreachable");
+    wait_for_field(&managers[at], &managers[lost], "{{.Status}}", "Unreachable");
     let status = managers[at].ok(["cluster", "status", "-f", "{{.Health}}"]);
     assert_eq!(status, "voting managers out of reach: 1; the cluster can lose 0 more\n");
     for verb in ["rm", "demote"] {
@@ -253,7 +253,7 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
         });
         took.push(started.elapsed());
         managers[lost].resume();
-        comes_to(
+        wait_for_field(
             &managers[(lost + 1) % 3],
             &managers[lost],
             "{{.Status}} {{.Behind}}",
@@ -369,7 +369,7 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
             for at in 0..3 {
                 managers[at].restart(Signal::TERM);
                 let by = &managers[(at + 1) % 3];
-                comes_to(
+                wait_for_field(
                     by,
                     &managers[at],
                     "{{.Status}}",
@@ -443,23 +443,23 @@ fn a_manager_that_was_offline_catches_up() {
 }
 
 /// Half of the longest round trip that managers support between each other (docs/MANAGERS.md).
-const HALF_WAY: Duration = Duration::from_millis(50);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
 
 /// More than three times as long as a follower waits for a heartbeat before it starts an election.
-const QUIET: Duration = Duration::from_secs(5);
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
-fn led(by: &Cluster) -> String {
-    by.ok(["cluster", "status", "-f", "{{.Raft.Term}} {{.Health}}"])
+fn leadership(via: &Cluster) -> String {
+    via.ok(["cluster", "status", "-f", "{{.Raft.Term}} {{.Health}}"])
 }
 
 #[test]
 #[ignore = "needs root"]
 fn high_latency_causes_no_election_and_no_failed_write() {
-    let managers = Cluster::start_with_latency(3, HALF_WAY);
-    let before = led(&managers[Cluster::leader(&managers)]);
+    let managers = Cluster::start_with_latency(3, ONE_WAY_DELAY);
+    let before = leadership(&managers[Cluster::leader(&managers)]);
     let mut written = 0;
     assert!(before.ends_with(" ok\n"), "{before}");
-    for silence in [QUIET, Duration::ZERO] {
+    for silence in [IDLE_PERIOD, Duration::ZERO] {
         for by in &managers {
             by.ok_with(["secret", "create", &format!("s{written}"), "-"], b"v");
             written += 1;
@@ -472,7 +472,7 @@ fn high_latency_causes_no_election_and_no_failed_write() {
         let quiet = Instant::now();
         while quiet.elapsed() < silence {
             for by in &managers {
-                assert_eq!(led(by), before, "after {:?} without a write", quiet.elapsed());
+                assert_eq!(leadership(by), before, "after {:?} without a write", quiet.elapsed());
             }
         }
     }
@@ -481,7 +481,7 @@ fn high_latency_causes_no_election_and_no_failed_write() {
 #[test]
 #[ignore = "needs root"]
 fn high_latency_managers_fail_over_and_catch_up_by_log_and_snapshot() {
-    let mut managers = Cluster::start_with_latency(3, HALF_WAY);
+    let mut managers = Cluster::start_with_latency(3, ONE_WAY_DELAY);
     // While the last manager becomes a voter, the first two managers can decide nothing without
     // each other. That change is complete when these writes are answered.
     for by in &managers {
@@ -510,7 +510,7 @@ fn high_latency_managers_fail_over_and_catch_up_by_log_and_snapshot() {
             });
         }
         managers[away].resume();
-        comes_to(
+        wait_for_field(
             &managers[(away + 1) % 3],
             &managers[away],
             "{{.Status}} {{.Behind}}",
@@ -530,13 +530,13 @@ fn high_latency_managers_fail_over_and_catch_up_by_log_and_snapshot() {
 fn a_manager_behind_a_slow_link_catches_up() {
     let managers = Cluster::of(2);
     let mut slow = managers[0].join_behind(&Relay::with_rate(512 << 10));
-    comes_to(&managers[0], &slow, "{{.Role}} {{.Behind}}", "Voter 0");
+    wait_for_field(&managers[0], &slow, "{{.Role}} {{.Behind}}", "Voter 0");
     slow.stop(Signal::KILL);
     for at in 0..8 {
         managers[at % 2].ok_with(["secret", "create", &format!("s{at}"), "-"], &vec![7; 450 << 10]);
     }
     slow.resume();
-    comes_to(&managers[0], &slow, "{{.Status}} {{.Behind}}", "Reachable 0");
+    wait_for_field(&managers[0], &slow, "{{.Status}} {{.Behind}}", "Reachable 0");
     assert_eq!(slow.ok(["secret", "ls", "-q"]).lines().count(), 8);
     assert!(!slow.manager().log().contains("installing a snapshot"));
 }
@@ -552,13 +552,13 @@ fn a_manager_behind_a_slow_link_catches_up() {
 fn a_manager_follows_a_leader_that_joined_while_it_was_offline() {
     let mut managers = Cluster::of(3);
     managers[0].ok(["manager", "demote", &managers[2].address().to_string()]);
-    comes_to(&managers[0], &managers[2], "{{.Role}}", "Learner");
+    wait_for_field(&managers[0], &managers[2], "{{.Role}}", "Learner");
     managers[2].stop(Signal::TERM);
     let newcomer = managers[0].join();
-    comes_to(&managers[0], &newcomer, "{{.Role}}", "Voter");
+    wait_for_field(&managers[0], &newcomer, "{{.Role}}", "Voter");
     let address = newcomer.address().to_string();
-    let leads = |by: &Cluster| {
-        by.keyhole(["manager", "ls", "-f", "status=leader", "--format", "{{.Address}}"]).stdout
+    let leads = |via: &Cluster| {
+        via.keyhole(["manager", "ls", "-f", "status=leader", "--format", "{{.Address}}"]).stdout
     };
     managers[0].ok(["manager", "transfer-leader", &address]);
     wait::until("the newcomer to lead", || match leads(&managers[0]) {
@@ -570,7 +570,7 @@ fn a_manager_follows_a_leader_that_joined_while_it_was_offline() {
     assert_eq!(audit.expect("its audit").matches(line).count(), 1);
     newcomer.ok_with(["secret", "create", "meanwhile", "-"], b"v");
     managers[2].resume();
-    comes_to(&newcomer, &managers[2], "{{.Status}} {{.Behind}}", "Reachable 0");
+    wait_for_field(&newcomer, &managers[2], "{{.Status}} {{.Behind}}", "Reachable 0");
     assert_eq!(leads(&managers[0]).trim(), address, "still the newcomer");
 }
 
@@ -591,7 +591,7 @@ fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
                 _ => Err(String::new()),
             });
         } else {
-            comes_to(&first, &gone, "{{.Role}}", "Voter");
+            wait_for_field(&first, &gone, "{{.Role}}", "Voter");
         }
         let asked = if removal % 3 == 2 { &gone } else { &first };
         asked.ok(["manager", "rm", &gone.address().to_string()]);
@@ -609,7 +609,7 @@ fn demote_and_rm_report_when_the_vote_is_still_needed() {
         let mut managers = Cluster::of(2);
         let link = Relay::default();
         let third = managers[0].join_behind(&link);
-        comes_to(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
+        wait_for_field(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
         let address = managers[1].address().to_string();
         // The third manager has to confirm the change, but is stuck at the entry before it.
         let told = link.blocking_large_transfers(|| {
@@ -619,7 +619,7 @@ fn demote_and_rm_report_when_the_vote_is_still_needed() {
         assert!(told.contains("its vote still counts: keep it running"), "{told}");
         if verb == "demote" {
             assert!(told.contains("`manager ls` shows it as a learner"), "{told}");
-            comes_to(&managers[0], &managers[1], "{{.Role}}", "Learner");
+            wait_for_field(&managers[0], &managers[1], "{{.Role}}", "Learner");
             managers[1].stop(Signal::KILL);
         } else {
             assert!(told.contains("it stops by itself"), "{told}");
@@ -646,7 +646,7 @@ fn a_manager_reconnects_to_a_restarted_peer() {
     let leads = (at + 2) % 3;
     let lead = managers[leads].address().to_string();
     managers[asked].ok(["manager", "transfer-leader", &lead]);
-    let said = |by: &Cluster| by.ok(["node", "ls", "--format", "{{.Status}}"]);
+    let said = |via: &Cluster| via.ok(["node", "ls", "--format", "{{.Status}}"]);
     assert_eq!(said(&managers[asked]), "Ready\n");
     managers[at].restart(Signal::KILL);
     wait::until_within(Duration::from_secs(45), "the node to be back home", || match on() {
@@ -667,11 +667,11 @@ fn a_manager_promoted_while_offline_becomes_a_voter_on_return() {
     let address = managers[off].address().to_string();
     managers[stays].ok(["manager", "demote", &address]);
     managers[off].stop(Signal::TERM);
-    comes_to(&managers[stays], &managers[off], "{{.Status}}", "Unreachable");
+    wait_for_field(&managers[stays], &managers[off], "{{.Status}}", "Unreachable");
     managers[stays].ok(["manager", "promote", &address]);
     managers[stays].ok_with(["secret", "create", "meanwhile", "-"], b"v");
     managers[off].resume();
-    comes_to(&managers[stays], &managers[off], "{{.Role}}", "Voter");
+    wait_for_field(&managers[stays], &managers[off], "{{.Role}}", "Voter");
     assert_eq!(managers[off].ok(["secret", "ls", "--format", "{{.Name}}"]), "meanwhile\n");
 }
 
@@ -694,14 +694,14 @@ fn a_manager_promoted_while_offline_becomes_a_voter_despite_an_expired_certifica
         }
     });
     managers[off].stop(Signal::TERM);
-    comes_to(&managers[stays], &managers[off], "{{.Status}}", "Unreachable");
+    wait_for_field(&managers[stays], &managers[off], "{{.Status}}", "Unreachable");
     managers[stays].ok(["manager", "promote", &address]);
     managers[stays].stop(Signal::TERM);
     for manager in &mut managers {
         manager.set_days(3);
         manager.resume();
     }
-    comes_to(&managers[stays], &managers[off], "{{.Role}}", "Voter");
+    wait_for_field(&managers[stays], &managers[off], "{{.Role}}", "Voter");
 }
 
 /// A leader transfers leadership before it stops, so that the others need not wait for an election
@@ -715,7 +715,7 @@ fn a_stopping_leader_transfers_leadership() {
     let third = first.join();
     let mut managers = vec![first, second, third];
     for at in 0..3 {
-        comes_to(&managers[0], &managers[at], "{{.Role}}", "Voter");
+        wait_for_field(&managers[0], &managers[at], "{{.Role}}", "Voter");
     }
     let asked = |manager: &mut Cluster| {
         let log = manager.manager().log();

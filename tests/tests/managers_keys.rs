@@ -12,14 +12,15 @@ use rustix::process::Signal;
 fn keys_rotate_on_manager_removal_and_on_request() {
     let mut managers = Cluster::of(3);
     let node = managers[1].node();
-    for (at, by) in managers.iter().enumerate() {
-        by.fill((at * 50..(at + 1) * 50).map(|at| format!("s{at}")), b"value");
+    for (at, via) in managers.iter().enumerate() {
+        via.fill((at * 50..(at + 1) * 50).map(|at| format!("s{at}")), b"value");
     }
     managers[0].ok_with(["secret", "rotate", "s7", "-"], b"second");
     managers[0].ok(["service", "create", "web", "--secret", "s7"]);
     let task = node.task("web");
     let token = managers[0].ok(["cluster", "join-token", "-q", "manager"]);
-    let keys = |by: &Cluster| by.ok(["cluster", "status", "-f", "{{.KeyEpoch}} {{.UnderOldKeys}}"]);
+    let keys =
+        |via: &Cluster| via.ok(["cluster", "status", "-f", "{{.KeyEpoch}} {{.UnderOldKeys}}"]);
     assert_eq!(keys(&managers[0]), "1 0\n");
     assert_eq!(managers[1].ok(["cluster", "rotate-keys", "--wait"]), "key epoch 2\n");
     assert_eq!(keys(&managers[2]), "2 0\n");

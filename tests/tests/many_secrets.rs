@@ -10,14 +10,14 @@ use keyhole_tests::{Cluster, Ground, Probe, Relay, is_soak, wait};
 /// The most grants that one service may have.
 const GRANTS: usize = 1_000;
 const CALLERS: usize = 16;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn secret(service: usize, number: usize) -> String {
     format!("s{service}-{number}")
 }
 
 /// Creates the secrets of a service with several callers, and then the service.
-async fn fill(operator: &Operator, service: usize) {
+async fn create_service(operator: &Operator, service: usize) {
     let names: Vec<String> = (0..GRANTS).map(|number| secret(service, number)).collect();
     let callers = names.chunks(GRANTS / CALLERS + 1).map(<[String]>::to_vec).map(|names| {
         let operator = operator.clone();
@@ -48,7 +48,7 @@ fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {
     let operator = runtime.block_on(async {
         let operator = Operator::connect(cluster.socket()).await.expect("the manager answers");
         for service in 0..services {
-            fill(&operator, service).await;
+            create_service(&operator, service).await;
         }
         operator
     });
@@ -81,7 +81,7 @@ fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {
             assert_eq!((progress.delivered, progress.waiting.len()), (1, 0));
         });
         let moved = relay.bytes() - before;
-        wait::until_within(PATIENCE, "the new value in the task", || {
+        wait::until_within(TIMEOUT, "the new value in the task", || {
             let read = tasks[2].slurp(&file).map_err(|errno| format!("{errno:?}"))?;
             (read == value).then_some(()).ok_or_else(|| "an old one".to_owned())
         });

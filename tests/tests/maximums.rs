@@ -16,12 +16,12 @@ fn repeat(cluster: &Cluster, command: &str, count: usize, word: impl Fn(usize) -
 }
 
 #[track_caller]
-fn succeeds(ran: Ran) {
+fn assert_succeeds(ran: Ran) {
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 }
 
 #[track_caller]
-fn is_refused(ran: Ran, limit: &str) {
+fn assert_refused(ran: Ran, limit: &str) {
     assert!(ran.code != 0 && ran.stderr.contains(limit), "{}", ran.stderr);
 }
 
@@ -42,7 +42,7 @@ fn the_largest_rotation_is_replicated() {
     let cluster = &managers[0];
     let one = write(cluster, "one", "a");
     let inputs = format!("secret apply shared={one} rest={one}");
-    succeeds(repeat(cluster, &inputs, 16, |number| format!("big{number}={one}")));
+    assert_succeeds(repeat(cluster, &inputs, 16, |number| format!("big{number}={one}")));
     create_templates(cluster, 200, r#"{{ secret "shared" }}"#);
 
     let big = write(cluster, "big", [b'b'; 512_000]);
@@ -52,8 +52,8 @@ fn the_largest_rotation_is_replicated() {
         let command = format!("secret rotate shared={shared} rest={rest}");
         repeat(cluster, &command, 16, |number| format!("big{number}={big}"))
     };
-    is_refused(rotate((8 << 20) / 200 + 1), "8 MiB");
-    succeeds(rotate((8 << 20) / 200));
+    assert_refused(rotate((8 << 20) / 200 + 1), "8 MiB");
+    assert_succeeds(rotate((8 << 20) / 200));
     for manager in &managers {
         assert_eq!(
             manager.ok(["secret", "inspect", "result0", "--format", "{{.CurrentVersion}}"]).trim(),
@@ -76,24 +76,24 @@ fn templates_work_up_to_their_limits() {
     let cluster = Cluster::start();
     let input = |number: usize| format!("in{number}");
     cluster.fill((0..257).map(input), b"x");
-    succeeds(apply_template(&cluster, "inputs", &placeholders((0..256).map(input))));
-    is_refused(apply_template(&cluster, "inputs", &placeholders((0..257).map(input))), "256");
+    assert_succeeds(apply_template(&cluster, "inputs", &placeholders((0..256).map(input))));
+    assert_refused(apply_template(&cluster, "inputs", &placeholders((0..257).map(input))), "256");
 
     cluster.ok_with(["secret", "create", "often", "-"], b"x");
     let with_functions = |count| format!("{{{{ secret \"often\"{} }}}}", " | trim".repeat(count));
-    succeeds(apply_template(&cluster, "busy", &with_functions(8).repeat(1000)));
-    is_refused(apply_template(&cluster, "busy", &with_functions(8).repeat(1001)), "000");
-    is_refused(apply_template(&cluster, "busy", &with_functions(9)), "8");
+    assert_succeeds(apply_template(&cluster, "busy", &with_functions(8).repeat(1000)));
+    assert_refused(apply_template(&cluster, "busy", &with_functions(8).repeat(1001)), "000");
+    assert_refused(apply_template(&cluster, "busy", &with_functions(9)), "8");
     let padded = write(&cluster, "padded", " ".repeat(511_999) + "x");
-    is_refused(cluster.keyhole(["secret", "rotate", "often", &padded]), "more than 1 GiB");
+    assert_refused(cluster.keyhole(["secret", "rotate", "often", &padded]), "more than 1 GiB");
 
     let largest = write(&cluster, "largest", [b'x'; 512_000]);
     cluster.ok(["secret", "create", "largest", &largest]);
-    succeeds(apply_template(&cluster, "large", r#"{{ secret "largest" }}"#));
-    is_refused(apply_template(&cluster, "large", r#"{{ secret "largest" }}."#), "512,000");
+    assert_succeeds(apply_template(&cluster, "large", r#"{{ secret "largest" }}"#));
+    assert_refused(apply_template(&cluster, "large", r#"{{ secret "largest" }}."#), "512,000");
 
     create_templates(&cluster, 1000, r#"{{ secret "in256" }}"#);
-    is_refused(apply_template(&cluster, "one-more", r#"{{ secret "in256" }}"#), "000");
+    assert_refused(apply_template(&cluster, "one-more", r#"{{ secret "in256" }}"#), "000");
     cluster.ok_with(["secret", "rotate", "in256", "-"], b"y");
 }
 
@@ -115,10 +115,10 @@ fn a_service_works_with_all_its_limits_at_once() {
             .chain((0..labels).map(label));
         cluster.keyhole(["service", "create", "web"].map(str::to_owned).into_iter().chain(options))
     };
-    is_refused(create([1001, 1, 1]), "000");
-    is_refused(create([1, 129, 1]), "128");
-    is_refused(create([1, 1, 129]), "128");
-    succeeds(create([1000, 128, 128]));
+    assert_refused(create([1001, 1, 1]), "000");
+    assert_refused(create([1, 129, 1]), "128");
+    assert_refused(create([1, 1, 129]), "128");
+    assert_succeeds(create([1000, 128, 128]));
     managers[1].ok_with(["secret", "rotate", "pw", "-"], b"y");
 }
 
@@ -128,7 +128,7 @@ fn the_audit_log_keeps_every_fact_of_a_very_large_change() {
     let cluster = Cluster::start();
     let input = |number: usize| format!("{number:064}");
     cluster.fill((0..256).map(input), b"x");
-    succeeds(apply_template(&cluster, "app.env", &placeholders((0..256).map(input))));
+    assert_succeeds(apply_template(&cluster, "app.env", &placeholders((0..256).map(input))));
     let services: String =
         (0..60).map(|number| format!("[services.s{number}]\nsecrets = ['app.env']\n")).collect();
     cluster.ok(["service", "apply", "-f", &write(&cluster, "services.toml", services)]);

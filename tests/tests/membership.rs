@@ -76,7 +76,7 @@ fn a_node_remembers_new_managers_across_a_reboot() {
 }
 
 /// The number of bytes that the supervisor keeps for the next worker.
-fn kept_state(supervisor: i32) -> u64 {
+fn handover_size(supervisor: i32) -> u64 {
     let descriptors = std::fs::read_dir(format!("/proc/{supervisor}/fd")).expect("it lives");
     let memfds = descriptors.flatten().map(|entry| entry.path()).filter(|path| {
         let target = std::fs::read_link(path).unwrap_or_default();
@@ -96,7 +96,7 @@ fn a_removed_node_is_wiped_immediately_and_reports_it_at_the_next_start() {
     let held = task.open(&pw, libc::O_RDONLY).unwrap();
     assert!(task.slurp(&pw).unwrap() == canary);
     let supervisor = machine.node.supervisor().pid();
-    assert!(kept_state(supervisor) > 300_000, "sealed, for the next worker");
+    assert!(handover_size(supervisor) > 300_000, "sealed, for the next worker");
     let id = machine.cluster.ok(["node", "ls", "-q"]);
 
     let refused = machine.cluster.refused(["node", "rm", id.trim()]);
@@ -111,7 +111,7 @@ fn a_removed_node_is_wiped_immediately_and_reports_it_at_the_next_start() {
     let needles = scan::halves("the value", &canary[..96]);
     let worker = machine.node.worker().expect("a worker runs");
     assert_eq!(scan::memory(worker, &needles).hits, [""; 0]);
-    machine.until("the values to go from the kept state", || kept_state(supervisor) < 100_000);
+    machine.until("the values to go from the kept state", || handover_size(supervisor) < 100_000);
 
     let removed = |text: &str| {
         for part in ["removed from the cluster", "identity", "--join", "--token-file"] {

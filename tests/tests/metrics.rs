@@ -35,24 +35,24 @@ fn metrics(address: SocketAddr) -> String {
 }
 
 #[track_caller]
-fn shows(address: SocketAddr, line: &str) {
+fn wait_for_metric(address: SocketAddr, line: &str) {
     wait::until(line, || match page(address, "/metrics")?.1 {
-        text if text.lines().any(|it| it == line) => Ok(()),
+        text if text.lines().any(|sample| sample == line) => Ok(()),
         text => Err(text),
     });
 }
 
 #[track_caller]
-fn is_ready(address: SocketAddr, status: u16, why: &str) {
-    wait::until(why, || match page(address, "/readyz")? {
-        (code, text) if code == status && text.contains(why) => Ok(()),
+fn wait_for_readiness(address: SocketAddr, status: u16, reason: &str) {
+    wait::until(reason, || match page(address, "/readyz")? {
+        (code, text) if code == status && text.contains(reason) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     assert_eq!(page(address, "/healthz"), Ok((200, "ok\n".to_owned())));
 }
 
 #[track_caller]
-fn checks(manager: &Cluster, exit: i32, said: &str) {
+fn assert_check(manager: &Cluster, exit: i32, said: &str) {
     wait::until(said, || match manager.keyhole(["cluster", "status", "--check"]) {
         ran if ran.code == exit && ran.stdout.contains(said) && ran.stderr.is_empty() => {
             assert_eq!(ran.stdout.lines().count(), 1, "{}", ran.stdout);
@@ -63,7 +63,7 @@ fn checks(manager: &Cluster, exit: i32, said: &str) {
 }
 
 /// Calls a method that no manager has.
-fn call_strange(socket: &Path, path: &str) {
+fn call_unknown_method(socket: &Path, path: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let manager = Endpoint::from_shared(format!("unix://{}", socket.display())).unwrap();
@@ -110,7 +110,7 @@ fn checked_dashboard(folder: &Path) -> String {
         .as_array()
         .unwrap()
         .iter()
-        .flat_map(|it| it["targets"].as_array().unwrap());
+        .flat_map(|panel| panel["targets"].as_array().unwrap());
     let rule = |(number, target): (usize, &serde_json::Value)| serde_json::json!({"record": format!("query{number}"), "expr": target["expr"]});
     let rules: Vec<_> = targets.enumerate().map(rule).collect();
     assert!(rules.len() >= 10);
@@ -138,12 +138,12 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
     let node = node(&managers[0], addresses[2]);
     let task = node.task("giraffe");
     assert_eq!(task.text(node.path("zebra")).as_deref(), Ok("hunter2"));
-    shows(addresses[2], "keyhole_node_opens_total{outcome=\"allowed\"} 1");
-    shows(addresses[2], "keyhole_node_tasks{state=\"running\"} 1");
-    call_strange(managers[0].socket(), "/zebra/giraffe");
+    wait_for_metric(addresses[2], "keyhole_node_opens_total{outcome=\"allowed\"} 1");
+    wait_for_metric(addresses[2], "keyhole_node_tasks{state=\"running\"} 1");
+    call_unknown_method(managers[0].socket(), "/zebra/giraffe");
     let strange =
         "keyhole_request_duration_seconds_count{method=\"other\",code=\"UNIMPLEMENTED\"} 1";
-    shows(addresses[0], strange);
+    wait_for_metric(addresses[0], strange);
 
     let mut reported = BTreeSet::new();
     for address in addresses {
@@ -158,7 +158,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
     let rules = std::fs::read_to_string(RULES).unwrap();
     let all = rules.clone() + &checked_dashboard(node.ground().folder());
     let used: BTreeSet<_> =
-        Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|it| it.as_str()).collect();
+        Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|found| found.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();
     assert!(used.len() >= 18 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
     let is_note = |kind| Problem::new(kind, "", "", "").exit_code() == 0;
@@ -174,29 +174,29 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
 #[ignore = "needs root"]
 fn readiness_reflects_whether_a_manager_can_write() {
     let (mut managers, addresses) = managers(3);
-    is_ready(addresses[0], 200, "ok");
-    checks(&managers[0], 0, "ok");
+    wait_for_readiness(addresses[0], 200, "ok");
+    assert_check(&managers[0], 0, "ok");
     let tolerance = |addresses: &[SocketAddr], spare: i32| {
         let line = format!("keyhole_cluster_failure_tolerance {spare}");
-        let leader = |address: &SocketAddr| metrics(*address).lines().any(|it| it == line);
+        let leader = |address: &SocketAddr| metrics(*address).lines().any(|sample| sample == line);
         wait::until(&line, || {
             if addresses.iter().any(leader) { Ok(()) } else { Err(metrics(addresses[0])) }
         });
     };
     tolerance(&addresses, 1);
     managers[2].stop(Signal::KILL);
-    checks(&managers[0], 1, "out of reach: 1");
+    assert_check(&managers[0], 1, "out of reach: 1");
     tolerance(&addresses[..2], 0);
-    is_ready(addresses[0], 200, "ok");
+    wait_for_readiness(addresses[0], 200, "ok");
 
     managers[1].stop(Signal::KILL);
-    checks(&managers[0], 2, "");
-    is_ready(addresses[0], 503, "no");
-    shows(addresses[0], "keyhole_manager_has_leader 0");
-    shows(addresses[0], "keyhole_cluster_failure_tolerance -1");
+    assert_check(&managers[0], 2, "");
+    wait_for_readiness(addresses[0], 503, "no");
+    wait_for_metric(addresses[0], "keyhole_manager_has_leader 0");
+    wait_for_metric(addresses[0], "keyhole_cluster_failure_tolerance -1");
     managers[1].resume();
-    is_ready(addresses[0], 200, "ok");
-    shows(addresses[0], "keyhole_manager_has_leader 1");
+    wait_for_readiness(addresses[0], 200, "ok");
+    wait_for_metric(addresses[0], "keyhole_manager_has_leader 1");
 }
 
 #[test]
@@ -221,13 +221,13 @@ fn locked_and_unreachable_managers_are_reported() {
     // Somebody else has the address first.
     let taken = TcpListener::bind(address).unwrap();
     manager.resume_locked_with(&["--metrics", &address.to_string()]);
-    checks(&manager, 2, "this manager is locked");
+    assert_check(&manager, 2, "this manager is locked");
     drop(taken);
-    is_ready(address, 503, "this manager is locked");
-    shows(address, "keyhole_manager_locked 1");
+    wait_for_readiness(address, 503, "this manager is locked");
+    wait_for_metric(address, "keyhole_manager_locked 1");
     manager.ok_with(["cluster", "unlock"], key.as_bytes());
-    is_ready(address, 200, "ok");
-    shows(address, "keyhole_manager_locked 0");
+    wait_for_readiness(address, 200, "ok");
+    wait_for_metric(address, "keyhole_manager_locked 0");
 }
 
 #[test]
@@ -242,16 +242,16 @@ fn metrics_never_stop_a_node_and_outlive_its_workers() {
     let task = node.task("web");
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"));
     drop(taken);
-    is_ready(address, 200, "ok");
+    wait_for_readiness(address, 200, "ok");
     assert!(node.supervisor().log().contains("cannot serve metrics"));
 
     let worker = node.worker().and_then(rustix::process::Pid::from_raw).unwrap();
     rustix::process::kill_process(worker, Signal::KILL).unwrap();
-    shows(address, "keyhole_node_worker_starts_total 2");
+    wait_for_metric(address, "keyhole_node_worker_starts_total 2");
     node.ok(["node", "reload"]);
-    shows(address, "keyhole_node_worker_starts_total 3");
-    shows(address, "keyhole_node_connected 1");
+    wait_for_metric(address, "keyhole_node_worker_starts_total 3");
+    wait_for_metric(address, "keyhole_node_connected 1");
     manager.stop(Signal::TERM);
-    is_ready(address, 503, "no manager is connected");
-    shows(address, "keyhole_node_connected 0");
+    wait_for_readiness(address, 503, "no manager is connected");
+    wait_for_metric(address, "keyhole_node_connected 0");
 }

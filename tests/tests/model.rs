@@ -3,7 +3,7 @@
 //! result has to match one simple definition: **a task sees exactly its grants**, and a process
 //! that belongs to no task sees nothing.
 //!
-//! [`Books`] is that definition. It only records what the accepted commands said, and never asks
+//! [`Model`] is that definition. It only records what the accepted commands said, and never asks
 //! the two crates. After each command, the test checks the names, listings, inodes and open files
 //! in each node's view. It does so for every possible caller: tasks of this node, tasks of other
 //! nodes, ended tasks, and processes outside.
@@ -253,7 +253,7 @@ struct Spec {
 }
 
 #[derive(Debug, Default)]
-struct BookedSecret {
+struct ModelSecret {
     current: u64,
     sizes: BTreeMap<u64, u16>,
     /// The highest version so far.
@@ -261,29 +261,29 @@ struct BookedSecret {
 }
 
 #[derive(Debug)]
-struct BookedNode {
+struct ModelNode {
     zone: Option<u8>,
     availability: Availability,
 }
 
 /// The reference model: what the accepted commands said.
 #[derive(Debug, Default)]
-struct Books {
+struct Model {
     deny: bool,
-    secrets: BTreeMap<u8, BookedSecret>,
+    secrets: BTreeMap<u8, ModelSecret>,
     services: BTreeMap<u8, (Spec, Option<Spec>)>,
-    nodes: BTreeMap<u8, BookedNode>,
+    nodes: BTreeMap<u8, ModelNode>,
     /// The live tasks, each with its service and node.
     tasks: BTreeMap<u8, (u8, u8)>,
 }
 
-impl Books {
+impl Model {
     /// Records what an accepted command has changed.
-    fn note(&mut self, step: &Step, applied: &CommandEffects) {
+    fn record(&mut self, step: &Step, applied: &CommandEffects) {
         match step {
             Step::Create(n, len) => {
                 let sizes = [(1, *len)].into();
-                self.secrets.insert(*n, BookedSecret { current: 1, sizes, last: 1 });
+                self.secrets.insert(*n, ModelSecret { current: 1, sizes, last: 1 });
             }
             Step::Rotate(items) => {
                 for (n, _, len) in items {
@@ -329,7 +329,7 @@ impl Books {
                 self.tasks.retain(|task, (_, node)| node != on || live.contains(task));
             }
             Step::Join(n) => {
-                let fresh = BookedNode { zone: None, availability: Availability::Active };
+                let fresh = ModelNode { zone: None, availability: Availability::Active };
                 self.nodes.insert(*n, fresh);
             }
             Step::Change(n, zone, availability) => {
@@ -347,7 +347,7 @@ impl Books {
     }
 
     /// The files that one task has to see, by path.
-    fn sees(&self, n: u8) -> BTreeMap<String, File> {
+    fn expected_files(&self, n: u8) -> BTreeMap<String, File> {
         let Some((of, on)) = self.tasks.get(&n) else { return BTreeMap::new() };
         let (spec, _) = &self.services[of];
         let node = &self.nodes[on];
@@ -368,7 +368,7 @@ impl Books {
 }
 
 /// An open file, as it was when it was opened.
-struct Held {
+struct OpenFile {
     by: u8,
     ino: Ino,
     path: String,
@@ -379,7 +379,7 @@ struct Held {
 struct Machine {
     number: u8,
     view: View,
-    held: Vec<Held>,
+    held: Vec<OpenFile>,
     /// Every inode that was ever seen on this node, with its task and file.
     seen: BTreeMap<Ino, (u8, File)>,
 }
@@ -391,7 +391,7 @@ impl Machine {
 
     /// Gives the node its new assignment. The view is told that all tasks are running, so a task
     /// ends only when the state ends it.
-    fn told(&mut self, state: &State) {
+    fn apply_assignment(&mut self, state: &State) {
         let assignment = state.assignment(node(self.number));
         let live: BTreeSet<TaskId> = (0..TASKS).map(task).collect();
         let held: BTreeSet<Ino> = self.held.iter().map(|held| held.ino).collect();
@@ -412,15 +412,15 @@ impl Machine {
         }
     }
 
-    fn hold(&mut self, books: &Books, by: u8, at: usize) {
-        let files = books.sees(by);
-        if files.is_empty() || books.tasks[&by].1 != self.number {
+    fn hold(&mut self, model: &Model, by: u8, at: usize) {
+        let files = model.expected_files(by);
+        if files.is_empty() || model.tasks[&by].1 != self.number {
             return;
         }
         let (path, file) = files.iter().nth(at % files.len()).unwrap();
         let ino = self.resolve(Some(task(by)), path).unwrap();
         assert!(self.view.open(Some(task(by)), ino, 0).is_ok());
-        self.held.push(Held { by, ino, path: path.clone(), file: *file });
+        self.held.push(OpenFile { by, ino, path: path.clone(), file: *file });
     }
 
     fn resolve(&self, caller: Option<TaskId>, path: &str) -> Option<Ino> {
@@ -430,16 +430,16 @@ impl Machine {
     }
 
     /// Checks everything that any caller can ask.
-    fn check(&mut self, books: &Books) {
+    fn check(&mut self, model: &Model) {
         for n in 0..TASKS {
-            let here = books.tasks.get(&n).is_some_and(|(_, on)| *on == self.number);
-            let expected = if here { books.sees(n) } else { BTreeMap::new() };
+            let here = model.tasks.get(&n).is_some_and(|(_, on)| *on == self.number);
+            let expected = if here { model.expected_files(n) } else { BTreeMap::new() };
             self.check_names(Some(n), &expected);
         }
         self.check_names(Some(TASKS + 9), &BTreeMap::new());
         self.check_names(None, &BTreeMap::new());
         self.check_inodes();
-        self.check_held(books);
+        self.check_held(model);
     }
 
     fn check_names(&mut self, number: Option<u8>, expected: &BTreeMap<String, File>) {
@@ -509,11 +509,11 @@ impl Machine {
 
     /// An open file shows its original bytes or an error, and never other bytes. It shows an error
     /// after the task has lost the secret.
-    fn check_held(&self, books: &Books) {
+    fn check_held(&self, model: &Model) {
         for held in &self.held {
-            let Held { by, ino, path, file } = held;
-            let here = books.tasks.get(by).is_some_and(|(_, on)| *on == self.number);
-            let sees = if here { books.sees(*by) } else { BTreeMap::new() };
+            let OpenFile { by, ino, path, file } = held;
+            let here = model.tasks.get(by).is_some_and(|(_, on)| *on == self.number);
+            let sees = if here { model.expected_files(*by) } else { BTreeMap::new() };
             match self.view.readable(*ino) {
                 Ok(value) => {
                     let bytes = (value.key.secret, value.key.version.get());
@@ -546,7 +546,7 @@ fn bytes(state: &State) -> Vec<Vec<u8>> {
 struct World {
     one: State,
     two: State,
-    books: Books,
+    model: Model,
     machines: Vec<Machine>,
 }
 
@@ -555,7 +555,7 @@ impl World {
         let one = State::default();
         let two = State::default();
         let machines = (0..NODES).map(Machine::new).collect();
-        let mut world = Self { one, two, books: Books::default(), machines };
+        let mut world = Self { one, two, model: Model::default(), machines };
         world.apply(&envelope(init())).unwrap();
         for n in 0..NODES {
             world.run(&Step::Join(n));
@@ -577,17 +577,17 @@ impl World {
         match (command(step, &self.one), step) {
             (Some(command), _) => {
                 if let Ok(applied) = self.apply(&envelope(command)) {
-                    self.books.note(step, &applied);
+                    self.model.record(step, &applied);
                     for machine in &mut self.machines {
                         if applied.nodes.contains(&node(machine.number)) {
-                            machine.told(&self.one);
+                            machine.apply_assignment(&self.one);
                         }
                     }
                 }
             }
             (None, Step::Hold(by, at)) => {
                 for machine in &mut self.machines {
-                    machine.hold(&self.books, *by, *at);
+                    machine.hold(&self.model, *by, *at);
                 }
             }
             (None, Step::Release(n)) => {
@@ -598,7 +598,7 @@ impl World {
             (None, step) => unreachable!("{step:?} is a command"),
         }
         for machine in &mut self.machines {
-            machine.check(&self.books);
+            machine.check(&self.model);
         }
     }
 }

@@ -46,7 +46,7 @@ fn verify(machine: &Machine, more: &[&str]) -> Ran {
 }
 
 #[track_caller]
-fn is_whole(machine: &Machine, more: &[&str]) -> String {
+fn assert_intact(machine: &Machine, more: &[&str]) -> String {
     let ran = verify(machine, more);
     assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
     ran.stdout
@@ -74,7 +74,7 @@ fn problem_after(
 }
 
 /// Continues the chain of a stopped node until its file is so long that the node begins a new one.
-fn fill(machine: &Machine) {
+fn grow_until_rollover(machine: &Machine) {
     let file = audit(machine).join("opens.jsonl");
     let mut lines = lines(&file);
     let mut last = head(lines.last().unwrap());
@@ -95,14 +95,14 @@ fn tampering_is_detected_across_restarts_and_files() {
     drop(machine.web("v"));
     read_pw(&machine, 3);
     machine.node.stop(Signal::TERM);
-    fill(&machine);
+    grow_until_rollover(&machine);
     machine.node.resume();
     read_pw(&machine, 3);
     machine.node.stop(Signal::TERM);
     machine.node.resume();
     read_pw(&machine, 3);
     machine.node.stop(Signal::TERM);
-    assert!(is_whole(&machine, &[]).contains(" lines in 2 files of node "));
+    assert!(assert_intact(&machine, &[]).contains(" lines in 2 files of node "));
 
     for file in ["opens.jsonl.1", "opens.jsonl"] {
         let at = |line: usize| format!("{file}:{line}: ");
@@ -163,7 +163,7 @@ fn the_hash_chain_starts_after_legacy_lines() {
     machine.node.resume();
     drop(machine.web("v"));
     read_pw(&machine, 1);
-    let said = is_whole(&machine, &[]);
+    let said = assert_intact(&machine, &[]);
     assert!(said.starts_with("note: opens.jsonl.1:1: lines without hashes"), "{said}");
 }
 
@@ -178,7 +178,7 @@ fn manager_checkpoints_reveal_a_truncated_or_rewritten_node_audit_log() {
     let managers = machine.cluster.data().display().to_string();
     let checkpoints = ["--checkpoints", &managers];
     let last = head(lines(&audit(&machine).join("opens.jsonl")).last().unwrap()).seq;
-    let said = is_whole(&machine, &checkpoints);
+    let said = assert_intact(&machine, &checkpoints);
     assert!(said.contains(&format!("noted 2 of them, last line {last}, ")), "{said}");
 
     let found = problem_after(&machine, "opens.jsonl", &checkpoints, |lines| drop(lines.pop()));
@@ -192,5 +192,5 @@ fn manager_checkpoints_reveal_a_truncated_or_rewritten_node_audit_log() {
         }
     });
     assert!(found.contains("the files were rewritten after line 1 "), "{found}");
-    assert!(is_whole(&machine, &[]).contains("not compared"));
+    assert!(assert_intact(&machine, &[]).contains("not compared"));
 }

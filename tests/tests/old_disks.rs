@@ -100,12 +100,12 @@ fn a_cloned_manager_does_not_displace_the_original() {
     let [data, at] = [&data, &socket].map(|path| path.to_str().unwrap());
     let run = ["manager", "run", "--data-dir", data, "--listen", &listen, "--socket", at];
     let mut process = managers[2].command(run).spawn().unwrap();
-    let why = format!("another copy of this manager runs at {real}");
+    let reason = format!("another copy of this manager runs at {real}");
     let host = format!("unix://{at}");
     wait::until("the copy to say what it is", || {
         let ran = command_on(&[]).args(["--host", &host, "manager", "ls"]).output().unwrap();
         match String::from_utf8_lossy(&ran.stderr) {
-            said if said.contains(&why) => Ok(()),
+            said if said.contains(&reason) => Ok(()),
             said => Err(said.into_owned()),
         }
     });
@@ -124,7 +124,7 @@ fn a_cloned_manager_does_not_displace_the_original() {
 fn a_manager_with_diverged_state_is_reported() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "-l", "team=red", "pw", "-"], b"v");
-    let health = |by: &Cluster| by.ok(["cluster", "status", "--format", "{{.Health}}"]);
+    let health = |via: &Cluster| via.ok(["cluster", "status", "--format", "{{.Health}}"]);
     wait::until("a healthy cluster", || match health(&managers[0]).trim() {
         "ok" => Ok(()),
         other => Err(other.to_owned()),
@@ -132,9 +132,9 @@ fn a_manager_with_diverged_state_is_reported() {
     managers[2].stop(Signal::TERM);
     relabel(managers[2].data());
     managers[2].resume();
-    for by in [0, 2] {
-        let odd = if by == 2 { "manager 1" } else { "manager 3" };
-        wait::until("the difference to show", || match health(&managers[by]) {
+    for via in [0, 2] {
+        let odd = if via == 2 { "manager 1" } else { "manager 3" };
+        wait::until("the difference to show", || match health(&managers[via]) {
             told if told.starts_with(&format!("{odd} has other secrets or settings")) => Ok(()),
             told => Err(told),
         });

@@ -14,26 +14,26 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 /// An operator on their own machine, with one context.
-pub(super) struct Person {
+pub(super) struct RemoteOperator {
     home: PathBuf,
     /// The command prefix that runs a command on the operator's machine. Empty if that is the
     /// machine of the test.
-    on: Vec<String>,
+    command_prefix: Vec<String>,
 }
 
-impl Person {
-    /// Asks the manager `by` to create an operator with these options, and makes a context from the
+impl RemoteOperator {
+    /// Asks the manager `via` to create an operator with these options, and makes a context from the
     /// operator's file. With `at`, the context knows only that manager, otherwise all managers.
-    pub(super) fn new(by: &Cluster, name: &str, words: &[&str], at: Option<&Cluster>) -> Self {
-        let home = by.ground().folder().join(format!("home of {name} {}", words.join(" ")));
+    pub(super) fn new(via: &Cluster, name: &str, args: &[&str], at: Option<&Cluster>) -> Self {
+        let home = via.ground().folder().join(format!("home of {name} {}", args.join(" ")));
         fs::create_dir(&home).unwrap();
         let file = home.join("file.toml");
         let out = file.to_str().unwrap();
         let create = ["operator", "create", name, "--out", out];
-        let id = by.ok(create.iter().chain(words));
+        let id = via.ok(create.iter().chain(args));
         assert_eq!(id.trim().len(), 25, "{id}");
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
-        let person = Self { home, on: Vec::new() };
+        let person = Self { home, command_prefix: Vec::new() };
         let mut take = vec!["context", "create", "shop", "--from", out];
         let address = at.map(|at| at.address().to_string()).unwrap_or_default();
         if at.is_some() {
@@ -46,37 +46,37 @@ impl Person {
     }
 
     /// The same operator, on a host of a network.
-    fn on(self, on: Vec<String>) -> Self {
-        Self { on, ..self }
+    fn on_host(self, command_prefix: Vec<String>) -> Self {
+        Self { command_prefix, ..self }
     }
 
-    fn command(&self, words: &[&str]) -> Command {
-        let mut command = command_on(&self.on);
-        command.arg("--context-dir").arg(self.home.join("contexts")).args(words);
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = command_on(&self.command_prefix);
+        command.arg("--context-dir").arg(self.home.join("contexts")).args(args);
         command
     }
 
-    pub(super) fn keyhole(&self, words: &[&str], stdin: &[u8]) -> Ran {
-        run(self.command(words), stdin)
+    pub(super) fn keyhole(&self, args: &[&str], stdin: &[u8]) -> Ran {
+        run(self.command(args), stdin)
     }
 
     #[track_caller]
-    pub(super) fn ok(&self, words: &[&str]) -> String {
-        self.ok_with(words, b"")
+    pub(super) fn ok(&self, args: &[&str]) -> String {
+        self.ok_with(args, b"")
     }
 
     #[track_caller]
-    pub(super) fn ok_with(&self, words: &[&str], stdin: &[u8]) -> String {
-        let ran = self.keyhole(words, stdin);
-        assert_eq!(ran.code, 0, "{words:?}: {}", ran.stderr);
+    pub(super) fn ok_with(&self, args: &[&str], stdin: &[u8]) -> String {
+        let ran = self.keyhole(args, stdin);
+        assert_eq!(ran.code, 0, "{args:?}: {}", ran.stderr);
         ran.stdout
     }
 
     #[track_caller]
-    pub(super) fn refused(&self, words: &[&str], why: &str) {
-        let ran = self.keyhole(words, b"value");
-        assert_eq!(ran.code, 1, "{words:?}: {}", ran.stdout);
-        assert!(ran.stderr.contains(why), "{words:?}: {}", ran.stderr);
+    pub(super) fn refused(&self, args: &[&str], reason: &str) {
+        let ran = self.keyhole(args, b"value");
+        assert_eq!(ran.code, 1, "{args:?}: {}", ran.stdout);
+        assert!(ran.stderr.contains(reason), "{args:?}: {}", ran.stderr);
     }
 
     fn id(&self) -> String {
@@ -91,8 +91,8 @@ fn follower(managers: &[Cluster]) -> &Cluster {
     other.expect("one leads")
 }
 
-fn audit(of: &Cluster) -> Vec<Value> {
-    let folder = fs::read_dir(of.data().join("audit")).unwrap();
+fn audit(manager: &Cluster) -> Vec<Value> {
+    let folder = fs::read_dir(manager.data().join("audit")).unwrap();
     let files = folder.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap());
     let text: String = files.collect();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -106,9 +106,9 @@ fn roles_are_enforced_through_a_follower() {
     let at = Some(follower(&managers));
     root.ok_with(["secret", "create", "db", "-"], b"value");
     let scope = ["--role", "writer", "--secrets", "web-*", "--services", "web-*"];
-    let writer = Person::new(root, "ci", &scope, at);
-    let auditor = Person::new(root, "watch", &["--role", "auditor"], at);
-    let admin = Person::new(root, "ann@example.org", &["--role", "admin"], at);
+    let writer = RemoteOperator::new(root, "ci", &scope, at);
+    let auditor = RemoteOperator::new(root, "watch", &["--role", "auditor"], at);
+    let admin = RemoteOperator::new(root, "ann@example.org", &["--role", "admin"], at);
 
     // Values can be sent to a follower too. The CLI encrypts them for the follower's process and
     // this connection, and the follower forwards them to the leader.
@@ -166,12 +166,12 @@ fn roles_are_enforced_through_a_follower() {
     assert_eq!(known(), before);
 
     let own = writer.id();
-    let done = |of: &Cluster| {
+    let done = |manager: &Cluster| {
         let rotated =
             |line: &&Value| line["action"] == "secret.rotate" && line["actor"]["id"] == *own;
-        audit(of).iter().filter(rotated).count()
+        audit(manager).iter().filter(rotated).count()
     };
-    managers.iter().for_each(|of| assert_eq!(done(of), 1, "one line at each manager"));
+    managers.iter().for_each(|manager| assert_eq!(done(manager), 1, "one line at each manager"));
     let refused = audit(follower(&managers));
     let refused = refused.iter().filter(|line| line["refused"]["actor"]["id"] == *own);
     assert!(refused.count() >= 7, "on the manager that was asked");
@@ -190,7 +190,7 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
     root.ok(["service", "create", "web", "--secret", "pw"]);
     let mut node = root.node();
     let task = node.task("web");
-    let gone = Person::new(root, "ann", &["--role", "admin"], Some(&managers[2]));
+    let gone = RemoteOperator::new(root, "ann", &["--role", "admin"], Some(&managers[2]));
     // The node is paused, so the rotation has to wait for it.
     let worker = rustix::process::Pid::from_raw(node.worker().unwrap()).unwrap();
     node.supervisor().signal(Signal::STOP);
@@ -214,8 +214,12 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
     assert!(said.contains("is not known to this cluster (any more)"), "{said}");
     gone.refused(&["secret", "ls"], "is not known to this cluster (any more)");
 
-    let again =
-        Person::new(root, "ann", &["--role", "admin", "--expiry", "1d"], Some(&managers[1]));
+    let again = RemoteOperator::new(
+        root,
+        "ann",
+        &["--role", "admin", "--expiry", "1d"],
+        Some(&managers[1]),
+    );
     again.ok(&["secret", "ls"]);
     gone.refused(&["secret", "ls"], "is not known to this cluster (any more)");
     drop(task);
@@ -225,7 +229,7 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
 #[ignore = "needs root"]
 fn a_context_fails_over_from_a_dead_or_hung_manager() {
     let mut managers = Cluster::of(3);
-    let ann = Person::new(&managers[0], "ann", &["--role", "admin"], None);
+    let ann = RemoteOperator::new(&managers[0], "ann", &["--role", "admin"], None);
     let known = ann.ok(&["context", "inspect", "-f", "{{len .Managers}}"]);
     assert_eq!(known, "3\n");
     ann.ok_with(&["secret", "create", "pw", "-"], b"one");
@@ -254,8 +258,8 @@ fn a_context_fails_over_from_a_dead_or_hung_manager() {
 fn a_remote_operator_can_create_a_passphrase_backup() {
     let mut machine = Cluster::start();
     machine.ok_with(["secret", "create", "pw", "-"], b"one");
-    let ann = Person::new(&machine, "ann", &["--role", "admin"], None);
-    let auditor = Person::new(&machine, "bob", &["--role", "auditor"], None);
+    let ann = RemoteOperator::new(&machine, "ann", &["--role", "admin"], None);
+    let auditor = RemoteOperator::new(&machine, "bob", &["--role", "auditor"], None);
     let phrase = ann.home.join("phrase");
     let file = ann.home.join("backup.age");
     fs::write(&phrase, "correct horse battery staple").unwrap();
@@ -289,16 +293,18 @@ fn a_remote_operator_can_create_a_passphrase_backup() {
 #[ignore = "needs root"]
 fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
     let mut managers = vec![Cluster::start()];
-    let ann = Person::new(&managers[0], "ann", &["--role", "auditor"], None);
-    let bob = Person::new(&managers[0], "bob", &["--role", "admin"], Some(&managers[0]));
-    let known = |of: &Person| of.ok(&["context", "inspect", "-f", "{{json .Managers}}"]);
+    let ann = RemoteOperator::new(&managers[0], "ann", &["--role", "auditor"], None);
+    let bob = RemoteOperator::new(&managers[0], "bob", &["--role", "admin"], Some(&managers[0]));
+    let known = |operator: &RemoteOperator| {
+        operator.ok(&["context", "inspect", "-f", "{{json .Managers}}"])
+    };
     let one = known(&ann);
     for _ in 0..2 {
         let joined = managers[0].join();
         managers.push(joined);
     }
     wait::until("all managers in the context", || {
-        [&ann, &bob].iter().for_each(|of| drop(of.ok(&["secret", "ls"])));
+        [&ann, &bob].iter().for_each(|operator| drop(operator.ok(&["secret", "ls"])));
         let known = known(&ann);
         let all = managers.iter().all(|one| known.contains(&one.address().to_string()));
         if all { Ok(()) } else { Err(known) }
@@ -315,7 +321,8 @@ fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
     // file.
     let folder = ann.home.join("contexts/shop");
     assert_eq!(fs::metadata(folder.join("operator.toml")).unwrap().mode() & 0o777, 0o600);
-    let left: Vec<_> = fs::read_dir(&folder).unwrap().map(|it| it.unwrap().file_name()).collect();
+    let left: Vec<_> =
+        fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left.len(), 2, "{left:?}");
     fs::remove_file(folder.join("managers")).unwrap();
     assert_eq!(known(&ann), one);
@@ -331,10 +338,10 @@ fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
     let network = Network::new(4);
     let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
     let managers = Cluster::start_on_network(&ground, &network, &clocks);
-    let ann =
-        Person::new(&managers[0], "ann", &["--role", "admin"], None).on(network.command_prefix(3));
-    let audited = |of: &Cluster, action: &str| {
-        audit(of).iter().filter(|line| line["action"] == action).count()
+    let ann = RemoteOperator::new(&managers[0], "ann", &["--role", "admin"], None)
+        .on_host(network.command_prefix(3));
+    let audited = |target: &Cluster, action: &str| {
+        audit(target).iter().filter(|line| line["action"] == action).count()
     };
     for other in [1, 2] {
         network.cut(0, other);
@@ -371,8 +378,8 @@ fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
 fn a_root_ca_is_replaced_from_a_context() {
     let machine = Cluster::start();
     machine.ok(["cluster", "update", "--cert-expiry", "60s"]);
-    let ann = Person::new(&machine, "ann", &["--role", "admin"], None);
-    let other = Person::new(&machine, "bob", &["--role", "auditor"], None);
+    let ann = RemoteOperator::new(&machine, "ann", &["--role", "admin"], None);
+    let other = RemoteOperator::new(&machine, "bob", &["--role", "auditor"], None);
     assert_eq!(ann.ok(&["cluster", "ca", "--rotate"]), "root CA 1\n");
     let left = || machine.ok(["cluster", "status", "-f", "{{.CANumber}} {{.FormerCertificates}}"]);
     wait::until("the other operator to be the only one", || match left() {
@@ -393,7 +400,7 @@ fn a_root_ca_is_replaced_from_a_context() {
 #[ignore = "needs root"]
 fn a_context_certificate_expires_unless_renewed() {
     let machine = Cluster::start();
-    let ann = Person::new(&machine, "ann", &["--role", "auditor", "--expiry", "1h"], None);
+    let ann = RemoteOperator::new(&machine, "ann", &["--role", "auditor", "--expiry", "1h"], None);
     let ends = || ann.ok(&["context", "inspect", "-f", "{{.ExpiresAt}}"]);
     let before = ends();
     wait::until("a later end", || {
@@ -407,7 +414,8 @@ fn a_context_certificate_expires_unless_renewed() {
     let listed = machine.ok(["operator", "inspect", "-f", "{{.ExpiresAt}}", "ann"]);
     assert_eq!(listed, ends());
     ann.ok(&["secret", "ls"]);
-    let short = Person::new(&machine, "bob", &["--role", "auditor", "--expiry", "10s"], None);
+    let short =
+        RemoteOperator::new(&machine, "bob", &["--role", "auditor", "--expiry", "10s"], None);
     short.ok(&["secret", "ls"]);
     wait::until("the end", || match short.keyhole(&["secret", "ls"], b"") {
         ran if ran.code == 0 => Err("it holds still".to_owned()),

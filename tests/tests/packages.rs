@@ -72,7 +72,7 @@ fn start_reader(machine: &Systemd) {
 }
 
 #[track_caller]
-fn end_reader(machine: &Systemd) {
+fn stop_reader(machine: &Systemd) {
     machine.ok("docker stop reader");
     assert!(reads(&machine.ok("docker logs reader 2>&1")) > 100);
 }
@@ -113,7 +113,7 @@ fn first_use(distribution: &str) {
         let program = format!("readlink /proc/$(systemctl show -P MainPID {unit})/exe");
         assert_eq!(machine.ok(&program), "/usr/bin/keyhole\n", "{unit} runs the new program");
     }
-    end_reader(&machine);
+    stop_reader(&machine);
 
     let cluster = machine.ok(FIND_ID);
     machine.power_off();
@@ -187,7 +187,7 @@ fn the_package_adopts_a_manual_installation() {
             .ok(&format!("systemctl show -P FragmentPath -P UnitFileState -P ActiveState {unit}"));
         assert_eq!(state, format!("active\n/lib/systemd/system/{unit}\nenabled\n"));
     }
-    end_reader(&machine);
+    stop_reader(&machine);
     assert_eq!(machine.ok(FIND_ID), cluster);
 
     // At a later boot, the data disk is missing.
@@ -241,7 +241,7 @@ fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
     assert_eq!(machine.ok(FIND_ID), cluster);
     assert_eq!(machine.ok(user), "keyhole-manager\n");
     machine.ok("keyhole cluster rotate-store-keys --wait && test -x /usr/lib/keyhole/unlock/tpm");
-    end_reader(&machine);
+    stop_reader(&machine);
 
     // The way back, as the changelog has it.
     machine.ok("systemctl stop keyhole-manager && chown root /mnt/key/kek");

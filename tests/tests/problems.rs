@@ -13,12 +13,12 @@ use crate::readers::job;
 use crate::status::{DAY, certificate};
 
 /// A manager that serves its metrics, and a node.
-struct Watched {
+struct Fixture {
     machine: Machine,
     metrics: SocketAddr,
 }
 
-impl Watched {
+impl Fixture {
     fn start() -> Self {
         let metrics = free_address();
         let cluster = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
@@ -26,40 +26,43 @@ impl Watched {
         let machine = Machine { node, cluster };
         machine.secret("pw", "one\n");
         machine.service("jobs", &["pw"]);
-        let watched = Self { machine, metrics };
-        watched.back_up();
-        watched.is_well();
-        watched
+        let fixture = Self { machine, metrics };
+        fixture.back_up();
+        fixture.wait_until_healthy();
+        fixture
     }
 
     fn back_up(&self) {
         let folder = self.machine.node.ground().folder();
         std::fs::write(folder.join("phrase"), "a long passphrase for the test").unwrap();
         let _ = std::fs::remove_file(folder.join("backup"));
-        let [phrase, file] = ["phrase", "backup"].map(|it| folder.join(it).display().to_string());
+        let [phrase, file] =
+            ["phrase", "backup"].map(|name| folder.join(name).display().to_string());
         self.machine.cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &file]);
     }
 
     #[track_caller]
-    fn is_well(&self) {
+    fn wait_until_healthy(&self) {
         wait::until("all to be well", || {
             let ran = self.machine.cluster.keyhole(["status", "--check"]);
             let text = page(self.metrics, "/metrics")?.1;
             let mut counts = text.lines().filter(|line| line.starts_with("keyhole_problems{"));
-            let is_well = ran.code == 0 && ran.stdout.ends_with("Nothing needs you\n");
-            (is_well && counts.all(|line| line.ends_with(" 0"))).then_some(()).ok_or(ran.stdout)
+            let wait_until_healthy = ran.code == 0 && ran.stdout.ends_with("Nothing needs you\n");
+            (wait_until_healthy && counts.all(|line| line.ends_with(" 0")))
+                .then_some(())
+                .ok_or(ran.stdout)
         });
     }
 
     /// Waits for a problem with exit code 1, and returns its command.
     #[track_caller]
-    fn has(&self, kind: &str, line: &str) -> String {
-        has(&self.machine.cluster, self.metrics, kind, line, 1)
+    fn wait_for_problem(&self, kind: &str, line: &str) -> String {
+        wait_for_problem(&self.machine.cluster, self.metrics, kind, line, 1)
     }
 
     /// Runs a command of the list, which has to succeed.
     #[track_caller]
-    fn obey(&self, command: &str) -> String {
+    fn run_remedy(&self, command: &str) -> String {
         let ran = self.machine.cluster.keyhole(command.split(' ').skip(1));
         assert_eq!(ran.code, 0, "{command}: {}", ran.stderr);
         ran.stdout
@@ -68,7 +71,13 @@ impl Watched {
 
 /// Waits until the JSON, the screen, the exit code and the metric all show a problem. Returns its command.
 #[track_caller]
-fn has(manager: &Cluster, metrics: SocketAddr, kind: &str, line: &str, exit: i32) -> String {
+fn wait_for_problem(
+    manager: &Cluster,
+    metrics: SocketAddr,
+    kind: &str,
+    line: &str,
+    exit: i32,
+) -> String {
     wait::until_within(Duration::from_secs(60), kind, || {
         let json = manager.keyhole(["status", "--format", "json"]);
         let status: Value = serde_json::from_str(&json.stdout).map_err(|_| json.stderr)?;
@@ -89,96 +98,104 @@ fn has(manager: &Cluster, metrics: SocketAddr, kind: &str, line: &str, exit: i32
 #[test]
 #[ignore = "needs root"]
 fn reports_tasks_without_files_and_offline_nodes() {
-    let mut watched = Watched::start();
-    let Machine { node, cluster } = &watched.machine;
+    let mut fixture = Fixture::start();
+    let Machine { node, cluster } = &fixture.machine;
     let id = cluster.ok(["node", "ls", "-q"]);
     cluster.ok(["node", "update", "--label-add", "zone=a", id.trim()]);
-    watched.machine.update("jobs", &["--constraint-add", "node.labels.zone==a"]);
+    fixture.machine.update("jobs", &["--constraint-add", "node.labels.zone==a"]);
     let _task = node.task("jobs");
     cluster.ok(["node", "update", "--label-rm", "zone", id.trim()]);
-    watched.obey(&watched.has("no_files", "NO FILES jobs 1 task on"));
+    fixture.run_remedy(&fixture.wait_for_problem("no_files", "NO FILES jobs 1 task on"));
     cluster.ok(["node", "update", "--label-add", "zone=a", id.trim()]);
-    watched.is_well();
+    fixture.wait_until_healthy();
 
-    watched.machine.node.stop(Signal::TERM);
-    let tasks = watched.obey(&watched.has("node_away", "is not connected, so its tasks"));
+    fixture.machine.node.stop(Signal::TERM);
+    let tasks = fixture
+        .run_remedy(&fixture.wait_for_problem("node_away", "is not connected, so its tasks"));
     assert!(tasks.contains("jobs"), "{tasks}");
-    watched.machine.node.resume();
-    watched.is_well();
+    fixture.machine.node.resume();
+    fixture.wait_until_healthy();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_outdated_and_unknown_versions() {
-    let mut watched = Watched::start();
+    let mut fixture = Fixture::start();
     let soon = certificate(DAY * 5);
-    watched.machine.rotate("pw", &soon);
-    let command = watched.has("ends_soon", "ENDS SOON pw in 4 days");
+    fixture.machine.rotate("pw", &soon);
+    let command = fixture.wait_for_problem("ends_soon", "ENDS SOON pw in 4 days");
     assert_eq!(command, "keyhole secret rotate pw FILE");
-    let mut task = job(&watched.machine, "read x <pw; echo ready; exec sleep 100");
-    watched.machine.rotate("pw", certificate(DAY * 90));
-    let tasks = watched.obey(&watched.has("still_in_use", "STILL IN USE pw jobs on"));
-    assert!(tasks.contains("outdated"), "{tasks}");
-    watched.has("ends_soon", "jobs uses version 2");
-
-    watched.machine.node.stop(Signal::KILL);
-    watched.machine.node.resume();
+    let mut task = job(&fixture.machine, "read x <pw; echo ready; exec sleep 100");
+    fixture.machine.rotate("pw", certificate(DAY * 90));
     let tasks =
-        watched.obey(&watched.has("not_known", "NOT KNOWN jobs may use an old version of pw"));
+        fixture.run_remedy(&fixture.wait_for_problem("still_in_use", "STILL IN USE pw jobs on"));
+    assert!(tasks.contains("outdated"), "{tasks}");
+    fixture.wait_for_problem("ends_soon", "jobs uses version 2");
+
+    fixture.machine.node.stop(Signal::KILL);
+    fixture.machine.node.resume();
+    let tasks = fixture.run_remedy(
+        &fixture.wait_for_problem("not_known", "NOT KNOWN jobs may use an old version of pw"),
+    );
     assert!(tasks.contains("unknown"), "{tasks}");
     task.kill();
-    watched.is_well();
+    fixture.wait_until_healthy();
 
-    watched.machine.rotate("pw", certificate(Duration::ZERO));
-    watched.has("ended", "ENDED pw 0 min ago");
+    fixture.machine.rotate("pw", certificate(Duration::ZERO));
+    fixture.wait_for_problem("ended", "ENDED pw 0 min ago");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_tasks_that_crash_after_a_rotation() {
-    let watched = Watched::start();
+    let fixture = Fixture::start();
     let script =
         "read x <pw; echo ready; while [ $x != bad ]; do sleep 0.05; read x <pw; done; exit 3";
-    let _task = job(&watched.machine, script);
-    watched.machine.rotate("pw", "bad\n");
-    watched.has("tasks_end", "TASKS END jobs");
-    watched.machine.node.ok(["node", "reload"]);
-    watched.obey(&watched.has("tasks_end", "TASKS END jobs after a change of pw, sh, pid"));
-    watched.has("tasks_end", "this clears when its tasks have been healthy for a minute");
+    let _task = job(&fixture.machine, script);
+    fixture.machine.rotate("pw", "bad\n");
+    fixture.wait_for_problem("tasks_end", "TASKS END jobs");
+    fixture.machine.node.ok(["node", "reload"]);
+    fixture.run_remedy(
+        &fixture.wait_for_problem("tasks_end", "TASKS END jobs after a change of pw, sh, pid"),
+    );
+    fixture
+        .wait_for_problem("tasks_end", "this clears when its tasks have been healthy for a minute");
     wait::until("the dismissal", || {
-        watched.obey("keyhole service update --force jobs");
-        let status = watched.obey("keyhole status");
+        fixture.run_remedy("keyhole service update --force jobs");
+        let status = fixture.run_remedy("keyhole status");
         if status.contains("TASKS END") { Err(status) } else { Ok(()) }
     });
-    watched.is_well();
+    fixture.wait_until_healthy();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_quota_backup_and_unused_secrets() {
-    let watched = Watched::start();
-    let cluster = &watched.machine.cluster;
+    let fixture = Fixture::start();
+    let cluster = &fixture.machine.cluster;
     cluster.fill((0..20).map(|number| format!("large{number}")), &[b'x'; 51_000]);
-    let unused = has(cluster, watched.metrics, "not_used", "NOT USED large", 0);
-    watched.obey(&unused);
+    let unused = wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
+    fixture.run_remedy(&unused);
     cluster.ok(["cluster", "update", "--quota", "1MiB"]);
-    watched.obey(&watched.has("quota", "QUOTA 97% of it is used"));
-    has(cluster, watched.metrics, "not_used", "NOT USED large", 0);
+    fixture.run_remedy(&fixture.wait_for_problem("quota", "QUOTA 97% of it is used"));
+    wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
 
-    let file = watched.machine.node.ground().folder().join("ci").display().to_string();
+    let file = fixture.machine.node.ground().folder().join("ci").display().to_string();
     cluster.ok(["operator", "create", "ci", "--role", "writer", "--out", &file]);
     cluster.ok(["cluster", "ca", "--rotate"]);
-    watched.obey(&watched.has("backup", "BACKUP the last one is older than the root CA"));
-    let command = watched.has("ends_soon", "it ends with the previous root CA");
+    fixture.run_remedy(
+        &fixture.wait_for_problem("backup", "BACKUP the last one is older than the root CA"),
+    );
+    let command = fixture.wait_for_problem("ends_soon", "it ends with the previous root CA");
     assert_eq!(command, "keyhole operator renew");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_a_failing_rotator() {
-    let watched = Watched::start();
-    let Machine { node, cluster } = &watched.machine;
-    let [settings, admin] = ["rotator.toml", "admin"].map(|it| node.ground().folder().join(it));
+    let fixture = Fixture::start();
+    let Machine { node, cluster } = &fixture.machine;
+    let [settings, admin] = ["rotator.toml", "admin"].map(|name| node.ground().folder().join(name));
     let port = free_address().port();
     let login = format!("[admin]\nhost=127.0.0.1\nport={port}\nuser=admin\npassword=x\n");
     std::fs::write(&admin, login).unwrap();
@@ -190,7 +207,7 @@ fn reports_a_failing_rotator() {
     let mut command = cluster.command(["rotator", "run", "--file"]);
     command.arg(settings);
     let _rotator = Daemon::start(node.ground(), "rotator", command);
-    assert_eq!(watched.has("rotation", "ROTATION db"), "keyhole rotator check db");
+    assert_eq!(fixture.wait_for_problem("rotation", "ROTATION db"), "keyhole rotator check db");
 }
 
 /// Starts a rotator with an `/etc` of its own. Its source issues one token for five days, and then
@@ -218,15 +235,21 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
     rotator.wait_for_word("delivered");
     manager.ok(["service", "create", "app", "--secret", "api"]);
     assert_eq!(
-        has(&manager, metrics, "ends_soon", "api in 4 days", 1),
+        wait_for_problem(&manager, metrics, "ends_soon", "api in 4 days", 1),
         "keyhole secret rotate api"
     );
     manager.set_days(1);
     manager.restart(Signal::TERM);
-    has(&manager, metrics, "rotation", "ROTATION api a new credential is 23 h late", 1);
+    wait_for_problem(
+        &manager,
+        metrics,
+        "rotation",
+        "ROTATION api a new credential is 23 h late",
+        1,
+    );
     rotator.terminate();
     manager.restart(Signal::TERM);
-    has(&manager, metrics, "rotation", "ROTATION api no rotator looks after it", 1);
+    wait_for_problem(&manager, metrics, "rotation", "ROTATION api no rotator looks after it", 1);
 }
 
 #[test]
@@ -241,7 +264,7 @@ fn reports_a_shred_that_needs_attention() {
     keys.make_read_only();
     manager.keyhole(["cluster", "shred"]);
     for (kind, line) in [("shred", "SHRED it is not finished"), ("store", "STORE")] {
-        assert_eq!(has(&manager, metrics, kind, line, 1), "keyhole cluster status");
+        assert_eq!(wait_for_problem(&manager, metrics, kind, line, 1), "keyhole cluster status");
     }
     assert!(manager.ok(["cluster", "status"]).contains("waits"));
 }
@@ -255,7 +278,7 @@ fn reports_an_expiring_root_ca() {
     let left = humantime::parse_rfc3339(end.trim()).unwrap().elapsed().unwrap_err().duration();
     manager.set_days(i32::try_from(left.as_secs() / DAY.as_secs()).unwrap() - 10);
     manager.restart(Signal::TERM);
-    let command = has(&manager, metrics, "root_ca", "ENDS SOON root CA in 10 days", 1);
+    let command = wait_for_problem(&manager, metrics, "root_ca", "ENDS SOON root CA in 10 days", 1);
     manager.ok(command.split(' ').skip(1));
     assert!(!manager.ok(["status"]).contains("root CA in"));
 }
@@ -265,16 +288,16 @@ fn reports_an_expiring_root_ca() {
 fn reports_missing_and_locked_managers() {
     let (mut managers, addresses) = crate::metrics::managers(3);
     let leader = Cluster::leader(&managers);
-    let has = |managers: &[Cluster], kind, line, exit| {
-        let command = has(&managers[leader], addresses[leader], kind, line, exit);
+    let wait_for_problem = |managers: &[Cluster], kind, line, exit| {
+        let command = wait_for_problem(&managers[leader], addresses[leader], kind, line, exit);
         managers[leader].ok(command.split(' ').skip(1))
     };
     managers[(leader + 1) % 3].stop(Signal::KILL);
-    has(&managers, "cluster", "CLUSTER voting managers out of reach", 1);
-    let list = has(&managers, "manager_away", "does not answer", 1);
+    wait_for_problem(&managers, "cluster", "CLUSTER voting managers out of reach", 1);
+    let list = wait_for_problem(&managers, "manager_away", "does not answer", 1);
     assert_eq!(list.matches("Unreachable").count(), 1, "{list}");
     managers[(leader + 2) % 3].stop(Signal::KILL);
-    let list = has(&managers, "no_quorum", "CLUSTER", 2);
+    let list = wait_for_problem(&managers, "no_quorum", "CLUSTER", 2);
     assert_eq!(list.matches("Unreachable").count(), 2, "{list}");
 
     let metrics = free_address();
@@ -285,31 +308,34 @@ fn reports_missing_and_locked_managers() {
     });
     manager.stop(Signal::TERM);
     manager.resume_locked();
-    assert_eq!(self::has(&manager, metrics, "locked", "CLUSTER", 2), "keyhole cluster unlock");
+    assert_eq!(
+        self::wait_for_problem(&manager, metrics, "locked", "CLUSTER", 2),
+        "keyhole cluster unlock"
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn tasks_of_a_rejoined_node_get_their_files_once_an_admin_restores_its_labels() {
-    let mut watched = Watched::start();
-    let Machine { node, cluster } = &mut watched.machine;
+    let mut fixture = Fixture::start();
+    let Machine { node, cluster } = &mut fixture.machine;
     let old = cluster.ok(["node", "ls", "-q"]);
     cluster.ok(["node", "update", "--label-add", "tier=app", old.trim()]);
     cluster.ok(["service", "update", "--constraint-add", "node.labels.tier==app", "jobs"]);
     let task = node.task("jobs");
     node.stop(Signal::TERM);
     node.rejoin(cluster);
-    watched.has("no_files", "does not meet the constraint");
-    let replace = watched.has("node_away", "a new node has its name");
-    let Machine { node, cluster } = &watched.machine;
+    fixture.wait_for_problem("no_files", "does not meet the constraint");
+    let replace = fixture.wait_for_problem("node_away", "a new node has its name");
+    let Machine { node, cluster } = &fixture.machine;
     assert!(task.text(node.path("pw")).is_err());
     let new = replace.rsplit(' ').next().unwrap();
     assert!(cluster.refused(["node", "replace", new, old.trim()]).contains("is connected"));
 
-    watched.obey(&replace);
-    watched.machine.until("the files", || task.text(node.path("pw")).as_deref() == Ok("one\n"));
+    fixture.run_remedy(&replace);
+    fixture.machine.until("the files", || task.text(node.path("pw")).as_deref() == Ok("one\n"));
     assert_eq!(node.ok(["task", "ls", "-q"]).lines().count(), 1);
-    watched.is_well();
+    fixture.wait_until_healthy();
 }
 
 #[test]
@@ -329,7 +355,7 @@ fn reports_a_revealed_manager_token_without_expiry_after_a_day() {
     };
     assert!(!status_after(&["--expiry", "1h", "manager"], 2).contains("OLD TOKEN"));
     status_after(&["--rotate", "manager"], 4);
-    let command = has(&cluster, metrics, "old_token", "was shown 2 days ago", 0);
+    let command = wait_for_problem(&cluster, metrics, "old_token", "was shown 2 days ago", 0);
     cluster.ok(command.split(' ').skip(1));
     assert!(!cluster.ok(["status"]).contains("OLD TOKEN"));
 }
@@ -337,72 +363,72 @@ fn reports_a_revealed_manager_token_without_expiry_after_a_day() {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_key_file_that_would_not_open_the_database() {
-    let mut watched = Watched::start();
-    let key_file = watched.machine.cluster.data().join("kek");
+    let mut fixture = Fixture::start();
+    let key_file = fixture.machine.cluster.data().join("kek");
     let old = std::fs::read(&key_file).unwrap();
-    watched.obey("keyhole cluster rotate-store-keys --wait");
+    fixture.run_remedy("keyhole cluster rotate-store-keys --wait");
     std::fs::write(&key_file, old).unwrap();
-    let command = watched.has("next_start", "does not open its database");
-    let health = watched.machine.cluster.keyhole(["cluster", "status", "--check"]);
+    let command = fixture.wait_for_problem("next_start", "does not open its database");
+    let health = fixture.machine.cluster.keyhole(["cluster", "status", "--check"]);
     assert_eq!((health.code, &*health.stdout), (1, "manager 1 must not be restarted yet\n"));
-    watched.obey(&command);
-    watched.is_well();
+    fixture.run_remedy(&command);
+    fixture.wait_until_healthy();
 
     std::fs::remove_file(&key_file).unwrap();
-    watched.obey(&watched.has("next_start", "cannot open the key file"));
-    watched.machine.cluster.restart(Signal::KILL);
-    watched.machine.rotate("pw", "two");
+    fixture.run_remedy(&fixture.wait_for_problem("next_start", "cannot open the key file"));
+    fixture.machine.cluster.restart(Signal::KILL);
+    fixture.machine.rotate("pw", "two");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_replaced_or_damaged_database_files() {
-    let watched = Watched::start();
-    let data = watched.machine.cluster.data();
+    let fixture = Fixture::start();
+    let data = fixture.machine.cluster.data();
     std::fs::copy(data.join("log-1"), data.join("copy")).unwrap();
     std::fs::rename(data.join("copy"), data.join("log-1")).unwrap();
-    watched.has("next_start", "it was replaced by another file");
-    watched.back_up();
-    watched.obey("keyhole cluster rotate-store-keys --wait");
-    watched.is_well();
+    fixture.wait_for_problem("next_start", "it was replaced by another file");
+    fixture.back_up();
+    fixture.run_remedy("keyhole cluster rotate-store-keys --wait");
+    fixture.wait_until_healthy();
 
     let mut bytes = std::fs::read(data.join("snapshot-2")).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(data.join("snapshot-2"), bytes).unwrap();
-    watched.has("next_start", "snapshot-2 is damaged");
-    watched.back_up();
+    fixture.wait_for_problem("next_start", "snapshot-2 is damaged");
+    fixture.back_up();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_a_node_that_reuses_the_name_of_a_forcibly_removed_node() {
-    let watched = Watched::start();
-    let cluster = &watched.machine.cluster;
+    let fixture = Fixture::start();
+    let cluster = &fixture.machine.cluster;
     let hostname = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
     let removed = cluster.keyhole(["node", "rm", "--force", hostname.trim()]);
     assert!(removed.stderr.contains("the join token still works"), "{removed:?}");
-    watched.is_well();
+    fixture.wait_until_healthy();
     let args = vec!["--hostname".to_owned(), hostname.trim().to_owned()];
     let _again = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
     let id = cluster.ok(["node", "ls", "-q"]);
     let removal = format!("keyhole node rm --force {}", id.trim());
-    watched.obey(&has(cluster, watched.metrics, "rejoined", &removal, 0));
+    fixture.run_remedy(&wait_for_problem(cluster, fixture.metrics, "rejoined", &removal, 0));
     assert_eq!(cluster.ok(["node", "ls", "-q"]), id, "the join may have been deliberate");
     assert!(cluster.ok(["status"]).contains("Nothing needs you"));
-    watched.obey(&removal);
-    watched.is_well();
+    fixture.run_remedy(&removal);
+    fixture.wait_until_healthy();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_refused_task_starts() {
-    let watched = Watched::start();
-    let Machine { node, cluster } = &watched.machine;
+    let fixture = Fixture::start();
+    let Machine { node, cluster } = &fixture.machine;
     let updated =
         cluster.keyhole(["service", "update", "jobs", "--constraint-add", "node.hostname==typo"]);
     assert!(updated.code == 0 && updated.stderr.contains("no node meets"), "{updated:?}");
-    watched.obey(&has(cluster, watched.metrics, "no_node", "NO NODE jobs", 0));
+    fixture.run_remedy(&wait_for_problem(cluster, fixture.metrics, "no_node", "NO NODE jobs", 0));
     for (service, cure) in
         [("jobs", "update jobs --constraint-rm node.hostname==typo"), ("new", "create new")]
     {
@@ -410,8 +436,10 @@ fn reports_refused_task_starts() {
             keyhole_tests::run(node.command(["run", "--service", service, "--", "true"]), b"").code,
             125
         );
-        watched.obey(&watched.has("refused", &format!("REFUSED {service} a task on")));
-        watched.obey(&format!("keyhole service {cure}"));
-        watched.is_well();
+        fixture.run_remedy(
+            &fixture.wait_for_problem("refused", &format!("REFUSED {service} a task on")),
+        );
+        fixture.run_remedy(&format!("keyhole service {cure}"));
+        fixture.wait_until_healthy();
     }
 }

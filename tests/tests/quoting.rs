@@ -8,7 +8,7 @@ use std::process::Command;
 use keyhole_tests::{Machine, run};
 use serde_json::Value;
 
-use crate::rotator::Shop;
+use crate::rotator::PostgresFixture;
 use crate::templates::write;
 
 const PROPERTIES_AS_JSON: &str = r#"class Read { public static void main(String[] none) throws Exception {
@@ -60,7 +60,7 @@ fn prepare(machine: &Machine, passwords: &[String]) {
 }
 
 /// A line for each of these passwords. In `line`, `#` stands for its number and `@@` for its value.
-fn fill(machine: &Machine, numbers: &[usize], line: &str, function: &str) -> String {
+fn render(machine: &Machine, numbers: &[usize], line: &str, function: &str) -> String {
     let line = |number: &usize| {
         line.replace('#', &number.to_string())
             .replace("@@", &format!("{{{{ secret `p{number}` | {function} }}}}"))
@@ -94,21 +94,21 @@ fn passwords_round_trip_through_config_and_env_formats() {
         format!("/usr/bin/python3 -c 'import json, {module}; print(json.dumps({load}))'")
     };
     let all = Vec::from_iter(0..passwords.len());
-    let json = format!("{{{}\"\": 0}}", fill(&machine, &all, "\"P#\": @@,\n", "json"));
+    let json = format!("{{{}\"\": 0}}", render(&machine, &all, "\"P#\": @@,\n", "json"));
     check(&all, json, &["jq . file"]);
     check(
         &all,
-        fill(&machine, &all, "P#: @@\n", "json"),
+        render(&machine, &all, "P#: @@\n", "json"),
         &[&python("yaml", r#"yaml.safe_load(open("file"))"#)],
     );
     check(
         &all,
-        fill(&machine, &all, "P# = @@\n", "json"),
+        render(&machine, &all, "P# = @@\n", "json"),
         &[&python("tomllib", r#"tomllib.load(open("file", "rb"))"#)],
     );
     check(
         &all,
-        fill(&machine, &all, "P#=@@\n", "base64 | sh"),
+        render(&machine, &all, "P#=@@\n", "base64 | sh"),
         &[
             "set -a; . ./file; jq -n 'env | with_entries(select(.key | test(\"^P[0-9]\")) | .value |= @base64d)'",
         ],
@@ -119,16 +119,19 @@ fn passwords_round_trip_through_config_and_env_formats() {
         machine.node.socket().display()
     );
     let shells = ["set -a; . ./file; jq -n env", &by_keyhole];
-    check(&all, fill(&machine, &all, "P#=@@\n", "sh"), &shells);
+    check(&all, render(&machine, &all, "P#=@@\n", "sh"), &shells);
     fs::write(folder.join("Read.java"), PROPERTIES_AS_JSON).unwrap();
-    check(&all, fill(&machine, &all, "P#=@@\n", "properties"), &["java Read.java"]);
+    check(&all, render(&machine, &all, "P#=@@\n", "properties"), &["java Read.java"]);
     let object: Value =
         all.iter().map(|number| (format!("P{number}"), &*passwords[*number])).collect();
     machine.secret("p1000", object.to_string());
-    check(&all, fill(&machine, &[1000], "@@\n", "env"), &shells);
+    check(&all, render(&machine, &[1000], "@@\n", "env"), &shells);
 
-    let is_refused = |it: &str| {
-        it.contains('\'') || it.contains("${") || it.contains(r"\\") || it.ends_with('\\')
+    let is_refused = |password: &str| {
+        password.contains('\'')
+            || password.contains("${")
+            || password.contains(r"\\")
+            || password.ends_with('\\')
     };
     let (refused, fitting): (Vec<usize>, Vec<usize>) =
         all.iter().partition(|number| is_refused(&passwords[**number]));
@@ -149,7 +152,7 @@ fn passwords_round_trip_through_config_and_env_formats() {
     ];
     check(
         &fitting,
-        fill(&machine, &fitting, "P#=@@\n", "dotenv"),
+        render(&machine, &fitting, "P#=@@\n", "dotenv"),
         &[&shells[..], &dotenvs].concat(),
     );
 }
@@ -157,7 +160,7 @@ fn passwords_round_trip_through_config_and_env_formats() {
 #[test]
 #[ignore = "needs root"]
 fn psql_logs_in_with_each_password_from_a_url_and_from_pgpass() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     let passwords = passwords();
     prepare(&shop.machine, &passwords);
     let all = Vec::from_iter(0..passwords.len());
@@ -167,9 +170,9 @@ fn psql_logs_in_with_each_password_from_a_url_and_from_pgpass() {
     shop.as_admin(&passwords.iter().enumerate().map(create).collect::<String>());
     let place = format!("127.0.0.1:{}/postgres", shop.address.port());
     let file = shop.at("pgpass");
-    fs::write(&file, fill(&shop.machine, &all, "*:*:*:u#:@@\n", "pgpass")).unwrap();
+    fs::write(&file, render(&shop.machine, &all, "*:*:*:u#:@@\n", "pgpass")).unwrap();
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
-    let urls = fill(&shop.machine, &all, &format!("postgresql://u#:@@@{place}\n"), "url");
+    let urls = render(&shop.machine, &all, &format!("postgresql://u#:@@@{place}\n"), "url");
     for (number, url) in urls.lines().enumerate() {
         for (url, file) in
             [(url, "/nonexistent"), (&format!("postgresql://u{number}@{place}"), &file)]

@@ -3,7 +3,7 @@
 use keyhole_tests::{Daemon, Machine, wait};
 use rustix::process::Signal;
 
-use crate::operators::Person;
+use crate::operators::RemoteOperator;
 
 /// Starts a shell script as a task of the service `jobs`, in the folder of its secrets, and waits until it
 /// says `ready`.
@@ -24,7 +24,7 @@ fn status(machine: &Machine) -> Vec<String> {
 
 /// Waits until one task has this state, and this text in its last read.
 #[track_caller]
-fn until(machine: &Machine, state: &str, text: &str) {
+fn wait_for_state(machine: &Machine, state: &str, text: &str) {
     wait::until(&format!("{state} with {text}"), || {
         let all = status(machine);
         let found = all.iter().any(|line| line.starts_with(state) && line.contains(text));
@@ -70,7 +70,7 @@ fn every_way_of_holding_an_old_version_is_detected() {
         let health = "while :; do cat pw >/dev/null; sleep 0.1; done &";
         let mut child = job(&machine, &format!("{health} {script}"));
         machine.rotate("pw", "two");
-        until(&machine, "outdated", &format!("{program}, pid"));
+        wait_for_state(&machine, "outdated", &format!("{program}, pid"));
         child.kill();
     }
 }
@@ -81,7 +81,7 @@ fn a_rotation_waits_for_the_last_reader() {
     let machine = machine();
     let mut child =
         job(&machine, "read x <pw; trap 'read x <pw' HUP; echo ready; while :; do sleep 0.1; done");
-    until(&machine, "current", "version 1");
+    wait_for_state(&machine, "current", "version 1");
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "1s", "pw", "-"];
     let ran = machine.cluster.keyhole_with(rotate, b"two");
     assert_eq!((ran.code, ran.stdout.as_str()), (1, "pw: version 2\n"));
@@ -96,7 +96,7 @@ fn a_rotation_waits_for_the_last_reader() {
     let value = machine.node.ground().folder().join("three");
     std::fs::write(&value, "three").unwrap();
     let mut waits = waits.stdin(std::fs::File::open(value).unwrap()).spawn().unwrap();
-    until(&machine, "outdated", "version 1");
+    wait_for_state(&machine, "outdated", "version 1");
     wait::until("version 3", || match status(&machine) {
         _ if waits.try_wait().unwrap().is_some() => Err("it did not wait".to_owned()),
         _ => match machine.cluster.ok(["secret", "inspect", "-f", "{{.CurrentVersion}}", "pw"]) {
@@ -114,7 +114,7 @@ fn a_rotation_waits_for_the_last_reader() {
 fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_offline() {
     let mut machine = machine();
     let mut child = job(&machine, "x=$(cat pw); echo ready; sleep 100; true");
-    until(&machine, "current", "version 1");
+    wait_for_state(&machine, "current", "version 1");
     machine.node.stop(Signal::TERM);
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "2s", "pw", "-"];
     let ran = machine.cluster.keyhole_with(rotate, b"two");
@@ -122,7 +122,7 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_offline() {
     assert!(ran.stderr.contains("no connection"), "{}", ran.stderr);
     assert_eq!(status(&machine), ["unreachable: not known"]);
     machine.node.resume();
-    until(&machine, "outdated", &format!("sh, pid {}", child.pid()));
+    wait_for_state(&machine, "outdated", &format!("sh, pid {}", child.pid()));
     let all = machine.cluster.ok(["status"]);
     assert!(all.contains("STILL IN USE   pw"), "{all}");
     assert!(all.contains("uses version 1 of 2"), "{all}");
@@ -142,16 +142,16 @@ fn setting_a_grants_read_mode_disturbs_no_open_file() {
         "read x <pw; trap 'read x <pw' HUP; sleep 100 & echo ready; while :; do wait; done";
     let mut parent = job(&machine, script);
     machine.rotate("pw", "two");
-    until(&machine, "outdated", &format!("sh, pid {}", parent.pid()));
+    wait_for_state(&machine, "outdated", &format!("sh, pid {}", parent.pid()));
     assert!(advice().contains("--on-rotate") && !advice().contains("each-use"), "{}", advice());
     regrant("each-use");
-    until(&machine, "current", "");
+    wait_for_state(&machine, "current", "");
     regrant("ignore-forks");
-    until(&machine, "outdated", "sh, pid");
+    wait_for_state(&machine, "outdated", "sh, pid");
     parent.signal(Signal::HUP);
-    until(&machine, "current", "version 2");
+    wait_for_state(&machine, "current", "version 2");
     regrant("once");
-    until(&machine, "outdated", "(inherited)");
+    wait_for_state(&machine, "outdated", "(inherited)");
     assert!(advice().contains("source=pw,target=pw,reads=ignore-forks jobs"), "{}", advice());
 
     let probe = machine.task("jobs");
@@ -160,7 +160,7 @@ fn setting_a_grants_read_mode_disturbs_no_open_file() {
     regrant("each-use");
     assert_eq!(probe.stat(machine.at("pw")), before);
     machine.rotate("pw", "three");
-    until(&machine, "outdated", &format!("pid {} (open)", probe.pid()));
+    wait_for_state(&machine, "outdated", &format!("pid {} (open)", probe.pid()));
     assert_eq!(probe.pread(file, 9, 0).unwrap(), b"two");
 }
 
@@ -184,7 +184,7 @@ fn the_advice_for_repeated_opens_keeps_owner_and_mode() {
             .ok_or(said)
     });
     machine.cluster.ok(advice.split(' ').chain(["--wait"]));
-    until(&machine, "current", "");
+    wait_for_state(&machine, "current", "");
     let settings = |stat: keyhole_tests::FileStat| (stat.uid, stat.mode);
     assert_eq!(task.stat(machine.at("db/pw")).map(settings), before.map(settings));
 }
@@ -200,7 +200,7 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
         "pw: no task has read version 2\npw: nightly pins version 1, so its tasks still get that\n";
     assert_eq!((ran.code, ran.stderr.as_str()), (0, expected));
     let scope = ["--role", "auditor", "--services", "jobs"];
-    let auditor = Person::new(&machine.cluster, "watch", &scope, None);
+    let auditor = RemoteOperator::new(&machine.cluster, "watch", &scope, None);
     let seen = auditor.keyhole(&["secret", "status", "pw"], b"").stderr;
     assert!(seen.contains("a service outside your scope pins another version"), "{seen}");
 
@@ -251,7 +251,7 @@ fn a_program_with_a_truncated_name_is_notified_and_reported() {
     let mut child = job(&machine, script);
     machine.rotate("pw", "two");
     child.wait_for_word("told");
-    until(&machine, "outdated", &format!("pid {}", child.pid()));
+    wait_for_state(&machine, "outdated", &format!("pid {}", child.pid()));
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn a_mount_of_one_file_holds_its_version_without_a_read() {
     let script = "exec unshare -m sh -c 'mount --bind pw \"$0\" && echo ready && exec sleep 100'";
     let mut child = job(&machine, &format!("{script} {}", place.display()));
     machine.rotate("pw", "two");
-    until(&machine, "outdated", &format!("pid {} (mounted)", child.pid()));
+    wait_for_state(&machine, "outdated", &format!("pid {} (mounted)", child.pid()));
     child.kill();
 }
 
@@ -283,11 +283,11 @@ fn files_open_or_mapped_across_a_node_stop_have_an_unknown_version() {
         machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"two");
         machine.node.resume();
         machine.until("the new version", || probe.text(machine.at("pw")) == Ok("two".into()));
-        until(&machine, "unknown", "has a file open from before");
+        wait_for_state(&machine, "unknown", "has a file open from before");
         if !is_mapped {
             probe.close(file);
             probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
-            until(&machine, "current", "version 2");
+            wait_for_state(&machine, "current", "version 2");
         }
     }
 }

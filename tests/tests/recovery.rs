@@ -19,25 +19,25 @@ use rustix::process::Signal;
 
 const CLIENTS: u32 = 4;
 /// The most grants that one service may have.
-const MOST_GRANTS: usize = 1_000;
+const MAX_GRANTS: usize = 1_000;
 
 /// What the clients know: the acknowledged values, by name and version, and the values without an
 /// answer.
 #[derive(Debug, Default)]
-struct Books {
+struct Model {
     acknowledged: BTreeMap<String, BTreeMap<u64, Label>>,
     /// Values that were sent, but not acknowledged. The manager may have them or not.
     begun: BTreeMap<String, Vec<Label>>,
     numbers: u32,
 }
 
-type Shared = Mutex<Books>;
+type Shared = Mutex<Model>;
 
-fn locked(books: &Shared) -> std::sync::MutexGuard<'_, Books> {
-    books.lock().expect("no panic while it is held")
+fn locked(model: &Shared) -> std::sync::MutexGuard<'_, Model> {
+    model.lock().expect("no panic while it is held")
 }
 
-impl Books {
+impl Model {
     fn begin(&mut self, name: &str, label: Label) {
         self.begun.entry(name.to_owned()).or_default().push(label);
     }
@@ -51,7 +51,7 @@ impl Books {
 
 /// Creates and rotates secrets until the manager is gone. Returns how many changes were
 /// acknowledged.
-async fn client(number: u32, socket: &std::path::Path, books: &Shared) -> u64 {
+async fn client(number: u32, socket: &std::path::Path, model: &Shared) -> u64 {
     let Ok(operator) = Operator::connect(socket).await else { return 0 };
     let mut done = 0;
     let mut own = None;
@@ -64,11 +64,11 @@ async fn client(number: u32, socket: &std::path::Path, books: &Shared) -> u64 {
             (_, own) => (own.clone(), false),
         };
         let (name, label) = {
-            let mut books = locked(books);
-            books.numbers += 1;
-            let label = Label { secret: books.numbers, sequence: u64::from(number) };
+            let mut model = locked(model);
+            model.numbers += 1;
+            let label = Label { secret: model.numbers, sequence: u64::from(number) };
             let name = name.unwrap_or_else(|| format!("c{number}-{}", label.secret));
-            books.begin(&name, label);
+            model.begin(&name, label);
             (name, label)
         };
         let outcome = if create {
@@ -83,7 +83,7 @@ async fn client(number: u32, socket: &std::path::Path, books: &Shared) -> u64 {
             Err(status) if status.code() == tonic::Code::Aborted => continue,
             Err(_) => return done,
         };
-        locked(books).acknowledge(&name, label, acked.version);
+        locked(model).acknowledge(&name, label, acked.version);
         assert_eq!(acked.name, name);
         done += 1;
         own = if create { Some(name) } else { own };
@@ -91,13 +91,13 @@ async fn client(number: u32, socket: &std::path::Path, books: &Shared) -> u64 {
 }
 
 /// Kills the manager while clients write. Returns how many changes were acknowledged.
-fn write_and_kill(cluster: &mut Cluster, after: Duration, books: &Shared) -> u64 {
+fn write_and_kill(cluster: &mut Cluster, after: Duration, model: &Shared) -> u64 {
     let socket = cluster.socket().to_owned();
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| {
                 let socket = &socket;
-                scope.spawn(move || block_on(client(number, socket, books)))
+                scope.spawn(move || block_on(client(number, socket, model)))
             })
             .collect();
         std::thread::sleep(after);
@@ -111,19 +111,19 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(future)
 }
 
-/// Compares the list of secrets, and the bytes of every kept version, with [`Books`]. Returns the
+/// Compares the list of secrets, and the bytes of every kept version, with [`Model`]. Returns the
 /// number of versions.
-async fn check(cluster: &Cluster, member: &Member, books: &Shared) -> usize {
+async fn check(cluster: &Cluster, member: &Member, model: &Shared) -> usize {
     let operator = Operator::connect(cluster.socket()).await.expect("it serves again");
     let list = operator.api.clone().list_secrets(v1::ListRequest {}).await.expect("a list");
     let list = list.into_inner().secrets;
-    check_list(&list, &locked(books));
+    check_list(&list, &locked(model));
     let kept: Vec<(String, u64)> = list
         .iter()
         .flat_map(|secret| secret.versions.iter().map(|v| (secret.name.clone(), v.version)))
         .collect();
     let mut services = Vec::new();
-    for (number, some) in kept.chunks(MOST_GRANTS).enumerate() {
+    for (number, some) in kept.chunks(MAX_GRANTS).enumerate() {
         let grant =
             |(name, version): &(String, u64)| (name.clone(), format!("{name}/{version}"), *version);
         let grants: Vec<_> = some.iter().map(grant).collect();
@@ -138,36 +138,36 @@ async fn check(cluster: &Cluster, member: &Member, books: &Shared) -> usize {
         operator.api.clone().remove_service(service).await.expect("it is removed");
     }
     assert_eq!(files.len(), kept.len(), "every kept version is handed out");
-    check_files(&files, &mut locked(books));
+    check_files(&files, &mut locked(model));
     files.len()
 }
 
-/// Compares the bytes of each file with [`Books`].
-fn check_files(files: &AssignedFiles, books: &mut Books) {
+/// Compares the bytes of each file with [`Model`].
+fn check_files(files: &AssignedFiles, model: &mut Model) {
     for ((_, target), file) in files {
         assert_eq!(*target, format!("{}/{}", file.name, file.version));
         let label = read(&file.bytes).unwrap_or_else(|wrong| panic!("{target}: {wrong}"));
-        let acknowledged = books.acknowledged.get(&file.name).and_then(|v| v.get(&file.version));
+        let acknowledged = model.acknowledged.get(&file.name).and_then(|v| v.get(&file.version));
         match acknowledged {
             Some(expected) => assert_eq!(label, *expected, "{target} has other bytes"),
             None => {
-                let begun = books.begun.get(&file.name).is_some_and(|b| b.contains(&label));
+                let begun = model.begun.get(&file.name).is_some_and(|b| b.contains(&label));
                 assert!(begun, "{target} has {label:?}, which nobody put there");
                 // The value is there now, so it must stay.
-                books.acknowledge(&file.name.clone(), label, file.version);
+                model.acknowledge(&file.name.clone(), label, file.version);
             }
         }
     }
     // If a value without an answer is not there now, it can no longer appear.
-    books.begun.clear();
+    model.begun.clear();
 }
 
-/// Compares names, versions and the current version with [`Books`].
-fn check_list(list: &[v1::SecretInfo], books: &Books) {
+/// Compares names, versions and the current version with [`Model`].
+fn check_list(list: &[v1::SecretInfo], model: &Model) {
     let listed: BTreeMap<&str, &v1::SecretInfo> =
         list.iter().map(|secret| (secret.name.as_str(), secret)).collect();
     assert_eq!(listed.len(), list.len(), "a name is there twice");
-    for (name, versions) in &books.acknowledged {
+    for (name, versions) in &model.acknowledged {
         let Some(secret) = listed.get(name.as_str()) else {
             panic!("secret {name} was acknowledged and is gone");
         };
@@ -186,7 +186,7 @@ fn check_list(list: &[v1::SecretInfo], books: &Books) {
         }
     }
     let unknown = |name: &&&str| {
-        !books.acknowledged.contains_key(**name) && !books.begun.contains_key(**name)
+        !model.acknowledged.contains_key(**name) && !model.begun.contains_key(**name)
     };
     assert_eq!(listed.keys().find(unknown), None, "a secret that nobody made");
 }
@@ -197,19 +197,19 @@ fn acknowledged_writes_survive_kills() {
     // After each kill there is more to read back. With a thousand kills of one store, this would
     // take hours.
     let (stores, kills) = if is_soak() { (20, 50) } else { (1, 10) };
-    (0..stores).for_each(|_| kill_again_and_again(kills));
+    (0..stores).for_each(|_| kill_repeatedly(kills));
 }
 
-fn kill_again_and_again(rounds: u64) {
+fn kill_repeatedly(rounds: u64) {
     let mut cluster = Cluster::start();
     let token = cluster.node_token();
     let address = cluster.address();
     let member = block_on(Member::join(address, &token, "reader")).expect("it joins");
-    let books = Shared::default();
+    let model = Shared::default();
     let first = Label { secret: 0, sequence: 0 };
-    locked(&books).begin("shared", first);
+    locked(&model).begin("shared", first);
     cluster.ok_with(["secret", "create", "shared", "-"], &value(first));
-    locked(&books).acknowledge("shared", first, 1);
+    locked(&model).acknowledge("shared", first, 1);
     let mut acknowledged = 0;
     let mut read_back = 0;
     for round in 0..rounds {
@@ -217,9 +217,9 @@ fn kill_again_and_again(rounds: u64) {
         let mut random = [0; 2];
         getrandom::fill(&mut random).expect("the kernel has random bytes");
         let after = Duration::from_millis(5 + u64::from(u16::from_le_bytes(random)) % 400);
-        acknowledged += write_and_kill(&mut cluster, after, &books);
+        acknowledged += write_and_kill(&mut cluster, after, &model);
         cluster.resume();
-        let checked = block_on(check(&cluster, &member, &books));
+        let checked = block_on(check(&cluster, &member, &model));
         read_back += checked;
         println!("round {round}: killed after {after:?}; {checked} versions read back");
     }

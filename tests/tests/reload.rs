@@ -20,7 +20,7 @@ fn app(machine: &Machine, name: &str) -> Daemon {
     Daemon::start(machine.node.ground(), name, command)
 }
 
-fn says(app: &Daemon, lines: &[&str]) {
+fn wait_for_lines(app: &Daemon, lines: &[&str]) {
     wait::until("the program to be told", || match app.log() {
         log if log.lines().count() >= lines.len() => Ok(()),
         log => Err(log),
@@ -38,7 +38,7 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     machine.cluster.ok(create.iter().chain(&["--on-rotate", "signal:HUP"]));
     let app = app(&machine, "app");
     let mut lines = vec!["start a1b1"];
-    says(&app, &lines);
+    wait_for_lines(&app, &lines);
 
     let folder = machine.node.ground().folder();
     let [a2, b2] = ["a2", "b2"].map(|value| {
@@ -47,7 +47,7 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     });
     machine.cluster.ok(["secret", "rotate", &format!("pw={a2}"), &format!("other={b2}")]);
     lines.push("HUP a2b2");
-    says(&app, &lines);
+    wait_for_lines(&app, &lines);
 
     let worker = machine.node.worker().and_then(Pid::from_raw).unwrap();
     kill_process(worker, Signal::KILL).unwrap();
@@ -55,26 +55,26 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     machine.until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
     machine.rotate("pw", "a3");
     lines.push("HUP a3b2");
-    says(&app, &lines);
+    wait_for_lines(&app, &lines);
 
     machine.node.stop(Signal::TERM);
     machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"a4");
     machine.node.resume();
     lines.push("HUP a4b2");
-    says(&app, &lines);
+    wait_for_lines(&app, &lines);
     machine.node.stop(Signal::TERM);
     machine.node.resume();
     machine.until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
     machine.cluster.ok(["secret", "rollback", "--wait", "pw"]);
     lines.push("HUP a3b2");
-    says(&app, &lines);
+    wait_for_lines(&app, &lines);
 
     machine.update("web", &["--on-rotate", "none", "--wait"]);
     machine.rotate("pw", "a5");
     machine.update("web", &["--on-rotate", "signal:USR1", "--wait"]);
     machine.rotate("pw", "a6");
     lines.push("USR1 a6b2");
-    says(&app, &lines);
+    wait_for_lines(&app, &lines);
 }
 
 /// Logs each notification, and reads the secret a little later. It logs the read before opening the

@@ -31,7 +31,7 @@ fn boot(ground: &Ground, units: &[(&str, &str)]) -> Systemd {
     systemd
 }
 
-fn log_becomes(systemd: &Systemd, name: &str, lines: &str) {
+fn wait_for_log(systemd: &Systemd, name: &str, lines: &str) {
     wait::until_within(Duration::from_secs(40), "the log", || {
         let log = std::fs::read_to_string(systemd.folder().join(name))
             .unwrap_or_default()
@@ -49,15 +49,15 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
         &[("a.service", UNIT), ("b.service", WITH_CREDENTIAL), ("shell.service", SHELL)],
     );
     systemd.ok("systemctl start a b shell");
-    log_becomes(&systemd, "log", "one one");
-    log_becomes(&systemd, "typed", "one");
+    wait_for_log(&systemd, "log", "one one");
+    wait_for_log(&systemd, "typed", "one");
     systemd.ok("echo two | keyhole secret rotate pw -");
-    log_becomes(&systemd, "log", "one one stop two stop two");
+    wait_for_log(&systemd, "log", "one one stop two stop two");
     systemd.until(
         "the report",
         "keyhole status --format json | grep 'neither a unit nor a container'",
     );
-    log_becomes(&systemd, "typed", "one");
+    wait_for_log(&systemd, "typed", "one");
 
     systemd.ok("systemctl stop shell; : >/tmp/test/log; touch /tmp/test/log.broken; echo three | keyhole secret rotate pw -");
     wait::until_within(Duration::from_secs(90), "the turns to stop", || {
@@ -68,7 +68,7 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     systemd.ok("keyhole node reload");
     systemd
         .until("the report", "keyhole status --format json | grep '1 task keeps its old version'");
-    log_becomes(&systemd, "log", "stop");
+    wait_for_log(&systemd, "log", "stop");
     systemd.ok("rm /tmp/test/log.broken; systemctl restart a b");
     systemd.until("the report's end", "! keyhole status | grep RESTART");
 }
@@ -80,9 +80,9 @@ fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
     let systemd = boot(&ground, &[("a.service", UNIT)]);
     systemd.ok("echo '{{ secret `pw` -}}' | keyhole secret apply --template other -");
     systemd.ok("keyhole service update --wait web --secret-add other && systemctl start a");
-    log_becomes(&systemd, "log", "one");
+    wait_for_log(&systemd, "log", "one");
     systemd.ok("echo two | keyhole secret rotate --wait=read --wait-timeout 30s pw -");
-    log_becomes(&systemd, "log", "one stop two");
+    wait_for_log(&systemd, "log", "one stop two");
 }
 
 #[test]
@@ -96,11 +96,11 @@ fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
     systemd.ok(&format!("{run} /t/app /t/log && {run} /t/app /t/log"));
     systemd
         .ok(&format!("{run} -c 'read -r it </run/secrets/pw; echo $it >>/t/deaf; exec sleep 999'"));
-    log_becomes(&systemd, "log", "one one");
-    log_becomes(&systemd, "deaf", "one");
+    wait_for_log(&systemd, "log", "one one");
+    wait_for_log(&systemd, "deaf", "one");
     systemd.ok("echo two | keyhole secret rotate pw -");
-    log_becomes(&systemd, "log", "one one stop two stop two");
-    log_becomes(&systemd, "deaf", "one two");
+    wait_for_log(&systemd, "log", "one one stop two stop two");
+    wait_for_log(&systemd, "deaf", "one two");
     systemd.until(
         "all to be current",
         "keyhole secret status pw 2>&1 | grep 'nobody uses an old one'",
@@ -117,15 +117,15 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
     let script = "read -r value </run/secrets/pw; echo $value >>/tmp/test/log; [ $value != bad ] && exec sleep 999";
     std::fs::write(systemd.folder().join("picky"), script).unwrap();
     systemd.ok("systemctl start picky");
-    log_becomes(&systemd, "log", "one");
+    wait_for_log(&systemd, "log", "one");
     let ran = systemd.run("echo bad | keyhole secret rotate --canary pw -");
     assert!(ran.code == 1 && ran.stderr.contains("the only task of web"), "{ran:?}");
-    log_becomes(&systemd, "log", "one bad one");
+    wait_for_log(&systemd, "log", "one bad one");
 
     systemd.ok("systemctl start --no-block job");
-    log_becomes(&systemd, "job", "one");
+    wait_for_log(&systemd, "job", "one");
     systemd.ok("echo two | keyhole secret rotate pw -");
-    log_becomes(&systemd, "log", "one bad one two");
+    wait_for_log(&systemd, "log", "one bad one two");
     systemd.until("the rollout", "! keyhole status | grep ROLLOUT");
     assert!(
         systemd
@@ -133,7 +133,7 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
             .stderr
             .contains("it is a job")
     );
-    log_becomes(&systemd, "job", "one");
+    wait_for_log(&systemd, "job", "one");
 }
 
 #[test]
@@ -151,15 +151,15 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web && systemctl start wrapped");
     systemd.ok(&format!("docker run -d --name plain {options} /t/plain && docker run -d --rm --name once {options} /t/once"));
-    ["wrapped", "plain", "once"].iter().for_each(|log| log_becomes(&systemd, log, "one"));
+    ["wrapped", "plain", "once"].iter().for_each(|log| wait_for_log(&systemd, log, "one"));
 
     systemd.ok("systemctl kill --kill-who=main -s STOP dockerd && echo two | keyhole secret rotate --wait pw -");
     systemd.until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd does not answer'");
     assert_eq!(systemd.log_in("keyhole run --service web -- cat /run/secrets/pw").stdout, "two\n");
-    log_becomes(&systemd, "plain", "one");
+    wait_for_log(&systemd, "plain", "one");
     systemd.ok("systemctl kill --kill-who=main -s CONT dockerd");
-    ["wrapped", "plain"].iter().for_each(|log| log_becomes(&systemd, log, "one stop two"));
-    log_becomes(&systemd, "once", "one");
+    ["wrapped", "plain"].iter().for_each(|log| wait_for_log(&systemd, log, "one stop two"));
+    wait_for_log(&systemd, "once", "one");
     systemd.ok("docker stop once && keyhole secret status --wait=read --wait-timeout 60s pw");
     systemd.ok("docker stop plain && systemctl stop wrapped && keyhole secret status --wait=read --wait-timeout 60s pw");
     let status = systemd.ok("keyhole status");
@@ -176,18 +176,18 @@ fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
     let run = "podman run -d --restart always --network none -v three:/run/secrets:ro -v /tmp/test:/t bb sh /t/app /t/log";
     let started = systemd.log_in(&format!("{run} && {run}"));
     assert_eq!(started.code, 0, "{started:?}");
-    log_becomes(&systemd, "log", "one one");
+    wait_for_log(&systemd, "log", "one one");
     let restarts = "podman inspect -f '{{.RestartCount}}' $(podman ps -q)";
     systemd.ok("echo two | keyhole secret rotate --wait=read --wait-timeout 60s pw -");
-    log_becomes(&systemd, "log", "one one stop two stop two");
+    wait_for_log(&systemd, "log", "one one stop two stop two");
     assert_eq!(systemd.ok(restarts), "1\n1\n", "without a socket, the restart policy does it");
 
     // The socket appears while the first successor is being monitored.
     systemd.ok("keyhole service update web --update-monitor 4m; : >/tmp/test/log");
     systemd.ok("echo three | keyhole secret rotate pw -");
-    log_becomes(&systemd, "log", "stop three");
+    wait_for_log(&systemd, "log", "stop three");
     systemd.ok("systemctl start podman.socket; keyhole service update web --update-monitor 1s");
     systemd.ok("keyhole secret status --wait=read --wait-timeout 60s pw");
-    log_becomes(&systemd, "log", "stop three stop three");
+    wait_for_log(&systemd, "log", "stop three stop three");
     assert_eq!(systemd.ok(restarts).matches('2').count(), 1, "with a socket, the engine does it");
 }

@@ -102,17 +102,17 @@ impl Site {
     }
 
     /// Runs a command. Meanwhile, the leader or a node's worker may be killed.
-    fn change(&self, command: &str, choices: &mut Choices) -> (Ran, bool) {
+    fn change(&self, command: &str, rng: &mut Choices) -> (Ran, bool) {
         let leader = self.machines[2].until(
             "a leader",
             "keyhole manager ls --wait 3 --format '{{.Hostname}} {{.Status}}' | grep Leader",
         );
         let leader = leader["host".len()..][..1].parse::<usize>().unwrap() - 1;
-        let delay = Duration::from_millis(choices.below(8000) as u64);
-        let fault = match choices.below(4) {
+        let delay = Duration::from_millis(rng.below(8000) as u64);
+        let fault = match rng.below(4) {
             0 => Some((leader, "systemctl kill -s KILL keyhole-manager")),
             1 => Some((
-                choices.below(2),
+                rng.below(2),
                 "kill -KILL $(pgrep -o -P $(systemctl show -P MainPID keyhole-node))",
             )),
             _ => None,
@@ -139,9 +139,9 @@ impl Site {
         (ran, fault.is_some())
     }
 
-    fn expect_success(&self, command: &str, value: &str, choices: &mut Choices) {
+    fn expect_success(&self, command: &str, value: &str, rng: &mut Choices) {
         let (mut ran, had_fault) =
-            self.change(&format!("{command} --wait=read --wait-timeout 100s"), choices);
+            self.change(&format!("{command} --wait=read --wait-timeout 100s"), rng);
         if ran.code != 0 && had_fault {
             ran = self.machines[2].run("keyhole secret status pw --wait=read --wait-timeout 100s");
         }
@@ -149,15 +149,15 @@ impl Site {
         self.all_serve(value).unwrap();
     }
 
-    fn expect_failure(&self, choices: &mut Choices) {
-        let value = ["exit", "late", "hang"][choices.below(3)];
+    fn expect_failure(&self, rng: &mut Choices) {
+        let value = ["exit", "late", "hang"][rng.below(3)];
         // The rollout itself waits five minutes for a replica that hangs.
         let limit = if value == "hang" { "12s" } else { "100s" };
         let (ran, had_fault) = self.change(
             &format!(
                 "echo {value} | keyhole secret rotate pw - --wait=read --wait-timeout {limit}"
             ),
-            choices,
+            rng,
         );
         assert!(
             ran.code == 1 && (had_fault || value == "hang" || ran.stderr.contains("paused")),
@@ -173,20 +173,20 @@ impl Site {
 
     fn run_seed(&self, seed: u64) {
         println!("KEYHOLE_SEED={seed}");
-        let choices = &mut Choices(seed);
+        let rng = &mut Choices(seed);
         let operator = &self.machines[2];
-        self.set_restart_policy(["no", "always"][choices.below(2)]);
+        self.set_restart_policy(["no", "always"][rng.below(2)]);
         let good = format!("good{seed}");
-        self.expect_success(&format!("echo {good} | keyhole secret rotate pw -"), &good, choices);
+        self.expect_success(&format!("echo {good} | keyhole secret rotate pw -"), &good, rng);
         operator.until("a clean status", "keyhole status --check");
         let version = operator.ok("keyhole secret inspect -f '{{.CurrentVersion}}' pw");
-        (0..=choices.below(2)).for_each(|_| self.expect_failure(choices));
-        match choices.below(3) {
-            0 => self.expect_success("echo better | keyhole secret rotate pw -", "better", choices),
+        (0..=rng.below(2)).for_each(|_| self.expect_failure(rng));
+        match rng.below(3) {
+            0 => self.expect_success("echo better | keyhole secret rotate pw -", "better", rng),
             _ => self.expect_success(
                 &format!("keyhole secret rollback pw --to {}", version.trim()),
                 &good,
-                choices,
+                rng,
             ),
         }
         operator.until(

@@ -31,14 +31,14 @@ const CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
     done
     wait"#;
 
-pub(super) struct Shop {
+pub(super) struct PostgresFixture {
     pub(super) machine: Machine,
     _server: Daemon,
     folder: PathBuf,
     pub(super) address: SocketAddr,
 }
 
-impl Shop {
+impl PostgresFixture {
     pub(super) fn open() -> Self {
         let machine = Machine::start();
         let folder = machine.node.ground().folder().join("x");
@@ -58,9 +58,9 @@ impl Shop {
         let server = Daemon::start(machine.node.ground(), "postgres", command);
         let shop = Self { machine, _server: server, folder, address };
         let admin = shop.service("admin", "admin", "adminpw");
-        wait::until_started("PostgreSQL", || shop.ask(&admin, "admin", "SELECT 1"));
-        shop.ask(&admin, "admin", ROLES).unwrap();
-        shop.ask(&admin, "admin", "CREATE DATABASE shop OWNER shop").unwrap();
+        wait::until_started("PostgreSQL", || shop.query(&admin, "admin", "SELECT 1"));
+        shop.query(&admin, "admin", ROLES).unwrap();
+        shop.query(&admin, "admin", "CREATE DATABASE shop OWNER shop").unwrap();
         shop.machine.secret("pg-admin", fs::read(&admin).unwrap());
         shop.machine.service("rotator", &["pg-admin"]);
         let operator = shop.at("rotator.operator");
@@ -92,7 +92,7 @@ impl Shop {
     }
 
     /// Logs in with a service file and runs a query. The error is that of the client.
-    fn ask(&self, file: &Path, service: &str, sql: &str) -> Result<String, String> {
+    fn query(&self, file: &Path, service: &str, sql: &str) -> Result<String, String> {
         let mut command = Command::new("psql");
         command.env("PGSERVICEFILE", file).env("PGSERVICE", service).args(["-qtAc", sql]);
         let ran = command.output().unwrap();
@@ -101,7 +101,7 @@ impl Shop {
     }
 
     pub(super) fn as_admin(&self, sql: &str) -> String {
-        self.ask(&self.folder.join("admin.conf"), "admin", sql).unwrap()
+        self.query(&self.folder.join("admin.conf"), "admin", sql).unwrap()
     }
 
     /// Lets a task of the service copy `db` into a new file.
@@ -172,7 +172,7 @@ impl Shop {
 #[ignore = "needs root"]
 fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
     let (rotations, client_count) = if is_soak() { (100, 50) } else { (3, 5) };
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     // The login of the administrator is a secret, so the command has to become a task.
     let files = ["--file", &shop.at("rotator.toml"), "--operator", &shop.at("rotator.operator")];
     let tried = shop.machine.node.keyhole(["rotator", "check"].into_iter().chain(files));
@@ -189,11 +189,11 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
         // A task that lived on would keep the old password.
         let read = ["run", "--service", "web", "--", "cat", &shop.machine.at("db")];
         fs::write(&old, shop.machine.node.ok(read)).unwrap();
-        shop.ask(&old, "db", "SELECT 1").unwrap();
+        shop.query(&old, "db", "SELECT 1").unwrap();
         let told = shop.machine.cluster.ok(["secret", "rotate", "db"]);
         assert!(told.contains(&format!("db: version {rotation} (shop_")), "{told}");
         assert!(told.contains(&format!("db: version {} (shop_", rotation - 1)), "{told}");
-        let refused = shop.ask(&old, "db", "SELECT 1").unwrap_err();
+        let refused = shop.query(&old, "db", "SELECT 1").unwrap_err();
         assert!(
             refused.contains("not permitted to log in") || refused.contains("failed"),
             "{refused}"
@@ -216,7 +216,7 @@ const TEMPLATE_CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
 #[test]
 #[ignore = "needs root"]
 fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_hold_it() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     let file = shop.at("rotator.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "format = \"json\"\n").unwrap();
     let _rotator = shop.rotator();
@@ -258,7 +258,7 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
 #[test]
 #[ignore = "needs root"]
 fn crashing_and_concurrent_rotators_are_safe() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     let mut first = shop.rotator();
     let second = shop.rotator();
     let clients = shop.clients(5);
@@ -294,10 +294,10 @@ fn crashing_and_concurrent_rotators_are_safe() {
 #[test]
 #[ignore = "needs root"]
 fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
-    let mut shop = Shop::open();
+    let mut shop = PostgresFixture::open();
     let admin = shop.folder.join("admin.conf");
     let roles = ROLES.replace("CREATE ROLE shop;", "").replace("shop_", "api_");
-    shop.ask(&admin, "admin", &roles).unwrap();
+    shop.query(&admin, "admin", &roles).unwrap();
     let file = shop.folder.join("rotator.toml");
     let settings = fs::read_to_string(&file).unwrap();
     let other = settings.replace("[db]", "[api]").replace("shop_", "api_") + "every = \"4s\"\n";
@@ -309,7 +309,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     let also = ["--secrets", "api", "--out", &operator];
     shop.machine.cluster.ok(create.into_iter().chain(also));
     let _rotator = shop.rotator();
-    let version = |shop: &Shop, name: &str| -> u64 {
+    let version = |shop: &PostgresFixture, name: &str| -> u64 {
         let format = ["secret", "ls", "-f", &format!("name={name}"), "--format", "{{.Version}}"];
         shop.machine.cluster.ok(format).trim().parse().unwrap_or(0)
     };
@@ -318,14 +318,14 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
         early => Err(format!("version {early}: {}", shop.list("{{.Problem}}"))),
     });
     shop.machine.service("web", &["db", "api"]);
-    let works = |shop: &Shop, name: &str| {
+    let works = |shop: &PostgresFixture, name: &str| {
         let file = shop.folder.join("now.conf");
         let read = ["run", "--service", "web", "--", "cat", &shop.machine.at(name)];
         let ran = shop.machine.node.keyhole(read);
         fs::write(&file, ran.stdout).unwrap();
-        shop.ask(&file, name, "SELECT session_user").map_err(|why| why + &ran.stderr)
+        shop.query(&file, name, "SELECT session_user").map_err(|reason| reason + &ran.stderr)
     };
-    let both = |shop: &Shop| {
+    let both = |shop: &PostgresFixture| {
         for name in ["db", "api"] {
             wait::until_within(MINUTE, name, || works(shop, name));
         }
@@ -365,7 +365,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
 #[test]
 #[ignore = "needs root"]
 fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     let _rotator = shop.rotator();
     let cluster = &shop.machine.cluster;
     shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
@@ -384,7 +384,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
         }
         other => Err(other),
     });
-    shop.ask(&copy, "db", "SELECT 1").unwrap();
+    shop.query(&copy, "db", "SELECT 1").unwrap();
     let _session = shop.session("installed");
     // Trying the old password would be a login, and keep it alive.
     wait::until_within(MINUTE, "the end of the old password", || {
@@ -398,7 +398,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
 #[test]
 #[ignore = "needs root"]
 fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     let file = shop.folder.join("rotator.toml");
     // The rotator's own logins at each comparison must not count.
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
@@ -437,7 +437,7 @@ fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
 #[test]
 #[ignore = "needs root"]
 fn a_rolled_back_database_is_repaired() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     let file = shop.folder.join("rotator.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
     let _rotator = shop.rotator();
@@ -450,14 +450,14 @@ fn a_rolled_back_database_is_repaired() {
         FROM pg_authid WHERE rolname LIKE 'shop\\__'",
     );
     shop.machine.cluster.ok(["secret", "rotate", "db"]);
-    shop.ask(&first, "db", "SELECT 1").unwrap_err();
+    shop.query(&first, "db", "SELECT 1").unwrap_err();
     shop.as_admin(&dump);
     wait::until_within(MINUTE, "a version that works", || {
-        shop.ask(&shop.read("web"), "db", "SELECT 1")
+        shop.query(&shop.read("web"), "db", "SELECT 1")
     });
     assert_eq!(shop.list("{{.Version}}"), "3\n");
     // If the restore falls into a comparison, only the next one sees the revived password.
-    wait::until_within(MINUTE, "the revocation", || match shop.ask(&first, "db", "SELECT 1") {
+    wait::until_within(MINUTE, "the revocation", || match shop.query(&first, "db", "SELECT 1") {
         Err(refusal) if refusal.contains("authentication failed") => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -466,13 +466,13 @@ fn a_rolled_back_database_is_repaired() {
 #[test]
 #[ignore = "needs root"]
 fn foreign_roles_and_secrets_require_adopt() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     shop.as_admin("ALTER ROLE shop_a LOGIN PASSWORD 'theirs'");
     let theirs = shop.service("theirs", "shop_a", "theirs");
     let files = ["--file", &shop.at("rotator.toml"), "--operator", &shop.at("rotator.operator")];
     let check = |more: &[&str]| {
         let ran = shop.machine.node.keyhole([&["rotator", "check"], &files[..], more].concat());
-        shop.ask(&theirs, "theirs", "SELECT 1").unwrap();
+        shop.query(&theirs, "theirs", "SELECT 1").unwrap();
         (ran.code, ran.stdout + &ran.stderr)
     };
     let (code, told) = check(&[]);
@@ -493,7 +493,7 @@ fn foreign_roles_and_secrets_require_adopt() {
 #[test]
 #[ignore = "needs root"]
 fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
-    let shop = Shop::open();
+    let shop = PostgresFixture::open();
     shop.as_admin("ALTER ROLE shop LOGIN PASSWORD 'old' CONNECTION LIMIT 7");
     let file = shop.at("rotator.toml");
     fs::remove_file(&file).unwrap();

@@ -15,22 +15,24 @@ fn user(machine: &Systemd, unit: &str) -> String {
 }
 
 #[track_caller]
-fn has_low_exposure(machine: &Systemd, unit: &str) {
+fn assert_low_exposure(machine: &Systemd, unit: &str) {
     machine.ok(&format!("systemd-analyze security --threshold=25 {unit}"));
 }
 
 #[track_caller]
-fn is_root_because(machine: &Systemd, unit: &str, why: &str) {
+fn assert_runs_as_root(machine: &Systemd, unit: &str, reason: &str) {
     assert_eq!(user(machine, unit), "root");
-    machine.until(why, &format!("journalctl -u {unit} | grep 'without its own user.*{why}'"));
+    machine.until(reason, &format!("journalctl -u {unit} | grep 'without its own user.*{reason}'"));
     machine.until("the note", &format!("keyhole status | grep 'journalctl -u {unit} -g sandbox'"));
 }
 
 #[track_caller]
-fn refuses_because(machine: &Systemd, unit: &str, why: &str) {
+fn assert_refuses_to_start(machine: &Systemd, unit: &str, reason: &str) {
     assert_ne!(machine.run(&format!("systemctl restart {unit}")).code, 0);
-    machine
-        .until(why, &format!("journalctl -u {unit} | grep 'cannot start in its sandbox.*{why}'"));
+    machine.until(
+        reason,
+        &format!("journalctl -u {unit} | grep 'cannot start in its sandbox.*{reason}'"),
+    );
     machine.ok(&format!("systemctl stop {unit} && systemctl show -P User {unit} | grep -x {unit}"));
 }
 
@@ -41,7 +43,7 @@ fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
     let machine = Systemd::boot(&ground, &[]);
     machine.ok("umask 077; keyhole cluster init");
     assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
-    has_low_exposure(&machine, "keyhole-manager");
+    assert_low_exposure(&machine, "keyhole-manager");
     machine.ok(NEW_KEYS);
     let as_manager = "setpriv --reuid keyhole-manager --regid keyhole-manager --clear-groups";
     assert_ne!(machine.run(&format!("{as_manager} touch /run/keyhole/node.sock.new")).code, 0);
@@ -78,7 +80,7 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
     option("KEK_FILE=/etc/kek");
     option("METRICS=127.0.0.1:80");
     machine.ok(&format!("keyhole cluster init && {NEW_KEYS}"));
-    is_root_because(&machine, "keyhole-manager", "/etc/kek shares its folder");
+    assert_runs_as_root(&machine, "keyhole-manager", "/etc/kek shares its folder");
     assert_eq!(machine.ok("stat -c %U /etc"), "root\n");
 
     machine.ok(
@@ -86,7 +88,7 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
     );
     machine.ok(&format!("{RESTART} && {NEW_KEYS} && curl -fs 127.0.0.1/metrics"));
     assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
-    has_low_exposure(&machine, "keyhole-manager");
+    assert_low_exposure(&machine, "keyhole-manager");
 
     machine.ok("echo a long passphrase > /tmp/words && keyhole cluster backup --passphrase-file /tmp/words /tmp/backup");
     machine.ok("systemctl stop keyhole-manager && rm -r /var/lib/keyhole/manager");
@@ -97,7 +99,7 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
     machine.ok("printf '[Service]\\nExecStart=\\nExecStart=/usr/bin/keyhole manager run --data-dir /root/m\\n' > /etc/systemd/system/keyhole-manager.service.d/override.conf");
     machine.ok("systemctl stop keyhole-manager && mv /var/lib/keyhole/manager /root/m && systemctl daemon-reload");
     machine.ok(&format!("{RESTART} && {NEW_KEYS}"));
-    is_root_because(&machine, "keyhole-manager", "replaces its command");
+    assert_runs_as_root(&machine, "keyhole-manager", "replaces its command");
 }
 
 #[test]
@@ -111,7 +113,7 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     ));
     machine.ok("systemctl start keyhole-rotator");
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
-    has_low_exposure(&machine, "keyhole-rotator");
+    assert_low_exposure(&machine, "keyhole-rotator");
     machine.until("a new certificate", "! cmp /etc/keyhole/rotator.operator /tmp/before");
     machine.until("a call of psql", "keyhole rotator ls | grep -i 'connection refused'");
 
@@ -120,11 +122,11 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
 
     machine.ok("keyhole service update rotator --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");
-    refuses_because(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+    assert_refuses_to_start(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
 
     // A rotator of an older release has never run in its sandbox, and keeps working.
     machine.ok("rm /var/lib/keyhole/.keyhole-rotator.sandboxed && systemctl start keyhole-rotator");
-    is_root_because(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+    assert_runs_as_root(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
 }
 
 #[test]
@@ -151,7 +153,7 @@ fn the_user_of_a_unit_cannot_escalate_to_root() {
     // Root has made this link for something else.
     machine.ok("ln -s /var/log/keyhole /var/lib/keyhole/manager/logs");
     as_user("keyhole-manager", "mv manager/logs manager/kek");
-    refuses_because(&machine, "keyhole-manager", "shares its folder");
+    assert_refuses_to_start(&machine, "keyhole-manager", "shares its folder");
 }
 
 #[test]

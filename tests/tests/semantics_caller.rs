@@ -10,7 +10,7 @@ use keyhole_tests::{
 
 /// The node has two ways to ask the kernel about the caller. Runs the check once with each of them,
 /// and then in task directories.
-fn in_both_ways(check: fn(Machine)) {
+fn with_each_caller_lookup(check: fn(Machine)) {
     for identity in ["auto", "proc"] {
         let args = vec!["--identity".to_owned(), identity.to_owned()];
         eprintln!("--identity {identity}");
@@ -23,7 +23,7 @@ fn in_both_ways(check: fn(Machine)) {
 #[test]
 #[ignore = "needs root"]
 fn s01_the_cgroup_identifies_the_task() {
-    in_both_ways(s01);
+    with_each_caller_lookup(s01);
 }
 
 fn s01(machine: Machine) {
@@ -73,7 +73,7 @@ fn s02() {
 #[test]
 #[ignore = "needs root"]
 fn s03_access_follows_the_current_cgroup() {
-    in_both_ways(s03);
+    with_each_caller_lookup(s03);
 }
 
 fn s03(machine: Machine) {
@@ -94,7 +94,7 @@ fn s03(machine: Machine) {
 #[test]
 #[ignore = "needs root"]
 fn s04_the_nearest_task_decides() {
-    in_both_ways(s04);
+    with_each_caller_lookup(s04);
 }
 
 fn s04(machine: Machine) {
@@ -115,7 +115,7 @@ fn s04(machine: Machine) {
 #[test]
 #[ignore = "needs root"]
 fn s05_children_and_threads_belong_to_the_task() {
-    in_both_ways(s05);
+    with_each_caller_lookup(s05);
 }
 
 fn s05(machine: Machine) {
@@ -157,7 +157,7 @@ fn s06() {
 #[test]
 #[ignore = "needs root"]
 fn s07_another_pid_namespace_changes_nothing() {
-    in_both_ways(s07);
+    with_each_caller_lookup(s07);
 }
 
 fn s07(machine: Machine) {
@@ -174,7 +174,7 @@ fn s07(machine: Machine) {
 #[test]
 #[ignore = "needs root"]
 fn s08_another_mount_namespace_and_a_bind_change_nothing() {
-    in_both_ways(s08);
+    with_each_caller_lookup(s08);
 }
 
 fn s08(machine: Machine) {
@@ -202,7 +202,7 @@ fn s08(machine: Machine) {
 #[test]
 #[ignore = "needs root"]
 fn s09_another_user_namespace_changes_only_how_owners_show() {
-    in_both_ways(s09);
+    with_each_caller_lookup(s09);
 }
 
 fn s09(machine: Machine) {

@@ -11,7 +11,7 @@ fn names(entries: &[DirEntry]) -> Vec<&str> {
 }
 
 /// Calls getdents64 until there are no more entries.
-fn rest(probe: &Probe, dir: Fd, size: usize) -> Vec<DirEntry> {
+fn remaining_entries(probe: &Probe, dir: Fd, size: usize) -> Vec<DirEntry> {
     let mut all = Vec::new();
     loop {
         let some = probe.getdents(dir, size).unwrap();
@@ -64,15 +64,15 @@ fn s29() {
     let task = machine.task("web");
     let flags = libc::O_RDONLY | libc::O_DIRECTORY;
     let dir = task.open(machine.node.mount(), flags).unwrap();
-    let whole = rest(&task, dir, 64 * 1024);
+    let whole = remaining_entries(&task, dir, 64 * 1024);
     assert_eq!(whole.len(), 62);
     for size in [64, 200, 1000] {
         task.number(ProbeRequest::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
-        assert_eq!(rest(&task, dir, size), whole, "in pieces of {size}");
+        assert_eq!(remaining_entries(&task, dir, size), whole, "in pieces of {size}");
     }
     for at in [0, 1, 2, 30, 61] {
         task.number(ProbeRequest::Seek(dir.0, whole[at].offset, libc::SEEK_SET)).unwrap();
-        assert_eq!(rest(&task, dir, 300), whole[at + 1..], "from position {at}");
+        assert_eq!(remaining_entries(&task, dir, 300), whole[at + 1..], "from position {at}");
     }
     // Read a part of the listing. Then remove a third of the names, and add a new name.
     task.number(ProbeRequest::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
@@ -84,13 +84,13 @@ fn s29() {
     machine.update("web", &update);
     machine.until("the new name", || task.stat(machine.at("new")).is_ok());
     let mut seen = names(&first);
-    let second = rest(&task, dir, 1000);
+    let second = remaining_entries(&task, dir, 1000);
     seen.extend(names(&second));
     for stays in (0..60).filter(|n| n % 3 != 0).map(|n| format!("t{n:02}")) {
         assert_eq!(seen.iter().filter(|name| **name == stays).count(), 1, "{stays}");
     }
     task.number(ProbeRequest::Seek(dir.0, 0, libc::SEEK_SET)).unwrap();
-    let again = rest(&task, dir, 4096);
+    let again = remaining_entries(&task, dir, 4096);
     assert_eq!(again.len(), 2 + 40 + 1, "rewound, it shows what is there");
 }
 
@@ -117,7 +117,11 @@ fn s30() {
                 || own_directories()
                 || other.names(machine.node.mount()) == Ok(vec![]);
             if foreign {
-                assert_eq!(names(&rest(&other, passed, 4096)), [".", ".."], "{folder:?}");
+                assert_eq!(
+                    names(&remaining_entries(&other, passed, 4096)),
+                    [".", ".."],
+                    "{folder:?}"
+                );
             }
             assert!(web.openat(dir, name, libc::O_RDONLY).is_ok());
             // In a task directory, the kernel remembers the names that the task has used.

@@ -12,12 +12,12 @@ const EADDRINUSE: Errno = Errno(libc::EADDRINUSE);
 
 /// A task with the files `pw` and `tls/key`. When this value is dropped, it checks that the files
 /// are unchanged.
-struct Stand {
+struct Fixture {
     task: Probe,
     machine: Machine,
 }
 
-impl Stand {
+impl Fixture {
     fn new() -> Self {
         let machine = Machine::start();
         machine.secret("pw", "hunter2");
@@ -41,13 +41,13 @@ impl Stand {
     }
 
     #[track_caller]
-    fn fails(&self, request: ProbeRequest, errno: Errno) {
+    fn assert_fails(&self, request: ProbeRequest, errno: Errno) {
         let words = format!("{request:?}");
         assert_eq!(self.task.request(&request).err(), Some(errno), "{words}");
     }
 }
 
-impl Drop for Stand {
+impl Drop for Fixture {
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
@@ -66,10 +66,10 @@ fn s43_truncate_is_erofs() {
 }
 
 fn s43() {
-    let stand = Stand::new();
-    stand.fails(ProbeRequest::Truncate(stand.at("pw"), 0), EROFS);
-    stand.fails(ProbeRequest::Truncate(stand.at("pw"), 1000), EROFS);
-    stand.fails(ProbeRequest::Ftruncate(stand.open().0, 0), EINVAL);
+    let fixture = Fixture::new();
+    fixture.assert_fails(ProbeRequest::Truncate(fixture.at("pw"), 0), EROFS);
+    fixture.assert_fails(ProbeRequest::Truncate(fixture.at("pw"), 1000), EROFS);
+    fixture.assert_fails(ProbeRequest::Ftruncate(fixture.open().0, 0), EINVAL);
 }
 
 #[test]
@@ -79,18 +79,18 @@ fn s44_creating_is_erofs() {
 }
 
 fn s44() {
-    let stand = Stand::new();
+    let fixture = Fixture::new();
     for new in ["new", "tls/new"] {
-        stand.fails(ProbeRequest::Mkdir(stand.at(new)), EROFS);
-        stand.fails(ProbeRequest::Symlink("pw".into(), stand.at(new)), EROFS);
-        stand.fails(ProbeRequest::Mkfifo(stand.at(new)), EROFS);
-        stand.fails(ProbeRequest::BindSocket(stand.at(new)), EROFS);
+        fixture.assert_fails(ProbeRequest::Mkdir(fixture.at(new)), EROFS);
+        fixture.assert_fails(ProbeRequest::Symlink("pw".into(), fixture.at(new)), EROFS);
+        fixture.assert_fails(ProbeRequest::Mkfifo(fixture.at(new)), EROFS);
+        fixture.assert_fails(ProbeRequest::BindSocket(fixture.at(new)), EROFS);
     }
     for there in ["pw", "tls"] {
-        stand.fails(ProbeRequest::Mkdir(stand.at(there)), EEXIST);
-        stand.fails(ProbeRequest::Symlink("pw".into(), stand.at(there)), EEXIST);
-        stand.fails(ProbeRequest::Mkfifo(stand.at(there)), EEXIST);
-        stand.fails(ProbeRequest::BindSocket(stand.at(there)), EADDRINUSE);
+        fixture.assert_fails(ProbeRequest::Mkdir(fixture.at(there)), EEXIST);
+        fixture.assert_fails(ProbeRequest::Symlink("pw".into(), fixture.at(there)), EEXIST);
+        fixture.assert_fails(ProbeRequest::Mkfifo(fixture.at(there)), EEXIST);
+        fixture.assert_fails(ProbeRequest::BindSocket(fixture.at(there)), EADDRINUSE);
     }
 }
 
@@ -101,10 +101,10 @@ fn s45_removing_is_erofs() {
 }
 
 fn s45() {
-    let stand = Stand::new();
+    let fixture = Fixture::new();
     for name in ["pw", "tls/key", "tls", "nothing"] {
-        stand.fails(ProbeRequest::Unlink(stand.at(name)), EROFS);
-        stand.fails(ProbeRequest::Rmdir(stand.at(name)), EROFS);
+        fixture.assert_fails(ProbeRequest::Unlink(fixture.at(name)), EROFS);
+        fixture.assert_fails(ProbeRequest::Rmdir(fixture.at(name)), EROFS);
     }
 }
 
@@ -115,13 +115,24 @@ fn s46_renaming_is_erofs() {
 }
 
 fn s46() {
-    let stand = Stand::new();
+    let fixture = Fixture::new();
     for flags in [0, libc::RENAME_NOREPLACE, libc::RENAME_EXCHANGE] {
-        stand.fails(ProbeRequest::Rename(stand.at("pw"), stand.at("tls/key"), flags), EROFS);
-        stand.fails(ProbeRequest::Rename(stand.at("pw"), stand.at("new"), flags), EROFS);
-        stand.fails(ProbeRequest::Rename(stand.at("tls"), stand.at("new"), flags), EROFS);
-        stand.fails(ProbeRequest::Rename(stand.at("pw"), stand.outside("o"), flags), EXDEV);
-        stand.fails(ProbeRequest::Rename(stand.outside("o"), stand.at("pw"), flags), EXDEV);
+        fixture.assert_fails(
+            ProbeRequest::Rename(fixture.at("pw"), fixture.at("tls/key"), flags),
+            EROFS,
+        );
+        fixture
+            .assert_fails(ProbeRequest::Rename(fixture.at("pw"), fixture.at("new"), flags), EROFS);
+        fixture
+            .assert_fails(ProbeRequest::Rename(fixture.at("tls"), fixture.at("new"), flags), EROFS);
+        fixture.assert_fails(
+            ProbeRequest::Rename(fixture.at("pw"), fixture.outside("o"), flags),
+            EXDEV,
+        );
+        fixture.assert_fails(
+            ProbeRequest::Rename(fixture.outside("o"), fixture.at("pw"), flags),
+            EXDEV,
+        );
     }
 }
 
@@ -132,11 +143,14 @@ fn s47_linking_is_erofs() {
 }
 
 fn s47() {
-    let stand = Stand::new();
-    stand.fails(ProbeRequest::Link(stand.at("pw"), stand.at("new")), EROFS);
-    stand.fails(ProbeRequest::Link(stand.at("pw"), stand.at("tls/key")), EEXIST);
-    stand.fails(ProbeRequest::Link(stand.at("pw"), stand.task.scratch().join("new")), EXDEV);
-    stand.fails(ProbeRequest::Link(stand.outside("o"), stand.at("new")), EROFS);
+    let fixture = Fixture::new();
+    fixture.assert_fails(ProbeRequest::Link(fixture.at("pw"), fixture.at("new")), EROFS);
+    fixture.assert_fails(ProbeRequest::Link(fixture.at("pw"), fixture.at("tls/key")), EEXIST);
+    fixture.assert_fails(
+        ProbeRequest::Link(fixture.at("pw"), fixture.task.scratch().join("new")),
+        EXDEV,
+    );
+    fixture.assert_fails(ProbeRequest::Link(fixture.outside("o"), fixture.at("new")), EROFS);
 }
 
 #[test]
@@ -146,13 +160,13 @@ fn s48_changing_attributes_is_erofs() {
 }
 
 fn s48() {
-    let stand = Stand::new();
+    let fixture = Fixture::new();
     for name in ["", "pw", "tls", "tls/key"] {
-        stand.fails(ProbeRequest::Chmod(stand.at(name), 0o777), EROFS);
-        stand.fails(ProbeRequest::Chown(stand.at(name), 1000, 1000), EROFS);
-        stand.fails(ProbeRequest::Touch(stand.at(name)), EROFS);
+        fixture.assert_fails(ProbeRequest::Chmod(fixture.at(name), 0o777), EROFS);
+        fixture.assert_fails(ProbeRequest::Chown(fixture.at(name), 1000, 1000), EROFS);
+        fixture.assert_fails(ProbeRequest::Touch(fixture.at(name)), EROFS);
     }
-    stand.fails(ProbeRequest::Fchmod(stand.open().0, 0o777), EROFS);
+    fixture.assert_fails(ProbeRequest::Fchmod(fixture.open().0, 0o777), EROFS);
 }
 
 #[test]
@@ -162,11 +176,12 @@ fn s49_changing_extended_attributes_is_erofs() {
 }
 
 fn s49() {
-    let stand = Stand::new();
+    let fixture = Fixture::new();
     for name in ["", "pw", "tls"] {
         for attribute in ["user.keyhole.version", "user.other", "trusted.x"] {
-            stand.fails(ProbeRequest::SetXattr(stand.at(name), attribute.into()), EROFS);
-            stand.fails(ProbeRequest::RemoveXattr(stand.at(name), attribute.into()), EROFS);
+            fixture.assert_fails(ProbeRequest::SetXattr(fixture.at(name), attribute.into()), EROFS);
+            fixture
+                .assert_fails(ProbeRequest::RemoveXattr(fixture.at(name), attribute.into()), EROFS);
         }
     }
 }
@@ -178,12 +193,12 @@ fn s50_a_read_only_descriptor_cannot_write() {
 }
 
 fn s50() {
-    let stand = Stand::new();
-    let fd = stand.open();
-    let second = stand.open();
-    stand.fails(ProbeRequest::Write(fd.0, b"x".to_vec()), EBADF);
-    stand.fails(ProbeRequest::Fallocate(fd.0), EBADF);
-    stand.fails(ProbeRequest::CopyRange(second.0, fd.0), EBADF);
+    let fixture = Fixture::new();
+    let fd = fixture.open();
+    let second = fixture.open();
+    fixture.assert_fails(ProbeRequest::Write(fd.0, b"x".to_vec()), EBADF);
+    fixture.assert_fails(ProbeRequest::Fallocate(fd.0), EBADF);
+    fixture.assert_fails(ProbeRequest::CopyRange(second.0, fd.0), EBADF);
 }
 
 #[test]
@@ -193,13 +208,13 @@ fn s51_ioctls() {
 }
 
 fn s51() {
-    let mut stand = Stand::new();
-    let fd = stand.open();
-    stand.fails(ProbeRequest::SetFlags(fd.0), EROFS);
-    stand.fails(ProbeRequest::GetFlags(fd.0), ENOTTY);
+    let mut fixture = Fixture::new();
+    let fd = fixture.open();
+    fixture.assert_fails(ProbeRequest::SetFlags(fd.0), EROFS);
+    fixture.assert_fails(ProbeRequest::GetFlags(fd.0), ENOTTY);
     // Some programs try this ioctl on each file that they open. If the node logged each attempt,
     // its log would fill the disk.
-    let log = stand.machine.node.supervisor().log();
+    let log = fixture.machine.node.supervisor().log();
     assert!(!log.contains("ioctl"), "{log}");
 }
 
@@ -210,10 +225,10 @@ fn s52_permission_errors_may_precede_erofs() {
 }
 
 fn s52() {
-    let stand = Stand::new();
-    let user = stand.task.spawn_sibling();
+    let fixture = Fixture::new();
+    let user = fixture.task.spawn_sibling();
     user.become_user(1000, 1000, &[]);
-    let pw = stand.at("pw");
+    let pw = fixture.at("pw");
     for flags in [libc::O_WRONLY, libc::O_RDWR, libc::O_WRONLY | libc::O_APPEND] {
         assert_eq!(user.open(&pw, flags), Err(EACCES), "{flags:#o}");
     }
@@ -225,9 +240,9 @@ fn s52() {
     for request in [
         ProbeRequest::Unlink(pw.clone()),
         ProbeRequest::Chmod(pw.clone(), 0o777),
-        ProbeRequest::Mkdir(stand.at("new")),
-        ProbeRequest::Rename(pw.clone(), stand.at("new"), 0),
-        ProbeRequest::Link(pw.clone(), stand.at("new")),
+        ProbeRequest::Mkdir(fixture.at("new")),
+        ProbeRequest::Rename(pw.clone(), fixture.at("new"), 0),
+        ProbeRequest::Link(pw.clone(), fixture.at("new")),
         ProbeRequest::SetXattr(pw.clone(), "user.x".into()),
         ProbeRequest::Touch(pw),
     ] {
@@ -242,13 +257,13 @@ fn s53_writes_fail_after_a_read_write_remount() {
 }
 
 fn s53() {
-    let stand = Stand::new();
-    let task = &stand.task;
+    let fixture = Fixture::new();
+    let task = &fixture.task;
     let root = task.scratch().join("rw");
     std::fs::create_dir(&root).unwrap();
     task.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
     task.call(ProbeRequest::MountsPrivate).unwrap();
-    task.call(ProbeRequest::Bind { from: stand.at(""), to: root.clone() }).unwrap();
+    task.call(ProbeRequest::Bind { from: fixture.at(""), to: root.clone() }).unwrap();
     task.call(ProbeRequest::Remount { at: root.clone(), flags: 0 }).unwrap();
     let at = |name: &str| root.join(name);
     assert_eq!(task.statfs(&root).unwrap().flags & libc::ST_RDONLY, 0, "it is read-write now");
@@ -286,7 +301,7 @@ fn s53() {
     ] {
         assert_eq!(task.request(&request).err(), Some(EROFS), "{request:?}");
     }
-    let outsider = stand.machine.node.outsider();
-    assert_eq!(outsider.call(ProbeRequest::Unlink(stand.at("pw"))), Err(EROFS));
-    assert_eq!(outsider.open(stand.at("pw"), libc::O_WRONLY), Err(ENOENT));
+    let outsider = fixture.machine.node.outsider();
+    assert_eq!(outsider.call(ProbeRequest::Unlink(fixture.at("pw"))), Err(EROFS));
+    assert_eq!(outsider.open(fixture.at("pw"), libc::O_WRONLY), Err(ENOENT));
 }

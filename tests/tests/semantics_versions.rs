@@ -18,7 +18,7 @@ fn pages(mark: u8) -> Vec<u8> {
     vec![mark; 3 * 4096]
 }
 
-fn revoked(machine: &Machine, probe: &Probe, fd: Fd) {
+fn wait_until_revoked(machine: &Machine, probe: &Probe, fd: Fd) {
     machine.until("reading to fail", || probe.pread(fd, 10, 0) == Err(EKEYREVOKED));
     assert_eq!(probe.read(fd, 10), Err(EKEYREVOKED));
     assert_eq!(probe.bytes(ProbeRequest::Sendfile(fd.0, 10)), Err(EKEYREVOKED));
@@ -236,7 +236,7 @@ fn s63() {
     assert_eq!(new.mode & 0o7777, 0o400);
     assert_ne!(new.ino, old.ino);
     assert_eq!(task.text(&pw), Ok("hunter2".into()));
-    revoked(&machine, &task, held);
+    wait_until_revoked(&machine, &task, held);
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn s65() {
     assert_eq!(task.pread(held, 10, 0), Ok(b"hunter2".to_vec()), "its page is cached");
     machine.update("web", &["--secret-rm", "pw"]);
     machine.until("the name to go", || task.open(&pw, O_RDONLY) == Err(ENOENT));
-    revoked(&machine, &task, held);
+    wait_until_revoked(&machine, &task, held);
     assert_eq!(task.fstat(held).unwrap().size, 7);
     assert_eq!(task.reopen(path, O_RDONLY), Err(ESTALE));
     assert_eq!(task.names(machine.node.mount()), Ok(vec!["other".into()]));
@@ -307,7 +307,7 @@ fn s66() {
     }
     task.call(ProbeRequest::Poke(own, 10, b'x')).unwrap();
     machine.update("web", &["--secret-rm", "pw"]);
-    revoked(&machine, &task, fd);
+    wait_until_revoked(&machine, &task, fd);
     for page in 0..3 {
         let at = page * 4096;
         assert_eq!(task.peek(shared, at, 1), ProbeResponse::Signal(libc::SIGBUS), "page {page}");
@@ -331,7 +331,7 @@ fn s67() {
     machine.node.ok(["task", "rm", id.trim()]);
     assert_eq!(task.open(&pw, O_RDONLY), Err(ENOENT), "from the moment that the command returned");
     assert_eq!(task.names(machine.node.mount()), Ok(vec![]));
-    revoked(&machine, &task, held);
+    wait_until_revoked(&machine, &task, held);
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn s68() {
             // Ignore errors: the node may have removed the cgroup already.
             let _ = std::fs::remove_dir(&cgroup);
         }
-        revoked(&machine, &outsider, passed);
+        wait_until_revoked(&machine, &outsider, passed);
         machine.until("the cgroup to be removed", || !cgroup.exists());
     }
     machine.until("no task to be left", || machine.node.ok(["task", "ls", "-q"]).is_empty());
@@ -461,7 +461,7 @@ fn s72() {
     machine.cluster.ok(["node", "rm", "--force", node.trim()]);
     machine.until("the name to go", || task.open(&pw, O_RDONLY) == Err(ENOENT));
     assert_eq!(task.names(machine.node.mount()), Ok(vec![]));
-    revoked(&machine, &task, held);
+    wait_until_revoked(&machine, &task, held);
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn copies(managers: &[Cluster], when: &str) -> Vec<PathBuf> {
     copied.collect()
 }
 
-fn opened(folder: &Path, kek: &Kek) -> Result<Vec<Vec<u8>>, StoreError> {
+fn decrypt_rows(folder: &Path, kek: &Kek) -> Result<Vec<Vec<u8>>, StoreError> {
     let rows = std::sync::Mutex::new(Vec::new());
     let load = |key: &[u8], value: &[u8]| {
         rows.lock().unwrap().push([key, value].concat());
@@ -59,7 +59,7 @@ fn opened(folder: &Path, kek: &Kek) -> Result<Vec<Vec<u8>>, StoreError> {
 
 /// The encrypted bytes of a secret's version. They are the same in the rows of every manager.
 fn sealed_value(folder: &Path, kek: &Kek, id: &str) -> Vec<u8> {
-    let rows = opened(folder, kek).unwrap();
+    let rows = decrypt_rows(folder, kek).unwrap();
     let row = rows.iter().find(|row| row.len() > 300 && contains(row, id.as_bytes()));
     let row = row.expect("the secret's version has a row");
     // The ciphertext is the longest part of the row, and stands at its end.
@@ -90,7 +90,7 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
     managers[0].ok(["secret", "rm", "gone"]);
     let after = copies(&managers, "after");
     let probe = copy(&after[0], &managers[0].ground().folder().join("probe-after"));
-    let logged = opened(&probe, &then[0]).unwrap();
+    let logged = decrypt_rows(&probe, &then[0]).unwrap();
     assert!(logged.iter().any(|row| contains(row, &needle)), "the log had it after the deletion");
 
     assert_eq!(managers[1].ok(["cluster", "shred", "--wait"]), "shredded\n");
@@ -103,7 +103,7 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
         let sealed = Store::sealed(copied).unwrap();
         assert!(then.iter().any(|kek| sealed.opens_with(kek)), "the copy is of a store");
         for kek in &now {
-            let opened = opened(copied, kek).map(drop).unwrap_err();
+            let opened = decrypt_rows(copied, kek).map(drop).unwrap_err();
             assert!(matches!(opened, StoreError::WrongKey { .. }), "{opened}");
         }
     }
@@ -116,7 +116,7 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
         let mut files = Vec::from_iter(files);
         files.sort();
         assert_eq!(files, ["audit", "kek", "log-2", "mark-2", "snapshot-2", "store.redb"]);
-        let rows = opened(manager.data(), kek).unwrap();
+        let rows = decrypt_rows(manager.data(), kek).unwrap();
         assert!(rows.len() > 3, "{} rows", rows.len());
         for row in &rows {
             assert!(!contains(row, &needle), "the deleted value is in a row or an entry of now");
@@ -281,8 +281,9 @@ fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 96);
     let cluster = Cluster::start_on(Arc::clone(&ground));
-    let free =
-        || rustix::fs::statvfs(disk.at()).map(|it| (it.f_bavail * it.f_frsize) >> 20).unwrap();
+    let free = || {
+        rustix::fs::statvfs(disk.at()).map(|stat| (stat.f_bavail * stat.f_frsize) >> 20).unwrap()
+    };
     let mut names = Vec::new();
     while free() >= 11 || !cluster.ok(["cluster", "status"]).contains("its log grows") {
         names.push(format!("s{}", names.len()));

@@ -18,13 +18,13 @@ pub(super) fn certificate(left: Duration) -> String {
     key.serialize_pem() + &params.self_signed(&key).unwrap().pem()
 }
 
-fn status(of: &Cluster) -> Value {
-    serde_json::from_str(&of.ok(["status", "--format", "json"])).unwrap()
+fn status(manager: &Cluster) -> Value {
+    serde_json::from_str(&manager.ok(["status", "--format", "json"])).unwrap()
 }
 
 /// The names of the secrets that expire soon.
-fn ending(of: &Cluster) -> Vec<String> {
-    let all = status(of)["Expiring"].as_array().unwrap().clone();
+fn expiring(manager: &Cluster) -> Vec<String> {
+    let all = status(manager)["Expiring"].as_array().unwrap().clone();
     all.iter().map(|one| one["Name"].as_str().unwrap().to_owned()).collect()
 }
 
@@ -33,7 +33,7 @@ fn ending(of: &Cluster) -> Vec<String> {
 fn certificate_expiry_follows_the_current_version() {
     let cluster = Cluster::start();
     let soon = certificate(DAY * 9 + DAY / 2);
-    let with = |words: &[&str], value: &str| cluster.ok_with(words, value.as_bytes());
+    let with = |args: &[&str], value: &str| cluster.ok_with(args, value.as_bytes());
     with(&["secret", "create", "-l", "env=prod", "tls", "-"], &soon);
     with(&["secret", "create", "old_token", "-"], "x");
     cluster.ok(["service", "create", "shop", "--secret", "tls"]);
@@ -47,15 +47,15 @@ fn certificate_expiry_follows_the_current_version() {
 
     // Without --force, this would be a broken pair, whose old certificate keeps its warning.
     with(&["secret", "rotate", "--force", "tls", "-"], "no certificate");
-    assert!(ending(&cluster).is_empty());
+    assert!(expiring(&cluster).is_empty());
     cluster.ok(["secret", "rollback", "tls"]);
-    assert_eq!(ending(&cluster), ["tls"]);
+    assert_eq!(expiring(&cluster), ["tls"]);
     with(&["secret", "rotate", "tls", "-"], &certificate(DAY * 90));
-    assert!(ending(&cluster).is_empty());
+    assert!(expiring(&cluster).is_empty());
     // A value that is not a certificate gets no special treatment.
     let broken = soon.replace("MII", "AAA");
     assert_eq!(with(&["secret", "rotate", "tls", "-"], &broken), "tls: version 4\n");
-    assert!(ending(&cluster).is_empty());
+    assert!(expiring(&cluster).is_empty());
     assert_eq!(with(&["secret", "apply", "tls", "-"], &soon), "tls: rotated, version 5\n");
     assert_eq!(with(&["secret", "apply", "tls", "-"], &soon), "tls: unchanged, version 5\n");
 
@@ -65,7 +65,7 @@ fn certificate_expiry_follows_the_current_version() {
         cluster.ok(["secret", "inspect", "-f", "{{json .Spec.Labels}}", "tls"]),
         "{\"a\":\"b\"}\n"
     );
-    assert_eq!(ending(&cluster), ["tls"]);
+    assert_eq!(expiring(&cluster), ["tls"]);
 }
 
 #[test]
@@ -76,17 +76,17 @@ fn an_operator_can_set_the_expiry_of_a_password() {
         let time = humantime::format_rfc3339_seconds(SystemTime::now() + DAY * days).to_string();
         time[..10].to_owned()
     };
-    let with = |words: &[&str]| cluster.keyhole_with(words, b"hunter2");
+    let with = |args: &[&str]| cluster.keyhole_with(args, b"hunter2");
     assert_eq!(with(&["secret", "create", "--expires", &day(5), "pw", "-"]).code, 0);
     cluster.ok(["service", "create", "shop", "--secret", "pw"]);
-    assert_eq!(ending(&cluster), ["pw"]);
+    assert_eq!(expiring(&cluster), ["pw"]);
     let later = ["secret", "apply", "--expires", &day(50), "pw", "-"];
     assert_eq!(with(&later).stdout, "pw: new labels, version 1\n");
     assert_eq!(with(&later).stdout, "pw: unchanged, version 1\n");
-    assert!(ending(&cluster).is_empty());
+    assert!(expiring(&cluster).is_empty());
     let rotated = with(&["secret", "rotate", "--expires", &day(3), "pw", "-"]);
     assert_eq!((rotated.stdout.as_str(), rotated.stderr.as_str()), ("pw: version 2\n", ""));
-    assert_eq!(ending(&cluster), ["pw"]);
+    assert_eq!(expiring(&cluster), ["pw"]);
     let past = with(&["secret", "rotate", "--expires", "2020-01-01", "pw", "-"]);
     assert_eq!(past.code, 2);
     assert!(past.stderr.contains("2020-01-01 has passed"), "{}", past.stderr);
@@ -125,7 +125,8 @@ fn any_manager_reports_unreachable_peers() {
         let ran = one.keyhole(["status", "--format", "json"]);
         let status: Value = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
         // `Since` is also set during the election. So wait until the health shows that there is a leader.
-        let is_elected = status["Health"].as_str().is_some_and(|it| it.starts_with("voting"));
+        let is_elected =
+            status["Health"].as_str().is_some_and(|health| health.starts_with("voting"));
         let away = status["Away"].get(0).filter(|away| is_elected && away["Since"] != "");
         away.cloned().ok_or_else(|| status.to_string())
     });
@@ -156,9 +157,9 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
         "--out",
         file,
     ]);
-    let ci = |words: &[&str]| {
+    let ci = |args: &[&str]| {
         let mut command = command_on(&[]);
-        command.arg("--context-dir").arg(&contexts).args(words);
+        command.arg("--context-dir").arg(&contexts).args(args);
         run(command, b"")
     };
     assert_eq!(ci(&["context", "create", "shop", "--from", file]).code, 0);

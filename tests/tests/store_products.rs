@@ -39,17 +39,17 @@ fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
     server
 }
 
-fn import(shop: &Follower, words: &str) -> Ran {
+fn import(shop: &Follower, args: &str) -> Ran {
     let mut command = shop
         .machine
         .cluster
-        .command("secret import --prefix once. --from".split(' ').chain(words.split(' ')));
+        .command("secret import --prefix once. --from".split(' ').chain(args.split(' ')));
     command.envs(shop.env.clone()).current_dir(&shop.folder);
     run(command, b"")
 }
 
 #[track_caller]
-fn says(ran: &Ran, code: i32, text: &str) {
+fn assert_output(ran: &Ran, code: i32, text: &str) {
     assert!(
         ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
         "{ran:?}"
@@ -80,11 +80,11 @@ fn vault() -> (Follower, Daemon) {
         printf 'role_id = %s\r\nsecret_id = "%s"\r\n' "$(vault read -field=role_id auth/approle/role/shop/role-id)" \
             "$(vault write -f -field=secret_id auth/approle/role/shop/secret-id)" >login"#,
     );
-    follow_vault(&shop, "secret/shop");
+    sync_from_vault(&shop, "secret/shop");
     (shop, vault)
 }
 
-fn follow_vault(shop: &Follower, path: &str) {
+fn sync_from_vault(shop: &Follower, path: &str) {
     shop.configure(&format!("source = 'vault'\npath = '{path}'\nadmin = '{}'", shop.at("login")));
 }
 
@@ -92,16 +92,16 @@ fn follow_vault(shop: &Follower, path: &str) {
 #[ignore = "scripts/test-stores installs Vault"]
 fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
     let (shop, _vault) = vault();
-    says(&shop.ask(&["check"]), 1, "mistyped");
+    assert_output(&shop.ask(&["check"]), 1, "mistyped");
     shell(
         &shop,
         r#"vault kv put secret/shop/db user=a password=b; vault kv put secret/shop/dead x=1; vault kv delete secret/shop/dead
         vault kv put secret/shop/app/mail - <<<'{"hosts": {"a": [1]}, "nothing": null}'"#,
     );
-    says(&import(&shop, "vault path=secret/shop/"), 0, "once.app.mail.nothing is empty");
+    assert_output(&import(&shop, "vault path=secret/shop/"), 0, "once.app.mail.nothing is empty");
     assert_eq!(shop.versions(), "once.app.mail.hosts 1, once.db.password 1, once.db.user 1");
     assert_eq!(shop.value("once.app.mail.hosts").unwrap(), r#"{"a":[1]}"#);
-    says(&import(&shop, "vault path=secret/shop ca=/dev/null"), 1, "no certificate");
+    assert_output(&import(&shop, "vault path=secret/shop ca=/dev/null"), 1, "no certificate");
 
     let _rotator = shop.start();
     shop.becomes("shop.db.password", "b");
@@ -126,7 +126,7 @@ fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
 fn vault_kv1_syncs_without_a_hash_of_the_value() {
     let (shop, _vault) = vault();
     shell(&shop, "vault secrets enable -path=old -version=1 kv; vault kv put old/db password=a");
-    follow_vault(&shop, "old");
+    sync_from_vault(&shop, "old");
     let _rotator = shop.start();
     shop.becomes("shop.db.password", "a");
     shell(&shop, "vault kv put old/db password=b");
@@ -143,7 +143,7 @@ fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
         r#"vault kv put secret/shop/app KEY=a
         vault policy write shop - <<<'path "secret/data/shop/app" { capabilities = ["read"] }'"#,
     );
-    follow_vault(&shop, "secret/shop/app");
+    sync_from_vault(&shop, "secret/shop/app");
     let _rotator = shop.start();
     shop.becomes("shop.KEY", "a");
     shell(
@@ -155,9 +155,17 @@ fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
     shop.machine.until("the note", || shop.status().contains("the item secret/shop/app was read"));
     assert_eq!(shop.versions(), "shop.KEY 2");
 
-    says(&import(&shop, "vault path=secret/shop/app whole=gcp"), 0, "not the item secret/shop/app");
+    assert_output(
+        &import(&shop, "vault path=secret/shop/app whole=gcp"),
+        0,
+        "not the item secret/shop/app",
+    );
     assert_eq!(shop.value("once.gcp").unwrap(), r#"{"a key":1}"#);
-    says(&import(&shop, "vault path=secret/shop/app/gcp whole=true"), 0, "once.gcp: unchanged");
+    assert_output(
+        &import(&shop, "vault path=secret/shop/app/gcp whole=true"),
+        0,
+        "once.gcp: unchanged",
+    );
     let ran = import(&shop, "vault item=secret/shop/app");
     assert_eq!(ran.stdout + &ran.stderr, "once.KEY: created, version 1\n");
 }
@@ -241,12 +249,12 @@ fn a_sops_file_syncs_and_numeric_values_are_flagged() {
         printf 'B=x\r\n' >plain.env; sops -e --age "$to" plain.env >crlf.env
         printf 'a: x\n---\nb: y\n' >two.yaml; sops -e -i --age "$to" two.yaml"#,
     );
-    says(&import(&shop, "sops path=shop.yaml"), 0, "item db: pin is a number");
-    says(&import(&shop, "sops path=shop.env"), 0, "has quotes or a comment");
-    says(&import(&shop, "sops path=crlf.env"), 0, "ends with CR");
-    says(&import(&shop, "sops path=two.yaml"), 1, "several YAML documents");
-    says(&import(&shop, "sops path=plain.yaml"), 1, "not encrypted");
-    says(&import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"), 1, "no setting");
+    assert_output(&import(&shop, "sops path=shop.yaml"), 0, "item db: pin is a number");
+    assert_output(&import(&shop, "sops path=shop.env"), 0, "has quotes or a comment");
+    assert_output(&import(&shop, "sops path=crlf.env"), 0, "ends with CR");
+    assert_output(&import(&shop, "sops path=two.yaml"), 1, "several YAML documents");
+    assert_output(&import(&shop, "sops path=plain.yaml"), 1, "not encrypted");
+    assert_output(&import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"), 1, "no setting");
     shop.configure(&format!(
         "source = 'sops'\npath = '{}'\nadmin = '{}'",
         shop.at("shop.yaml"),
@@ -264,7 +272,7 @@ fn a_sops_file_syncs_and_numeric_values_are_flagged() {
     shell(&shop, "sed -i '1i stripe: hunter2hunter2' shop.yaml");
     shop.reports("the file has a value that is not encrypted");
     shop.assert_nowhere("hunter2hunter2");
-    says(&shop.ask(&["check"]), 1, "hunter2hunter2");
+    assert_output(&shop.ask(&["check"]), 1, "hunter2hunter2");
 }
 
 /// Encrypts a text as `shop.yaml`, which the section syncs from.
@@ -287,12 +295,16 @@ fn encrypt(shop: &Follower, yaml: &str) {
 fn a_manifest_in_sops_is_decoded_unless_a_sync_has_its_old_names() {
     let shop = Follower::new();
     encrypt(&shop, "data: {pw: YQ==}");
-    says(&shop.ask(&["check", "--adopt", "shop.*"]), 0, "shop.data.pw");
+    assert_output(&shop.ask(&["check", "--adopt", "shop.*"]), 0, "shop.data.pw");
     encrypt(
         &shop,
         "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\ndata: {pw: Yg==, user: eA==}\nstringData: {user: u}",
     );
-    says(&shop.ask(&["check", "--adopt", "shop.*"]), 0, "keeps the values of 'data' in Base64");
+    assert_output(
+        &shop.ask(&["check", "--adopt", "shop.*"]),
+        0,
+        "keeps the values of 'data' in Base64",
+    );
     assert_eq!(shop.value("shop.data.pw").unwrap(), "Yg==");
     assert_eq!(import(&shop, "sops path=shop.yaml admin=key").stdout.lines().count(), 2);
     assert_eq!(shop.value("once.db.pw").unwrap() + &shop.value("once.db.user").unwrap(), "bu");
@@ -314,16 +326,28 @@ fn every_byte_comes_from_sops_intact_or_is_refused() {
         }
     }
     encrypt(&shop, &yaml);
-    says(&import(&shop, "sops path=shop.yaml admin=key"), 1, "item deep: list has binary data");
+    assert_output(
+        &import(&shop, "sops path=shop.yaml admin=key"),
+        1,
+        "item deep: list has binary data",
+    );
     crate::templates::write(&shop.machine.cluster, "all", &template);
     assert_eq!(
         shop.value("all").unwrap(),
         encoded.iter().map(|text| text.repeat(2)).collect::<String>()
     );
 
-    says(&import(&shop, "sops path=shop.yaml admin=key whole=true"), 1, "JSON cannot hold");
+    assert_output(
+        &import(&shop, "sops path=shop.yaml admin=key whole=true"),
+        1,
+        "JSON cannot hold",
+    );
     encrypt(&shop, "a: {b: x y}");
-    says(&import(&shop, "sops path=shop.yaml admin=key whole=true"), 0, "once.shop: created");
+    assert_output(
+        &import(&shop, "sops path=shop.yaml admin=key whole=true"),
+        0,
+        "once.shop: created",
+    );
     assert_eq!(shop.value("once.shop").unwrap(), r#"{"a":{"b":"x y"}}"#);
 }
 
@@ -342,7 +366,7 @@ fn aws_returns_the_current_values_under_exactly_one_prefix() {
             ("AWS_SECRET_ACCESS_KEY", "dummy"),
             ("AWS_DEFAULT_REGION", "us-east-1"),
         ]
-        .map(|(name, it)| (name, it.into())),
+        .map(|(name, value)| (name, value.into())),
     );
     let _moto = server(
         &shop,
@@ -360,15 +384,15 @@ fn aws_returns_the_current_values_under_exactly_one_prefix() {
         make CreateSecret '{"Name": "prod/none"}'; make CreateSecret '{"Name": "production/db", "SecretString": "no"}'"#,
     );
     let ran = import(&shop, &format!("aws path=prod endpoint=http://{address}"));
-    says(&ran, 1, "item none: it has no current value");
+    assert_output(&ran, 1, "item none: it has no current value");
     assert_eq!(ran.stdout.lines().count(), 103, "{ran:?}");
     assert_eq!(shop.value("once.db.user").unwrap() + &shop.value("once.raw").unwrap(), "ax");
-    says(
+    assert_output(
         &import(&shop, &format!("aws path=prod/db endpoint=http://{address}")),
         0,
         "once.user: created",
     );
-    says(
+    assert_output(
         &import(&shop, &format!("aws path=prod/db whole=true endpoint=http://{address}")),
         0,
         "once.db: created",
@@ -405,7 +429,7 @@ fn kubernetes_secrets_sync_from_a_namespace() {
     let _api = server(&shop, &start, "kubectl create namespace shop");
     shell(&shop, "kubectl -n shop create secret generic db --from-literal user=a --from-literal password=b
         kubectl -n shop create secret generic release --type helm.sh/release.v1 --from-literal release=x");
-    says(&import(&shop, "kubernetes namespace=shopp"), 1, "no such Secret");
+    assert_output(&import(&shop, "kubernetes namespace=shopp"), 1, "no such Secret");
     assert_eq!(
         import(&shop, "kubernetes namespace=shop").stdout,
         "once.db.password: created, version 1\nonce.db.user: created, version 1\n"

@@ -258,11 +258,13 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
 
     // systemd asks for the credentials of a unit in any order.
     systemd.ok("keyhole service create api --secret pw");
-    for (unit, why) in [("unknown", "not found"), ("two", "grant all its secrets to one service")] {
+    for (unit, reason) in
+        [("unknown", "not found"), ("two", "grant all its secrets to one service")]
+    {
         systemd.run(&format!("systemctl start {unit}"));
         let failed = format!("systemctl show -P ExecMainStatus {unit} | grep -x 243");
         systemd.until("the unit to fail", &failed);
-        let log = format!("journalctl -u keyhole-node | grep 'does not start.*{unit}.*{why}'");
+        let log = format!("journalctl -u keyhole-node | grep 'does not start.*{unit}.*{reason}'");
         systemd.until("the reason in the log", &log);
     }
 

@@ -19,7 +19,7 @@ fn reader(machine: &Machine, service: &str, cycles: u32) -> Child {
 }
 
 /// The threads that serve the mount make one write(2) for each answer, and few others. Their reads also go to `/proc`.
-fn answers(machine: &Machine) -> f64 {
+fn fuse_replies(machine: &Machine) -> f64 {
     let worker = machine.node.worker().unwrap();
     let writes = |thread: std::fs::DirEntry| {
         let text = |name| std::fs::read_to_string(thread.path().join(name)).ok();
@@ -37,12 +37,12 @@ fn a_repeated_open_costs_two_requests_even_with_a_concurrent_reader_of_the_same_
         drop(machine.web("hunter2"));
         machine.secret("other", "of api");
         machine.service("api", &["source=other,target=pw"]);
-        let before = answers(&machine);
+        let before = fuse_replies(&machine);
         let cycles = 5000;
         for mut reader in [reader(&machine, "web", cycles), reader(&machine, "api", cycles)] {
             assert!(reader.wait().unwrap().success());
         }
-        let each = (answers(&machine) - before) / f64::from(2 * cycles);
+        let each = (fuse_replies(&machine) - before) / f64::from(2 * cycles);
         assert!((2.0..2.2).contains(&each), "{each} requests for an open, a read and a close");
     });
 }

@@ -5,7 +5,7 @@ use std::fs;
 use keyhole_tests::{Cluster, Daemon, Machine, wait};
 use rustix::process::Signal;
 
-use crate::operators::Person;
+use crate::operators::RemoteOperator;
 
 const DB: &str = r#"{"user": "shop", "password": "a b&c"}"#;
 const ENV: &str = "URL=pg://{{ secret \"db\" | field \"user\" }}:{{ secret \"db\" | field \"password\" | url }}@db\n\
@@ -97,7 +97,7 @@ fn a_refused_command_changes_nothing() {
     fs::write(&file, "{{ secret `key` }}").unwrap();
     let good = format!("good={}", file.display());
     let good_key = format!("key={}", file.display());
-    for (words, given, why) in [
+    for (words, given, reason) in [
         (
             "secret rotate db -",
             r#"{"password": "hunter2"}"#,
@@ -127,7 +127,7 @@ fn a_refused_command_changes_nothing() {
         ("service create api --secret source=db,field=user --secret nosuch", "", "nosuch"),
     ] {
         let refusal = cluster.refused_with(words.split(' '), given.as_bytes());
-        assert!(refusal.contains(why) && !refusal.contains("hunter2"), "{words}: {refusal}");
+        assert!(refusal.contains(reason) && !refusal.contains("hunter2"), "{words}: {refusal}");
         assert_eq!(versions(cluster), "app.env:1 db:1 key:1 ", "{words}");
     }
     let ran = cluster
@@ -189,9 +189,9 @@ fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field()
     task.text(machine.at("db")).unwrap();
     write(cluster, "conf", "KEY={{ secret `key` }}");
     machine.update("web", &["--secret-rm", "db", "--secret-add", "source=db,field=user"]);
-    for (secret, why) in [("key", "whose inputs are not known"), ("db", "has version 1")] {
+    for (secret, reason) in [("key", "whose inputs are not known"), ("db", "has version 1")] {
         let waited = failed_wait(cluster, secret, DB);
-        assert!(waited.contains(why), "{waited}");
+        assert!(waited.contains(reason), "{waited}");
     }
     let refusal = cluster.refused_with(["secret", "rotate", "db", "-"], b"{}");
     assert!(refusal.contains("'keyhole secret inspect db.field.user'"), "{refusal}");
@@ -219,8 +219,8 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
     let machine = shop();
     let cluster = &machine.cluster;
     let person = |name, secrets: &[&str]| {
-        let scope = secrets.iter().flat_map(|it| ["--secrets", it]);
-        Person::new(
+        let scope = secrets.iter().flat_map(|secret| ["--secrets", secret]);
+        RemoteOperator::new(
             cluster,
             name,
             &Vec::from_iter(["--role", "writer", "--services", "own"].into_iter().chain(scope)),
@@ -245,12 +245,12 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
     machine.service("api", &["source=db,field=password"]);
 
     let team = person("team", &["app.*", "db.*", "key"]);
-    for (name, text, why) in [
+    for (name, text, reason) in [
         ("app.new", ENV, "secret db not found"),
         ("app.env", "{{ secret `key` }}", "a secret that app.env is made from"),
     ] {
         let ran = team.keyhole(&["secret", "apply", "--template", name, "-"], text.as_bytes());
-        assert!(ran.code == 1 && ran.stderr.contains(why), "{}", ran.stderr);
+        assert!(ran.code == 1 && ran.stderr.contains(reason), "{}", ran.stderr);
     }
     team.refused(
         &["service", "create", "own", "--secret", "source=db,field=password"],

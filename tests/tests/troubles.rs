@@ -17,7 +17,7 @@ fn three_managers() -> Vec<Cluster> {
 
 /// Waits until the manager's log has a line with all these parts, and returns this line.
 #[track_caller]
-fn logs(manager: &mut Cluster, parts: &[&str]) -> String {
+fn wait_for_log(manager: &mut Cluster, parts: &[&str]) -> String {
     let what = format!("a line with {parts:?}");
     wait::until(&what, || {
         let log = manager.manager().log();
@@ -28,7 +28,7 @@ fn logs(manager: &mut Cluster, parts: &[&str]) -> String {
 
 /// Waits until `cluster status` on this manager reports a problem with all these parts.
 #[track_caller]
-fn shows(manager: &Cluster, parts: &[&str]) {
+fn wait_for_problem(manager: &Cluster, parts: &[&str]) {
     wait::until(&format!("{parts:?}"), || {
         match manager.ok(["cluster", "status", "-f", "{{range .Managers}}{{.Trouble}}\n{{end}}"]) {
             text if parts.iter().all(|part| text.contains(part)) => Ok(()),
@@ -40,7 +40,7 @@ fn shows(manager: &Cluster, parts: &[&str]) {
 /// Changes something until `cluster status` on this manager has this health. Only a change shows how
 /// fast the disks are now.
 #[track_caller]
-fn comes_to_health(manager: &Cluster, wanted: &str) {
+fn wait_for_health(manager: &Cluster, wanted: &str) {
     wait::until_within(Duration::from_secs(60), wanted, || {
         manager.keyhole(["cluster", "join-token", "--rotate", "-q", "worker"]);
         match manager.ok(["cluster", "status", "-f", "{{.Health}}"]) {
@@ -59,29 +59,34 @@ fn an_offline_manager_is_reported_with_the_reason() {
     let address = off.address().to_string();
     let before = leader.manager().log().lines().count();
     off.stop(Signal::KILL);
-    let line = logs(leader, &[&address, "is out of reach since 2", "connection refused"]);
+    let line = wait_for_log(leader, &[&address, "is out of reach since 2", "connection refused"]);
     assert!(line.contains(" WARN ") && line.contains("manager "), "{line}");
     for by in [&*leader, &*follower] {
-        shows(by, &["the leader does not reach it: connection refused"]);
+        wait_for_problem(by, &["the leader does not reach it: connection refused"]);
     }
     off.resume();
-    logs(leader, &[&address, "is back"]);
+    wait_for_log(leader, &[&address, "is back"]);
     let log = leader.manager().log();
     let new: Vec<_> = log.lines().skip(before).collect();
     assert!(new.len() <= 4, "{new:#?}");
     // Every manager logs the new leader.
     leader.stop(Signal::KILL);
     let address = leader.address().to_string();
-    logs(follower, &[&address, "leads now"]);
+    wait_for_log(follower, &[&address, "leads now"]);
     let at = Cluster::leader(&managers[1..]) + 1;
     let address = managers[at].address().to_string();
-    managers[1..].iter_mut().for_each(|manager| drop(logs(manager, &[&address, "leads now"])));
-    logs(&mut managers[at], &["is out of reach since 2"]);
+    managers[1..]
+        .iter_mut()
+        .for_each(|manager| drop(wait_for_log(manager, &[&address, "leads now"])));
+    wait_for_log(&mut managers[at], &["is out of reach since 2"]);
     // Without a quorum, the last manager reports which managers are missing.
     let mut last = managers.remove(3 - at);
     managers[1].stop(Signal::KILL);
-    logs(&mut last, &[&address, "is out of reach since 2", "connection refused"]);
-    shows(&last, &["no leader is in reach", "does not reach this one: connection refused"]);
+    wait_for_log(&mut last, &[&address, "is out of reach since 2", "connection refused"]);
+    wait_for_problem(
+        &last,
+        &["no leader is in reach", "does not reach this one: connection refused"],
+    );
 }
 
 #[test]
@@ -93,10 +98,16 @@ fn clock_skew_is_reported() {
     wrong.set_days(3);
     wrong.resume();
     let address = wrong.address().to_string();
-    logs(leader, &[&address, "is out of reach since 2", "check the clocks of both machines"]);
-    shows(leader, &["check the clocks of both machines"]);
+    wait_for_log(
+        leader,
+        &[&address, "is out of reach since 2", "check the clocks of both machines"],
+    );
+    wait_for_problem(leader, &["check the clocks of both machines"]);
     let address = leader.address().to_string();
-    logs(wrong, &[&address, "is out of reach since 2", "check the clocks of both machines"]);
+    wait_for_log(
+        wrong,
+        &[&address, "is out of reach since 2", "check the clocks of both machines"],
+    );
 }
 
 /// A slow disk looks like a bad network, so its manager reports it.
@@ -108,18 +119,18 @@ fn a_slow_disk_is_reported() {
     let disk = WatchedFolder::new(&shim, &ground, &ground.folder().join("m"));
     let first = Cluster::start_in(ground, &[], disk.environment(None));
     let others = [first.join(), first.join()];
-    comes_to_health(&first, "ok");
+    wait_for_health(&first, "ok");
     disk.delay_syncs(Duration::from_millis(1400));
     // The others confirm the changes of a slow leader.
-    comes_to_health(&first, "the disk of manager 1 is slow: a write takes");
-    shows(&others[0], &["its disk is slow: a write takes "]);
+    wait_for_health(&first, "the disk of manager 1 is slow: a write takes");
+    wait_for_problem(&others[0], &["its disk is slow: a write takes "]);
     wait::until("another leader", || {
         let ran =
             others[0].keyhole(["manager", "transfer-leader", &others[0].address().to_string()]);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
-    comes_to_health(&others[0], "the disk of manager 1 is slow: a write takes");
-    shows(&others[0], &["its disk is slow: a write takes "]);
+    wait_for_health(&others[0], "the disk of manager 1 is slow: a write takes");
+    wait_for_problem(&others[0], &["its disk is slow: a write takes "]);
     disk.delay_syncs(Duration::ZERO);
-    comes_to_health(&others[1], "ok");
+    wait_for_health(&others[1], "ok");
 }

@@ -19,7 +19,7 @@ use crate::history::Choices;
 const HOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/holder.py");
 /// Commands that start no process, and commands that do.
 const READS: [&str; 4] = ["read", "thread", "keep", "substitute"];
-const BIRTHS: [&str; 4] = ["fork", "fork", "daemon", "pipe"];
+const SPAWNS: [&str; 4] = ["fork", "fork", "daemon", "pipe"];
 const MAX_PROCESSES: usize = 6;
 const ROUNDS: usize = 4;
 /// When all processes have the newest version, Keyhole says so within this time.
@@ -37,10 +37,10 @@ struct Run {
     machine: Machine,
     listener: UnixListener,
     holders: BTreeMap<u32, Holder>,
-    choices: Choices,
+    rng: Choices,
     version: u32,
     /// What has happened, for failure messages.
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
 impl Run {
@@ -58,29 +58,30 @@ impl Run {
             machine,
             listener,
             holders: BTreeMap::new(),
-            choices: Choices(seed),
+            rng: Choices(seed),
             version: 1,
-            story: vec![format!("KEYHOLE_SEED={seed}")],
+            transcript: vec![format!("KEYHOLE_SEED={seed}")],
         };
-        run.welcome();
+        run.accept_process();
         run
     }
 
     /// Waits for a new process.
-    fn welcome(&mut self) {
+    fn accept_process(&mut self) {
         let (connection, _) =
             wait::until("a process", || self.listener.accept().map_err(|error| error.to_string()));
         connection.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
-        let pid = self.listen(BufReader::new(connection));
-        self.story.push(format!("  {pid} begins"));
+        let pid = self.read_report(BufReader::new(connection));
+        self.transcript.push(format!("  {pid} begins"));
     }
 
-    fn listen(&mut self, mut connection: BufReader<UnixStream>) -> u32 {
+    fn read_report(&mut self, mut connection: BufReader<UnixStream>) -> u32 {
         let mut line = String::new();
         connection.read_line(&mut line).unwrap();
-        let numbers: Vec<u32> = line.split_whitespace().map(|it| it.parse().unwrap()).collect();
+        let numbers: Vec<u32> =
+            line.split_whitespace().map(|number| number.parse().unwrap()).collect();
         let [pid, parent, versions @ ..] = &numbers[..] else {
-            panic!("a process has ended: {}", self.story.join("\n"))
+            panic!("a process has ended: {}", self.transcript.join("\n"))
         };
         let versions = versions.iter().copied().filter(|version| *version != 0).collect();
         self.holders.insert(*pid, Holder { connection, parent: *parent, versions });
@@ -93,38 +94,38 @@ impl Run {
         connection
     }
 
-    fn ask(&mut self, pid: u32, order: &str) {
+    fn request(&mut self, pid: u32, order: &str) {
         let connection = self.send(pid, order);
-        self.listen(connection);
+        self.read_report(connection);
     }
 
     fn order(&mut self, pid: u32, order: &str) {
-        self.story.push(format!("{pid}: {order}"));
+        self.transcript.push(format!("{pid}: {order}"));
         match order {
             "end" => assert_eq!(self.send(pid, order).read_line(&mut String::new()).unwrap(), 0),
             "exec" | "relay" => {
                 // The versions live on, also while no process of them lives long enough to be seen.
                 let is_old = self.is_old(&self.holders[&pid]);
                 drop(self.send(pid, order));
-                assert!(!(is_old && self.says_nobody()), "{}", self.story.join("\n"));
-                self.welcome();
+                assert!(!(is_old && self.reports_no_holder()), "{}", self.transcript.join("\n"));
+                self.accept_process();
             }
-            _ => self.ask(pid, order),
+            _ => self.request(pid, order),
         }
-        if BIRTHS.contains(&order) {
-            self.welcome();
+        if SPAWNS.contains(&order) {
+            self.accept_process();
         }
         if READS.contains(&order) || order == "pipe" {
             let mut parent = self.holders[&pid].parent;
             while self.holders.contains_key(&parent) {
-                self.ask(parent, "forget");
+                self.request(parent, "forget");
                 parent = self.holders[&parent].parent;
             }
         }
     }
 
     fn choose<T: Copy>(&mut self, among: &[T]) -> T {
-        among[self.choices.below(among.len())]
+        among[self.rng.below(among.len())]
     }
 
     /// A random process acts. Only some steps are checked, because a check also updates what the
@@ -133,7 +134,7 @@ impl Run {
         let mut orders = READS.to_vec();
         orders.extend(["close", "exec", "relay"]);
         if self.holders.len() < MAX_PROCESSES {
-            orders.extend(BIRTHS.iter().chain(&BIRTHS));
+            orders.extend(SPAWNS.iter().chain(&SPAWNS));
         }
         if self.holders.len() > 1 {
             orders.extend(["end"; 3]);
@@ -141,28 +142,28 @@ impl Run {
         let pid = self.choose(&self.holders.keys().copied().collect::<Vec<_>>());
         let order = self.choose(&orders);
         self.order(pid, order);
-        if self.choices.below(3) == 0 {
+        if self.rng.below(3) == 0 {
             self.check();
         }
     }
 
     fn steps(&mut self) {
-        for _ in 0..self.choices.below(7) {
+        for _ in 0..self.rng.below(7) {
             self.step();
         }
     }
 
     fn rotate(&mut self) {
         self.version += 1;
-        self.story.push(format!("version {}", self.version));
+        self.transcript.push(format!("version {}", self.version));
         let value = self.version.to_string();
         self.machine.cluster.ok_with(["secret", "rotate", "pw", "-"], value.as_bytes());
     }
 
-    fn trouble(&mut self) {
+    fn inject_fault(&mut self) {
         let troubles = ["none", "none", "reload", "worker dies", "stop", "crash", "rejoin"];
         let trouble = self.choose(&troubles);
-        self.story.push(format!("node: {trouble}"));
+        self.transcript.push(format!("node: {trouble}"));
         let Machine { node, cluster } = &mut self.machine;
         match trouble {
             "none" => {}
@@ -204,7 +205,7 @@ impl Run {
                 {
                     Ok(())
                 }
-                _ => Err(format!("{line}\n{}", self.story.join("\n"))),
+                _ => Err(format!("{line}\n{}", self.transcript.join("\n"))),
             }
         });
     }
@@ -214,24 +215,24 @@ impl Run {
     }
 
     fn old(&self) -> Vec<u32> {
-        self.holders.iter().filter(|(_, it)| self.is_old(it)).map(|(pid, _)| *pid).collect()
+        self.holders.iter().filter(|(_, holder)| self.is_old(holder)).map(|(pid, _)| *pid).collect()
     }
 
-    fn says_nobody(&mut self) -> bool {
+    fn reports_no_holder(&mut self) -> bool {
         let ran = self.machine.cluster.keyhole(["secret", "status", "pw"]);
         assert_eq!(ran.code, 0, "{}", ran.stderr);
         let text = ran.stderr + &ran.stdout;
-        self.story.push(format!("  {}", text.replace('\n', "\n  ")));
+        self.transcript.push(format!("  {}", text.replace('\n', "\n  ")));
         ["nobody uses", "no task has it", " current "].iter().any(|good| text.contains(good))
     }
 
     fn check(&mut self) {
         for pid in self.holders.keys().copied().collect::<Vec<_>>() {
-            self.ask(pid, "look");
+            self.request(pid, "look");
         }
         let old = self.old();
-        let is_wrong = self.says_nobody() && !old.is_empty();
-        assert!(!is_wrong, "{old:?} have old versions:\n{}", self.story.join("\n"));
+        let is_wrong = self.reports_no_holder() && !old.is_empty();
+        assert!(!is_wrong, "{old:?} have old versions:\n{}", self.transcript.join("\n"));
     }
 
     /// The processes let go of old versions one by one, so that each in turn may be the last to have one.
@@ -243,7 +244,7 @@ impl Run {
                 left.iter().copied().filter(|pid| !self.is_old(&self.holders[pid])).collect();
             let pid = self.choose(if innocent.is_empty() { &left } else { &innocent });
             left.retain(|other| *other != pid);
-            if self.holders.len() > 1 && self.choices.below(3) == 0 {
+            if self.holders.len() > 1 && self.rng.below(3) == 0 {
                 self.order(pid, "end");
             } else {
                 for order in self.choose(&[["read", "close"], ["close", "read"]]) {
@@ -256,9 +257,13 @@ impl Run {
         let drained = Instant::now();
         wait::until("nobody to have an old version", || {
             let is_late = drained.elapsed() > NOBODY_TIMEOUT;
-            let says_nobody = self.says_nobody();
-            assert!(says_nobody || !is_late, "all is current:\n{}", self.story.join("\n"));
-            says_nobody.then_some(()).ok_or_else(String::new)
+            let reports_no_holder = self.reports_no_holder();
+            assert!(
+                reports_no_holder || !is_late,
+                "all is current:\n{}",
+                self.transcript.join("\n")
+            );
+            reports_no_holder.then_some(()).ok_or_else(String::new)
         });
     }
 }
@@ -271,7 +276,7 @@ fn run_seeds(first: u64) {
         let mut run = Run::start(seed);
         for _ in 0..ROUNDS {
             run.steps();
-            run.trouble();
+            run.inject_fault();
             run.steps();
             run.rotate();
             run.until_delivered();

@@ -29,7 +29,7 @@ impl Ui {
         }
     }
 
-    fn of(cluster: &Cluster) -> Self {
+    fn for_cluster(cluster: &Cluster) -> Self {
         Self::start(cluster.ground(), cluster.command(["ui"]))
     }
 
@@ -56,7 +56,7 @@ fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_s
     let mut machine = Machine::start();
     let tasks = [machine.web("hunter2"), machine.task("web")];
     let read = |task: usize| tasks[task].text(machine.at("pw")).unwrap();
-    let mut ui = Ui::of(&machine.cluster);
+    let mut ui = Ui::for_cluster(&machine.cluster);
     let mut browser = Browser::start(machine.node.ground());
     browser.open(&ui.address("/secrets/pw"));
     browser.wait_for_text("0 read ○ 2 delivered");
@@ -115,9 +115,9 @@ fn search_respects_the_scope_and_html_is_escaped() {
         "--out",
         &file,
     ]);
-    let as_ann = |words: &[&str]| {
+    let as_ann = |args: &[&str]| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(folder.join("contexts")).args(words);
+        command.arg("--context-dir").arg(folder.join("contexts")).args(args);
         command
     };
     assert_eq!(run(as_ann(&["context", "create", "ann", "--from", &file]), b"").code, 0);
@@ -165,7 +165,7 @@ fn data_requires_the_token_and_host_and_formulas_are_escaped() {
     let program = task.scratch().join("=cmd");
     std::os::unix::fs::symlink("/bin/cat", &program).unwrap();
     assert_eq!(task.run(program.to_str().unwrap(), &[&machine.at("pw")]).unwrap().0, 0);
-    let ui = Ui::of(&machine.cluster);
+    let ui = Ui::for_cluster(&machine.cluster);
     assert!(ui.host.starts_with("127.0.0.1:"));
     let export = "/export?format=csv&secret=pw";
     machine.until("the read", || {
@@ -215,7 +215,7 @@ fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
 fn each_page_fits_a_narrow_screen_empty_and_full() {
     let folder = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
     let cluster = Cluster::start();
-    let ui = Ui::of(&cluster);
+    let ui = Ui::for_cluster(&cluster);
     let mut browser = Browser::start(cluster.ground());
     let look = |browser: &mut Browser, name: &str, path: &str, text: &str| {
         browser.open(&ui.address(path));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use keyhole_tests::{Clock, Cluster, Daemon, Ground, free_address, run, scan, wait};
 use rustix::process::Signal;
 
-use crate::lock::{all_written, lock, renewed, status, unlock};
+use crate::lock::{lock, status, unlock, wait_for_new_keys, wait_for_new_unlock_key};
 
 fn packaged(name: &str) -> String {
     format!("{}/../packaging/unlock/{name}", env!("CARGO_MANIFEST_DIR"))
@@ -99,37 +99,37 @@ impl TangServer {
     }
 }
 
-fn three(ground: &Arc<Ground>, program: &str) -> Vec<Cluster> {
+fn three_managers(ground: &Arc<Ground>, program: &str) -> Vec<Cluster> {
     let first = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
     let others = [first.join(), first.join()];
     first.ok(["manager", "ls", "--wait", "3"]);
-    health_becomes(&first, "has --unlock-with, but keeps a key file");
+    wait_for_health(&first, "has --unlock-with, but keeps a key file");
     [first].into_iter().chain(others).collect()
 }
 
 #[track_caller]
-fn health_becomes(of: &Cluster, text: &str) -> String {
-    wait::until_within(Duration::from_secs(60), text, || match status(of, "Health") {
+fn wait_for_health(manager: &Cluster, text: &str) -> String {
+    wait::until_within(Duration::from_secs(60), text, || match status(manager, "Health") {
         health if health == text || text != "ok" && health.contains(text) => Ok(health),
         health => Err(health),
     })
 }
 
-fn wrapped_keys(of: &Cluster) -> usize {
-    let names = fs::read_dir(of.data()).unwrap().map(|entry| entry.unwrap().file_name());
+fn wrapped_keys(manager: &Cluster) -> usize {
+    let names = fs::read_dir(manager.data()).unwrap().map(|entry| entry.unwrap().file_name());
     names.filter(|name| name.to_string_lossy().starts_with("wrapped-key-")).count()
 }
 
 /// `cut_power` stops what the program talks to, and starts it again.
-fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: impl FnMut()) {
+fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power: impl FnMut()) {
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let mut key = lock(&managers[0]);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     let mut restart = |managers: &mut [Cluster]| {
         managers.iter_mut().for_each(|manager| _ = manager.stop(Signal::KILL));
         cut_power();
         managers.iter_mut().for_each(Cluster::resume);
-        health_becomes(&managers[0], "ok");
+        wait_for_health(&managers[0], "ok");
         managers[0].ok_with(["secret", "rotate", "pw", "-"], b"next");
     };
     // Until somebody has seen the new key, the previous one counts.
@@ -142,8 +142,8 @@ fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: 
         if !change.is_empty() {
             managers[0].ok(change);
         }
-        key = renewed(&managers[0], &key);
-        all_written(&managers[0]);
+        key = wait_for_new_unlock_key(&managers[0], &key);
+        wait_for_new_keys(&managers[0]);
         restart(managers);
     }
     assert_eq!(Vec::from_iter(managers.iter().map(wrapped_keys)), [1, 1, 0]);
@@ -153,7 +153,7 @@ fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: 
     assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
     let audit = fs::read_to_string(managers[0].data().join("audit/audit-000001.jsonl")).unwrap();
     let by_program =
-        audit.lines().filter(|it| it.contains("\"unlocked\"") && it.contains("\"program\":"));
+        audit.lines().filter(|line| line.contains("\"unlocked\"") && line.contains("\"program\":"));
     assert_eq!(by_program.count(), 4, "{audit}");
 }
 
@@ -161,14 +161,14 @@ fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: 
 #[ignore = "needs root"]
 fn three_managers_auto_unlock_with_tpms() {
     let ground = Arc::new(Ground::new());
-    let mut managers = three(&ground, &tpm_program(&ground));
-    let folders = Vec::from_iter(managers.iter().map(|it| it.data().to_owned()));
+    let mut managers = three_managers(&ground, &tpm_program(&ground));
+    let folders = Vec::from_iter(managers.iter().map(|manager| manager.data().to_owned()));
     let start = || {
         let chips = folders.iter().zip(["a", "b", "c"]);
         Vec::from_iter(chips.map(|(data, chip)| start_tpm(&ground, data, chip)))
     };
     let mut tpms = start();
-    come_back_after_each_change_of_keys(&mut managers, || {
+    assert_auto_unlock_after_key_changes(&mut managers, || {
         tpms.iter_mut().for_each(|tpm| _ = tpm.kill());
         tpms = start();
     });
@@ -180,17 +180,17 @@ fn three_managers_auto_unlock_with_tang() {
     let ground = Arc::new(Ground::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
-    come_back_after_each_change_of_keys(&mut three(&ground, &program), || {
+    assert_auto_unlock_after_key_changes(&mut three_managers(&ground, &program), || {
         server.kill();
         server = tang.start(&ground);
     });
 }
 
 /// A manager whose store is locked, and its unlock key.
-fn alone(ground: &Arc<Ground>, program: &str) -> (Cluster, String) {
+fn single_manager(ground: &Arc<Ground>, program: &str) -> (Cluster, String) {
     let cluster = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
     let key = lock(&cluster);
-    all_written(&cluster);
+    wait_for_new_keys(&cluster);
     (cluster, key)
 }
 
@@ -200,20 +200,20 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
     let ground = Arc::new(Ground::new());
     let data = ground.folder().join("m");
     let mut tpm = start_tpm(&ground, &data, "first");
-    let (mut cluster, key) = alone(&ground, &tpm_program(&ground));
+    let (mut cluster, key) = single_manager(&ground, &tpm_program(&ground));
     cluster.stop(Signal::KILL);
     tpm.kill();
     let mut other = start_tpm(&ground, &data, "second");
     cluster.resume_locked();
-    health_becomes(&cluster, "unwrap' failed: the TPM cannot open the key");
+    wait_for_health(&cluster, "unwrap' failed: the TPM cannot open the key");
     unlock(&cluster, &key);
-    health_becomes(&cluster, "ok");
+    wait_for_health(&cluster, "ok");
     cluster.restart(Signal::KILL);
 
     cluster.stop(Signal::KILL);
     other.kill();
     cluster.resume_locked();
-    health_becomes(&cluster, "unwrap' failed: the TPM is missing");
+    wait_for_health(&cluster, "unwrap' failed: the TPM is missing");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_manager_waits_for_an_unresponsive_or_late_server() {
     let args = ["--unlock-with", &program];
     let mut cluster = Cluster::start_in(ground.clone(), &args, clock.environment_with_timers());
     lock(&cluster);
-    all_written(&cluster);
+    wait_for_new_keys(&cluster);
     cluster.stop(Signal::KILL);
     server.signal(Signal::STOP);
     cluster.resume_locked();
@@ -235,17 +235,17 @@ fn a_manager_waits_for_an_unresponsive_or_late_server() {
         || wait::until("one curl", || if callers() == "1\n" { Ok(()) } else { Err(callers()) });
     one_caller();
     clock.set_seconds(30);
-    health_becomes(&cluster, "unwrap' did not finish in 30 s, and was killed");
+    wait_for_health(&cluster, "unwrap' did not finish in 30 s, and was killed");
     // Only the second call is left.
     one_caller();
     server.kill();
-    health_becomes(&cluster, "unwrap' failed: the Tang server does not answer");
+    wait_for_health(&cluster, "unwrap' failed: the Tang server does not answer");
     // The delay is what this tests: the manager must not give up.
     if std::env::var_os("KEYHOLE_SOAK").is_some() {
         std::thread::sleep(Duration::from_secs(60));
     }
     let _late = tang.start(&ground);
-    health_becomes(&cluster, "ok");
+    wait_for_health(&cluster, "ok");
 }
 
 #[test]
@@ -263,18 +263,21 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
     ));
     let blocks = keyhole_tests::transcript::blocks(include_str!("../../docs/UNLOCK.md"));
     let script = ground.folder().join("vault");
-    fs::write(&script, &blocks.iter().find(|it| it.language.ends_with("/vault")).unwrap().text)
-        .unwrap();
+    fs::write(
+        &script,
+        &blocks.iter().find(|block| block.language.ends_with("/vault")).unwrap().text,
+    )
+    .unwrap();
     let program =
         write_program(&ground, &format!("{variables}; exec bash {} $1", script.display()));
-    let (mut cluster, key) = alone(&ground, &program);
+    let (mut cluster, key) = single_manager(&ground, &program);
     cluster.restart(Signal::KILL);
-    health_becomes(&cluster, "ok");
+    wait_for_health(&cluster, "ok");
 
     shell(&format!("{variables}; vault operator seal"));
     cluster.stop(Signal::KILL);
     cluster.resume_locked();
-    health_becomes(&cluster, "Vault is sealed");
+    wait_for_health(&cluster, "Vault is sealed");
     unlock(&cluster, &key);
     drop(server);
 }
@@ -284,8 +287,8 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
 fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
     let ground = Arc::new(Ground::new());
     let program = write_program(&ground, "exec rev");
-    let (mut cluster, key) = alone(&ground, &program);
-    for (script, why) in [
+    let (mut cluster, key) = single_manager(&ground, &program);
+    for (script, reason) in [
         ("echo rubbish", "unwrap' printed no unlock key"),
         ("exec yes", "unwrap' printed more than 64 KiB"),
         (r#"echo "{\"error\": \"oops $(rev)\"}"; exit 1"#, "unwrap' failed: oops ..."),
@@ -298,9 +301,9 @@ fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
         cluster.stop(Signal::KILL);
         write_program(&ground, script);
         cluster.resume_locked();
-        health_becomes(&cluster, why);
+        wait_for_health(&cluster, reason);
         unlock(&cluster, &key);
-        health_becomes(&cluster, "stay locked after a restart");
+        wait_for_health(&cluster, "stay locked after a restart");
         assert_ne!(cluster.keyhole(["cluster", "status", "--check"]).code, 0);
     }
     assert!(!ground.logs().contains(&key) && !ground.logs().contains("swordfish"));
@@ -310,23 +313,25 @@ fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
 #[ignore = "needs root"]
 fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
     let ground = Arc::new(Ground::new());
-    let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));
-    for (wrap, why) in
+    let (mut cluster, _) = single_manager(&ground, &write_program(&ground, "exec rev"));
+    for (wrap, reason) in
         [("cat", "printed the key in clear"), ("rev | cut -c2-", "printed no unlock key")]
     {
         write_program(&ground, &format!("if [ $1 = wrap ]; then {wrap}; else rev; fi"));
         cluster.ok(["cluster", "unlock-key", "--rotate"]);
         wait::until("the status", || {
             let told = cluster.keyhole(["status", "--format", "json"]).stdout;
-            (told.contains("it would stay locked") && told.contains(why)).then_some(()).ok_or(told)
+            (told.contains("it would stay locked") && told.contains(reason))
+                .then_some(())
+                .ok_or(told)
         });
         cluster.restart(Signal::KILL);
     }
     write_program(&ground, "exec rev");
-    all_written(&cluster);
+    wait_for_new_keys(&cluster);
     cluster.restart(Signal::KILL);
     cluster.ok(["cluster", "update", "--autolock=false"]);
-    all_written(&cluster);
+    wait_for_new_keys(&cluster);
     assert_eq!(wrapped_keys(&cluster), 0);
 }
 
@@ -334,7 +339,7 @@ fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
 #[ignore = "needs root"]
 fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
     let ground = Arc::new(Ground::new());
-    let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));
+    let (mut cluster, _) = single_manager(&ground, &write_program(&ground, "exec rev"));
     fs::remove_file(cluster.data().join("wrapped-key-1")).unwrap();
     wait::until("a new wrapped key", || {
         let size = fs::metadata(cluster.data().join("wrapped-key-1")).map_or(0, |file| file.len());
@@ -355,7 +360,7 @@ fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
 fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     let ground = Arc::new(Ground::new());
     let program = write_program(&ground, "exec rev");
-    let (mut cluster, _) = alone(&ground, &program);
+    let (mut cluster, _) = single_manager(&ground, &program);
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let [phrase, backup] =
         ["phrase", "backup"].map(|name| ground.folder().join(name).display().to_string());
@@ -383,7 +388,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     let restored = restore(&mut cluster, &["--unlock-with", &program]);
     assert!(restored.stderr.is_empty() && !cluster.data().join("kek").exists(), "{restored:?}");
     cluster.resume();
-    health_becomes(&cluster, "ok");
+    wait_for_health(&cluster, "ok");
     cluster.ok_with(["secret", "rotate", "pw", "-"], b"next");
     cluster.ok(["audit", "verify", "--data-dir", &data]);
     cluster.clear_args();
@@ -410,7 +415,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
 fn a_locked_manager_is_not_described_as_stopped() {
     let mut managers = Cluster::of(2);
     lock(&managers[0]);
-    all_written(&managers[0]);
+    wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);
     managers[1].resume_locked();
     wait::until("a word of the lock", || {

@@ -7,10 +7,10 @@ use std::process::Command;
 use keyhole_tests::{Cluster, Daemon, Machine, in_task_directories, run, wait};
 use serde_json::{Value, json};
 
-use crate::compose::Shop;
+use crate::compose::ComposeProject;
 
 /// Writes a project whose service `web` prints `$PW` and waits.
-fn write_project(shop: &Shop, mut web: Value, secrets: Value) {
+fn write_project(shop: &ComposeProject, mut web: Value, secrets: Value) {
     web["image"] = "bb".into();
     web["command"] = json!(["sh", "-c", "echo $$PW; exec sleep 999"]);
     web["network_mode"] = "none".into();
@@ -18,14 +18,14 @@ fn write_project(shop: &Shop, mut web: Value, secrets: Value) {
     shop.write("compose.yaml", &json!({"services": {"web": web}, "secrets": secrets}).to_string());
 }
 
-fn log_becomes(shop: &Shop, expected: &str) {
+fn wait_for_log(shop: &ComposeProject, expected: &str) {
     wait::until("the application's output", || {
         let log = shop.docker.ok(["logs", "shop-web-1"]);
         (log == expected).then_some(()).ok_or(log)
     });
 }
 
-fn rotate(shop: &Shop, secret: &str, value: &str) -> String {
+fn rotate(shop: &ComposeProject, secret: &str, value: &str) -> String {
     let words = ["secret", "rotate", "--wait=read", "--wait-timeout", "60s", secret, "-"];
     let ran = run(shop.machine.cluster.command(words), value.as_bytes());
     assert_eq!(ran.code, 0, "{ran:?}");
@@ -89,7 +89,7 @@ fn a_variable_is_outdated_whatever_the_grant_says_and_the_program_reads() {
 #[ignore = "needs root"]
 fn a_container_is_outdated_until_it_restarts_and_the_engine_has_no_value() {
     in_task_directories(|| {
-        let shop = Shop::on(Cluster::start());
+        let shop = ComposeProject::new(Cluster::start());
         shop.machine.secret("db", r#"{"password": "marker-one"}"#);
         let mut web = json!({
             "secrets": ["db"],
@@ -128,7 +128,7 @@ fn a_container_is_outdated_until_it_restarts_and_the_engine_has_no_value() {
 #[ignore = "needs root"]
 fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
     in_task_directories(|| {
-        let shop = Shop::on(Cluster::start());
+        let shop = ComposeProject::new(Cluster::start());
         shop.write("db.json", r#"{"user": "shop", "password": "a b"}"#);
         let template = r#"PW={{ secret "db" | field "password" | sh }}"#;
         let secrets = json!({"db": {"file": "db.json"}, "env": {"external": true, "x-keyhole": {"template": template}}});
@@ -171,7 +171,7 @@ fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
             secrets.clone(),
         );
         shop.ok("up -d");
-        log_becomes(&shop, "a b");
+        wait_for_log(&shop, "a b");
         let service = shop.machine.cluster.ok(["service", "inspect", "shop_web"]);
         assert!(service.contains("each-use"), "{service}");
         assert!(!shop.run("up -d", b"").stderr.contains("warning"));
@@ -188,7 +188,7 @@ fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
 #[ignore = "needs root"]
 fn a_project_can_drop_its_secret_files_and_leaving_keyhole_is_detected() {
     in_task_directories(|| {
-        let shop = Shop::on(Cluster::start());
+        let shop = ComposeProject::new(Cluster::start());
         let file = shop.folder.join("compose.yaml").display().to_string();
         let plain_up = || shop.docker.run(["compose", "-f", &file, "up", "-d"]).code;
         shop.write("pw", "one");
@@ -223,7 +223,7 @@ fn a_project_can_drop_its_secret_files_and_leaving_keyhole_is_detected() {
 #[ignore = "needs root"]
 fn docker_run_accepts_podmans_option_and_leaves_no_service() {
     in_task_directories(|| {
-        let shop = Shop::on(Cluster::start());
+        let shop = ComposeProject::new(Cluster::start());
         shop.machine.secret("pw", "one\n");
         let start = |options: &str| {
             let mut command = shop.command(&format!("run --network none {options} bb sh -c"));

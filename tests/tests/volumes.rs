@@ -28,12 +28,12 @@ impl Volumes {
         machine.secret("pw", "hunter2");
         machine.service("web", &["pw"]);
         let volumes = Self { machine, sockets };
-        volumes.ask("Create", "");
+        volumes.request("Create", "");
         volumes
     }
 
     /// Sends a request of an engine. `id` is the engine's name for the container.
-    fn ask(&self, call: &str, id: &str) -> serde_json::Value {
+    fn request(&self, call: &str, id: &str) -> serde_json::Value {
         let body = serde_json::json!({ "Name": "web", "ID": id }).to_string();
         let mut engine = UnixStream::connect(self.sockets.path().join("keyhole.sock")).unwrap();
         let length = body.len();
@@ -48,7 +48,7 @@ impl Volumes {
     }
 
     fn mount(&self, id: &str) -> PathBuf {
-        self.ask("Mount", id)["Mountpoint"].as_str().unwrap().into()
+        self.request("Mount", id)["Mountpoint"].as_str().unwrap().into()
     }
 
     /// Starts a container, which has the volume at the returned path. As in a systemd unit, its mounts are
@@ -76,8 +76,9 @@ impl Volumes {
 fn mounts(process: &str, folder: &Path) -> Vec<(PathBuf, u32)> {
     let table = std::fs::read(format!("/proc/{process}/mountinfo")).unwrap();
     let all = mountinfo::parse(&table).into_iter();
-    let ours = all.filter(|it| it.fs_type == "fuse.keyhole" && it.mount_point.starts_with(folder));
-    ours.map(|it| (it.mount_point, it.minor)).collect()
+    let ours = all
+        .filter(|mount| mount.fs_type == "fuse.keyhole" && mount.mount_point.starts_with(folder));
+    ours.map(|mount| (mount.mount_point, mount.minor)).collect()
 }
 
 #[test]
@@ -99,7 +100,9 @@ fn node_restarts_leave_no_dead_mount() {
             volumes.machine.node.resume();
             volumes.machine.until("the files to be back", || {
                 let read = |(probe, at): &(Probe, PathBuf)| probe.text(at.join("pw"));
-                containers.iter().all(|it| read(it).is_ok_and(|text| text == "hunter2"))
+                containers
+                    .iter()
+                    .all(|container| read(container).is_ok_and(|text| text == "hunter2"))
                     && task.text(volumes.machine.at("pw")).is_ok_and(|text| text == "hunter2")
             });
             volumes.machine.until("one filesystem to be left", || {
@@ -154,7 +157,7 @@ fn mounter(machine: &Machine) -> Option<u32> {
 }
 
 /// The sizes of the mount tables of all namespaces on this machine together.
-fn tables() -> usize {
+fn mount_tables_size() -> usize {
     let mut seen = BTreeSet::new();
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
     let tables = processes.filter_map(|process| {
@@ -177,14 +180,16 @@ fn the_mount_table_is_not_read_again_for_each_volume() {
         volumes.machine.node.resume();
         volumes.machine.until("all volumes", || {
             let now = mounts("thread-self", &folder);
-            places.iter().all(|place| now.iter().any(|it| it.0 == *place && !before.contains(it)))
+            places
+                .iter()
+                .all(|place| now.iter().any(|mount| mount.0 == *place && !before.contains(mount)))
         });
         let io = format!("/proc/{}/io", mounter(&volumes.machine).unwrap());
         let io = std::fs::read_to_string(io).unwrap();
         let read = io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap();
         let own = std::fs::read("/proc/thread-self/mountinfo").unwrap().len();
         let read = read.parse::<usize>().unwrap();
-        let limit = 2 * tables() + 10 * own;
+        let limit = 2 * mount_tables_size() + 10 * own;
         assert!(read < limit, "{read} bytes, and the limit is {limit}");
     });
 }
@@ -215,7 +220,7 @@ fn the_kernel_forgets_the_files_of_exited_tasks() {
                 let task = volumes.machine.task("web");
                 assert_eq!(task.text(volumes.machine.at("pw")), Ok("hunter2".into()));
                 drop((container, task));
-                volumes.ask("Unmount", &id);
+                volumes.request("Unmount", &id);
             }
             volumes.machine.until("the tasks to end", || volumes.tasks() == 0);
             // The kernel forgets them a moment later.

@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 use keyhole_tests::Ran;
 
 use super::{Delivery, NODES, PLAIN, RESULTS, Run, SERVICES, Value, scope_options};
-use crate::operators::Person;
+use crate::operators::RemoteOperator;
 
 /// The operator who runs the queries. An empty pattern matches all names.
 struct Viewer<'a> {
     run: &'a Run,
     /// `None` is root.
-    person: Option<Person>,
+    person: Option<RemoteOperator>,
     secrets: &'a str,
     services: &'a str,
 }
 
-pub(super) fn ask_as_root(run: &Run) {
-    Viewer { run, person: None, secrets: "", services: "" }.ask_all();
+pub(super) fn check_as_root(run: &Run) {
+    Viewer { run, person: None, secrets: "", services: "" }.check_all();
 }
 
-pub(super) fn ask_as_auditor(run: &Run, name: &str, secrets: &str, services: &str) {
+pub(super) fn check_as_auditor(run: &Run, name: &str, secrets: &str, services: &str) {
     let options = format!("--role auditor{}", scope_options(secrets, services));
-    let person = Person::new(&run.cluster, name, &Vec::from_iter(options.split(' ')), None);
-    Viewer { run, person: Some(person), secrets, services }.ask_all();
+    let person = RemoteOperator::new(&run.cluster, name, &Vec::from_iter(options.split(' ')), None);
+    Viewer { run, person: Some(person), secrets, services }.check_all();
 }
 
 fn matches(pattern: &str, name: &str) -> bool {
@@ -61,42 +61,40 @@ impl Viewer<'_> {
         assert!(
             is_true,
             "{}\nfor the scope {secrets:?} {services:?}: {}",
-            run.story.join("\n"),
+            run.transcript.join("\n"),
             what()
         );
     }
 
-    fn keyhole(&self, words: &[&str]) -> Ran {
+    fn keyhole(&self, args: &[&str]) -> Ran {
         let ran = match &self.person {
-            Some(person) => person.keyhole(words, b""),
-            None => self.run.cluster.keyhole(words),
+            Some(person) => person.keyhole(args, b""),
+            None => self.run.cluster.keyhole(args),
         };
         let secrets = PLAIN.iter().chain(&RESULTS).filter(|name| !self.sees_secret(name));
         let hidden = secrets.chain(SERVICES.iter().filter(|name| !self.sees_service(name)));
         // An error repeats the name that was typed.
-        for name in hidden.filter(|name| ran.code == 0 || !words.contains(name)) {
+        for name in hidden.filter(|name| ran.code == 0 || !args.contains(name)) {
             let is_shown = ran.stdout.contains(name) || ran.stderr.contains(name);
-            self.assert(!is_shown, || format!("{words:?} shows {name}: {ran:?}"));
+            self.assert(!is_shown, || format!("{args:?} shows {name}: {ran:?}"));
         }
         ran
     }
 
     /// The rows of an answer, with `|` between the fields.
-    fn ask(&self, question: &str, format: &str) -> Vec<Vec<String>> {
-        let words: Vec<&str> = question.split(' ').chain(["--format", format]).collect();
+    fn query(&self, query: &str, format: &str) -> Vec<Vec<String>> {
+        let words: Vec<&str> = query.split(' ').chain(["--format", format]).collect();
         let ran = self.keyhole(&words);
         // The history has no gaps. But even an incomplete answer has to contain what the scope shows.
         let is_limited = !self.secrets.is_empty() || !self.services.is_empty();
         let is_excused = (!self.services.is_empty()
             && ran.stderr.contains("services outside your scope"))
             || (is_limited && ran.stderr.contains("your scope hides the operators"));
-        self.assert(ran.code == 0 || ran.code == 1 && is_excused, || {
-            format!("{question}: {ran:?}")
-        });
+        self.assert(ran.code == 0 || ran.code == 1 && is_excused, || format!("{query}: {ran:?}"));
         ran.stdout.lines().map(|row| row.split('|').map(str::to_owned).collect()).collect()
     }
 
-    fn ask_all(&self) {
+    fn check_all(&self) {
         for node in NODES {
             let truth = self.deliveries().filter(|one| one.node == node);
             self.check_exposed(&format!("--node {node}"), truth.map(|one| &one.value));
@@ -131,8 +129,8 @@ impl Viewer<'_> {
         }
         self.check_reads();
         self.check_unused();
-        self.ask("audit changes", "{{.Change}}");
-        self.ask("audit changes --node node0", "{{.Change}}");
+        self.query("audit changes", "{{.Change}}");
+        self.query("audit changes --node node0", "{{.Change}}");
         let tail = self.person.as_ref().map(|_| self.keyhole(&["audit", "tail", "-n", "9999"]));
         self.assert(tail.is_none_or(|ran| ran.stdout.contains("tick")), || {
             "audit tail is empty".into()
@@ -140,7 +138,7 @@ impl Viewer<'_> {
     }
 
     fn check_exposed<'v>(&self, party: &str, truth: impl IntoIterator<Item = &'v Value>) {
-        let rows = self.ask(&format!("audit exposed {party}"), "{{.SecretID}}|{{.Versions}}");
+        let rows = self.query(&format!("audit exposed {party}"), "{{.SecretID}}|{{.Versions}}");
         for value in truth {
             let is_listed = rows.iter().any(|row| {
                 row[0] == value.id && versions(&row[1]).any(|version| version == value.version)
@@ -151,7 +149,7 @@ impl Viewer<'_> {
 
     fn check_changes(&self, option: &str, name: &str) {
         let format = "{{.Actor}}|{{.Outcome}}|{{.Change}}";
-        let rows = self.ask(&format!("audit changes {option} {name}"), format);
+        let rows = self.query(&format!("audit changes {option} {name}"), format);
         for operator in self.run.operators.iter().filter(|one| one.changed.contains(name)) {
             let is_theirs =
                 |row: &Vec<String>| row[..2] == [&operator.name, "done"] && row[2].contains(name);
@@ -162,9 +160,9 @@ impl Viewer<'_> {
 
     /// A name outside the scope gets the same answer as one that has never existed.
     fn check_hidden(&self, option: &str, name: &str) {
-        for question in ["changes", "reads"] {
+        for query in ["changes", "reads"] {
             let [hidden, unknown] = [name, "never-used"].map(|name| {
-                let ran = self.keyhole(&["audit", question, option, name]);
+                let ran = self.keyhole(&["audit", query, option, name]);
                 (ran.code, ran.stdout, ran.stderr.replace(name, "NAME"))
             });
             self.assert(hidden == unknown && hidden.0 == 1, || format!("{hidden:?} {unknown:?}"));
@@ -172,7 +170,7 @@ impl Viewer<'_> {
     }
 
     fn check_access(&self, secret: &str) {
-        let rows = self.ask(&format!("secret access {secret} --since 1d"), "{{.Kind}}|{{.Name}}");
+        let rows = self.query(&format!("secret access {secret} --since 1d"), "{{.Kind}}|{{.Name}}");
         let id = &self.run.ids()[secret];
         for Delivery { service, .. } in self.deliveries().filter(|one| one.value.id == *id) {
             let is_listed = rows.iter().any(|row| *row == ["service", service]);
@@ -181,7 +179,7 @@ impl Viewer<'_> {
     }
 
     fn check_reads(&self) {
-        let rows = self.ask("audit reads", "{{.SecretID}}|{{.Version}}|{{.Service}}|{{.Node}}");
+        let rows = self.query("audit reads", "{{.SecretID}}|{{.Version}}|{{.Service}}|{{.Node}}");
         for delivery in self.deliveries() {
             let Delivery { node, service, value, .. } = delivery;
             let read = [value.id.as_str(), &value.version.to_string(), service, node];
@@ -194,9 +192,9 @@ impl Viewer<'_> {
     /// A grant is unused for a viewer exactly if it is unused for root and in the scope.
     fn check_unused(&self) {
         let format = "{{.Service}}|{{.Secret}}";
-        let rows: BTreeSet<_> = self.ask("audit unused", format).into_iter().collect();
+        let rows: BTreeSet<_> = self.query("audit unused", format).into_iter().collect();
         let root = Viewer { run: self.run, person: None, secrets: "", services: "" };
-        let mut all: BTreeSet<_> = root.ask("audit unused", format).into_iter().collect();
+        let mut all: BTreeSet<_> = root.query("audit unused", format).into_iter().collect();
         let source = |name: &str| name.split('.').next().unwrap().to_owned();
         all.retain(|row| self.sees_service(&row[0]) && self.sees_secret(&source(&row[1])));
         self.assert(rows == all, || format!("unused: {rows:?}, but root sees {all:?}"));

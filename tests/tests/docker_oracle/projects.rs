@@ -63,10 +63,10 @@ impl Run {
     }
 
     fn edit_value(&mut self, project: &str, secret: &str) {
-        let value = format!("{project}.{secret}.{}", self.engines.story.len());
+        let value = format!("{project}.{secret}.{}", self.engines.transcript.len());
         let (owner, mode) =
             self.engines.pick(&[(0, 0o644), (0, 0o644), (999, 0o600), (1000, 0o440)]);
-        self.engines.story.push(format!("{value} has owner {owner} and mode {mode:o}"));
+        self.engines.transcript.push(format!("{value} has owner {owner} and mode {mode:o}"));
         let new = self.engines.folder(project).join("new");
         fs::write(&new, &value).unwrap();
         chown(&new, Some(owner), Some(owner)).unwrap();
@@ -92,7 +92,7 @@ impl Run {
         if self.engines.one_in(5) {
             service["volumes"] = json!(["./ca.pem:/run/secrets/ca.pem:ro"]);
         }
-        self.engines.story.push(format!(
+        self.engines.transcript.push(format!(
             "{project}: {name} has {} and {}",
             service["secrets"], service["volumes"]
         ));
@@ -135,13 +135,13 @@ impl Run {
     fn both(&mut self, project: &str, line: &str, services: &[&str]) {
         let both = self.commands(project, line);
         let has_worked = self.engines.run_both(both);
-        assert!(has_worked || services.is_empty(), "{}", self.engines.story());
+        assert!(has_worked || services.is_empty(), "{}", self.engines.transcript());
         self.take(self.secrets(project, services));
     }
 
     /// Keyhole may refuse a one-off command with another value, and never gives that to other containers.
     fn one_off(&mut self, project: &str, service: &str) {
-        let name = format!("{project}-once-{}", self.engines.story.len());
+        let name = format!("{project}-once-{}", self.engines.transcript.len());
         let [plain, keyhole] =
             self.commands(project, &format!("compose run -d --name {name} {service}"));
         let secrets = self.secrets(project, &[service]);
@@ -153,18 +153,18 @@ impl Run {
         if !changed.is_empty()
             && keyhole.stderr.contains("'run' would give it to the other containers")
         {
-            return self.engines.story.push("refused".to_owned());
+            return self.engines.transcript.push("refused".to_owned());
         }
         let mut files = self.containers.values().flat_map(|container| container.files.values());
         assert!(
-            !files.any(|file| changed.iter().any(|it| it == secret_of(&file.bytes))),
+            !files.any(|file| changed.iter().any(|secret| secret == secret_of(&file.bytes))),
             "{}",
-            self.engines.story()
+            self.engines.transcript()
         );
         assert!(
             self.engines.check_outcomes(&[run(plain, b""), keyhole]),
             "{}",
-            self.engines.story()
+            self.engines.transcript()
         );
         self.take(secrets);
     }
@@ -172,7 +172,7 @@ impl Run {
     fn step(&mut self) {
         let project = self.engines.pick(&["shop", "shop", "shop", "blog"]);
         let service = self.engines.pick(&SERVICES);
-        match self.engines.choices.below(16) {
+        match self.engines.rng.below(16) {
             0..=2 => {
                 let secret = self.engines.pick(&CHANGING);
                 self.edit_value(project, secret);
@@ -191,12 +191,12 @@ impl Run {
     }
 
     fn compare(&mut self) {
-        let story = self.engines.story();
+        let transcript = self.engines.transcript();
         let [plain, keyhole] = [&self.engines.plain, &self.engines.keyhole.docker].map(|docker| {
             let all = running(docker, "{{.Name}} {{.State.StartedAt}}").into_iter();
             all.map(|words| (words[0].clone(), words[1].clone())).collect::<BTreeMap<_, _>>()
         });
-        assert!(plain.keys().eq(keyhole.keys()), "{story}\n{plain:?}\n{keyhole:?}");
+        assert!(plain.keys().eq(keyhole.keys()), "{transcript}\n{plain:?}\n{keyhole:?}");
         self.containers.retain(|name, _| plain.contains_key(name));
         for (name, time) in plain {
             let times = [time, keyhole[&name].clone()];
@@ -204,7 +204,7 @@ impl Run {
             assert_eq!(
                 known.times[0] == times[0],
                 known.times[1] == times[1],
-                "{story}\nonly one {name} has started"
+                "{transcript}\nonly one {name} has started"
             );
             if known.times == times {
                 continue;
@@ -237,7 +237,7 @@ impl Run {
                 if found == expected {
                     Ok(())
                 } else {
-                    Err(format!("{story}\n{name} has {found:#?}, not {expected:#?}"))
+                    Err(format!("{transcript}\n{name} has {found:#?}, not {expected:#?}"))
                 }
             });
         }
@@ -259,7 +259,7 @@ fn run_seeds(first: u64) {
             }
             let cluster = &run.engines.keyhole.machine.cluster;
             let left = cluster.ok(["service", "ls", "-q"]) + &cluster.ok(["secret", "ls", "-q"]);
-            assert_eq!(left, "", "{}", run.engines.story());
+            assert_eq!(left, "", "{}", run.engines.transcript());
         });
     }
 }

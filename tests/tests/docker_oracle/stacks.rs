@@ -39,7 +39,7 @@ impl Run {
 
     /// Writes a new stack file and deploys it. As Docker demands, each new value has a new name.
     fn deploy(&mut self, stack: &'static str) {
-        let generation = self.engines.story.len();
+        let generation = self.engines.transcript.len();
         let folder = self.engines.folder(stack);
         let name = format!("s{generation}");
         fs::write(folder.join(&name), format!("{stack}.{name}")).unwrap();
@@ -48,7 +48,7 @@ impl Run {
         let names = names.clone();
         let mut secrets = Vec::new();
         for target in TARGETS {
-            let source = &names[self.engines.choices.below(names.len())];
+            let source = &names[self.engines.rng.below(names.len())];
             let mut secret = json!({"source": source, "target": target});
             if is_private(source) {
                 secret["uid"] = "7".into();
@@ -64,7 +64,7 @@ impl Run {
         if self.engines.one_in(4) {
             web["configs"] = json!([{"source": "ca", "target": "/run/secrets/ca.pem"}]);
         }
-        self.engines.story.push(format!("{stack}: {} and {}", web["secrets"], web["configs"]));
+        self.engines.transcript.push(format!("{stack}: {} and {}", web["secrets"], web["configs"]));
         fs::write(folder.join("ca.pem"), "certificate").unwrap();
         let file = json!({
             "version": "3.8",
@@ -75,16 +75,16 @@ impl Run {
         });
         fs::write(folder.join("stack.yaml"), file.to_string()).unwrap();
         let line = format!("stack deploy --resolve-image never -c stack.yaml {stack}");
-        assert!(self.both(stack, &line), "{}", self.engines.story());
+        assert!(self.both(stack, &line), "{}", self.engines.transcript());
     }
 
     fn step(&mut self) {
         let stack = self.engines.pick(&["shop", "shop", "blog"]);
         let Some(names) = self.secrets.get(stack).cloned() else { return self.deploy(stack) };
-        let generation = self.engines.story.len();
-        let [old, new] = [0, 1].map(|_| &names[self.engines.choices.below(names.len())]);
+        let generation = self.engines.transcript.len();
+        let [old, new] = [0, 1].map(|_| &names[self.engines.rng.below(names.len())]);
         let access = if is_private(new) { ",uid=7,mode=0440" } else { "" };
-        let line = match self.engines.choices.below(8) {
+        let line = match self.engines.rng.below(8) {
             0..=2 => return self.deploy(stack),
             3 | 4 => format!(
                 "service update -d --no-resolve-image --container-label-add generation={generation} \
@@ -101,18 +101,21 @@ impl Run {
     }
 
     fn compare(&mut self) {
-        let story = self.engines.story();
+        let transcript = self.engines.transcript();
         let settled =
-            |docker| wait::until(&format!("the replicas of {story}\n"), || settled(docker));
+            |docker| wait::until(&format!("the replicas of {transcript}\n"), || settled(docker));
         for (generation, files) in settled(&self.engines.plain) {
             assert_eq!(
                 *self.generations.entry(generation).or_insert_with(|| files.clone()),
                 files,
-                "{story}"
+                "{transcript}"
             );
         }
         for (generation, files) in settled(&self.engines.keyhole.docker) {
-            assert_eq!(files, self.generations[&generation], "generation {generation} of {story}");
+            assert_eq!(
+                files, self.generations[&generation],
+                "generation {generation} of {transcript}"
+            );
         }
     }
 }
@@ -158,7 +161,7 @@ fn run_seeds(first: u64) {
             }
             let cluster = &run.engines.keyhole.machine.cluster;
             let left = cluster.ok(["service", "ls", "-q"]) + &cluster.ok(["secret", "ls", "-q"]);
-            assert_eq!(left, "", "{}", run.engines.story());
+            assert_eq!(left, "", "{}", run.engines.transcript());
             run.both("shop", "swarm leave --force");
         });
     }

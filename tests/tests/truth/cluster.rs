@@ -25,7 +25,7 @@ use crate::history::Choices;
 const MANAGERS: usize = 3;
 const NODES: usize = 2;
 const STEPS: usize = 16;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Each service with the secret that it has as the file `pw`. `env` is the result of a template.
 const SERVICES: [(&str, &str); 2] = [("web", "pw"), ("api", "env")];
 /// The kinds of problems with which `keyhole status` says that something may have an old version.
@@ -55,12 +55,12 @@ struct Run {
     nodes: Vec<Node>,
     managers: Vec<Cluster>,
     network: Network,
-    choices: Choices,
+    rng: Choices,
     version: usize,
     offline: Option<usize>,
     pinned: Option<&'static str>,
     /// What has happened, for failure messages.
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
 fn hostname(node: usize) -> String {
@@ -73,8 +73,8 @@ fn section((service, secret): (&str, &str), more: &str) -> String {
 }
 
 /// Runs a command until it has an answer. The managers may be electing a leader, also after a mere delay.
-fn patiently(socket: &Path, command: &str, stdin: &[u8]) -> Ran {
-    wait::until_within(PATIENCE, command, || {
+fn run_with_retries(socket: &Path, command: &str, stdin: &[u8]) -> Ran {
+    wait::until_within(TIMEOUT, command, || {
         let mut keyhole = plain_command();
         keyhole.arg(format!("--host=unix://{}", socket.display())).args(command.split(' '));
         let ran = keyhole_tests::run(keyhole, stdin);
@@ -98,34 +98,38 @@ impl Run {
             })
         };
         let nodes = (0..NODES).map(join).collect();
-        patiently(managers[0].socket(), "secret apply pw -", b"x");
-        patiently(managers[0].socket(), "secret apply --template env -", br#"{{ secret "pw" }}"#);
+        run_with_retries(managers[0].socket(), "secret apply pw -", b"x");
+        run_with_retries(
+            managers[0].socket(),
+            "secret apply --template env -",
+            br#"{{ secret "pw" }}"#,
+        );
         let mut run = Self {
             tasks: Vec::new(),
             nodes,
             managers,
             network,
-            choices: Choices(seed),
+            rng: Choices(seed),
             version: 1,
             offline: None,
             pinned: None,
-            story: vec![format!("KEYHOLE_SEED={seed}")],
+            transcript: vec![format!("KEYHOLE_SEED={seed}")],
         };
         run.reset_services();
         for (service, _) in SERVICES {
-            let node = run.choices.below(NODES);
+            let node = run.rng.below(NODES);
             run.start_task(node, service);
         }
         run
     }
 
     fn keyhole(&self, command: &str) -> Ran {
-        patiently(self.managers[0].socket(), command, b"")
+        run_with_retries(self.managers[0].socket(), command, b"")
     }
 
     #[track_caller]
     fn assert(&self, is_true: bool, what: &str) {
-        assert!(is_true, "{what}\n{}", self.story.join("\n"));
+        assert!(is_true, "{what}\n{}", self.transcript.join("\n"));
     }
 
     fn apply_services(&mut self, text: &str, wait: &str) -> Ran {
@@ -144,9 +148,9 @@ impl Run {
     /// One service changes, and the other gets its usual grant back. A success means that no task can open what
     /// it has lost.
     fn change_service(&mut self, node: usize) {
-        let changed = self.choices.below(SERVICES.len());
+        let changed = self.rng.below(SERVICES.len());
         let (service, _) = SERVICES[changed];
-        let how = ["revoke", "constrain", "remove", "pin"][self.choices.below(4)];
+        let how = ["revoke", "constrain", "remove", "pin"][self.rng.below(4)];
         let text = match how {
             "revoke" => format!("[services.{service}]\nsecrets = []\n"),
             "constrain" => {
@@ -160,7 +164,7 @@ impl Run {
             &(text + &section(SERVICES[1 - changed], "")),
             "--wait --wait-timeout 1s",
         );
-        self.story.push(format!("  {how} {service}: {ran:?}"));
+        self.transcript.push(format!("  {how} {service}: {ran:?}"));
         let is_changed = ["updated", "removed"]
             .iter()
             .any(|change| ran.stdout.contains(&format!("{service}: {change}")));
@@ -181,8 +185,11 @@ impl Run {
         self.version += 1;
         // Unlike `rotate`, `apply` can be repeated.
         let command = format!("secret apply {wait} pw -");
-        let ran =
-            patiently(self.managers[0].socket(), &command, "x".repeat(self.version).as_bytes());
+        let ran = run_with_retries(
+            self.managers[0].socket(),
+            &command,
+            "x".repeat(self.version).as_bytes(),
+        );
         self.assert(ran.stdout.contains(&format!("version {}", self.version)), &ran.stderr);
         ran
     }
@@ -206,7 +213,7 @@ impl Run {
         let patience = if self.offline == Some(node) { "3s" } else { "60s" };
         if let Ok(probe) = self.nodes[node].try_task(service, &["--wait", patience]) {
             let memory = probe.text(self.nodes[node].path("pw")).ok().map(|text| text.len());
-            self.story.push(format!("  {service} starts with {memory:?}"));
+            self.transcript.push(format!("  {service} starts with {memory:?}"));
             self.tasks.push(Task { probe, node, service, memory });
         }
     }
@@ -219,12 +226,12 @@ impl Run {
     }
 
     fn restart_node(&mut self, node: usize) {
-        let signal = [Signal::TERM, Signal::TERM, Signal::KILL][self.choices.below(3)];
-        self.story.push(format!("  {signal:?}"));
+        let signal = [Signal::TERM, Signal::TERM, Signal::KILL][self.rng.below(3)];
+        self.transcript.push(format!("  {signal:?}"));
         self.nodes[node].stop(signal);
         for file in ["readers", "service-reads", "trials", "unreported-reads"] {
-            if self.choices.below(3) == 0 {
-                self.story.push(format!("  {file} is damaged"));
+            if self.rng.below(3) == 0 {
+                self.transcript.push(format!("  {file} is damaged"));
                 fs::write(self.nodes[node].data().join(file), "damaged").unwrap();
             }
         }
@@ -254,28 +261,28 @@ impl Run {
 
     fn step(&mut self) {
         let actions: Vec<&str> = ACTIONS.split(' ').collect();
-        let action = actions[self.choices.below(actions.len())];
-        let node = self.choices.below(NODES);
-        self.story.push(format!("{action} (node {node}, offline: {:?})", self.offline));
+        let action = actions[self.rng.below(actions.len())];
+        let node = self.rng.below(NODES);
+        self.transcript.push(format!("{action} (node {node}, offline: {:?})", self.offline));
         match action {
             "rotate" => self.rotate_and_wait(),
             "prune" => (0..=KEPT_VERSIONS).for_each(|_| drop(self.rotate("--wait=false"))),
             "change" => self.change_service(node),
             "grant" => self.reset_services(),
             "drain" => {
-                let availability = ["drain", "active"][self.choices.below(2)];
+                let availability = ["drain", "active"][self.rng.below(2)];
                 self.set_availability(node, availability);
             }
             "start" | "job" => {
                 let running = self.tasks.len();
-                let (service, _) = SERVICES[self.choices.below(SERVICES.len())];
+                let (service, _) = SERVICES[self.rng.below(SERVICES.len())];
                 self.start_task(node, service);
                 if action == "job" {
                     self.tasks.truncate(running);
                 }
             }
             "end" if !self.tasks.is_empty() => {
-                drop(self.tasks.remove(self.choices.below(self.tasks.len())))
+                drop(self.tasks.remove(self.rng.below(self.tasks.len())))
             }
             "read" => self.read_again(),
             "cut" if self.offline.is_some() => self.heal(),
@@ -317,7 +324,7 @@ impl Run {
             let mut api = Operator::connect(self.managers[0].socket()).await?.api();
             api.rotate_at_source(request.clone()).await
         };
-        let reply = wait::until_within(PATIENCE, "an answer for the rotator", || {
+        let reply = wait::until_within(TIMEOUT, "an answer for the rotator", || {
             runtime.block_on(ask()).map_err(|status| status.to_string())
         });
         reply.into_inner().needed_by
@@ -339,7 +346,8 @@ impl Run {
         }
         let (answers, needed): (Vec<Ran>, Vec<_>) = thread::scope(|scope| {
             let socket = self.managers[0].socket();
-            let ask = |command: &'static str| scope.spawn(move || patiently(socket, command, b""));
+            let ask =
+                |command: &'static str| scope.spawn(move || run_with_retries(socket, command, b""));
             let asked: Vec<_> = commands.iter().copied().map(ask).collect();
             let needed = old.iter().map(|version| (*version, self.needed_by(*version))).collect();
             (asked.into_iter().map(|answer| answer.join().unwrap()).collect(), needed)
@@ -356,8 +364,9 @@ impl Run {
         for holding in held.iter().filter(|held| held.version != self.version) {
             self.assert(answers[0].code == 0 && !answers[0].stderr.contains("nobody"), &report);
             self.assert(answers[3].code == 1, &format!("--wait=read has succeeded: {report}"));
-            let is_kept =
-                needed.iter().any(|(version, why)| *version == holding.version && !why.is_empty());
+            let is_kept = needed
+                .iter()
+                .any(|(version, reason)| *version == holding.version && !reason.is_empty());
             self.assert(is_kept, &format!("the rotator would revoke it: {report}"));
             // A pin is deliberate, so `keyhole status` accepts a process that has the version of its file.
             if !held.contains(&Holding { is_file: true, ..*holding }) {
@@ -368,7 +377,7 @@ impl Run {
 
     /// When everything is connected and has read again, no command reports anything as unknown.
     fn settle(&mut self) {
-        self.story.push("settle".to_owned());
+        self.transcript.push("settle".to_owned());
         self.heal();
         self.reset_services();
         (0..NODES).for_each(|node| self.set_availability(node, "active"));
@@ -378,7 +387,7 @@ impl Run {
         {
             self.start_task(node, service);
         }
-        wait::until_within(PATIENCE, "all answers to be clean", || {
+        wait::until_within(TIMEOUT, "all answers to be clean", || {
             // A task that was refused gets no files again.
             self.tasks.retain(|task| task.probe.stat(self.nodes[task.node].path("pw")).is_ok());
             self.read_again();
@@ -392,7 +401,7 @@ impl Run {
             {
                 return Ok(());
             }
-            Err(format!("{status:?}\n{problems:?}\n{needed}\n{}", self.story.join("\n")))
+            Err(format!("{status:?}\n{problems:?}\n{needed}\n{}", self.transcript.join("\n")))
         });
         let waited = self.keyhole("secret status --wait=read --wait-timeout 60s pw");
         let evidence = format!("{} tasks have read version {}", self.tasks.len(), self.version);

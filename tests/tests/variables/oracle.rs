@@ -7,7 +7,7 @@ use std::process::Command;
 use keyhole_tests::{Cluster, in_task_directories, is_soak, run, wait};
 use serde_json::{Value, json};
 
-use crate::compose::Shop;
+use crate::compose::ComposeProject;
 
 const VALUES: [(&str, &str); 4] = [
     ("QUOTES", r#"it's "a" \ `b` #c"#),
@@ -54,7 +54,7 @@ fn overrides() -> [Value; 7] {
 }
 
 /// Each image replaces the previous one under the same name, as an update does.
-fn import_image(shop: &Shop, number: usize) {
+fn import_image(shop: &ComposeProject, number: usize) {
     let root = tempfile::tempdir_in(&shop.folder).unwrap();
     fs::copy("/bin/busybox", root.path().join("busybox")).unwrap();
     fs::write(root.path().join("app"), APP).unwrap();
@@ -79,7 +79,7 @@ fn import_image(shop: &Shop, number: usize) {
     assert_eq!(imported.code, 0, "{imported:?}");
 }
 
-fn write_projects(shop: &Shop, mut service: Value) {
+fn write_projects(shop: &ComposeProject, mut service: Value) {
     service["image"] = "app".into();
     service["hostname"] = "box".into();
     service["network_mode"] = "none".into();
@@ -100,17 +100,17 @@ fn write_projects(shop: &Shop, mut service: Value) {
 }
 
 /// What the application, its health check, `exec` and `run` see in one of the two projects.
-fn observe(shop: &Shop, project: &str) -> Vec<String> {
-    let compose = |words: &str, code: i32| {
-        let words = format!("compose -f {project}.yaml {words}");
+fn observe(shop: &ComposeProject, project: &str) -> Vec<String> {
+    let compose = |args: &str, code: i32| {
+        let args = format!("compose -f {project}.yaml {args}");
         let mut command = if project == "own" {
-            shop.command(&words)
+            shop.command(&args)
         } else {
-            shop.docker.command(words.split(' '))
+            shop.docker.command(args.split(' '))
         };
         command.current_dir(&shop.folder);
         let ran = run(command, b"input");
-        assert_eq!(ran.code, code, "{words}: {ran:?}");
+        assert_eq!(ran.code, code, "{args}: {ran:?}");
         ran.stdout
     };
     let container = format!("{project}-web-1");
@@ -137,7 +137,7 @@ fn observe(shop: &Shop, project: &str) -> Vec<String> {
 #[ignore = "needs root"]
 fn an_application_sees_the_same_as_with_environment() {
     in_task_directories(|| {
-        let shop = Shop::on(Cluster::start());
+        let shop = ComposeProject::new(Cluster::start());
         for (turn, service) in overrides().into_iter().enumerate() {
             write_projects(&shop, service.clone());
             for image in (0..IMAGES.len())
