@@ -1,6 +1,7 @@
-//! `--canary`: tries new versions in a few tasks, and gives the verdict.
+//! `--canary`: tests new versions in a few tasks, then promotes or aborts them.
 //!
-//! Invariant: a trial passes only on evidence. Without a verdict, the managers leave all other tasks as they are.
+//! Invariant: a canary passes only on evidence. Without a verdict, the managers leave all other
+//! tasks as they are.
 
 mod judge;
 
@@ -15,7 +16,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(in crate::commands) use self::judge::place;
-use self::judge::{Finding, Judge};
+use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
 use super::values;
 use crate::client::manager::{ManagerClient, object};
@@ -24,12 +25,12 @@ use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
-const DEFAULT_SURVIVAL_DELAY: Duration = Duration::from_secs(30);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the managers may be silent, as during an election.
+const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the managers may be unavailable, as during an election.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long `--check` may run, unless the trial itself is longer.
+/// How long `--check` may run, unless the soak time is longer.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for trying a new value in a few tasks first.
@@ -50,8 +51,14 @@ pub(super) struct CanaryOptions {
     hold: bool,
 }
 
-/// A trial that has begun.
-struct Trial<'a> {
+/// The outcome of a canary, with the reason that is sent to the managers.
+enum Verdict {
+    Promote(String),
+    Abort(String),
+}
+
+/// Canary versions that have been committed and await a verdict.
+struct CanaryRun<'a> {
     global: &'a GlobalOptions,
     manager: ManagerClient,
     secrets: &'a [v1::SecretChanged],
@@ -89,27 +96,26 @@ impl CanaryOptions {
             // The request itself reports a secret that does not exist.
             let Ok(status) = manager.api.secret_status(object(&item.name)).await else { continue };
             let status = status.into_inner();
-            for task in status
-                .tasks
-                .into_iter()
-                .filter(|task| !task.task.is_empty() && task.entitled >= status.current)
-            {
-                services.entry(task.service).or_default().insert(task.task);
+            for task in status.tasks {
+                if !task.task.is_empty() && task.entitled >= status.current {
+                    services.entry(task.service).or_default().insert(task.task);
+                }
             }
         }
-        let is_chosen = |task: &String| {
-            self.canary_task.is_empty()
-                || self.canary_task.iter().any(|prefix| task.starts_with(prefix))
-        };
         for (service, tasks) in services {
-            if tasks.len() == 1 && tasks.iter().all(is_chosen) {
+            if tasks.len() == 1 && tasks.iter().all(|task| self.may_select(task)) {
                 console.warn(&format!("the canary is the only task of {service}, so a bad value takes the service down"));
             }
         }
         Ok(())
     }
 
-    /// Follows the trial of these versions to its end.
+    fn may_select(&self, task: &str) -> bool {
+        self.canary_task.is_empty()
+            || self.canary_task.iter().any(|prefix| task.starts_with(prefix))
+    }
+
+    /// Watches the canaries of these versions, and commits the verdict.
     pub(super) async fn run(
         &self,
         global: &GlobalOptions,
@@ -119,90 +125,81 @@ impl CanaryOptions {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let Some(first) = secrets.first() else { return Ok(()) };
-        let mut trial = Trial { global, manager, secrets };
-        let statuses = trial.fetch_statuses().await?;
+        let mut run = CanaryRun { global, manager, secrets };
+        let statuses = run.fetch_statuses().await?;
         announce(&statuses, console)?;
         if self.hold {
             let current = statuses.first().map_or(0, |status| status.current);
-            console.note(&format!("To decide, run {}.", decisions(first, current)));
+            console.note(&format!("To decide, run {}.", decision_commands(first, current)));
             return Ok(());
         }
         let verdict = tokio::select! {
-            verdict = self.judge(&mut trial, console) => verdict?,
-            Ok(()) = tokio::signal::ctrl_c() => Err("the trial was interrupted".to_owned()),
+            verdict = self.judge(&mut run, console) => verdict?,
+            Ok(()) = tokio::signal::ctrl_c() => Verdict::Abort("the trial was interrupted".to_owned()),
         };
         console.progress("");
-        let ended = trial.end(&verdict).await?;
-        if let Err(why) = verdict {
+        let ended = run.commit(&verdict).await?;
+        if let Verdict::Abort(reason) = verdict {
             return Err(Failure::new(match secrets {
-                [_] => format!("{why}; version {} stays", ended.version),
-                _ => format!("{why}; the current versions stay"),
+                [_] => format!("{reason}; version {} stays", ended.version),
+                _ => format!("{reason}; the current versions stay"),
             }));
         }
         console.print(&result_lines(secrets))?;
-        let current = |secret: &v1::SecretChanged| v1::SecretChanged {
-            revision: ended.revision,
-            ..secret.clone()
-        };
-        let changed: Vec<_> = secrets.iter().map(current).collect();
-        wait.at_least_shown().run(&mut trial.manager, console, &changed).await?;
-        let place = if wait.is_off() { "current" } else { "on every node" };
-        changed.iter().try_for_each(|it| {
-            console.line(&format!("{}: version {} is {place}", it.name, it.version))
-        })
+        let changed: Vec<_> = secrets
+            .iter()
+            .map(|secret| v1::SecretChanged { revision: ended.revision, ..secret.clone() })
+            .collect();
+        wait.at_least_shown().run(&mut run.manager, console, &changed).await?;
+        let state = if wait.is_off() { "current" } else { "on every node" };
+        for secret in &changed {
+            console.line(&format!("{}: version {} is {state}", secret.name, secret.version))?;
+        }
+        Ok(())
     }
 
-    /// The inner result has the reason for the verdict.
     async fn judge(
         &self,
-        trial: &mut Trial<'_>,
+        run: &mut CanaryRun<'_>,
         console: &mut Console,
-    ) -> Result<Result<String, String>, Failure> {
-        let survival = self.canary.unwrap_or(DEFAULT_SURVIVAL_DELAY);
-        let mut judge = Judge::new(survival, self.check.is_some());
-        let began = Instant::now();
+    ) -> Result<Verdict, Failure> {
+        let soak_time = self.canary.unwrap_or(DEFAULT_SOAK_TIME);
+        let mut judge = Judge::new(soak_time, self.check.is_some());
+        let started = Instant::now();
         let mut check = self.check.as_deref();
         loop {
-            let statuses = trial.fetch_statuses().await?;
-            let secrets = trial.secrets;
-            let health = trial.ask(async |manager| rollouts(manager, secrets).await).await?;
-            match judge.look_with_health(&statuses, &health.rollouts, began.elapsed()) {
-                Finding::Failed(why) => return Ok(Err(why)),
-                Finding::Open(what) => console.progress(&what),
-                Finding::Passed(mut lines) => {
-                    // After the check, the programs have to be alive still.
+            let statuses = run.fetch_statuses().await?;
+            let secrets = run.secrets;
+            let health = run.with_retry(async |manager| rollouts(manager, secrets).await).await?;
+            match judge.assess(&statuses, &health.rollouts, started.elapsed()) {
+                Assessment::Failed(reason) => return Ok(Verdict::Abort(reason)),
+                Assessment::Pending(awaited) => console.progress(&awaited),
+                Assessment::Passed(mut evidence) => {
                     if let Some(command) = check.take() {
                         console.progress("");
-                        let canaries = statuses
-                            .iter()
-                            .flat_map(|it| it.trial.iter().flat_map(|trial| &trial.canaries));
-                        for canary in canaries
-                            .map(|it| (&it.task, it))
-                            .collect::<BTreeMap<_, _>>()
-                            .into_values()
-                        {
-                            if let Err(why) =
-                                run_check(command, canary, survival.max(CHECK_TIMEOUT)).await
-                            {
-                                return Ok(Err(format!("the check of {} {why}", place(canary))));
-                            }
+                        let limit = soak_time.max(CHECK_TIMEOUT);
+                        if let Err(reason) = run_checks(command, &statuses, limit).await {
+                            return Ok(Verdict::Abort(reason));
                         }
+                        // The programs must still be alive after the check.
                         continue;
                     }
-                    lines.extend(self.check.as_ref().map(|_| "the check has passed".to_owned()));
-                    lines.iter().try_for_each(|line| console.line(line))?;
-                    return Ok(Ok(lines.join("; ")));
+                    if self.check.is_some() {
+                        evidence.push("the check has passed".to_owned());
+                    }
+                    evidence.iter().try_for_each(|line| console.line(line))?;
+                    return Ok(Verdict::Promote(evidence.join("; ")));
                 }
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn decisions(secret: &v1::SecretChanged, current: u64) -> String {
-    let [end, pass] =
+fn decision_commands(secret: &v1::SecretChanged, current: u64) -> String {
+    let [abort, promote] =
         [current, secret.version].map(|version| rollback_command(&[(&secret.name, version)]));
-    format!("'{end}' to end the trial, or '{pass}' to make it current")
+    format!("'{abort}' to end the trial, or '{promote}' to make it current")
 }
 
 fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<(), Failure> {
@@ -224,6 +221,22 @@ fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<()
     Ok(())
 }
 
+/// Runs `--check` once for each canary task, up to the first failure.
+async fn run_checks(
+    command: &str,
+    statuses: &[v1::SecretDelivery],
+    limit: Duration,
+) -> Result<(), String> {
+    let by_task: BTreeMap<_, _> =
+        judge::canary_tasks(statuses).map(|canary| (&canary.task, canary)).collect();
+    for canary in by_task.into_values() {
+        run_check(command, canary, limit)
+            .await
+            .map_err(|reason| format!("the check of {} {reason}", place(canary)))?;
+    }
+    Ok(())
+}
+
 async fn run_check(command: &str, canary: &v1::CanaryInfo, limit: Duration) -> Result<(), String> {
     let mut shell = Command::new("/bin/sh");
     shell.arg("-c").arg(command).stdin(Stdio::null()).stdout(std::io::stderr()).kill_on_drop(true);
@@ -241,26 +254,26 @@ async fn run_check(command: &str, canary: &v1::CanaryInfo, limit: Duration) -> R
     }
 }
 
-impl Trial<'_> {
-    /// Repeats a request while the managers elect a leader, or one of them restarts.
-    async fn ask<T>(
+impl CanaryRun<'_> {
+    /// Retries a request while the managers elect a leader, or one of them restarts.
+    async fn with_retry<T>(
         &mut self,
         request: impl AsyncFn(&mut ManagerClient) -> Result<tonic::Response<T>, tonic::Status>,
     ) -> Result<T, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let why = match timeout(REQUEST_TIMEOUT, request(&mut self.manager)).await {
+            let reason = match timeout(REQUEST_TIMEOUT, request(&mut self.manager)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) if is_final(status.code()) => return Err(status.into()),
+                Ok(Err(status)) if is_permanent(status.code()) => return Err(status.into()),
                 Ok(Err(status)) => status.message().to_owned(),
                 Err(_) => "no answer in time".to_owned(),
             };
-            if began.elapsed() > MANAGER_TIMEOUT {
+            if started.elapsed() > MANAGER_TIMEOUT {
                 return Err(Failure::new(format!(
-                    "the managers do not answer ({why}); if 'keyhole status' still shows the trial, follow its advice"
+                    "the managers do not answer ({reason}); if 'keyhole status' still shows the trial, follow its advice"
                 )));
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             if let Ok(Ok(manager)) =
                 timeout(REQUEST_TIMEOUT, ManagerClient::connect(self.global)).await
             {
@@ -272,8 +285,9 @@ impl Trial<'_> {
     async fn fetch_statuses(&mut self) -> Result<Vec<v1::SecretDelivery>, Failure> {
         let mut statuses = Vec::new();
         for v1::SecretChanged { id, name, version, .. } in self.secrets {
-            let status =
-                self.ask(async |manager| manager.api.secret_status(object(id)).await).await?;
+            let status = self
+                .with_retry(async |manager| manager.api.secret_status(object(id)).await)
+                .await?;
             if status.trial.as_ref().is_none_or(|trial| trial.version != *version) {
                 return Err(Failure::new(format!(
                     "another change has ended the trial, and {name} is at version {}; see 'keyhole audit changes --secret {name}'",
@@ -285,21 +299,20 @@ impl Trial<'_> {
         Ok(statuses)
     }
 
-    async fn end(
-        &mut self,
-        verdict: &Result<String, String>,
-    ) -> Result<v1::SecretChanged, Failure> {
+    async fn commit(&mut self, verdict: &Verdict) -> Result<v1::SecretChanged, Failure> {
         let v1::SecretChanged { id, version, .. } =
             self.secrets.first().cloned().unwrap_or_default();
-        let (Ok(reason) | Err(reason)) = verdict.clone();
-        let to = if verdict.is_ok() { version } else { 0 };
+        let (to, reason) = match verdict {
+            Verdict::Promote(reason) => (version, reason.clone()),
+            Verdict::Abort(reason) => (0, reason.clone()),
+        };
         let request =
             v1::RollbackSecretRequest { secret: id, to, trial: version, reason, force: false };
-        self.ask(async |manager| manager.api.rollback_secret(request.clone()).await).await
+        self.with_retry(async |manager| manager.api.rollback_secret(request.clone()).await).await
     }
 }
 
-fn is_final(code: tonic::Code) -> bool {
+fn is_permanent(code: tonic::Code) -> bool {
     use tonic::Code::{FailedPrecondition, NotFound, PermissionDenied};
     matches!(code, FailedPrecondition | NotFound | PermissionDenied)
 }

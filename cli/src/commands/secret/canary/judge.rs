@@ -1,8 +1,13 @@
-//! Decides from what the nodes report whether a trial has passed. It does no I/O and reads no clock.
+//! Decides from the nodes' reports whether a canary has passed. It does no I/O and reads no clock:
+//! all times are relative to the start of the canary.
 //!
-//! Invariant: it watches processes, not tasks. The task of a dead container runs on for seconds.
+//! In each canary task, a process must read the new version and then stay up for the soak time.
+//!
+//! Invariant: the judge watches processes, not tasks, because a task outlives its dead container by
+//! several seconds.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use keyhole_domain::{HoldKind, Verdict};
@@ -13,44 +18,51 @@ use keyhole_wire::records::hold_kind_in;
 use crate::commands::secret::{read_wait, readers};
 use crate::terminal::render::listing::short;
 
-/// A program gets as long to read as it has to survive, but at least this long.
+/// A program must read the new version within the soak time, or within this time if it is longer.
 const MIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a restart may take beyond that, and a canary to become healthy after its time.
+/// Extra time for a task to restart before the read, and to become healthy after the soak.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node may be silent, or old workers may linger, after the time is over.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node may be unresponsive, or old workers may linger, after the soak.
+const INCONCLUSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What one look has shown.
+/// The result of one poll.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum Assessment {
     /// With the evidence.
     Passed(Vec<String>),
     /// With what is awaited.
-    Open(String),
+    Pending(String),
     /// With the reason.
     Failed(String),
 }
 
-/// A read of the version, and the processes that have it from there.
+/// The first processes seen with the canary version, and those that inherit it from them.
 #[derive(Debug)]
 struct Lineage {
-    /// When it was first seen, since the trial began.
-    since: Duration,
+    first_seen: Duration,
     processes: Vec<v1::Holder>,
-    /// Since when the task is not known to be `current`, although the time is over.
-    doubted: Option<Duration>,
+    /// Since when the soak has been complete without proof that the task is `current`.
+    inconclusive_since: Option<Duration>,
+}
+
+/// What one poll reports about one secret in one canary task.
+struct TaskReport<'a> {
+    name: &'a str,
+    version: u64,
+    canary: &'a v1::CanaryInfo,
+    /// The task's files that should show the canary version.
+    files: Vec<&'a v1::TaskDelivery>,
 }
 
 #[derive(Debug)]
 pub(super) struct Judge {
-    survival: Duration,
+    soak_time: Duration,
     /// By secret and task.
     lineages: BTreeMap<(String, String), Lineage>,
     has_restart: bool,
-    /// Whether `--check` will ask the application itself.
+    /// Whether `--check` will probe the application itself.
     has_check: bool,
-    /// Since when only the canaries' health is awaited.
-    awaits_health: Option<Duration>,
+    awaiting_health_since: Option<Duration>,
 }
 
 /// Such as `task 6nypk45s3v3u of web on node-2`.
@@ -61,194 +73,256 @@ pub(in crate::commands) fn place(canary: &v1::CanaryInfo) -> String {
     format!("task {} of {service}{pod} on {hostname}", short(task, false))
 }
 
-fn seconds(time: Duration) -> String {
+pub(super) fn canary_tasks(
+    statuses: &[v1::SecretDelivery],
+) -> impl Iterator<Item = &v1::CanaryInfo> {
+    statuses.iter().flat_map(|status| &status.trial).flat_map(|info| &info.canaries)
+}
+
+fn format_seconds(time: Duration) -> String {
     humantime::format_duration(Duration::from_secs(time.as_secs())).to_string()
 }
 
 impl Judge {
-    pub(super) fn new(survival: Duration, has_check: bool) -> Self {
+    pub(super) fn new(soak_time: Duration, has_check: bool) -> Self {
         Self {
-            survival,
+            soak_time,
             lineages: BTreeMap::new(),
             has_restart: false,
             has_check,
-            awaits_health: None,
+            awaiting_health_since: None,
         }
     }
 
-    /// `now` is the time since the trial began.
-    pub(super) fn look_with_health(
+    /// Assesses the canaries' processes, and the health of their services.
+    pub(super) fn assess(
         &mut self,
         statuses: &[v1::SecretDelivery],
         rollouts: &[v1::RolloutInfo],
         now: Duration,
-    ) -> Finding {
-        let canaries =
-            || statuses.iter().flat_map(|status| &status.trial).flat_map(|trial| &trial.canaries);
-        let tried: Vec<_> = rollouts
+    ) -> Assessment {
+        let assessment = self.assess_processes(statuses, now);
+        let rollouts: Vec<_> = rollouts
             .iter()
-            .filter(|rollout| canaries().any(|canary| canary.service == rollout.service))
+            .filter(|rollout| {
+                canary_tasks(statuses).any(|canary| canary.service == rollout.service)
+            })
             .collect();
-        let failed =
-            tried.iter().find(|rollout| [Phase::Failed, Phase::Held].contains(&rollout.phase()));
-        let doubt = canaries().find_map(|canary| {
-            tried.iter().find_map(|rollout| rollout.canary_doubts.get(&canary.task))
+        for rollout in &rollouts {
+            if matches!(rollout.phase(), Phase::Failed | Phase::Held) {
+                return Assessment::Failed(read_wait::describe(rollout));
+            }
+        }
+
+        let unhealthy = canary_tasks(statuses).find_map(|canary| {
+            rollouts.iter().find_map(|rollout| rollout.canary_doubts.get(&canary.task))
         });
-        match (self.assess(statuses, now), failed, doubt) {
-            (_, Some(rollout), _) => Finding::Failed(read_wait::describe(rollout)),
-            (Finding::Passed(_), None, Some(doubt)) => {
-                let waited = now.saturating_sub(*self.awaits_health.get_or_insert(now));
-                if doubt.is_monitored || waited < RESTART_TIMEOUT {
-                    Finding::Open(doubt.text.clone())
-                } else {
-                    Finding::Failed(doubt.text.clone())
-                }
-            }
-            (finding, ..) => finding,
+        let (Assessment::Passed(_), Some(unhealthy)) = (&assessment, unhealthy) else {
+            return assessment;
+        };
+        let waited = now.saturating_sub(*self.awaiting_health_since.get_or_insert(now));
+        if unhealthy.is_monitored || waited < RESTART_TIMEOUT {
+            Assessment::Pending(unhealthy.text.clone())
+        } else {
+            Assessment::Failed(unhealthy.text.clone())
         }
     }
 
-    fn assess(&mut self, statuses: &[v1::SecretDelivery], now: Duration) -> Finding {
+    fn assess_processes(&mut self, statuses: &[v1::SecretDelivery], now: Duration) -> Assessment {
         let mut evidence = Vec::new();
-        let mut open = None;
+        let mut pending = None;
         for status in statuses {
-            let Some(trial) = &status.trial else {
-                return Finding::Failed("the trial has ended".to_owned());
+            let Some(info) = &status.trial else {
+                return Assessment::Failed("the trial has ended".to_owned());
             };
-            for canary in &trial.canaries {
-                match self.look_at(status, trial.version, canary, now) {
-                    Finding::Passed(lines) => evidence.extend(lines),
-                    Finding::Open(what) => open = open.or(Some(what)),
-                    failed @ Finding::Failed(_) => return failed,
+            for canary in &info.canaries {
+                match self.assess_task(status, info.version, canary, now) {
+                    Assessment::Passed(lines) => evidence.extend(lines),
+                    Assessment::Pending(awaited) => pending = pending.or(Some(awaited)),
+                    failed @ Assessment::Failed(_) => return failed,
                 }
             }
         }
-        match open {
-            Some(what) => Finding::Open(what),
+        match pending {
+            Some(awaited) => Assessment::Pending(awaited),
             None if evidence.is_empty() => {
-                Finding::Failed("no task of the trial has the secret any more".to_owned())
+                Assessment::Failed("no task of the trial has the secret any more".to_owned())
             }
-            None => Finding::Passed(evidence),
+            None => Assessment::Passed(evidence),
         }
     }
 
-    fn look_at(
+    fn assess_task(
         &mut self,
         status: &v1::SecretDelivery,
         version: u64,
         canary: &v1::CanaryInfo,
         now: Duration,
-    ) -> Finding {
-        let name = &status.name;
-        let place = place(canary);
-        let files: Vec<_> = status
+    ) -> Assessment {
+        let report = TaskReport::new(status, version, canary);
+        self.has_restart |= canary.may_move;
+        let lineage = match self.lineages.entry((status.id.clone(), canary.task.clone())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let processes: Vec<_> = report.live_readers().cloned().collect();
+                if canary.end.is_some() || processes.is_empty() {
+                    return report.assess_before_soak(self.read_timeout(), now);
+                }
+                entry.insert(Lineage { first_seen: now, processes, inconclusive_since: None })
+            }
+        };
+        lineage.assess(&report, self.soak_time, self.has_check, now)
+    }
+
+    fn read_timeout(&self) -> Duration {
+        let timeout = self.soak_time.max(MIN_READ_TIMEOUT);
+        if self.has_restart { timeout.saturating_add(RESTART_TIMEOUT) } else { timeout }
+    }
+}
+
+impl Lineage {
+    /// A child that has inherited the value reports the time of its parent's read.
+    fn includes(&self, process: &v1::Holder) -> bool {
+        self.processes.iter().any(|known| known.pid == process.pid || known.at == process.at)
+    }
+
+    fn assess(
+        &mut self,
+        report: &TaskReport<'_>,
+        soak_time: Duration,
+        has_check: bool,
+        now: Duration,
+    ) -> Assessment {
+        let TaskReport { name, version, canary, .. } = *report;
+        let survivors: Vec<_> =
+            report.live_readers().filter(|process| self.includes(process)).cloned().collect();
+        let v1::Holder { program, pid, .. } =
+            survivors.first().or(self.processes.first()).cloned().unwrap_or_default();
+        let uptime = now.saturating_sub(self.first_seen);
+        let is_complete = report.is_complete();
+        if canary.end.is_some() || !canary.is_running || (is_complete && survivors.is_empty()) {
+            let (program, pid) = match &canary.end {
+                Some(exit) => (&exit.program, exit.pid),
+                None => (&program, pid),
+            };
+            return Assessment::Failed(format!(
+                "{program}, pid {pid}, ended {} after it had read version {version} of {name}",
+                format_seconds(uptime)
+            ));
+        }
+        if is_complete {
+            self.processes = survivors;
+        }
+        if uptime < soak_time {
+            return Assessment::Pending(format!(
+                "{name}: {program}, pid {pid}, has read it; {} left",
+                format_seconds(soak_time - uptime)
+            ));
+        }
+
+        let Some(reason) = report.inconclusive_reason(has_check) else {
+            self.inconclusive_since = None;
+            return Assessment::Passed(vec![format!(
+                "{name}: {program}, pid {pid}, has read it, and still runs after {}",
+                format_seconds(soak_time)
+            )]);
+        };
+        if now.saturating_sub(*self.inconclusive_since.get_or_insert(now)) < INCONCLUSIVE_TIMEOUT {
+            Assessment::Pending(reason)
+        } else {
+            Assessment::Failed(reason)
+        }
+    }
+}
+
+impl<'a> TaskReport<'a> {
+    fn new(status: &'a v1::SecretDelivery, version: u64, canary: &'a v1::CanaryInfo) -> Self {
+        let files = status
             .tasks
             .iter()
-            .filter(|it| it.task == canary.task && it.entitled == version)
+            .filter(|file| file.task == canary.task && file.entitled == version)
             .collect();
-        let reads = || files.iter().filter_map(|file| file.reads.as_ref());
-        let living: Vec<_> = reads()
-            .flat_map(|it| &it.readers)
-            .filter(|it| it.version == version)
-            .cloned()
-            .collect();
-        let is_known = !files.is_empty()
-            && files
-                .iter()
-                .all(|it| it.connected && it.reads.as_ref().is_some_and(|it| it.checked));
-        self.has_restart |= canary.may_move;
-        let key = (status.id.clone(), canary.task.clone());
-        let Some(lineage) = self.lineages.get_mut(&key) else {
-            if let Some(v1::ProgramEnd { program, pid, .. }) = &canary.end {
-                return Finding::Failed(format!(
-                    "{program}, pid {pid}, ended just after it got version {version} of {name}"
+        Self { name: &status.name, version, canary, files }
+    }
+
+    fn reads(&self) -> impl Iterator<Item = &v1::SecretReads> {
+        self.files.iter().filter_map(|file| file.reads.as_ref())
+    }
+
+    /// The running processes that have the canary version.
+    fn live_readers(&self) -> impl Iterator<Item = &v1::Holder> {
+        self.reads()
+            .flat_map(|reads| &reads.readers)
+            .filter(|process| process.version == self.version)
+    }
+
+    /// Whether the node has answered for every file, so that an unlisted process has exited.
+    fn is_complete(&self) -> bool {
+        !self.files.is_empty()
+            && self.files.iter().all(|file| {
+                file.connected && file.reads.as_ref().is_some_and(|reads| reads.checked)
+            })
+    }
+
+    /// Assesses a task in which no process has started its soak.
+    fn assess_before_soak(&self, read_timeout: Duration, now: Duration) -> Assessment {
+        let Self { name, version, canary, .. } = *self;
+        let location = place(canary);
+        if let Some(v1::ProgramEnd { program, pid, .. }) = &canary.end {
+            return Assessment::Failed(format!(
+                "{program}, pid {pid}, ended just after it got version {version} of {name}"
+            ));
+        }
+        if !canary.is_running && !canary.may_move {
+            return Assessment::Failed(format!(
+                "{location} ended before a program had lived with version {version} of {name}"
+            ));
+        }
+        if now < read_timeout {
+            return Assessment::Pending(format!("{name}: waiting for a read in {location}"));
+        }
+        Assessment::Failed(match self.reads().find(|read| read.version == version) {
+            Some(read) => format!(
+                "{} has read version {version} of {name} in {location}, but has ended",
+                read.program
+            ),
+            None if !self.is_complete() && canary.is_running => self.unresponsive_message(),
+            None => format!(
+                "in {}, no program of {location} has read version {version} of {name} (--canary-task chooses others)",
+                format_seconds(read_timeout)
+            ),
+        })
+    }
+
+    /// Why the task cannot pass although it has survived the soak.
+    fn inconclusive_reason(&self, has_check: bool) -> Option<String> {
+        let Self { name, version, canary, .. } = *self;
+        let location = place(canary);
+        for old in self.files.iter().flat_map(|file| readers::outdated(file)) {
+            if hold_kind_in(old) == HoldKind::Variable {
+                return Some(format!(
+                    "in {location}, {} has version {} of {name} in a variable, which only --on-rotate restart replaces",
+                    old.program, old.version
                 ));
             }
-            if !living.is_empty() {
-                self.lineages.insert(key, Lineage { since: now, processes: living, doubted: None });
-                return self.look_at(status, version, canary, now);
+            // Old workers may be draining long connections. Only `--check` can distinguish that
+            // from a rejected reload.
+            if !has_check {
+                return Some(format!(
+                    "in {location}, {}, pid {}, still has version {} of {name}, so the new one may have been refused (--check can tell)",
+                    old.program, old.pid, old.version
+                ));
             }
-            let limit = self.survival.max(MIN_READ_TIMEOUT).saturating_add(if self.has_restart {
-                RESTART_TIMEOUT
-            } else {
-                Duration::ZERO
-            });
-            return Finding::Failed(match reads().find(|it| it.version == version) {
-                _ if !canary.is_running && !canary.may_move => format!(
-                    "{place} ended before a program had lived with version {version} of {name}"
-                ),
-                _ if now < limit => {
-                    return Finding::Open(format!("{name}: waiting for a read in {place}"));
-                }
-                Some(read) => format!(
-                    "{} has read version {version} of {name} in {place}, but has ended",
-                    read.program
-                ),
-                None if !is_known && canary.is_running => {
-                    format!("nothing is known of {place}, because its node does not answer")
-                }
-                None => format!(
-                    "in {}, no program of {place} has read version {version} of {name} (--canary-task chooses others)",
-                    seconds(limit)
-                ),
-            });
-        };
-        // An heir has the value from the same read.
-        let descends = |it: &v1::Holder| {
-            lineage.processes.iter().any(|known| known.pid == it.pid || known.at == it.at)
-        };
-        let heirs: Vec<_> = living.into_iter().filter(descends).collect();
-        let v1::Holder { program, pid, .. } =
-            heirs.first().or(lineage.processes.first()).cloned().unwrap_or_default();
-        let lived = now.saturating_sub(lineage.since);
-        if canary.end.is_some() || !canary.is_running || (is_known && heirs.is_empty()) {
-            let (program, pid) =
-                canary.end.as_ref().map_or((&program, pid), |end| (&end.program, end.pid));
-            return Finding::Failed(format!(
-                "{program}, pid {pid}, ended {} after it had read version {version} of {name}",
-                seconds(lived)
-            ));
         }
-        if is_known {
-            lineage.processes = heirs;
-        }
-        if let Some(left) = self.survival.checked_sub(lived).filter(|left| !left.is_zero()) {
-            return Finding::Open(format!(
-                "{name}: {program}, pid {pid}, has read it; {} left",
-                seconds(left)
-            ));
-        }
-        // Old workers may be finishing long connections. Only a check can tell that from a refused reload.
-        let mut outdated = files.iter().flat_map(|file| readers::outdated(file));
-        let old = outdated.find(|old| !self.has_check || hold_kind_in(old) == HoldKind::Variable);
-        let is_current = |file: &&v1::TaskDelivery| {
-            file.version == version && (self.has_check || readers::is_outdated(file) == Verdict::No)
-        };
-        let doubt = match old {
-            Some(old) if hold_kind_in(old) == HoldKind::Variable => format!(
-                "in {place}, {} has version {} of {name} in a variable, which only --on-rotate restart replaces",
-                old.program, old.version
-            ),
-            Some(old) => format!(
-                "in {place}, {}, pid {}, still has version {} of {name}, so the new one may have been refused (--check can tell)",
-                old.program, old.pid, old.version
-            ),
-            None if !is_known || !files.iter().all(is_current) => {
-                format!("nothing is known of {place}, because its node does not answer")
-            }
-            None => {
-                lineage.doubted = None;
-                return Finding::Passed(vec![format!(
-                    "{name}: {program}, pid {pid}, has read it, and still runs after {}",
-                    seconds(self.survival)
-                )]);
-            }
-        };
-        if now.saturating_sub(*lineage.doubted.get_or_insert(now)) < DOUBT_TIMEOUT {
-            Finding::Open(doubt)
-        } else {
-            Finding::Failed(doubt)
-        }
+        let is_current = self.files.iter().all(|file| {
+            file.version == version && (has_check || readers::is_outdated(file) == Verdict::No)
+        });
+        if self.is_complete() && is_current { None } else { Some(self.unresponsive_message()) }
+    }
+
+    fn unresponsive_message(&self) -> String {
+        let location = place(self.canary);
+        format!("nothing is known of {location}, because its node does not answer")
     }
 }
 
@@ -265,7 +339,8 @@ mod tests {
             program: "app".into(),
             ..Default::default()
         };
-        let (readers, holders) = processes.iter().map(holder).partition(|it| it.version == 9);
+        let (readers, holders) =
+            processes.iter().map(holder).partition(|process| process.version == 9);
         let reads = Some(v1::SecretReads { readers, holders, checked: true, ..Default::default() });
         let task = v1::TaskDelivery {
             version: 9,
@@ -283,40 +358,45 @@ mod tests {
         v1::SecretDelivery { name: "db".into(), tasks: vec![task], trial, ..Default::default() }
     }
 
-    /// The finding of the last look. Each look has its second.
-    fn last(looks: &[(u64, v1::SecretDelivery)]) -> String {
+    /// The assessment of the last poll. Each poll comes with its time in seconds.
+    fn last(polls: &[(u64, v1::SecretDelivery)]) -> String {
         let mut judge = Judge::new(Duration::from_secs(30), false);
-        let mut findings: Vec<_> = looks
+        let mut assessments: Vec<_> = polls
             .iter()
-            .map(|(at, it)| judge.assess(std::slice::from_ref(it), Duration::from_secs(*at)))
+            .map(|(at, status)| {
+                judge.assess_processes(std::slice::from_ref(status), Duration::from_secs(*at))
+            })
             .collect();
-        let last = findings.pop().unwrap();
-        assert!(findings.iter().all(|it| matches!(it, Finding::Open(_))), "{findings:?}");
+        let last = assessments.pop().unwrap();
+        assert!(
+            assessments.iter().all(|earlier| matches!(earlier, Assessment::Pending(_))),
+            "{assessments:?}"
+        );
         format!("{last:?}")
     }
 
     #[test]
-    fn the_time_counts_from_the_read_and_an_heir_may_finish_it() {
-        let looks = [
+    fn the_soak_starts_at_the_read_and_a_child_process_may_complete_it() {
+        let polls = [
             (0, status(&[(1, 8, 0)])),
             (20, status(&[(1, 9, 5)])),
             (49, status(&[(2, 9, 5)])),
             (50, status(&[(2, 9, 6)])),
         ];
         assert_eq!(
-            last(&looks),
+            last(&polls),
             r#"Passed(["db: app, pid 2, has read it, and still runs after 30s"])"#
         );
     }
 
     #[test]
-    fn another_process_that_reads_again_is_no_survivor() {
+    fn an_unrelated_reader_does_not_count_as_a_survivor() {
         let found = last(&[(0, status(&[(1, 9, 5)])), (3, status(&[(2, 9, 6)]))]);
         assert_eq!(found, r#"Failed("app, pid 1, ended 3s after it had read version 9 of db")"#);
     }
 
     #[test]
-    fn without_evidence_it_fails() {
+    fn a_canary_fails_without_evidence() {
         let unread = status(&[(1, 8, 0)]);
         assert!(
             last(&[(29, unread.clone()), (30, unread)]).starts_with("Failed(\"in 30s, no program")
@@ -326,10 +406,10 @@ mod tests {
             last(&[(0, refused.clone()), (30, refused.clone()), (40, refused)])
                 .contains("Failed(\"in task")
         );
-        let mut away = status(&[(1, 9, 5)]);
-        away.tasks[0].connected = false;
+        let mut offline = status(&[(1, 9, 5)]);
+        offline.tasks[0].connected = false;
         assert!(
-            last(&[(0, status(&[(1, 9, 5)])), (30, away.clone()), (40, away)])
+            last(&[(0, status(&[(1, 9, 5)])), (30, offline.clone()), (40, offline)])
                 .starts_with("Failed(\"nothing is known")
         );
     }
