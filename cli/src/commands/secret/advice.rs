@@ -1,7 +1,7 @@
 //! What to do about a task that still has an old version.
 //!
-//! Invariant: a command here does no harm if it is copied without thought. `reads=each-use` would hide a
-//! program that reads only at its start, and a signal kills a program that does not expect it.
+//! Invariant: every suggested command is safe to copy blindly. `reads=each-use` would hide a
+//! program that reads only at startup, and a signal kills a program that does not expect it.
 
 use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
@@ -12,9 +12,11 @@ use crate::terminal::text::shell_word;
 
 /// The advice for the first outdated task. Empty if there is none.
 pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
-    let is_outdated = |task: &&v1::TaskDelivery| task.connected && outdated(task).next().is_some();
-    let Some((task, reads)) =
-        secret.tasks.iter().filter(is_outdated).find_map(|task| Some((task, task.reads.as_ref()?)))
+    let Some((task, reads)) = secret
+        .tasks
+        .iter()
+        .filter(|task| task.connected && outdated(task).next().is_some())
+        .find_map(|task| Some((task, task.reads.as_ref()?)))
     else {
         return Vec::new();
     };
@@ -28,17 +30,7 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     let holds = |kind| outdated(task).any(|holder| hold_kind_in(holder) == kind);
     let needs_restart =
         task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
-    let action = if needs_restart { "restart" } else { "reload or restart" };
-    let now = match (reads.unit.as_str(), reads.container.as_str()) {
-        ("", "") if task.pod.is_empty() => format!("{action} the program"),
-        ("", "") if needs_restart => {
-            "replace the pod, as with 'kubectl rollout restart'".to_owned()
-        }
-        ("", "") => "reload the program, or replace the pod".to_owned(),
-        ("", container) => format!("{action} the container {container}"),
-        (unit, _) if needs_restart => format!("systemctl restart {}", shell_word(unit)),
-        (unit, _) => format!("systemctl reload-or-restart {}", shell_word(unit)),
-    };
+    let now = immediate_action(task, reads, needs_restart);
     let mut lines = vec![format!("To update {}:", place(task)), format!("  now:     {now}")];
     if task.is_revoked {
         lines.push(format!(
@@ -56,26 +48,48 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
             _ => format!("  always:  keyhole service update --on-rotate reload {service}"),
         });
     }
-    let helps =
+    let is_resolved_by =
         |pattern: ReadPattern| outdated(task).all(|holder| !pattern.counts(hold_kind_in(holder)));
-    if helps(ReadPattern::IgnoreForks) {
+    if is_resolved_by(ReadPattern::IgnoreForks) {
         lines.push("Only its children have the old version. Check in its log that it has accepted the new one.".to_owned());
         lines.push(format!(
             "If the children never use it: {}",
-            set_reads(secret, task, ReadPattern::IgnoreForks)
+            set_reads_command(secret, task, ReadPattern::IgnoreForks)
         ));
-    } else if reads.opens_repeatedly && helps(ReadPattern::EachUse) {
+    } else if reads.opens_repeatedly && is_resolved_by(ReadPattern::EachUse) {
         lines.push(format!(
             "It opens the file repeatedly. A wrong reads= hides old versions, so only if it does so at each use: {}",
-            set_reads(secret, task, ReadPattern::EachUse)
+            set_reads_command(secret, task, ReadPattern::EachUse)
         ));
     }
     lines
 }
 
-fn set_reads(secret: &v1::SecretDelivery, task: &v1::TaskDelivery, reads: ReadPattern) -> String {
+fn immediate_action(
+    task: &v1::TaskDelivery,
+    reads: &v1::SecretReads,
+    needs_restart: bool,
+) -> String {
+    let action = if needs_restart { "restart" } else { "reload or restart" };
+    match (reads.unit.as_str(), reads.container.as_str()) {
+        ("", "") if task.pod.is_empty() => format!("{action} the program"),
+        ("", "") if needs_restart => {
+            "replace the pod, as with 'kubectl rollout restart'".to_owned()
+        }
+        ("", "") => "reload the program, or replace the pod".to_owned(),
+        ("", container) => format!("{action} the container {container}"),
+        (unit, _) if needs_restart => format!("systemctl restart {}", shell_word(unit)),
+        (unit, _) => format!("systemctl reload-or-restart {}", shell_word(unit)),
+    }
+}
+
+fn set_reads_command(
+    secret: &v1::SecretDelivery,
+    task: &v1::TaskDelivery,
+    reads: ReadPattern,
+) -> String {
     let source = if task.template.is_empty() { &secret.name } else { &task.template };
-    // Older managers do not tell the target, and a template may be outside the caller's scope.
+    // Older managers do not report the target, and a template may be outside the caller's scope.
     if task.target.is_empty() || source.parse::<SecretName>().is_err() {
         return format!("give its grant reads={reads}");
     }

@@ -25,10 +25,9 @@ const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How many lines of one kind an error has.
 const MAX_LINES: usize = 20;
 
-/// What one round of questions has shown.
 #[derive(Default)]
-struct Round {
-    /// Each task with an old version, and the names of the secrets of which that is true.
+struct PollResult {
+    /// Maps each task with an old version to the names of the affected secrets.
     users: BTreeMap<String, Vec<String>>,
     /// The programs that have yet to be notified or watched.
     unproven: Vec<String>,
@@ -42,7 +41,7 @@ struct Round {
     reload_advice: Vec<String>,
     rollout_advice: Vec<String>,
     warnings: Vec<String>,
-    /// What a success rests on.
+    /// What is printed on success.
     evidence: Vec<String>,
 }
 
@@ -50,18 +49,18 @@ pub(super) async fn run(
     manager: &mut ManagerClient,
     console: &mut Console,
     changed: &[v1::SecretChanged],
-    began: Instant,
+    started: Instant,
     timeout: Option<Duration>,
 ) -> Result<(), Failure> {
-    let mut answered = Instant::now();
+    let mut last_response = Instant::now();
     let mut clear_since = None;
     loop {
-        let (statuses, asked, list) = match ask(manager, changed).await {
+        let (statuses, polled_at, list) = match poll(manager, changed).await {
             Ok(answers) => answers,
             Err(status)
-                if is_temporary(&status)
-                    && answered.elapsed() < MANAGER_TIMEOUT
-                    && timeout.is_none_or(|limit| began.elapsed() < limit) =>
+                if is_transient(&status)
+                    && last_response.elapsed() < MANAGER_TIMEOUT
+                    && timeout.is_none_or(|limit| started.elapsed() < limit) =>
             {
                 sleep(POLL_INTERVAL).await;
                 manager.reconnect().await;
@@ -73,32 +72,34 @@ pub(super) async fn run(
                 return Err(Failure::while_waiting("the change is made", &command, &status));
             }
         };
-        answered = Instant::now();
-        let mut round = Round::new(changed, statuses, &list.rollouts)?;
-        let is_clear = round.users.is_empty() && round.unproven.is_empty();
-        clear_since = is_clear.then(|| clear_since.unwrap_or(asked));
-        if clear_since.is_some_and(|since| asked - since < Duration::from_nanos(list.age)) {
-            round.pending.push("a node has yet to report the health of its tasks".to_owned());
+        last_response = Instant::now();
+        let mut result = PollResult::new(changed, statuses, &list.rollouts)?;
+        let is_clear = result.users.is_empty() && result.unproven.is_empty();
+        clear_since = is_clear.then(|| clear_since.unwrap_or(polled_at));
+        if clear_since.is_some_and(|since| polled_at - since < Duration::from_nanos(list.age)) {
+            result.pending.push("a node has yet to report the health of its tasks".to_owned());
         }
-        let limit = timeout
-            .or((is_clear && round.pending.is_empty()).then_some(survival::SUCCESSOR_TIMEOUT));
-        let grace = if round.users.is_empty() { GRACE_PERIOD } else { Duration::ZERO };
-        let is_late = limit.is_some_and(|limit| began.elapsed() >= limit.saturating_add(grace));
-        match round.progress() {
-            Some(line) if round.failures.is_empty() && !is_late => {
-                console.waiting(&line, began.elapsed())
+        let limit = match timeout {
+            None if is_clear && result.pending.is_empty() => Some(survival::SUCCESSOR_TIMEOUT),
+            timeout => timeout,
+        };
+        let grace = if result.users.is_empty() { GRACE_PERIOD } else { Duration::ZERO };
+        let timed_out = limit.is_some_and(|limit| started.elapsed() >= limit.saturating_add(grace));
+        match result.progress() {
+            Some(line) if result.failures.is_empty() && !timed_out => {
+                console.waiting(&line, started.elapsed())
             }
             _ => {
                 console.progress("");
-                return round.outcome(console);
+                return result.outcome(console);
             }
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Who has each secret, and then the rollouts, with the moment between the two.
-async fn ask(
+/// Fetches each secret's status and then the rollouts. Also returns the instant between the two.
+async fn poll(
     manager: &mut ManagerClient,
     changed: &[v1::SecretChanged],
 ) -> Result<(Vec<v1::SecretDelivery>, Instant, v1::RolloutList), Status> {
@@ -109,34 +110,35 @@ async fn ask(
     Ok((statuses, Instant::now(), rollouts(manager, changed).await?.into_inner()))
 }
 
-fn is_temporary(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     [Code::Unavailable, Code::Unknown, Code::Cancelled].contains(&status.code())
 }
 
-impl Round {
+impl PollResult {
     fn new(
         changed: &[v1::SecretChanged],
         statuses: Vec<v1::SecretDelivery>,
         rollouts: &[v1::RolloutInfo],
     ) -> Result<Self, Failure> {
-        let mut round = Self::default();
+        let mut result = Self::default();
         // The first of two commands for a certificate and its key cannot wait for a reload.
-        let is_first_half = |rollout: &&v1::RolloutInfo| {
+        let (halves, others): (Vec<_>, Vec<_>) = rollouts.iter().partition(|rollout| {
             changed.iter().any(|secret| rollout.changed_half.as_ref() == Some(&secret.id))
-        };
-        let (halves, others): (Vec<_>, Vec<_>) = rollouts.iter().partition(is_first_half);
+        });
         for (secret, mut status) in changed.iter().zip(statuses) {
             status
                 .tasks
                 .retain(|task| halves.iter().all(|rollout| rollout.service != task.service));
-            round.add_secret(secret, &status)?;
+            result.add_secret(secret, &status)?;
         }
         for rollout in halves {
-            round.warnings.push(format!("{}; the file is only delivered", describe(rollout)));
+            result.warnings.push(format!("{}; the file is only delivered", describe(rollout)));
         }
-        others.into_iter().for_each(|rollout| round.add_rollout(rollout));
-        round.warnings.retain(|text| changed.iter().all(|secret| !secret.warnings.contains(text)));
-        Ok(round)
+        for rollout in others {
+            result.add_rollout(rollout);
+        }
+        result.warnings.retain(|text| changed.iter().all(|secret| !secret.warnings.contains(text)));
+        Ok(result)
     }
 
     fn add_secret(
@@ -151,15 +153,15 @@ impl Round {
                 status.current
             )));
         }
-        let named = |texts: Vec<String>| texts.into_iter().map(|text| format!("{name}: {text}"));
+        let prefixed = |texts: Vec<String>| texts.into_iter().map(|text| format!("{name}: {text}"));
         for user in readers::users(status) {
             self.users.entry(user).or_default().push(name.clone());
         }
-        self.evidence.extend(named(vec![readers::evidence(status)]));
-        self.evidence.extend(named(readers::idle_holders(status)));
-        self.unproven.extend(named(survival::unproven(status)));
-        self.missing.extend(named(survival::without_successor(status)));
-        self.failures.extend(named(survival::deaths(status)));
+        self.evidence.extend(prefixed(vec![readers::evidence(status)]));
+        self.evidence.extend(prefixed(readers::idle_holders(status)));
+        self.unproven.extend(prefixed(survival::unproven(status)));
+        self.missing.extend(prefixed(survival::without_successor(status)));
+        self.failures.extend(prefixed(survival::deaths(status)));
         if status.previous != 0 {
             self.previous.push((name.clone(), status.previous));
         }
@@ -187,17 +189,17 @@ impl Round {
 
     /// What is still awaited. `None` if nothing is.
     fn progress(&self) -> Option<String> {
-        let open: Vec<&String> =
+        if let Some(rollout) = self.pending.first() {
+            return Some(rollout.clone());
+        }
+        let awaited: Vec<&String> =
             self.users.keys().chain(&self.unproven).chain(&self.missing).collect();
-        self.pending
-            .first()
-            .cloned()
-            .or_else(|| Some(format!("{} left, such as {}", open.len(), open.first()?)))
+        Some(format!("{} left, such as {}", awaited.len(), awaited.first()?))
     }
 
     fn outcome(self, console: &mut Console) -> Result<(), Failure> {
         self.warnings.iter().take(MAX_LINES).for_each(|warning| console.warn(warning));
-        let way_back = if self.rollout_advice.is_empty() {
+        let rollback_advice = if self.rollout_advice.is_empty() {
             // Without rollouts, the cluster may be below level 3, where a rollback takes one secret.
             self.previous
                 .chunks(1)
@@ -211,26 +213,26 @@ impl Round {
             .iter()
             .map(|(user, names)| format!("{}: {user}", names.join(", ")))
             .collect();
-        let (why, lines, advice) = if !self.failures.is_empty() {
-            ("it does not work", self.failures, way_back)
+        let (reason, lines, advice) = if !self.failures.is_empty() {
+            ("it does not work", self.failures, rollback_advice)
         } else if !users.is_empty() {
             let advice = if self.pending.is_empty() {
                 self.reload_advice
             } else {
-                [self.reload_advice, way_back].concat()
+                [self.reload_advice, rollback_advice].concat()
             };
             ("old versions are still in use", [self.pending, users].concat(), advice)
         } else if !self.missing.is_empty() {
-            ("programs have not come back", self.missing, way_back)
+            ("programs have not come back", self.missing, rollback_advice)
         } else if !self.pending.is_empty() || !self.unproven.is_empty() {
-            ("its outcome is not known", [self.pending, self.unproven].concat(), way_back)
+            ("its outcome is not known", [self.pending, self.unproven].concat(), rollback_advice)
         } else {
             self.evidence.iter().for_each(|line| console.note(line));
             return Ok(());
         };
-        Err(Failure::new(format!("the change is made, but {why}"))
-            .with_details(shortened(lines))
-            .with_details(shortened(advice)))
+        Err(Failure::new(format!("the change is made, but {reason}"))
+            .with_details(truncate_lines(lines))
+            .with_details(truncate_lines(advice)))
     }
 }
 
@@ -241,7 +243,7 @@ pub(super) fn describe(rollout: &v1::RolloutInfo) -> String {
     }
 }
 
-fn shortened(mut lines: Vec<String>) -> Vec<String> {
+fn truncate_lines(mut lines: Vec<String>) -> Vec<String> {
     if let Some(more @ 1..) = lines.len().checked_sub(MAX_LINES) {
         lines.truncate(MAX_LINES);
         lines.push(format!("and {more} more"));

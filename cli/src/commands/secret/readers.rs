@@ -1,4 +1,4 @@
-//! Who still has an old version of a secret: a part of `secret status`, and `--wait=read`.
+//! Describes who still has an old version of a secret, for `secret status` and `--wait=read`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ fn uses_old(task: &v1::TaskDelivery, current: u64) -> Verdict {
     Verdict::any([in_files, is_outdated(task)])
 }
 
-fn doubt(task: &v1::TaskDelivery) -> &str {
+fn unknown_reason(task: &v1::TaskDelivery) -> &str {
     if task.doubt.is_empty() { "the manager is too old to tell" } else { &task.doubt }
 }
 
@@ -46,7 +46,7 @@ pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> Strin
     let reads = match (&task.reads, is_outdated(task)) {
         (Some(reads), Verdict::Yes | Verdict::No) => reads,
         _ if !task.connected && !task.task.is_empty() => return "not known".to_owned(),
-        _ => return format!("not known: {}", doubt(task)),
+        _ => return format!("not known: {}", unknown_reason(task)),
     };
     let mut old: Vec<_> = outdated(task).collect();
     old.sort_by_key(|holder| (holder.version, hold_kind_in(holder), holder.at));
@@ -60,24 +60,32 @@ pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> Strin
                 more => format!(", and {more} more"),
             };
             let has_read = reads.at > reads.told_at && reads.version == task.version;
-            let is_told = reads.told_at > first.at && !has_read;
-            let told = if is_told { told(&reads.told) } else { String::new() };
+            let notification = if reads.told_at > first.at && !has_read {
+                notification_suffix(&reads.told)
+            } else {
+                String::new()
+            };
             let ago = time::ago(first.at, now);
-            format!("version {}, {ago}: {}{}{more}{told}", first.version, name(first), way(first))
+            format!(
+                "version {}, {ago}: {}{}{more}{notification}",
+                first.version,
+                process_name(first),
+                hold_suffix(first)
+            )
         }
     }
 }
 
-/// What the node did so that the program reads the new version. The program has not done so.
-fn told(how: &str) -> String {
-    match how.strip_prefix("signal:") {
+/// Describes a notification that the program has ignored.
+fn notification_suffix(action: &str) -> String {
+    match action.strip_prefix("signal:") {
         Some(signal) => format!("; {signal} sent, not read"),
-        None => format!("; {how} asked for, not read"),
+        None => format!("; {action} asked for, not read"),
     }
 }
 
-/// How a process has a version, unless it has simply read it.
-fn way(holder: &v1::Holder) -> &'static str {
+/// How a process holds a version. Empty for a plain read.
+fn hold_suffix(holder: &v1::Holder) -> &'static str {
     match hold_kind_in(holder) {
         HoldKind::Read => "",
         HoldKind::Open => " (open)",
@@ -90,7 +98,7 @@ fn way(holder: &v1::Holder) -> &'static str {
     }
 }
 
-fn name(holder: &v1::Holder) -> String {
+fn process_name(holder: &v1::Holder) -> String {
     match (holder.program.as_str(), holder.pid) {
         _ if hold_kind_in(holder) == HoldKind::InitContainer => "the pod".to_owned(),
         (_, 0) => "a process that is not known".to_owned(),
@@ -109,10 +117,10 @@ pub(super) fn used_versions(task: &v1::TaskDelivery) -> String {
     if reads.version != 0 && (task.is_revoked || reads.version == task.version) {
         versions.insert(reads.version);
     }
-    match Vec::from_iter(versions.iter().map(u64::to_string)).join(",") {
-        none if none.is_empty() => "-".to_owned(),
-        versions => versions,
+    if versions.is_empty() {
+        return "-".to_owned();
     }
+    Vec::from_iter(versions.iter().map(u64::to_string)).join(",")
 }
 
 /// The unit or container of a task.
@@ -121,13 +129,13 @@ pub(in crate::commands) fn workload(task: &v1::TaskDelivery) -> Option<&str> {
     [&reads.unit, &reads.container].into_iter().find(|name| !name.is_empty()).map(String::as_str)
 }
 
-/// The entries of each task, in the order of their first ones. An entry for a node counts like a task.
+/// Groups the entries by task, in order of first appearance. An entry for a node counts as a task.
 pub(super) fn by_task(secret: &v1::SecretDelivery) -> Vec<Vec<&v1::TaskDelivery>> {
-    let mut places = BTreeMap::new();
+    let mut indices = BTreeMap::new();
     let mut tasks: Vec<Vec<_>> = Vec::new();
     for file in &secret.tasks {
-        let place = *places.entry((&file.node, &file.service, &file.task)).or_insert(tasks.len());
-        match tasks.get_mut(place) {
+        let index = *indices.entry((&file.node, &file.service, &file.task)).or_insert(tasks.len());
+        match tasks.get_mut(index) {
             Some(files) => files.push(file),
             None => tasks.push(vec![file]),
         }
@@ -148,11 +156,13 @@ pub(super) fn place(task: &v1::TaskDelivery) -> String {
 /// Why a secret may still be in use in an old version, with one text for each task or node. Empty if
 /// nothing has an old version.
 pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
-    let describe = |files: Vec<&v1::TaskDelivery>| {
-        old_processes(&files)
-            .or_else(|| files.iter().find_map(|file| obstacle(file, secret.current)))
-    };
-    let mut users: Vec<String> = by_task(secret).into_iter().filter_map(describe).collect();
+    let mut users: Vec<String> = by_task(secret)
+        .into_iter()
+        .filter_map(|files| {
+            describe_old_processes(&files)
+                .or_else(|| files.iter().find_map(|file| blocking_reason(file, secret.current)))
+        })
+        .collect();
     users.sort();
     users.dedup();
     users.extend(hidden(secret));
@@ -160,7 +170,7 @@ pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
 }
 
 /// Names the first process of a task that has an old version, and counts the others.
-fn old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
+fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
     let file = files.first().filter(|file| file.connected)?;
     let all = || files.iter().flat_map(|file| outdated(file));
     let first = all().min_by_key(|holder| (holder.version, hold_kind_in(holder), holder.pid))?;
@@ -171,14 +181,19 @@ fn old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
         more => format!(", and {more} more processes are outdated"),
     };
     let place = place(files.iter().find(|file| file.reads.is_some()).unwrap_or(file));
-    Some(format!("{place}: {} has version {}{}{more}", name(first), first.version, way(first)))
+    Some(format!(
+        "{place}: {} has version {}{}{more}",
+        process_name(first),
+        first.version,
+        hold_suffix(first)
+    ))
 }
 
-/// Why a file without outdated processes still stands in the way.
-fn obstacle(file: &v1::TaskDelivery, current: u64) -> Option<String> {
-    let why = match (file.version, is_outdated(file)) {
+/// Why a file without outdated processes still blocks the wait.
+fn blocking_reason(file: &v1::TaskDelivery, current: u64) -> Option<String> {
+    let reason = match (file.version, is_outdated(file)) {
         _ if !file.connected && file.task.is_empty() => {
-            format!("which is not connected: {}", doubt(file))
+            format!("which is not connected: {}", unknown_reason(file))
         }
         _ if !file.connected => "which is not connected".to_owned(),
         (0, _) if file.entitled != 0 => "which has no files yet".to_owned(),
@@ -186,23 +201,23 @@ fn obstacle(file: &v1::TaskDelivery, current: u64) -> Option<String> {
             format!("whose files stay at version {version}, as with a pin")
         }
         (version @ 1.., _) if version != current => format!("whose files show version {version}"),
-        (_, Verdict::NotKnown) => format!("where it is not known: {}", doubt(file)),
+        (_, Verdict::NotKnown) => format!("where it is not known: {}", unknown_reason(file)),
         _ => return None,
     };
-    Some(format!("{}, {why}", place(file)))
+    Some(format!("{}, {reason}", place(file)))
 }
 
 /// The services that may use an old version later, although no running task of theirs has it.
 pub(in crate::commands) fn idle_holders(secret: &v1::SecretDelivery) -> Vec<String> {
-    let tried = secret.trial.as_ref().map(|trial| trial.version);
-    let is_old = |holder: &&v1::IdleHolder| {
-        holder.version != secret.current && Some(holder.version) != tried
-    };
+    let canary_version = secret.trial.as_ref().map(|trial| trial.version);
     let old_files =
         secret.tasks.iter().filter(|file| uses_old(file, secret.current) != Verdict::No);
     let listed: BTreeSet<&str> = old_files.map(|file| file.service.as_str()).collect();
     let mut texts = BTreeMap::new();
-    for holder in secret.idle.iter().filter(is_old) {
+    for holder in &secret.idle {
+        if holder.version == secret.current || Some(holder.version) == canary_version {
+            continue;
+        }
         let service = if holder.service.is_empty() {
             "a service outside your scope"
         } else {
@@ -236,14 +251,17 @@ pub(in crate::commands) fn idle_holders(secret: &v1::SecretDelivery) -> Vec<Stri
 /// Who has read the current version. "No task" is the only sign that the wrong secret was rotated.
 pub(super) fn evidence(secret: &v1::SecretDelivery) -> String {
     let current = secret.current;
-    let has_read = |file: &&v1::TaskDelivery| {
-        file.reads.as_ref().is_some_and(|reads| reads.version == current)
-    };
-    let readers = by_task(secret).iter().filter(|files| files.iter().any(has_read)).count();
-    let is_ended_reader = |holder: &&v1::IdleHolder| {
-        holder.reason() == idle_holder::Reason::Copy && holder.version == current
-    };
-    match (readers, secret.idle.iter().find(is_ended_reader)) {
+    let readers = by_task(secret)
+        .iter()
+        .filter(|files| {
+            files.iter().flat_map(|file| &file.reads).any(|reads| reads.version == current)
+        })
+        .count();
+    let exited_reader = secret
+        .idle
+        .iter()
+        .find(|holder| holder.reason() == idle_holder::Reason::Copy && holder.version == current);
+    match (readers, exited_reader) {
         (0, Some(job)) => {
             format!("a task of {} has read version {current}, and has ended", job.service)
         }
@@ -262,39 +280,46 @@ pub(super) fn hidden(secret: &v1::SecretDelivery) -> Option<String> {
     }
 }
 
-/// How far the current version has come, in one line.
+/// Whether a task may use an old version. A canary task is expected to use the canary version.
+fn task_uses_old(secret: &v1::SecretDelivery, files: &[&v1::TaskDelivery]) -> Verdict {
+    Verdict::any(files.iter().map(|file| match &secret.trial {
+        Some(canary) if canary.version == file.entitled => uses_old(file, canary.version),
+        _ => uses_old(file, secret.current),
+    }))
+}
+
+/// The progress of the current version, in one line.
 pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
     let v1::SecretDelivery { name, current, .. } = secret;
     let (nodes, tasks): (Vec<_>, Vec<_>) = by_task(secret)
         .into_iter()
         .partition(|files| files.iter().all(|file| file.task.is_empty()));
-    let of_all = |some: usize| {
+    let out_of_total = |some: usize| {
         format!("{some} of {} task{}", tasks.len(), if tasks.len() == 1 { "" } else { "s" })
     };
-    let is_late = |file: &&v1::TaskDelivery| file.version != file.entitled || !file.connected;
-    let delivered = match tasks.iter().filter(|files| files.iter().any(is_late)).count() {
+    let undelivered = tasks
+        .iter()
+        .filter(|files| files.iter().any(|file| file.version != file.entitled || !file.connected))
+        .count();
+    let delivered = match undelivered {
         0 if nodes.is_empty() => format!("version {current} is on every node"),
         0 => format!("version {current} is on every node with a known task"),
-        late => format!("{} may not have version {current} yet", of_all(late)),
+        late => format!("{} may not have version {current} yet", out_of_total(late)),
     };
-    let tried = secret.trial.as_ref().map(|trial| trial.version);
-    let verdict_of = |files: &[&v1::TaskDelivery]| {
-        let wanted = |file: &v1::TaskDelivery| {
-            tried.filter(|tried| *tried == file.entitled).unwrap_or(*current)
-        };
-        Verdict::any(files.iter().map(|file| uses_old(file, wanted(file))))
-    };
-    let count_of = |verdict| tasks.iter().filter(|files| verdict_of(files) == verdict).count();
-    let is_all = nodes.is_empty() && idle_holders(secret).is_empty();
+    let count_of =
+        |verdict| tasks.iter().filter(|files| task_uses_old(secret, files) == verdict).count();
+    let is_complete = nodes.is_empty() && idle_holders(secret).is_empty();
     let used = match (count_of(Verdict::Yes), count_of(Verdict::NotKnown)) {
-        (0, 0) if is_all => "nobody uses an old one".to_owned(),
+        (0, 0) if is_complete => "nobody uses an old one".to_owned(),
         (0, 0) => "no known process uses an old one".to_owned(),
-        (0, unknown) => format!("for {} it is not known what they have read", of_all(unknown)),
-        (1, _) => format!("{} still uses an old one", of_all(1)),
-        (old, _) => format!("{} still use an old one", of_all(old)),
+        (0, unknown) => {
+            format!("for {} it is not known what they have read", out_of_total(unknown))
+        }
+        (1, _) => format!("{} still uses an old one", out_of_total(1)),
+        (old, _) => format!("{} still use an old one", out_of_total(old)),
     };
     let mut line = match (tasks.len(), hidden(secret)) {
-        (0, None) if is_all => format!("{name}: version {current}; no task has it"),
+        (0, None) if is_complete => format!("{name}: version {current}; no task has it"),
         (0, None) => format!("{name}: version {current}; no task is known to run"),
         (0, Some(hidden)) => format!("{name}: version {current}; nothing is known of {hidden}"),
         (_, None) => format!("{name}: {delivered}; {used}"),
@@ -307,9 +332,11 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         1 => line += "; 1 node may still have an old one",
         nodes => line += &format!("; {nodes} nodes may still have an old one"),
     }
-    let has_failed =
-        |end: &&v1::ProgramEnd| !end.restart && (end.ran_before || end.status.is_some());
-    match secret.ends.iter().filter(has_failed).count() {
+    let crashes = secret
+        .ends
+        .iter()
+        .filter(|exit| !exit.restart && (exit.ran_before || exit.status.is_some()));
+    match crashes.count() {
         0 => line,
         1 => line + "; 1 program has ended just after it got this version",
         ended => line + &format!("; {ended} programs have ended just after they got this version"),
@@ -354,17 +381,17 @@ mod tests {
     }
 
     #[test]
-    fn old_versions_are_named_with_their_processes() {
+    fn old_versions_are_reported_with_their_processes() {
         let now = 70 * SECOND;
         let current = task(&[(8, "java", 5)]);
         assert_eq!(last_read(&current, now), "version 8, 10 seconds ago");
         let old = task(&[(8, "curl", 5), (7, "java", 4121)]);
         assert_eq!(last_read(&old, now), "version 7, About a minute ago: java, pid 4121");
         let mut told = old.clone();
-        told.reads = told.reads.map(|it| v1::SecretReads {
+        told.reads = told.reads.map(|reads| v1::SecretReads {
             told: "signal:HUP".into(),
             told_at: 61 * SECOND,
-            ..it
+            ..reads
         });
         assert_eq!(last_read(&told, now), last_read(&old, now) + "; HUP sent, not read");
         let several = task(&[(7, "java", 4121), (6, "", 0)]);
@@ -411,19 +438,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_never_counts_as_nobody() {
-        let away = v1::TaskDelivery { connected: false, ..task(&[]) };
+    fn unknown_never_counts_as_unused() {
+        let offline = v1::TaskDelivery { connected: false, ..task(&[]) };
         let outdated = v1::Verdict::NotKnown.into();
         let doubt = "it does not tell".to_owned();
         let silent = v1::TaskDelivery { reads: None, outdated, doubt, ..task(&[]) };
         let pinned = v1::TaskDelivery { version: 7, entitled: 7, ..task(&[]) };
-        for (task, why) in
-            [(away, "not connected"), (silent, "does not tell"), (pinned, "stay at version 7")]
+        for (task, reason) in
+            [(offline, "not connected"), (silent, "does not tell"), (pinned, "stay at version 7")]
         {
             let secret = secret(vec![task]);
             assert!(!summary(&secret).contains("nobody"), "{}", summary(&secret));
             let users = users(&secret);
-            assert!(users.len() == 1 && users[0].contains(why), "{users:?}");
+            assert!(users.len() == 1 && users[0].contains(reason), "{users:?}");
         }
         let elsewhere = v1::SecretDelivery { hidden: 2, ..secret(vec![]) };
         assert_eq!(users(&elsewhere), ["2 tasks outside your scope"]);

@@ -63,59 +63,30 @@ impl SecretStatusArgs {
         // An empty list would look like good news.
         Filter::check_values(&self.list.filters, "state", &STATES).map_err(Failure::usage)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let mut delivery = self.ask(&mut manager).await?;
+        let mut delivery = self.fetch(&mut manager).await?;
         let mut outcome = Ok(());
         if self.wait.is_on() {
             outcome = self
                 .wait
                 .run_for_secrets(&mut manager, console, &[last_change(&delivery)?], true)
                 .await;
-            delivery = self.ask(&mut manager).await?;
+            delivery = self.fetch(&mut manager).await?;
         }
         delivery.tasks.sort_by(|a, b| {
-            let by = |x: &v1::TaskDelivery, y: &v1::TaskDelivery| {
-                natural::compare(&x.service, &y.service)
-            };
-            by(a, b)
+            natural::compare(&a.service, &b.service)
                 .then_with(|| natural::compare(&a.hostname, &b.hostname))
                 .then_with(|| a.task.cmp(&b.task))
         });
-        let whole = self.no_trunc || self.list.quiet;
-        let tasks = one_per_task(&delivery);
-        // A row for a node has no id to print.
-        let rows =
-            tasks.iter().filter(|task| !(self.list.quiet && task.task.is_empty())).filter(|task| {
-                let others = [
-                    ("service", task.service.as_str()),
-                    ("node", &task.hostname),
-                    ("state", state(task)),
-                ];
-                let subject = FilterSubject {
-                    id: &task.task,
-                    name: &task.service,
-                    labels: None,
-                    others: &others,
-                };
-                Filter::admit(&self.list.filters, &subject)
-            });
+        let full_ids = self.no_trunc || self.list.quiet;
         let now = console.now();
-        let rows: Vec<_> = rows.map(|task| row(task, whole, now)).collect();
+        let rows: Vec<_> = one_per_task(&delivery)
+            .iter()
+            .filter(|task| self.includes(task))
+            .map(|task| row(task, full_ids, now))
+            .collect();
         let is_table = self.list.format.is_none() && !self.list.quiet;
         if is_table {
-            console.note(&readers::summary(&delivery));
-            for text in readers::idle_holders(&delivery) {
-                console.note(&format!("{}: {text}", delivery.name));
-            }
-            for v1::TrialInfo { version, canaries, .. } in delivery.trial.iter() {
-                for canary in canaries {
-                    let ended = if canary.is_running { "" } else { ", which has ended" };
-                    console.note(&format!(
-                        "{}: version {version} is on trial in {}{ended}",
-                        delivery.name,
-                        super::canary::place(canary)
-                    ));
-                }
-            }
+            print_summary(&delivery, console);
         } else if let Some(hidden) = readers::hidden(&delivery) {
             console.warn(&format!("the list lacks {hidden}"));
         }
@@ -127,9 +98,38 @@ impl SecretStatusArgs {
         outcome
     }
 
-    async fn ask(&self, manager: &mut ManagerClient) -> Result<v1::SecretDelivery, Failure> {
+    fn includes(&self, task: &v1::TaskDelivery) -> bool {
+        // A row for a node has no id to print.
+        if self.list.quiet && task.task.is_empty() {
+            return false;
+        }
+        let others =
+            [("service", task.service.as_str()), ("node", &task.hostname), ("state", state(task))];
+        let subject =
+            FilterSubject { id: &task.task, name: &task.service, labels: None, others: &others };
+        Filter::admit(&self.list.filters, &subject)
+    }
+
+    async fn fetch(&self, manager: &mut ManagerClient) -> Result<v1::SecretDelivery, Failure> {
         let delivery = manager.api.secret_status(object(&self.secret)).await;
         Ok(delivery.map_err(about(&self.secret))?.into_inner())
+    }
+}
+
+fn print_summary(delivery: &v1::SecretDelivery, console: &mut Console) {
+    console.note(&readers::summary(delivery));
+    for text in readers::idle_holders(delivery) {
+        console.note(&format!("{}: {text}", delivery.name));
+    }
+    if let Some(v1::TrialInfo { version, canaries, .. }) = &delivery.trial {
+        for canary in canaries {
+            let ended = if canary.is_running { "" } else { ", which has ended" };
+            console.note(&format!(
+                "{}: version {version} is on trial in {}{ended}",
+                delivery.name,
+                super::canary::place(canary)
+            ));
+        }
     }
 }
 
@@ -146,24 +146,26 @@ fn last_change(delivery: &v1::SecretDelivery) -> Result<v1::SecretChanged, Failu
     })
 }
 
-/// A task may have a secret in several files. The one that is furthest behind stands for the task, with the
-/// names of all templates.
+/// A task may have a secret in several files. The file that is furthest behind represents the task,
+/// and lists the templates of all of them.
 pub(in crate::commands) fn one_per_task(delivery: &v1::SecretDelivery) -> Vec<v1::TaskDelivery> {
-    let merge = |files: Vec<&v1::TaskDelivery>| {
-        let lag = |file: &&&v1::TaskDelivery| {
-            let progress = progress(file);
-            let trouble = Some(progress).filter(|progress| *progress > TaskProgress::Delivered);
-            let is_pinned = file.version != delivery.current;
-            // Without trouble, a file that was read says more than one that was not.
-            (trouble, !file.is_revoked, is_pinned, progress == TaskProgress::Read)
-        };
-        let templates =
-            files.iter().map(|file| file.template.as_str()).filter(|name| !name.is_empty());
-        let template = Vec::from_iter(BTreeSet::from_iter(templates)).join(",");
-        let worst = files.iter().max_by_key(lag)?;
-        Some(v1::TaskDelivery { template, ..(*worst).clone() })
-    };
-    readers::by_task(delivery).into_iter().filter_map(merge).collect()
+    readers::by_task(delivery)
+        .iter()
+        .filter_map(|files| merge_files(files, delivery.current))
+        .collect()
+}
+
+fn merge_files(files: &[&v1::TaskDelivery], current: u64) -> Option<v1::TaskDelivery> {
+    let worst = files.iter().max_by_key(|file| {
+        let progress = progress(file);
+        let problem = (progress > TaskProgress::Delivered).then_some(progress);
+        let is_pinned = file.version != current;
+        // Among healthy files, one that was read is more informative than one that was not.
+        (problem, !file.is_revoked, is_pinned, progress == TaskProgress::Read)
+    })?;
+    let templates = files.iter().map(|file| file.template.as_str()).filter(|name| !name.is_empty());
+    let template = Vec::from_iter(BTreeSet::from_iter(templates)).join(",");
+    Some(v1::TaskDelivery { template, ..(*worst).clone() })
 }
 
 const STATES: [&str; 7] =
@@ -195,7 +197,7 @@ fn state(task: &v1::TaskDelivery) -> &'static str {
     }
 }
 
-/// How far a task has come with the version that it should have, from the best to the worst.
+/// A task's progress towards the version that it should have, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::commands) enum TaskProgress {
     /// It is `current`, and has read the version.
@@ -222,13 +224,13 @@ pub(in crate::commands) fn progress(task: &v1::TaskDelivery) -> TaskProgress {
     }
 }
 
-fn row(task: &v1::TaskDelivery, whole: bool, now: u64) -> Datum {
+fn row(task: &v1::TaskDelivery, full_ids: bool, now: u64) -> Datum {
     let version = match task.version {
         0 => "-".to_owned(),
         version => version.to_string(),
     };
     Datum::Record(vec![
-        ("ID", cell(short(&task.task, whole))),
+        ("ID", cell(short(&task.task, full_ids))),
         ("Service", cell(&task.service)),
         ("Node", cell(&task.hostname)),
         ("NodeID", cell(&task.node)),
