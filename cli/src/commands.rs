@@ -1,6 +1,6 @@
-//! One module for each first word of a command.
+//! One module for each top-level subcommand.
 //!
-//! The managers decide what each operator may do, so these modules have no such rules.
+//! Authorization is up to the managers, so these modules check no permissions.
 
 pub(crate) mod audit;
 pub(crate) mod cluster;

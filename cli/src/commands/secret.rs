@@ -19,6 +19,8 @@ mod values;
 pub(super) use delivery::WaitOptions;
 pub(super) use status::TaskProgress;
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
@@ -128,12 +130,12 @@ pub(crate) struct SecretCreateArgs {
     name: String,
     /// File with the value, or - for standard input
     #[arg(conflicts_with = "generate")]
-    file: Option<std::path::PathBuf>,
+    file: Option<PathBuf>,
 }
 
 impl SecretCommand {
-    /// Adds the verbs to `secret`. If `typed` is one of the two verbs that have to be fastest, only
-    /// this verb is added.
+    /// Adds the subcommands to `secret`. For `create` and `rotate`, which must start fast, only the
+    /// `typed` subcommand is built.
     pub(crate) fn only(secret: clap::Command, typed: Option<&str>) -> clap::Command {
         match typed {
             Some("create") => {
@@ -190,9 +192,15 @@ impl SecretCreateArgs {
             self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
         let labels = labels::checked(&self.label)?;
         let expires_at = self.expiry.checked(console)?;
-        let file = self.file.or(self.value.generate.then(Default::default)).ok_or_else(|| {
-            Failure::usage("secret file is required: give a file name, or - for standard input")
-        })?;
+        let file = match self.file {
+            Some(file) => file,
+            None if self.value.generate => PathBuf::new(),
+            None => {
+                return Err(Failure::usage(
+                    "secret file is required: give a file name, or - for standard input",
+                ));
+            }
+        };
         let value = self.value.read(console, name.as_str(), &file)?;
         let mut manager = ManagerClient::connect(global).await?;
         let receiver = manager.receiver().await?;
@@ -204,10 +212,10 @@ impl SecretCreateArgs {
             allow_empty: self.value.allow_empty,
         };
         drop(value);
-        let made = manager.api.create_secret(request).await;
-        let made = made.map_err(about(name.as_str()))?.into_inner();
-        console.line(&made.id)?;
-        self.expiry.confirm(console, &[made]);
+        let created = manager.api.create_secret(request).await;
+        let created = created.map_err(about(name.as_str()))?.into_inner();
+        console.line(&created.id)?;
+        self.expiry.confirm(console, &[created]);
         Ok(())
     }
 }

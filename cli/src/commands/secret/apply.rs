@@ -1,4 +1,4 @@
-//! `keyhole secret apply`: gives secrets the values that they should have.
+//! `keyhole secret apply`: creates or rotates secrets, idempotently.
 
 use clap::Args;
 use keyhole_domain::SecretName;
@@ -54,8 +54,9 @@ impl SecretApplyArgs {
         value::protect_process()?;
         let items = values::items(&self.what, self.value)?;
         for item in &items {
-            let name = item.name.parse::<SecretName>();
-            name.map_err(|error| Failure::new(error).about(&item.name))?;
+            item.name
+                .parse::<SecretName>()
+                .map_err(|error| Failure::new(error).about(&item.name))?;
         }
         let labels = labels::checked(&self.label)?;
         let expires_at = self.expiry.checked(console)?;
@@ -97,25 +98,25 @@ impl SecretApplyArgs {
             }
             return Ok(());
         }
-        let (tried, applied): (Vec<_>, Vec<_>) = applied
+        let (canaries, applied): (Vec<_>, Vec<_>) = applied
             .into_iter()
-            .partition(|it| self.canary.is_on() && it.change == SecretChange::Rotated);
+            .partition(|outcome| self.canary.is_on() && outcome.change == SecretChange::Rotated);
         for secret in &applied {
             console.line(&secret.to_string())?;
         }
         let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
         console.print(&result_lines(&changed))?;
         self.expiry.confirm(console, &changed);
-        if !tried.is_empty() {
-            let tried: Vec<_> = tried.into_iter().map(|it| it.secret).collect();
-            self.expiry.confirm(console, &tried);
-            return self.canary.run(global, manager, &tried, &self.wait, console).await;
+        if !canaries.is_empty() {
+            let canaries: Vec<_> = canaries.into_iter().map(|outcome| outcome.secret).collect();
+            self.expiry.confirm(console, &canaries);
+            return self.canary.run(global, manager, &canaries, &self.wait, console).await;
         }
         self.wait.run(&mut manager, console, &changed).await
     }
 }
 
-/// A secret that exists gets only the labels. Of two commands at once, only one creates it.
+/// An existing secret only gets the labels. If two commands race, only one creates the secret.
 async fn generate_if_missing(
     manager: &mut ManagerClient,
     mut request: v1::CreateSecretRequest,

@@ -78,17 +78,18 @@ impl SecretRollbackArgs {
                 "--to is for one secret; for several, write SECRET=VERSION for each",
             ));
         }
-        let item = |text: &String| match text.split_once('=') {
-            None => Ok(Item { secret: text.clone(), to: self.to.unwrap_or(0) }),
-            Some((secret, version)) => match version.parse() {
-                Ok(to @ 1..) => Ok(Item { secret: secret.to_owned(), to }),
-                // The text may be a value, so it is not repeated.
-                _ => Err(Failure::usage(
-                    "SECRET=VERSION needs a number from 'keyhole secret history'",
-                )),
-            },
+        self.secrets.iter().map(|arg| self.parse_item(arg)).collect()
+    }
+
+    fn parse_item(&self, arg: &str) -> Result<Item, Failure> {
+        let Some((secret, version)) = arg.split_once('=') else {
+            return Ok(Item { secret: arg.to_owned(), to: self.to.unwrap_or(0) });
         };
-        self.secrets.iter().map(item).collect()
+        match version.parse() {
+            Ok(to @ 1..) => Ok(Item { secret: secret.to_owned(), to }),
+            // The argument may be a secret value, so the error does not echo it.
+            _ => Err(Failure::usage("SECRET=VERSION needs a number from 'keyhole secret history'")),
+        }
     }
 }
 

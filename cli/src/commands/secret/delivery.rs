@@ -29,10 +29,10 @@ pub(crate) struct WaitOptions {
 /// What `--wait` waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WaitFor {
-    /// `--wait=false`, as a variable may say it.
+    /// `--wait=false`, which an environment variable can also set.
     Nothing,
     /// All nodes show the change.
-    Shown,
+    Delivery,
     /// No process has an old version any more.
     Read,
 }
@@ -43,16 +43,15 @@ impl FromStr for WaitFor {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.to_ascii_lowercase().as_str() {
             "read" => Ok(Self::Read),
-            // Variables and the options file have these words for other options without a value.
-            "true" | "yes" | "on" | "1" | "y" | "t" => Ok(Self::Shown),
+            // Environment variables and the options file spell other flags this way.
+            "true" | "yes" | "on" | "1" | "y" | "t" => Ok(Self::Delivery),
             "false" | "no" | "off" | "0" | "n" | "f" => Ok(Self::Nothing),
             _ => Err("write --wait or --wait=read".to_owned()),
         }
     }
 }
 
-/// The time between two reports of progress.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
 
@@ -62,17 +61,15 @@ impl WaitOptions {
         self.wait == Some(WaitFor::Nothing)
     }
 
-    /// Whether there is something to wait for.
     pub(super) fn is_on(&self) -> bool {
         self.wait.is_some() && !self.is_off()
     }
 
-    /// These options with `--wait`, unless they say more or switch it off.
+    /// These options with `--wait` as the default, and without the final report.
     pub(super) fn at_least_shown(&self) -> Self {
-        Self { wait: self.wait.or(Some(WaitFor::Shown)), is_quiet: true, ..*self }
+        Self { wait: self.wait.or(Some(WaitFor::Delivery)), is_quiet: true, ..*self }
     }
 
-    /// How long to wait at most.
     pub(super) fn limit(&self) -> Option<Duration> {
         self.wait_timeout
     }
@@ -97,7 +94,7 @@ impl WaitOptions {
         self.run_for_secrets(manager, console, changed, false).await
     }
 
-    /// As [`Self::run`]. A wait that `is_resumed` may also be that of a revocation.
+    /// Like [`Self::run`]. If `is_resumed`, the awaited change may also be a revocation.
     pub(super) async fn run_for_secrets(
         &self,
         manager: &mut ManagerClient,
@@ -105,11 +102,11 @@ impl WaitOptions {
         changed: &[v1::SecretChanged],
         is_resumed: bool,
     ) -> Result<(), Failure> {
-        let revisions = changed.iter().filter_map(|c| c.revision);
+        let revisions = changed.iter().filter_map(|secret| secret.revision);
         let revision = revisions.max_by_key(|r| (r.incarnation, r.index));
-        let secrets = changed.iter().map(|c| c.id.clone()).collect();
-        let began = Instant::now();
-        self.until(
+        let secrets = changed.iter().map(|secret| secret.id.clone()).collect();
+        let started = Instant::now();
+        self.wait_for_delivery(
             manager,
             console,
             v1::WatchDeliveryRequest { revision, secrets, services: Vec::new(), is_resumed },
@@ -117,7 +114,7 @@ impl WaitOptions {
         .await?;
         match self.wait {
             Some(WaitFor::Read) => {
-                read_wait::run(manager, console, changed, began, self.wait_timeout).await
+                read_wait::run(manager, console, changed, started, self.wait_timeout).await
             }
             _ => Ok(()),
         }
@@ -132,40 +129,40 @@ impl WaitOptions {
         services: Vec<String>,
     ) -> Result<(), Failure> {
         let request = v1::WatchDeliveryRequest { revision, services, ..Default::default() };
-        self.until(manager, console, request).await
+        self.wait_for_delivery(manager, console, request).await
     }
 
-    async fn until(
+    async fn wait_for_delivery(
         &self,
         manager: &mut ManagerClient,
         console: &mut Console,
         request: v1::WatchDeliveryRequest,
     ) -> Result<(), Failure> {
-        if matches!(self.wait, None | Some(WaitFor::Nothing)) {
+        if !self.is_on() {
             return Ok(());
         }
-        let failed = |status: tonic::Status| {
-            Failure::while_waiting("the change is made", "secret status", &status)
-        };
-        let mut stream = manager.api.watch_delivery(request).await.map_err(failed)?.into_inner();
-        let patience = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
-        let began = Instant::now();
-        let deadline = began + patience;
+        let mut stream =
+            manager.api.watch_delivery(request).await.map_err(wait_failure)?.into_inner();
+        let timeout = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
+        let started = Instant::now();
+        let deadline = started + timeout;
         let mut last = v1::DeliveryProgress::default();
-        let ended = loop {
-            match timeout_at(deadline.min(Instant::now() + LOOK_INTERVAL), stream.message()).await {
+        let outcome = loop {
+            match timeout_at(deadline.min(Instant::now() + PROGRESS_INTERVAL), stream.message())
+                .await
+            {
                 Err(_) if Instant::now() < deadline => {}
                 // Only nodes without a connection are left.
                 Err(_) if last.waiting.is_empty() && !last.unreachable.is_empty() => break Ok(()),
-                Err(_) => break Err(Failure::new(late(&last, patience))),
-                Ok(Err(status)) => break Err(failed(status)),
+                Err(_) => break Err(Failure::new(timeout_message(&last, timeout))),
+                Ok(Err(status)) => break Err(wait_failure(status)),
                 Ok(Ok(None)) => break Ok(()),
                 Ok(Ok(Some(progress))) => last = progress,
             }
-            console.waiting(&progress_line(&last), began.elapsed());
+            console.waiting(&progress_line(&last), started.elapsed());
         };
         console.progress("");
-        ended?;
+        outcome?;
         if !last.unreachable.is_empty() {
             return Err(Failure::new(format!(
                 "the change is made, but not delivered to {}: no connection; they get it when they connect again",
@@ -178,7 +175,7 @@ impl WaitOptions {
                 last.waiting.join(", ")
             )));
         }
-        if self.wait == Some(WaitFor::Shown) && !self.is_quiet {
+        if self.wait == Some(WaitFor::Delivery) && !self.is_quiet {
             console.note(&match last.nodes {
                 0 => "no known task is affected".to_owned(),
                 1 => "delivered to 1 node".to_owned(),
@@ -189,6 +186,9 @@ impl WaitOptions {
     }
 }
 
+fn wait_failure(status: tonic::Status) -> Failure {
+    Failure::while_waiting("the change is made", "secret status", &status)
+}
 fn progress_line(progress: &v1::DeliveryProgress) -> String {
     let v1::DeliveryProgress { nodes, delivered, waiting, .. } = progress;
     match waiting.as_slice() {
@@ -201,13 +201,13 @@ fn progress_line(progress: &v1::DeliveryProgress) -> String {
     }
 }
 
-fn late(last: &v1::DeliveryProgress, patience: Duration) -> String {
+fn timeout_message(last: &v1::DeliveryProgress, timeout: Duration) -> String {
     let waiting = match last.waiting.as_slice() {
         [] => "the manager's answer".to_owned(),
         nodes => nodes.join(", "),
     };
     format!(
         "gave up after {} waiting for {waiting}; the change is made: check its delivery with 'keyhole secret status'",
-        humantime::format_duration(patience)
+        humantime::format_duration(timeout)
     )
 }

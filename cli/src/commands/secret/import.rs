@@ -1,4 +1,4 @@
-//! `keyhole secret import`: makes ordinary secrets from a `.env` file or an external store, once.
+//! `keyhole secret import`: a one-time copy from a `.env` file or an external store.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -87,7 +87,7 @@ impl SecretImportArgs {
             read => read?,
         };
         let mut manager = ManagerClient::connect(global).await?;
-        // An older manager would take the trial for the real thing.
+        // An older manager would commit the dry run.
         if !manager.receiver().await?.knows_origins {
             return Err(Failure::new(
                 "this manager is older than 0.3, and cannot import; upgrade the managers",
@@ -98,24 +98,26 @@ impl SecretImportArgs {
         for item in items {
             match self.check_item(&mut manager, &item, &request).await {
                 Ok(()) => accepted.push(item),
-                Err(failure) if is_about_items(&failure) => walk.problems.push(failure.to_string()),
+                Err(failure) if is_item_failure(&failure) => {
+                    walk.problems.push(failure.to_string())
+                }
                 Err(failure) => return Err(failure),
             }
         }
-        write_together(&mut manager, &accepted, &request, &mut walk, console).await?;
+        write_batches(&mut manager, &accepted, &request, &mut walk, console).await?;
         walk.warnings.iter().for_each(|text| console.warn(text));
         walk.problems.iter().for_each(|text| console.report(&Failure::new(text), 1));
-        match (walk.problems.is_empty(), accepted.is_empty()) {
-            (false, _) => {
-                console.quote(&raw_errors);
-                Err(Failure::reported())
-            }
-            (true, true) => Err(Failure::new("nothing was imported, because no value was found")),
-            (true, false) => Ok(()),
+        if !walk.problems.is_empty() {
+            console.quote(&raw_errors);
+            return Err(Failure::reported());
         }
+        if accepted.is_empty() {
+            return Err(Failure::new("nothing was imported, because no value was found"));
+        }
+        Ok(())
     }
 
-    /// Tries an item by itself, so that a bad one does not stop the others.
+    /// Dry-runs a single item, so that a bad one does not block the others.
     async fn check_item(
         &self,
         manager: &mut ManagerClient,
@@ -146,18 +148,7 @@ impl SecretImportArgs {
         walk: &mut StoreWalk,
     ) -> Result<Vec<NamedItem>, Failure> {
         let file = path.display();
-        let mut bytes = Zeroizing::new(Vec::new());
-        let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-        let read = std::fs::File::open(source)
-            .and_then(|it| it.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
-        if read.map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?
-            > MAX_FILE_BYTES
-        {
-            return Err(Failure::new(format!(
-                "{file} has more than {} MiB; split it",
-                MAX_FILE_BYTES >> 20
-            )));
-        }
+        let bytes = read_env_file(path)?;
         let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Common };
         let variables = env_file::parse(&bytes, dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
@@ -202,12 +193,11 @@ impl SecretImportArgs {
     ) -> Result<Vec<NamedItem>, Failure> {
         let mut section = StoreSection::new(name, self.from.clone().unwrap_or_default());
         for setting in &self.settings {
-            let wrong = || {
-                Failure::usage(
+            let Some((key, value)) = setting.split_once('=') else {
+                return Err(Failure::usage(
                     "a setting of the store is not KEY=VALUE: write for example path=secret/shop",
-                )
+                ));
             };
-            let (key, value) = setting.split_once('=').ok_or_else(wrong)?;
             section.settings.insert(key.to_owned(), value.into());
         }
         let mut items = Vec::new();
@@ -221,6 +211,21 @@ impl SecretImportArgs {
     }
 }
 
+fn read_env_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let file = path.display();
+    let mut bytes = Zeroizing::new(Vec::new());
+    let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
+    let len = std::fs::File::open(source)
+        .and_then(|reader| reader.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?;
+    if len > MAX_FILE_BYTES {
+        return Err(Failure::new(format!(
+            "{file} has more than {} MiB; split it",
+            MAX_FILE_BYTES >> 20
+        )));
+    }
+    Ok(bytes)
+}
 fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure> {
     let mut object = BTreeMap::new();
     for (name, value) in variables {
@@ -230,7 +235,7 @@ fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure
 }
 
 /// Imports the items with as few commands as possible. Problems and warnings go to `walk`.
-async fn write_together(
+async fn write_batches(
     manager: &mut ManagerClient,
     items: &[NamedItem],
     request: &v1::ApplySecretsRequest,
@@ -246,10 +251,10 @@ async fn write_together(
                 if applied.iter().any(|secret| secret.change == SecretChange::Rotated) {
                     rotations += 1;
                 }
-                console.print(&lines(batch, &applied, request.dry_run))?;
+                console.print(&render_applied(batch, &applied, request.dry_run))?;
                 walk.warnings.extend(applied.into_iter().flat_map(|done| done.secret.warnings));
             }
-            Err(failure) if !is_about_items(&failure) => return Err(failure),
+            Err(failure) if !is_item_failure(&failure) => return Err(failure),
             Err(_) if batch.len() > 1 => batches.split(range),
             Err(failure) => walk.problems.push(failure.to_string()),
         }
@@ -260,16 +265,16 @@ async fn write_together(
     Ok(())
 }
 
-fn lines(items: &[NamedItem], applied: &[AppliedSecret], is_dry_run: bool) -> String {
+fn render_applied(items: &[NamedItem], applied: &[AppliedSecret], is_dry_run: bool) -> String {
     if is_dry_run {
         let secrets = items.iter().flat_map(|item| &item.secrets).zip(applied);
         return secrets.map(|((name, _), planned)| planned.preview(name.as_str())).collect();
     }
-    let lines: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
-    lines + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))
+    let render_applied: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
+    render_applied + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))
 }
 
 /// Whether other items may succeed after this failure.
-fn is_about_items(failure: &Failure) -> bool {
+fn is_item_failure(failure: &Failure) -> bool {
     matches!(failure.grpc_code(), None | Some(Code::FailedPrecondition | Code::InvalidArgument))
 }

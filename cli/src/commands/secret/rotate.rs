@@ -68,22 +68,19 @@ impl SecretRotateArgs {
         let values = values::read(items, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         if self.value.generate {
-            refuse_rotated(&mut manager, &self.what[0]).await?;
+            reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
         }
         let trial = self.canary.request(&mut manager).await?;
         let items = secrets::seal(&manager.receiver().await?, SealPurpose::Rotate, values)?;
         let refused = secrets::refused(&items);
-        let changed = manager
-            .api
-            .rotate_secrets(v1::RotateSecretsRequest {
-                items,
-                trial,
-                expires_at,
-                force: self.force,
-                allow_empty: self.value.allow_empty,
-            })
-            .await;
-        let changed = changed.map_err(refused)?.into_inner();
+        let request = v1::RotateSecretsRequest {
+            items,
+            trial,
+            expires_at,
+            force: self.force,
+            allow_empty: self.value.allow_empty,
+        };
+        let changed = manager.api.rotate_secrets(request).await.map_err(refused)?.into_inner();
         if self.canary.is_on() {
             self.expiry.confirm(console, &changed.secrets);
             return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;
@@ -98,7 +95,10 @@ impl SecretRotateArgs {
 }
 
 /// The database would not know a generated value.
-async fn refuse_rotated(manager: &mut ManagerClient, secret: &str) -> Result<(), Failure> {
+async fn reject_if_rotator_managed(
+    manager: &mut ManagerClient,
+    secret: &str,
+) -> Result<(), Failure> {
     let v1::SecretInfo { id, name, .. } =
         manager.api.inspect_secret(object(secret)).await?.into_inner();
     let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;

@@ -111,7 +111,7 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
                     at => Datum::time(at),
                 },
             ),
-            ("Inputs", if_any(&inputs_of(version))),
+            ("Inputs", texts_or_unused(&input_versions(version))),
         ])
     });
     Datum::Record(vec![
@@ -139,16 +139,16 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
         ("CurrentVersion", secret.current.into()),
         ("Versions", Datum::List(versions.collect())),
         ("Services", Datum::texts(&secret.services)),
-        ("Templates", if_any(&secret.templates)),
+        ("Templates", texts_or_unused(&secret.templates)),
         ("Origin", if secret.origin.is_empty() { Datum::Unused } else { (&secret.origin).into() }),
     ])
 }
 
-fn if_any(texts: &[String]) -> Datum {
+fn texts_or_unused(texts: &[String]) -> Datum {
     if texts.is_empty() { Datum::Unused } else { Datum::texts(texts) }
 }
 
-fn inputs_of(version: &v1::VersionInfo) -> Vec<String> {
+fn input_versions(version: &v1::VersionInfo) -> Vec<String> {
     version.inputs.iter().map(|input| format!("{} v{}", input.name, input.version)).collect()
 }
 
@@ -164,11 +164,13 @@ fn pretty(secret: &v1::SecretInfo) -> String {
     if let Some(at @ 1..) = current.map(|version| version.expires_at) {
         lines.push(("Expires at", time::rfc3339(at)));
     }
-    lines.extend((!secret.origin.is_empty()).then(|| ("Origin", secret.origin.clone())));
+    if !secret.origin.is_empty() {
+        lines.push(("Origin", secret.origin.clone()));
+    }
     pretty_lines(&lines)
         + &pretty_list("Labels", &labels::pairs(&secret.labels))
         + &pretty_list("Services", &secret.services)
-        + &pretty_list("Made from", &current.map(inputs_of).unwrap_or_default())
+        + &pretty_list("Made from", &current.map(input_versions).unwrap_or_default())
         + &pretty_list("Templates", &secret.templates)
 }
 
@@ -211,7 +213,7 @@ impl SecretHistoryArgs {
         let mut rows = Vec::new();
         for version in &versions {
             let number = version.version.to_string();
-            let others = [("current", yes(version.current)), ("pinned", yes(version.pinned))];
+            let others = [("current", yes_no(version.current)), ("pinned", yes_no(version.pinned))];
             let subject =
                 FilterSubject { id: &number, name: &secret.name, labels: None, others: &others };
             if Filter::admit(&self.list.filters, &subject) {
@@ -222,7 +224,7 @@ impl SecretHistoryArgs {
     }
 }
 
-fn yes(flag: bool) -> &'static str {
+fn yes_no(flag: bool) -> &'static str {
     if flag { "yes" } else { "no" }
 }
 
@@ -235,12 +237,12 @@ fn version_row(version: &v1::VersionInfo, now: u64) -> Datum {
         (
             "Current",
             if version.current || version.trial.is_empty() {
-                yes(version.current).into()
+                yes_no(version.current).into()
             } else {
                 cell(&version.trial)
             },
         ),
-        ("Pinned", yes(version.pinned).into()),
+        ("Pinned", yes_no(version.pinned).into()),
         ("Author", cell(&version.author)),
     ])
 }

@@ -21,7 +21,7 @@ pub(super) struct ExpiryOption {
     expires: Option<Date>,
 }
 
-/// A typed date, in nanoseconds since 1970. Without a time, it is the beginning of this day in UTC.
+/// A date in nanoseconds since the Unix epoch. The time defaults to midnight UTC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Date(u64);
 
@@ -31,15 +31,17 @@ impl FromStr for Date {
     fn from_str(text: &str) -> Result<Self, String> {
         let is_day = text.len() == "2027-01-02".len();
         let time = if is_day { format!("{text}T00:00:00Z") } else { text.to_owned() };
-        let time = humantime::parse_rfc3339(&time).ok();
-        let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let nanos = since.and_then(|since| u64::try_from(since.as_nanos()).ok());
-        nanos.map(Self).ok_or_else(|| "write it as 2027-01-02 or 2027-01-02T15:04:05Z".to_owned())
+        humantime::parse_rfc3339(&time)
+            .ok()
+            .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+            .and_then(|since| u64::try_from(since.as_nanos()).ok())
+            .map(Self)
+            .ok_or_else(|| "write it as 2027-01-02 or 2027-01-02T15:04:05Z".to_owned())
     }
 }
 
 impl ExpiryOption {
-    /// The date for the request. 0 if none was typed.
+    /// The request's `expires_at` field, which is 0 without `--expires`.
     pub(super) fn checked(self, console: &Console) -> Result<u64, Failure> {
         match self.expires {
             None => Ok(0),
@@ -51,7 +53,7 @@ impl ExpiryOption {
         }
     }
 
-    /// Prints the manager's warnings, and another one if it did not note a typed date.
+    /// Prints the manager's warnings, and warns if the manager has ignored `--expires`.
     pub(super) fn confirm(self, console: &mut Console, changed: &[v1::SecretChanged]) {
         changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
         for secret in changed.iter().filter(|secret| secret.expires_at == 0) {
@@ -73,35 +75,34 @@ pub(super) struct ValueSource {
     source: PathBuf,
 }
 
-/// Parses `NAME FILE` or `NAME=FILE …`. A name has no `=`, so the first word shows which of these
-/// two forms was typed.
-pub(super) fn items(words: &[String], options: ValueOptions) -> Result<Vec<ValueSource>, Failure> {
-    match words {
+/// Parses `NAME FILE` or `NAME=FILE …`. A name has no `=`, so the first argument decides the form.
+pub(super) fn items(args: &[String], options: ValueOptions) -> Result<Vec<ValueSource>, Failure> {
+    match args {
         [name] if options.generate && !name.contains('=') => {
             Ok(vec![ValueSource { name: name.clone(), source: PathBuf::new() }])
         }
         _ if options.generate => Err(Failure::usage("--generate takes one name, and no file")),
-        _ => parse(words).map_err(Failure::usage),
+        _ => parse(args).map_err(Failure::usage),
     }
 }
 
-fn parse(words: &[String]) -> Result<Vec<ValueSource>, String> {
-    let first = words.first().map_or("", String::as_str);
+fn parse(args: &[String]) -> Result<Vec<ValueSource>, String> {
+    let first = args.first().map_or("", String::as_str);
     if !first.contains('=') {
-        return match words {
+        return match args {
             [name, source] => Ok(vec![ValueSource { name: name.clone(), source: source.into() }]),
             [_] => Err("secret file is required: give a file name, or - for standard input".into()),
             _ => Err("several secrets are written NAME=FILE each".into()),
         };
     }
     let mut items = Vec::new();
-    for (at, word) in words.iter().enumerate() {
-        match word.split_once('=') {
+    for (index, arg) in args.iter().enumerate() {
+        match arg.split_once('=') {
             Some((name, source)) if !name.is_empty() && !source.is_empty() => {
                 items.push(ValueSource { name: name.to_owned(), source: source.into() })
             }
-            // The word may be a value, so the error has only its position.
-            _ => return Err(format!("argument {} is not NAME=FILE", at + 1)),
+            // The argument may be a secret value, so the error gives only its position.
+            _ => return Err(format!("argument {} is not NAME=FILE", index + 1)),
         }
     }
     if items.iter().filter(|item| item.source.as_os_str() == "-").count() > 1 {
@@ -110,22 +111,21 @@ fn parse(words: &[String]) -> Result<Vec<ValueSource>, String> {
     Ok(items)
 }
 
-/// Reads the values one after another, because an ordinary user has little locked memory. Typing a
-/// value takes long, so the value from standard input is read at once. So is a single value, because
-/// its file may be a slow pipe.
+/// Reads the values lazily, because an unprivileged user has little locked memory. Standard input
+/// is read eagerly because typing is slow, and so is a single file, which may be a slow pipe.
 pub(super) fn read(
     items: Vec<ValueSource>,
     options: ValueOptions,
     console: &mut Console,
 ) -> Result<impl Iterator<Item = Result<(String, SecretBytes), Failure>>, Failure> {
     let is_single = items.len() == 1;
-    let is_early = move |item: &ValueSource| is_single || item.source.as_os_str() == "-";
-    let mut early = match items.iter().find(|item| is_early(item)) {
+    let is_eager = move |item: &ValueSource| is_single || item.source.as_os_str() == "-";
+    let mut eager = match items.iter().find(|item| is_eager(item)) {
         Some(item) => Some(options.read(console, &item.name, &item.source)?),
         None => None,
     };
     Ok(items.into_iter().map(move |item| {
-        let value = match early.take_if(|_| is_early(&item)) {
+        let value = match eager.take_if(|_| is_eager(&item)) {
             Some(value) => value,
             None => options.read(console, &item.name, &item.source)?,
         };
@@ -137,14 +137,14 @@ pub(super) fn read(
 mod tests {
     use super::*;
 
-    fn parse(words: &[&str]) -> Result<Vec<(String, String)>, String> {
-        let words: Vec<_> = words.iter().map(|w| (*w).to_owned()).collect();
+    fn parse(args: &[&str]) -> Result<Vec<(String, String)>, String> {
+        let args: Vec<_> = args.iter().map(|w| (*w).to_owned()).collect();
         let pair = |i: ValueSource| (i.name, i.source.display().to_string());
-        super::parse(&words).map(|list| list.into_iter().map(pair).collect())
+        super::parse(&args).map(|list| list.into_iter().map(pair).collect())
     }
 
     #[test]
-    fn both_ways_of_writing() {
+    fn both_argument_forms_parse() {
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
         assert_eq!(parse(&["db", "-"]), Ok(vec![pair("db", "-")]));
         assert_eq!(parse(&["db", "a=b"]), Ok(vec![pair("db", "a=b")]));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_have_a_time_or_begin_with_the_day() {
+    fn a_date_without_a_time_means_midnight() {
         let nanos = |text: &str| text.parse::<Date>().map(|Date(nanos)| nanos);
         assert_eq!(nanos("2023-11-15"), Ok(1_700_006_400_000_000_000));
         assert_eq!(nanos("2023-11-14T22:13:20Z"), Ok(1_700_000_000_000_000_000));
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_before_anything_is_read() {
-        for (words, word) in [
+    fn malformed_arguments_are_rejected() {
+        for (args, expected) in [
             (&["db"][..], "secret file is required"),
             (&["a", "b", "c"], "NAME=FILE"),
             (&["a=x", "b"], "argument 2 is not NAME=FILE"),
@@ -172,8 +172,8 @@ mod tests {
             (&["=x"], "argument 1"),
             (&["a=-", "b=-"], "one value"),
         ] {
-            let error = parse(words).unwrap_err();
-            assert!(error.contains(word), "{words:?}: {error}");
+            let error = parse(args).unwrap_err();
+            assert!(error.contains(expected), "{args:?}: {error}");
         }
     }
 }
