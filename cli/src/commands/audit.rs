@@ -1,7 +1,6 @@
-//! `keyhole audit`: asks the managers' audits, and verifies and follows their files.
+//! `keyhole audit`: queries, verifies and tails audit logs.
 //!
-//! The rules of a valid audit are in [`keyhole_manager::audit`]. This module only adds the command
-//! line.
+//! [`keyhole_manager::audit`] defines what a valid log is. This module is only the command line.
 
 mod options;
 pub(crate) mod questions;
@@ -93,23 +92,22 @@ impl AuditSource {
     fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
         let folder = self.data_dir.join("audit");
         let files = files(&folder).map_err(|error| unreadable(&folder, &error))?;
-        if !files.is_empty() {
-            Ok(files)
-        } else {
-            Err(Failure::new(format!(
+        if files.is_empty() {
+            return Err(Failure::new(format!(
                 "there are no audit files in {}; give the manager's data folder with --data-dir",
                 folder.display()
-            )))
+            )));
         }
+        Ok(files)
     }
 }
 
 fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    let mend = match error.kind() {
+    let hint = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "; run this as root",
         std::io::ErrorKind::NotFound => "; give the manager's data folder with --data-dir",
         std::io::ErrorKind::IsADirectory => "; name the audit files in it, or use --data-dir",
         _ => "",
     };
-    Failure::new(format!("cannot read the audit in {}: {error}{mend}", path.display()))
+    Failure::new(format!("cannot read the audit in {}: {error}{hint}", path.display()))
 }

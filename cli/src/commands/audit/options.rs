@@ -1,4 +1,4 @@
-//! Where a manager writes its audit, and how much of it.
+//! The destination and retention of a manager's audit log.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,6 +1,7 @@
-//! `audit changes`, `reads`, `exposed` and `unused`, and `secret access`. The managers answer them.
+//! Audit queries: `audit changes`, `reads`, `exposed` and `unused`, and `secret access`.
 //!
-//! Invariant: if anything may be missing in an answer, the command says from when on it is complete, and exits with 1.
+//! Invariant: if a result may have gaps, the command reports since when it is complete, and exits
+//! with 1.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
@@ -17,7 +18,7 @@ use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::text::time;
 
 /// A grant is unused after this time without a read.
-const UNUSED_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
+const UNUSED_AFTER: Duration = Duration::from_secs(30 * 86_400);
 
 pub(super) static CHANGES: Columns = Columns {
     headings: &[
@@ -52,7 +53,7 @@ pub(super) static READS: Columns = Columns {
     table: &["First", "LastDay", "Secret", "Service", "Node", "Version", "Program", "Note"],
     filters: &[],
 };
-static READS_OF_ONE: Columns = Columns {
+static READS_OF_ONE_SECRET: Columns = Columns {
     table: &["First", "LastDay", "Service", "Node", "Version", "Program", "Note"],
     ..READS
 };
@@ -79,12 +80,12 @@ pub(crate) static ACCESS: Columns = Columns {
     filters: &[],
 };
 
-/// The managers read their whole audit for an answer, and give each other this long for it.
+/// A query scans each manager's whole audit log. The managers allow each other this long for it.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The options of all questions.
 #[derive(Debug, Args)]
-struct QuestionOptions {
+struct QueryOptions {
     /// Beginning of the period: 30d, 2027-01-02 or 2027-01-02T15:04:05Z
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     since: Option<Moment>,
@@ -99,22 +100,22 @@ struct QuestionOptions {
 #[derive(Debug, Args)]
 pub(crate) struct AuditSearchArgs {
     /// Only this secret, also as the input of a template
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     secret: Option<String>,
     /// Only this service
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     service: Option<String>,
     /// Only this node: host name or id, also of a removed one (not for unused)
-    #[arg(long, value_name = "NODE", value_parser = name)]
+    #[arg(long, value_name = "NODE", value_parser = non_empty_name)]
     node: Option<String>,
     /// Only who did it: an operator or a uid; for reads, a service, node or program
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     actor: Option<String>,
     /// End of the period, as --since; a day counts to its end (not for unused)
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     until: Option<Moment>,
     #[command(flatten)]
-    options: QuestionOptions,
+    options: QueryOptions,
 }
 
 /// Arguments of `keyhole audit exposed`.
@@ -122,16 +123,16 @@ pub(crate) struct AuditSearchArgs {
 #[command(group = ArgGroup::new("party").required(true))]
 pub(crate) struct AuditExposedArgs {
     /// Host name or id, also of a removed node
-    #[arg(long, value_name = "NODE", group = "party", value_parser = name)]
+    #[arg(long, value_name = "NODE", group = "party", value_parser = non_empty_name)]
     node: Option<String>,
     /// Name of a service
-    #[arg(long, value_name = "NAME", group = "party", value_parser = name)]
+    #[arg(long, value_name = "NAME", group = "party", value_parser = non_empty_name)]
     service: Option<String>,
     /// Name or id of an operator, or a uid on the managers
-    #[arg(long, visible_alias = "actor", value_name = "NAME", group = "party", value_parser = name)]
+    #[arg(long, visible_alias = "actor", value_name = "NAME", group = "party", value_parser = non_empty_name)]
     operator: Option<String>,
     #[command(flatten)]
-    options: QuestionOptions,
+    options: QueryOptions,
 }
 
 /// Arguments of `keyhole secret access`.
@@ -140,18 +141,18 @@ pub(crate) struct SecretAccessArgs {
     /// Name or id
     secret: String,
     /// Only this service, node or operator
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     actor: Option<String>,
     #[command(flatten)]
-    options: QuestionOptions,
+    options: QueryOptions,
 }
 
-/// An empty name would mean all.
-fn name(text: &str) -> Result<String, &'static str> {
+/// An empty name would match everything.
+fn non_empty_name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("the name is empty") } else { Ok(text.to_owned()) }
 }
 
-/// A time as people type it.
+/// A relative or absolute time from the command line.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::commands) enum Moment {
     Ago(Duration),
@@ -165,15 +166,18 @@ impl Moment {
     pub(in crate::commands) fn parse(text: &str) -> Result<Self, &'static str> {
         let exact =
             |text: &str| humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok();
-        let at = exact(text)
-            .map(Self::At)
-            .or_else(|| exact(&format!("{text}T00:00:00Z")).map(Self::Day));
-        at.or_else(|| humantime::parse_duration(text).ok().map(Self::Ago)).ok_or(
-            "give a time such as 30d or 12h, a day such as 2027-01-02, or 2027-01-02T15:04:05Z",
+        if let Some(time) = exact(text) {
+            return Ok(Self::At(time));
+        }
+        if let Some(day) = exact(&format!("{text}T00:00:00Z")) {
+            return Ok(Self::Day(day));
+        }
+        humantime::parse_duration(text).map(Self::Ago).map_err(
+            |_| "give a time such as 30d or 12h, a day such as 2027-01-02, or 2027-01-02T15:04:05Z",
         )
     }
 
-    /// In nanoseconds since 1970. It is never 0, which stands for none.
+    /// Nanoseconds since the Unix epoch. Never 0, which means "unset" in a request.
     pub(in crate::commands) fn nanos(self, now: u64) -> u64 {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         match self {
@@ -182,7 +186,7 @@ impl Moment {
         }
     }
 
-    /// As [`Self::nanos`], but a day counts to its end.
+    /// Like [`Self::nanos`], but a day yields its last nanosecond.
     pub(in crate::commands) fn last_nanos(self, now: u64) -> u64 {
         match self {
             Self::Day(day) => Self::At(day + Duration::from_hours(24)).nanos(now) - 1,
@@ -201,18 +205,18 @@ impl AuditSearchArgs {
         let columns = match (kind, &self.secret) {
             (AuditKind::Changes, _) => &CHANGES,
             (AuditKind::Reads, None) => &READS,
-            (AuditKind::Reads, Some(_)) => &READS_OF_ONE,
+            (AuditKind::Reads, Some(_)) => &READS_OF_ONE_SECRET,
             _ if self.node.is_some() || self.until.is_some() => {
                 return Err(Failure::usage(
                     "a grant is unused only on all nodes and until now; leave out --node and --until",
                 ));
             }
             _ => {
-                self.options.since.get_or_insert(Moment::Ago(UNUSED_TIMEOUT));
+                self.options.since.get_or_insert(Moment::Ago(UNUSED_AFTER));
                 &UNUSED
             }
         };
-        let question = v1::AuditQuestion {
+        let query = v1::AuditQuestion {
             kind: kind.into(),
             secret: self.secret.unwrap_or_default(),
             service: self.service.unwrap_or_default(),
@@ -221,7 +225,7 @@ impl AuditSearchArgs {
             until: self.until.map_or(0, |until| until.last_nanos(console.now())),
             ..Default::default()
         };
-        self.options.ask(question, columns, global, console).await
+        self.options.run_query(query, columns, global, console).await
     }
 }
 
@@ -231,14 +235,14 @@ impl AuditExposedArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let question = v1::AuditQuestion {
+        let query = v1::AuditQuestion {
             kind: AuditKind::Exposed.into(),
             service: self.service.unwrap_or_default(),
             node: self.node.unwrap_or_default(),
             actor: self.operator.unwrap_or_default(),
             ..Default::default()
         };
-        self.options.ask(question, &EXPOSED, global, console).await
+        self.options.run_query(query, &EXPOSED, global, console).await
     }
 }
 
@@ -248,20 +252,20 @@ impl SecretAccessArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let question = v1::AuditQuestion {
+        let query = v1::AuditQuestion {
             kind: AuditKind::Access.into(),
             secret: self.secret,
             actor: self.actor.unwrap_or_default(),
             ..Default::default()
         };
-        self.options.ask(question, &ACCESS, global, console).await
+        self.options.run_query(query, &ACCESS, global, console).await
     }
 }
 
-impl QuestionOptions {
-    async fn ask(
+impl QueryOptions {
+    async fn run_query(
         self,
-        mut question: v1::AuditQuestion,
+        mut query: v1::AuditQuestion,
         columns: &'static Columns,
         global: &GlobalOptions,
         console: &mut Console,
@@ -270,17 +274,17 @@ impl QuestionOptions {
             ListOptions { format: self.format, output: self.output, ..Default::default() };
         let listing = Listing::new(columns, &options)?;
         let now = console.now();
-        question.since = self.since.map_or(0, |since| since.nanos(now));
-        if question.since > now || (1..=question.since).contains(&question.until) {
+        query.since = self.since.map_or(0, |since| since.nanos(now));
+        if query.since > now || (1..=query.since).contains(&query.until) {
             return Err(Failure::usage(
                 "the period does not begin before its end; check --since, which is in UTC",
             ));
         }
-        let kind = question.kind();
+        let kind = query.kind();
         let mut manager = ManagerClient::connect_for(global, SCAN_TIMEOUT).await?;
-        let answer = manager.api.ask_audit(question).await?.into_inner();
-        let rows: Vec<_> = answer.rows.iter().map(|it| row(kind, it, now)).collect();
-        // The exit code has to tell of a gap also if `head` has closed the pipe.
+        let answer = manager.api.ask_audit(query).await?.into_inner();
+        let rows: Vec<_> = answer.rows.iter().map(|entry| row(kind, entry, now)).collect();
+        // The exit code must report a gap even if `head` has closed the pipe.
         let printed = console.print(&listing.show(&rows)?);
         if kind == AuditKind::Exposed {
             let earlier = answer.rows.iter().filter(|row| row.is_of_earlier_secret);
@@ -350,25 +354,34 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
 }
 
 pub(in crate::commands) fn note(read: &v1::AuditRow) -> String {
-    let notes = [
-        read.is_of_earlier_secret.then(|| "an earlier secret with this name".to_owned()),
-        (read.outcome == "refused").then(|| "refused".to_owned()),
-        (!read.text.is_empty()).then(|| format!("in {}", read.text)),
-        (read.count > 0).then(|| format!("{} or more opens a day", read.count)),
-    ];
-    Vec::from_iter(notes.into_iter().flatten()).join(", ")
+    let mut notes = Vec::new();
+    if read.is_of_earlier_secret {
+        notes.push("an earlier secret with this name".to_owned());
+    }
+    if read.outcome == "refused" {
+        notes.push("refused".to_owned());
+    }
+    if !read.text.is_empty() {
+        notes.push(format!("in {}", read.text));
+    }
+    if read.count > 0 {
+        notes.push(format!("{} or more opens a day", read.count));
+    }
+    notes.join(", ")
 }
 
-/// Such as `1, 2, 5-9`. The number 0 stands for a version that is not known.
+/// Such as `1, 2, 5-9`. Version 0 means unknown.
 pub(in crate::commands) fn ranges(versions: &[u64]) -> String {
-    let range = |run: &[u64]| match run {
-        [0] => "unknown".to_owned(),
-        [first, _, .., last] => format!("{first}-{last}"),
-        _ => Vec::from_iter(run.iter().map(u64::to_string)).join(", "),
-    };
-    let runs = versions.chunk_by(|one, next| *one != 0 && one.checked_add(1) == Some(*next));
-    match Vec::from_iter(runs.map(range)).join(", ") {
-        none if none.is_empty() => "earlier ones".to_owned(),
-        some => some,
+    if versions.is_empty() {
+        return "earlier ones".to_owned();
     }
+    let ranges: Vec<_> = versions
+        .chunk_by(|previous, next| *previous != 0 && previous.checked_add(1) == Some(*next))
+        .map(|run| match run {
+            [0] => "unknown".to_owned(),
+            [first, _, .., last] => format!("{first}-{last}"),
+            _ => Vec::from_iter(run.iter().map(u64::to_string)).join(", "),
+        })
+        .collect();
+    ranges.join(", ")
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use keyhole_manager::audit::{
-    ChainHead, Checkpoint, Finding, Verifier, VerifyReport, files as managers_files,
+    ChainHead, Checkpoint, Finding, Verifier, VerifyReport, files as list_manager_files,
     node_checkpoints, open,
 };
 use keyhole_node_fs::serve::audit;
@@ -22,7 +22,7 @@ use crate::terminal::text::time;
 #[derive(Debug, Args)]
 pub(crate) struct AuditVerifyArgs {
     #[command(flatten)]
-    place: AuditSource,
+    source: AuditSource,
     /// Check the files without asking a manager; misses lines cut off at the end
     #[arg(long)]
     offline: bool,
@@ -43,9 +43,9 @@ impl AuditVerifyArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let of_node = self.files_of_node()?;
-        if !of_node.is_empty() {
-            return self.verify_node(&of_node, console);
+        let node_files = self.node_files()?;
+        if !node_files.is_empty() {
+            return self.verify_node(&node_files, console);
         }
         if !self.checkpoints.is_empty() {
             return Err(Failure::usage(
@@ -55,126 +55,131 @@ impl AuditVerifyArgs {
         // Ask the cluster first, then read the files. In the other order, the manager could write a
         // new line after the files were read. If the cluster then named this line, the line would
         // seem to be missing.
-        let noted = if self.offline { None } else { Some(noted(global).await?) };
+        let checkpoints = if self.offline { None } else { Some(fetch_checkpoints(global).await?) };
         let all = self.files.is_empty();
         let files = if all {
-            self.place.files()?.into_iter().map(|(_, path)| path).collect()
+            self.source.files()?.into_iter().map(|(_, path)| path).collect()
         } else {
             self.files
         };
         let now = console.now();
-        let mut verifier = Verifier::new(noted, all);
+        let mut verifier = Verifier::new(checkpoints, all);
         if self.allow_removed {
             verifier.allow_removal();
         }
         read_all(&mut verifier, &files)?;
-        let heads = |report: &VerifyReport| match &report.newest {
+        let report = verifier.finish();
+        let checkpoint_summary = match &report.newest {
             _ if self.offline => "not compared with what the cluster noted (--offline)".to_owned(),
             None => "the cluster has noted none of them yet".to_owned(),
-            Some(newest) => noted_by("the cluster", newest, report, now),
+            Some(newest) => describe_checkpoint("the cluster", newest, &report, now),
         };
-        print("manager", &verifier.finish(), heads, console)
+        print_report("manager", &report, &checkpoint_summary, console)
     }
 
     /// The files to verify if they are those of a node, oldest first. Empty if they are a manager's.
-    fn files_of_node(&self) -> Result<Vec<PathBuf>, Failure> {
+    fn node_files(&self) -> Result<Vec<PathBuf>, Failure> {
         if !self.files.is_empty() {
             let mut files = self.files.clone();
-            files.retain(|file| is_of_node(file));
-            // `opens.jsonl*` names the newest file first, and `opens.jsonl.4` last.
+            files.retain(|file| is_node_file(file));
+            // The glob `opens.jsonl*` lists the newest file first, and `opens.jsonl.4` last.
             files.sort_by(|one, other| other.file_name().cmp(&one.file_name()));
             return Ok(files);
         }
-        let folder = self.place.data_dir.join("audit");
-        let of_node = audit::files(&folder).map_err(|error| unreadable(&folder, &error))?;
-        let is_managers = of_node.is_empty() || self.place.files().is_ok();
-        Ok(if is_managers { Vec::new() } else { of_node })
+        let folder = self.source.data_dir.join("audit");
+        let node_files = audit::files(&folder).map_err(|error| unreadable(&folder, &error))?;
+        let is_managers = node_files.is_empty() || self.source.files().is_ok();
+        Ok(if is_managers { Vec::new() } else { node_files })
     }
 
     fn verify_node(&self, files: &[PathBuf], console: &mut Console) -> Result<(), Failure> {
-        let mut of_managers = Vec::new();
+        let mut manager_files = Vec::new();
         for data_dir in &self.checkpoints {
             let folder = data_dir.join("audit");
-            let files = managers_files(&folder).map_err(|error| unreadable(&folder, &error))?;
+            let files = list_manager_files(&folder).map_err(|error| unreadable(&folder, &error))?;
             if files.is_empty() {
                 return Err(Failure::new(format!(
                     "there are no audit files of a manager in {}; name a manager's data folder with --checkpoints",
                     folder.display()
                 )));
             }
-            of_managers.extend(files.into_iter().map(|(_, path)| path));
+            manager_files.extend(files.into_iter().map(|(_, path)| path));
         }
         // Read the managers' files first. Otherwise, a line that the node writes meanwhile would seem to
         // be missing.
-        let noted = if of_managers.is_empty() {
+        let checkpoints = if manager_files.is_empty() {
             None
         } else {
             Some(
-                node_checkpoints(files, &of_managers)
+                node_checkpoints(files, &manager_files)
                     .map_err(|error| Failure::new(format!("cannot read the audit: {error}")))?,
             )
         };
         let now = console.now();
-        let mut verifier = Verifier::of_node(noted, self.files.is_empty());
+        let mut verifier = Verifier::of_node(checkpoints, self.files.is_empty());
         read_all(&mut verifier, files)?;
-        let heads = |report: &VerifyReport| match &report.newest {
+        let report = verifier.finish();
+        let checkpoint_summary = match &report.newest {
             None => "not compared with what its managers noted (--checkpoints)".to_owned(),
-            Some(newest) => noted_by("its managers", newest, report, now),
+            Some(newest) => describe_checkpoint("its managers", newest, &report, now),
         };
-        print("node", &verifier.finish(), heads, console)
+        print_report("node", &report, &checkpoint_summary, console)
     }
 }
 
-fn is_of_node(file: &Path) -> bool {
+fn is_node_file(file: &Path) -> bool {
     file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("opens.jsonl"))
 }
 
-/// Prints what was found. `kind` is "manager" or "node", and `heads` says how the lines compare with their
-/// checkpoints.
-fn print(
+/// `kind` is "manager" or "node".
+fn print_report(
     kind: &str,
     report: &VerifyReport,
-    heads: impl FnOnce(&VerifyReport) -> String,
+    checkpoint_summary: &str,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let notes = report.notes.iter().map(|note| format!("note: {}", text(note)));
-    let said = notes
-        .chain(report.problems.iter().map(text))
+    let notes = report.notes.iter().map(|note| format!("note: {}", format_finding(note)));
+    let printed = notes
+        .chain(report.problems.iter().map(format_finding))
         .try_for_each(|finding| console.line(&finding));
     let VerifyReport { writer, lines, files, .. } = report;
-    match report.problems.len() {
-        // If there are problems, ignore an error while printing them. Such an error comes, for
-        // example, if `head` has closed the pipe. The exit code must still report the problems.
-        0 => said.and_then(|()| {
-            let files = if *files == 1 { "1 file".to_owned() } else { format!("{files} files") };
-            let heads = heads(report);
-            console.line(&format!("whole: {lines} lines in {files} of {kind} {writer}; {heads}"))
-        }),
-        count => Err(Failure::new(format!(
+    let count = report.problems.len();
+    // The exit code must report problems even if printing failed, as when `head` closes the pipe.
+    if count > 0 {
+        return Err(Failure::new(format!(
             "the audit of {kind} {} is not whole: {count} problem(s) found",
             if writer.is_empty() { "(unknown)" } else { writer }
-        ))),
+        )));
     }
+    printed?;
+    let files = if *files == 1 { "1 file".to_owned() } else { format!("{files} files") };
+    console
+        .line(&format!("whole: {lines} lines in {files} of {kind} {writer}; {checkpoint_summary}"))
 }
 
-/// The checkpoints of each manager's audit, by the manager's id. A checkpoint is the last line that
-/// an audit had at some time, as the cluster has recorded it.
-async fn noted(global: &GlobalOptions) -> Result<BTreeMap<String, Vec<Checkpoint>>, Failure> {
+/// The checkpoints by manager id. A checkpoint is a past head of an audit log, as recorded by the
+/// cluster.
+async fn fetch_checkpoints(
+    global: &GlobalOptions,
+) -> Result<BTreeMap<String, Vec<Checkpoint>>, Failure> {
     let mut manager = ManagerClient::connect(global).await.map_err(|failure| {
         Failure::new(format!("{failure}; --offline looks at the files alone"))
     })?;
     let reply = manager.api.audit_heads(v1::AuditHeadsRequest {}).await?.into_inner();
-    let heads = |audit: v1::ManagerAudit| {
-        let heads = audit.heads.iter().map(head).collect::<Result<_, _>>()?;
-        Ok((audit.id, heads))
-    };
-    reply.managers.into_iter().map(heads).collect()
+    let mut checkpoints = BTreeMap::new();
+    for audit in reply.managers {
+        let heads = audit.heads.iter().map(decode_checkpoint).collect::<Result<_, _>>()?;
+        checkpoints.insert(audit.id, heads);
+    }
+    Ok(checkpoints)
 }
 
-fn head(head: &v1::AuditHead) -> Result<Checkpoint, Failure> {
-    let hash = head.hash.as_ref().try_into();
-    let hash =
-        hash.map_err(|_| Failure::new("the manager answered with a hash that is not 32 bytes"))?;
+fn decode_checkpoint(head: &v1::AuditHead) -> Result<Checkpoint, Failure> {
+    let hash = head
+        .hash
+        .as_ref()
+        .try_into()
+        .map_err(|_| Failure::new("the manager answered with a hash that is not 32 bytes"))?;
     Ok(Checkpoint { head: ChainHead { seq: head.seq, hash }, at: head.at })
 }
 
@@ -188,11 +193,11 @@ fn read_all(verifier: &mut Verifier, files: &[PathBuf]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn text(finding: &Finding) -> String {
+fn format_finding(finding: &Finding) -> String {
     format!("{}:{}: {}", finding.file, finding.line, finding.what)
 }
 
-fn noted_by(who: &str, newest: &Checkpoint, report: &VerifyReport, now: u64) -> String {
+fn describe_checkpoint(who: &str, newest: &Checkpoint, report: &VerifyReport, now: u64) -> String {
     let count = report.matching;
     let line = newest.head.seq;
     let when = time::ago(newest.at, now).to_lowercase();
