@@ -36,9 +36,8 @@ use crate::terminal::prompt::{EndKey, hidden};
 use crate::terminal::text::{natural, time};
 use crate::terminal::value::protect_process;
 
-/// Largest accepted passphrase, and largest file of age identities (private keys), in bytes.
-const LONGEST_PASSPHRASE: usize = 4096;
-const LONGEST_IDENTITIES: usize = 64 << 10;
+const MAX_PASSPHRASE_BYTES: usize = 4096;
+const MAX_IDENTITIES_BYTES: usize = 64 << 10;
 
 /// Arguments of `keyhole cluster backup`.
 #[derive(Debug, Args)]
@@ -106,8 +105,8 @@ impl ClusterBackupArgs {
             ));
         }
         let passphrase = match (&self.passphrase_file, self.recipient.is_empty()) {
-            (Some(source), _) => Some(line_from(console, source)?),
-            (None, true) => Some(asked_twice(console)?),
+            (Some(source), _) => Some(read_passphrase_line(console, source)?),
+            (None, true) => Some(prompt_twice(console)?),
             (None, false) => None,
         };
         let mut manager = ManagerClient::connect(global).await?;
@@ -125,23 +124,23 @@ impl ClusterBackupArgs {
             ..Default::default()
         };
         if to_stdout {
-            let parts = manager.api.backup(request).await?.into_inner();
-            let first = take(parts, &mut io::stdout().lock()).await?;
+            let chunks = manager.api.backup(request).await?.into_inner();
+            let first = write_chunks(chunks, &mut io::stdout().lock()).await?;
             sync_stdout()?;
             confirm(&mut manager, console, &first).await;
             return Ok(());
         }
         let mut path =
             if self.keep.is_some() { self.file.join(".keyhole") } else { self.file.clone() };
-        let mut file = NewFile::beside(&path, self.overwrite)?;
-        let parts = manager.api.backup(request).await?.into_inner();
-        let first = take(parts, &mut file.file).await?;
+        let mut file = AtomicFile::create(&path, self.overwrite)?;
+        let chunks = manager.api.backup(request).await?.into_inner();
+        let first = write_chunks(chunks, &mut file.file).await?;
         let header = first.header.clone().unwrap_or_default();
         if self.keep.is_some() {
             path = self.file.join(backup_series::file_name(&header)?);
-            file.place.clone_from(&path);
+            file.destination.clone_from(&path);
         }
-        file.put_in_place()?;
+        file.persist()?;
         confirm(&mut manager, console, &first).await;
         if let Some(count) = self.keep {
             backup_series::prune(&self.file, &header, count)?;
@@ -156,21 +155,21 @@ impl ClusterBackupArgs {
     }
 }
 
-/// Writes all parts to `out`, and returns the first part, which has the header of the backup.
-async fn take(
-    mut parts: Streaming<v1::BackupPart>,
+/// Writes all chunks to `out`, and returns the first, which has the backup's header.
+async fn write_chunks(
+    mut chunks: Streaming<v1::BackupPart>,
     out: &mut impl Write,
 ) -> Result<v1::BackupPart, Failure> {
     let mut first = None;
-    while let Some(part) = parts.message().await? {
-        out.write_all(&part.data).map_err(unwritten)?;
-        first.get_or_insert(part);
+    while let Some(chunk) = chunks.message().await? {
+        out.write_all(&chunk.data).map_err(stream_failure)?;
+        first.get_or_insert(chunk);
     }
-    out.flush().map_err(unwritten)?;
+    out.flush().map_err(stream_failure)?;
     Ok(first.unwrap_or_default())
 }
 
-fn unwritten(error: impl std::fmt::Display) -> Failure {
+fn stream_failure(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("cannot write the backup: {error}"))
 }
 
@@ -179,14 +178,17 @@ fn sync_stdout() -> Result<(), Failure> {
     match fsync(io::stdout()) {
         // It is a pipe or a device.
         Err(Errno::INVAL | Errno::ROFS | Errno::NOTSUP) => Ok(()),
-        synced => synced.map_err(unwritten),
+        synced => synced.map_err(stream_failure),
     }
 }
 
 /// Tells the manager that the backup is stored. Until then, it does not count as the last backup.
 async fn confirm(manager: &mut ManagerClient, console: &mut Console, first: &v1::BackupPart) {
-    // A manager of an older version has counted the backup when it began.
-    let Some(header) = first.header.as_ref().filter(|_| first.unconfirmed) else { return };
+    let Some(header) = &first.header else { return };
+    // An older manager records the backup as soon as it starts.
+    if !first.unconfirmed {
+        return;
+    }
     let request = v1::BackupRequest { stored: header.at, ..Default::default() };
     if let Err(status) = manager.api.backup(request).await {
         console.warn(&format!(
@@ -198,101 +200,99 @@ async fn confirm(manager: &mut ManagerClient, console: &mut Console, first: &v1:
 
 /// A file that gets its final name only when it is complete. If this value is dropped earlier, the
 /// file is deleted.
-struct NewFile {
+struct AtomicFile {
     file: File,
-    /// Whether the file already has the name `work`. If it does not, a file with this name may
-    /// belong to another process, and must not be deleted.
-    named: bool,
-    work: PathBuf,
-    place: PathBuf,
+    /// Whether `temp_path` is this file. Otherwise that name may belong to another process, and must
+    /// not be deleted.
+    is_linked: bool,
+    temp_path: PathBuf,
+    destination: PathBuf,
     overwrite: bool,
 }
 
-impl NewFile {
-    fn beside(place: &Path, overwrite: bool) -> Result<Self, Failure> {
-        let failed = |error: io::Error| failed(place, &error);
-        if place.metadata().is_ok_and(|there| !there.is_file()) {
+impl AtomicFile {
+    fn create(destination: &Path, overwrite: bool) -> Result<Self, Failure> {
+        let failed = |error: io::Error| file_failure(destination, &error);
+        if destination.metadata().is_ok_and(|metadata| !metadata.is_file()) {
             return Err(Failure::new(format!(
                 "cannot write {}: it is not a regular file; write to standard output (-) and redirect it there",
-                place.display()
+                destination.display()
             )));
         }
-        if !overwrite && place.symlink_metadata().is_ok() {
+        if !overwrite && destination.symlink_metadata().is_ok() {
             return Err(failed(io::ErrorKind::AlreadyExists.into()));
         }
-        let mut name = place.file_name().unwrap_or_default().to_owned();
+        let mut name = destination.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", std::process::id()));
-        let work = place.with_file_name(name);
+        let temp_path = destination.with_file_name(name);
         let mut options = OpenOptions::new();
         options.write(true).mode(0o600);
-        // Try to make a file without a name (O_TMPFILE). If this process is killed, nothing is left
-        // of such a file. On file systems without this feature, the file gets the name `work` at
-        // once.
+        // An O_TMPFILE leaves nothing behind if this process is killed. Where that is unsupported,
+        // fall back to a named temporary file.
         let unnamed = OFlags::TMPFILE.bits().cast_signed();
-        let (file, named) = match options.clone().custom_flags(unnamed).open(folder_of(place)) {
-            Ok(file) => (file, false),
-            Err(_) => (options.create_new(true).open(&work).map_err(failed)?, true),
-        };
-        Ok(Self { file, named, work, place: place.to_owned(), overwrite })
+        let (file, is_linked) =
+            match options.clone().custom_flags(unnamed).open(parent_dir(destination)) {
+                Ok(file) => (file, false),
+                Err(_) => (options.create_new(true).open(&temp_path).map_err(failed)?, true),
+            };
+        Ok(Self { file, is_linked, temp_path, destination: destination.to_owned(), overwrite })
     }
 
-    fn put_in_place(mut self) -> Result<(), Failure> {
-        let place = self.place.clone();
-        let failed = |error: io::Error| failed(&place, &error);
+    fn persist(mut self) -> Result<(), Failure> {
+        let destination = self.destination.clone();
+        let failed = |error: io::Error| file_failure(&destination, &error);
         self.file.sync_all().map_err(failed)?;
-        if !self.named {
-            let itself = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-            let linked = linkat(CWD, itself, CWD, &self.work, AtFlags::SYMLINK_FOLLOW);
-            linked.map_err(|error| failed(error.into()))?;
-            self.named = true;
+        if !self.is_linked {
+            let fd_path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+            linkat(CWD, fd_path, CWD, &self.temp_path, AtFlags::SYMLINK_FOLLOW)
+                .map_err(|error| failed(error.into()))?;
+            self.is_linked = true;
         }
-        let placed = if self.overwrite {
-            fs::rename(&self.work, &self.place)
+        if self.overwrite {
+            fs::rename(&self.temp_path, &self.destination).map_err(failed)?;
         } else {
-            rename_new(&self.work, &self.place)
-        };
-        placed.map_err(failed)?;
-        File::open(folder_of(&self.place)).and_then(|folder| folder.sync_all()).map_err(failed)
+            rename_noreplace(&self.temp_path, &self.destination).map_err(failed)?;
+        }
+        File::open(parent_dir(&self.destination))
+            .and_then(|folder| folder.sync_all())
+            .map_err(failed)
     }
 }
 
-fn folder_of(place: &Path) -> &Path {
-    let folder = place.parent().filter(|folder| !folder.as_os_str().is_empty());
+fn parent_dir(destination: &Path) -> &Path {
+    let folder = destination.parent().filter(|folder| !folder.as_os_str().is_empty());
     folder.unwrap_or(Path::new("."))
 }
 
-/// Renames a file, but never replaces an existing file.
-fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_noreplace(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         // Some file systems, such as NFS, do not support the flag NOREPLACE.
-        Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => link_new(from, to),
+        Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => link_and_unlink(from, to),
         renamed => Ok(renamed?),
     }
 }
 
-/// Does the same as [`rename_new`], in two steps. Between the two steps, the file has both names.
-/// Neither step replaces a file.
-fn link_new(from: &Path, to: &Path) -> io::Result<()> {
+/// The non-atomic fallback of [`rename_noreplace`]: the file briefly has both names.
+fn link_and_unlink(from: &Path, to: &Path) -> io::Result<()> {
     fs::hard_link(from, to)?;
     fs::remove_file(from)
 }
 
-impl Drop for NewFile {
+impl Drop for AtomicFile {
     fn drop(&mut self) {
-        if self.named {
-            // If the file already has its final name, no file has the name `work`. This call then
-            // does nothing.
-            let _ = fs::remove_file(&self.work);
+        if self.is_linked {
+            // After a successful rename, there is nothing to remove.
+            let _ = fs::remove_file(&self.temp_path);
         }
     }
 }
 
-fn failed(place: &Path, error: &io::Error) -> Failure {
-    let mend = match error.kind() {
+fn file_failure(destination: &Path, error: &io::Error) -> Failure {
+    let hint = match error.kind() {
         io::ErrorKind::AlreadyExists => "; give another name, or --overwrite",
         _ => "",
     };
-    Failure::new(format!("cannot write {}: {error}{mend}", place.display()))
+    Failure::new(format!("cannot write {}: {error}{hint}", destination.display()))
 }
 
 impl ClusterRestoreArgs {
@@ -306,11 +306,13 @@ impl ClusterRestoreArgs {
         let unlock = match (&self.passphrase_file, &self.identity_file) {
             (_, Some(source)) => {
                 expect_file("identity-file", source)?;
-                let identities = read(source, "the identities", LONGEST_IDENTITIES)?;
+                let identities = read_secret(source, "the identities", MAX_IDENTITIES_BYTES)?;
                 BackupKey::Identities(identities)
             }
-            (Some(source), None) => BackupKey::Passphrase(passphrase_from(console, source)?),
-            (None, None) => BackupKey::Passphrase(asked(console, "Passphrase of the backup: ")?),
+            (Some(source), None) => BackupKey::Passphrase(read_passphrase(console, source)?),
+            (None, None) => {
+                BackupKey::Passphrase(prompt_passphrase(console, "Passphrase of the backup: ")?)
+            }
         };
         let Some(data_dir) = self.data_dir else {
             return check(&self.from, &unlock, global, console).await;
@@ -325,44 +327,54 @@ impl ClusterRestoreArgs {
             kek_file: keys.config.kek_file.clone(),
             autolock: keys.autolock.as_ref(),
         };
-        let restored = app::restore(options);
-        let restored = restored.map_err(|error| Failure::new(error.to_string()))?;
-        let app::RestoreSummary {
-            cluster,
-            incarnation,
-            taken_at,
-            secrets,
-            services,
-            nodes,
-            has_lost_autolock,
-        } = restored;
-        console.line(&format!(
+        let restored = app::restore(options).map_err(|error| Failure::new(error.to_string()))?;
+        print_restored(restored, &data_dir, &keys, console)?;
+        keys.save()
+    }
+}
+
+/// Prints what was restored, and how to start the manager.
+fn print_restored(
+    restored: app::RestoreSummary,
+    data_dir: &Path,
+    keys: &RestoredKeys,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let app::RestoreSummary {
+        cluster,
+        incarnation,
+        taken_at,
+        secrets,
+        services,
+        nodes,
+        has_lost_autolock,
+    } = restored;
+    console.line(&format!(
             "restored cluster {cluster} as of {}: incarnation {incarnation}, {} secrets, {services} services, {nodes} nodes",
             time::rfc3339(taken_at.0),
             secrets.len()
         ))?;
-        let mut start = format!("keyhole manager run --data-dir {}", data_dir.display());
-        if let (Some(key), Some(program)) = (&keys.autolock, &keys.config.unlock_with) {
-            let text = unlock_key_text(key.key()).map_err(Failure::new)?;
-            show_first_key(
-                console,
-                program,
-                std::str::from_utf8(text.as_slice()).map_err(Failure::new)?,
-            )?;
-            start += &format!(" --unlock-with {program}");
-        } else if let Some(file) = &keys.config.kek_file {
-            start += &format!(" --kek-file {}", file.display());
-        }
-        if has_lost_autolock {
-            console.warn(&format!(
+    let mut start = format!("keyhole manager run --data-dir {}", data_dir.display());
+    if let (Some(key), Some(program)) = (&keys.autolock, &keys.config.unlock_with) {
+        let text = unlock_key_text(key.key()).map_err(Failure::new)?;
+        show_first_key(
+            console,
+            program,
+            std::str::from_utf8(text.as_slice()).map_err(Failure::new)?,
+        )?;
+        start += &format!(" --unlock-with {program}");
+    } else if let Some(file) = &keys.config.kek_file {
+        start += &format!(" --kek-file {}", file.display());
+    }
+    if has_lost_autolock {
+        console.warn(&format!(
                 "the cluster had autolock, but now the key file {} opens its database. Restore again with \
                  --unlock-with, or run 'keyhole cluster update --autolock=true' when the manager runs",
                 keys.config.kek().display()
             ));
-        }
-        console.hint(&format!("Start it with: {start} --listen HOST:PORT"));
-        keys.save()
     }
+    console.hint(&format!("Start it with: {start} --listen HOST:PORT"));
+    Ok(())
 }
 
 /// `keyhole cluster restore --check`: reads the whole backup, and writes nothing.
@@ -381,7 +393,7 @@ async fn check(
         backup.services,
         backup.nodes
     ))?;
-    match newer_than(&backup, global).await {
+    match changes_since(&backup, global).await {
         Ok(newer) if newer.is_empty() => console.line("no secret of the cluster is newer"),
         Ok(newer) => newer.iter().try_for_each(|line| console.line(line)),
         Err(failure) => {
@@ -393,7 +405,7 @@ async fn check(
 
 /// One line for each secret of the running cluster that is missing in the backup, or that has a newer
 /// version now.
-async fn newer_than(
+async fn changes_since(
     backup: &app::RestoreSummary,
     global: &GlobalOptions,
 ) -> Result<Vec<String>, Failure> {
@@ -404,28 +416,28 @@ async fn newer_than(
     }
     let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.sort_by(|a, b| natural::compare(&a.name, &b.name));
-    let difference = |secret: &v1::SecretInfo| {
-        let newest = secret.versions.iter().map(|version| version.version).max()?;
-        match secret.id.parse().ok().and_then(|id| backup.secrets.get(&id)) {
-            None => Some(format!("{}: not in the backup", secret.name)),
-            Some(last) if last.get() < newest => {
-                Some(format!("{}: version {newest}, in the backup version {last}", secret.name))
-            }
-            Some(_) => None,
-        }
-    };
-    Ok(secrets.iter().filter_map(difference).collect())
+    Ok(secrets.iter().filter_map(|secret| describe_change(backup, secret)).collect())
 }
 
-/// Reads a passphrase from a file or standard input. An editor may have added a line end or a
-/// byte-order mark. Both are left out, because a person who types the passphrase later cannot type
-/// them.
-fn line_from(console: &mut Console, source: &Path) -> Result<SecretBytes, Failure> {
-    let failed = |why: &dyn std::fmt::Display| {
-        Failure::new(format!("cannot use {}: {why}", source.display()))
+fn describe_change(backup: &app::RestoreSummary, secret: &v1::SecretInfo) -> Option<String> {
+    let newest = secret.versions.iter().map(|version| version.version).max()?;
+    match secret.id.parse().ok().and_then(|id| backup.secrets.get(&id)) {
+        None => Some(format!("{}: not in the backup", secret.name)),
+        Some(last) if last.get() < newest => {
+            Some(format!("{}: version {newest}, in the backup version {last}", secret.name))
+        }
+        Some(_) => None,
+    }
+}
+
+/// Reads a passphrase from a file or standard input. Strips a line ending or byte-order mark that
+/// an editor may have added, because they could not be typed at a prompt later.
+fn read_passphrase_line(console: &mut Console, source: &Path) -> Result<SecretBytes, Failure> {
+    let failed = |reason: &dyn std::fmt::Display| {
+        Failure::new(format!("cannot use {}: {reason}", source.display()))
     };
-    let text = passphrase_from(console, source)?;
-    let line = only_line(text.as_slice()).map_err(|why| failed(&why))?;
+    let text = read_passphrase(console, source)?;
+    let line = only_line(text.as_slice()).map_err(|reason| failed(&reason))?;
     if line.trim() != line {
         console.warn(&format!(
             "the passphrase in {} begins or ends with white space, which is a part of it and has to be typed, too",
@@ -437,15 +449,15 @@ fn line_from(console: &mut Console, source: &Path) -> Result<SecretBytes, Failur
     Ok(passphrase)
 }
 
-fn passphrase_from(console: &mut Console, source: &Path) -> Result<SecretBytes, Failure> {
+fn read_passphrase(console: &mut Console, source: &Path) -> Result<SecretBytes, Failure> {
     if source.as_os_str() == "-" && io::stdin().is_terminal() {
-        return asked(console, "Passphrase: ");
+        return prompt_passphrase(console, "Passphrase: ");
     }
     expect_file("passphrase-file", source)?;
-    read(source, "the passphrase", LONGEST_PASSPHRASE)
+    read_secret(source, "the passphrase", MAX_PASSPHRASE_BYTES)
 }
 
-fn read(source: &Path, what: &str, limit: usize) -> Result<SecretBytes, Failure> {
+fn read_secret(source: &Path, what: &str, limit: usize) -> Result<SecretBytes, Failure> {
     let failed = |error: &dyn std::fmt::Display| {
         Failure::new(format!("cannot read {what} from {}: {error}", source.display()))
     };
@@ -456,24 +468,24 @@ fn read(source: &Path, what: &str, limit: usize) -> Result<SecretBytes, Failure>
     SecretBytes::read_from(file.as_fd(), limit).map_err(|e| failed(&e))
 }
 
-fn asked_twice(console: &mut Console) -> Result<SecretBytes, Failure> {
-    let first = asked(console, "Passphrase for the backup: ")?;
-    if asked(console, "Repeat the passphrase: ")? == first {
+fn prompt_twice(console: &mut Console) -> Result<SecretBytes, Failure> {
+    let first = prompt_passphrase(console, "Passphrase for the backup: ")?;
+    if prompt_passphrase(console, "Repeat the passphrase: ")? == first {
         Ok(first)
     } else {
         Err(Failure::new("the two passphrases differ; nothing was written"))
     }
 }
 
-/// Asks for one line at the terminal. The terminal does not show the typed text.
-fn asked(console: &mut Console, question: &str) -> Result<SecretBytes, Failure> {
+/// Reads one line from the terminal, without echo.
+fn prompt_passphrase(console: &mut Console, prompt: &str) -> Result<SecretBytes, Failure> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
         return Err(Failure::usage(
             "no passphrase: give --passphrase-file FILE, or run this command at a terminal and type it",
         ));
     }
-    hidden(console, question, LONGEST_PASSPHRASE, EndKey::Enter)
+    hidden(console, prompt, MAX_PASSPHRASE_BYTES, EndKey::Enter)
 }
 
 #[cfg(test)]
@@ -482,21 +494,21 @@ mod tests {
 
     #[test]
     fn a_device_is_not_replaced_by_a_file() {
-        let refused = NewFile::beside(Path::new("/dev/null"), true).map(drop).unwrap_err();
+        let refused = AtomicFile::create(Path::new("/dev/null"), true).map(drop).unwrap_err();
         assert!(refused.to_string().contains("standard output"), "{refused}");
     }
 
     #[test]
-    fn a_file_has_no_name_until_it_is_whole() {
+    fn a_file_has_no_name_until_it_is_complete() {
         let folder = tempfile::tempdir().unwrap();
-        let place = folder.path().join("b.age");
+        let destination = folder.path().join("b.age");
         for (text, overwrite) in [("first", false), ("second", true)] {
-            let mut new = NewFile::beside(&place, overwrite).unwrap();
+            let mut new = AtomicFile::create(&destination, overwrite).unwrap();
             new.file.write_all(text.as_bytes()).unwrap();
             let there = fs::read_dir(folder.path()).unwrap().count();
             assert_eq!(there, usize::from(overwrite), "what is there if it is killed now");
-            new.put_in_place().unwrap();
-            assert_eq!(fs::read_to_string(&place).unwrap(), text);
+            new.persist().unwrap();
+            assert_eq!(fs::read_to_string(&destination).unwrap(), text);
             assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
         }
     }
@@ -504,29 +516,29 @@ mod tests {
     /// Two containers can share a folder, and can have processes with the same id. Both processes
     /// then use the same temporary name.
     #[test]
-    fn what_another_one_is_writing_stays() {
+    fn the_temporary_file_of_another_process_is_not_removed() {
         let folder = tempfile::tempdir().unwrap();
-        let new = NewFile::beside(&folder.path().join("b.age"), false).unwrap();
-        let theirs = new.work.clone();
+        let new = AtomicFile::create(&folder.path().join("b.age"), false).unwrap();
+        let theirs = new.temp_path.clone();
         fs::write(&theirs, "theirs").unwrap();
-        new.put_in_place().unwrap_err();
+        new.persist().unwrap_err();
         assert_eq!(fs::read_to_string(&theirs).unwrap(), "theirs");
     }
 
     #[test]
-    fn a_new_name_replaces_nothing_whichever_way_the_file_system_knows() {
-        for way in [rename_new, link_new] {
+    fn neither_rename_strategy_replaces_an_existing_file() {
+        for rename in [rename_noreplace, link_and_unlink] {
             let folder = tempfile::tempdir().unwrap();
             let from = folder.path().join("b.age.1.part");
             let to = folder.path().join("b.age");
             fs::write(&from, "new").unwrap();
             fs::write(&to, "there before").unwrap();
-            let refused = way(&from, &to).unwrap_err();
+            let refused = rename(&from, &to).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists, "{refused}");
             assert_eq!(fs::read_to_string(&to).unwrap(), "there before");
             assert_eq!(fs::read_to_string(&from).unwrap(), "new");
             fs::remove_file(&to).unwrap();
-            way(&from, &to).unwrap();
+            rename(&from, &to).unwrap();
             assert_eq!(fs::read_to_string(&to).unwrap(), "new");
             assert!(!from.exists(), "one name is left");
         }

@@ -30,15 +30,15 @@ pub(super) fn prune(
             directory.display()
         ))
     };
-    let own = file_name(newest)?;
+    let newest_name = file_name(newest)?;
     let prefix = format!("keyhole-{}-", newest.cluster);
     let mut others = Vec::new();
     for entry in fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
         if name.starts_with(&prefix)
             && name.ends_with("Z.age")
-            && name.len() == own.len()
-            && name != own
+            && name.len() == newest_name.len()
+            && name != newest_name
         {
             others.push(name);
         }

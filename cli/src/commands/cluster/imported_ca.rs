@@ -18,8 +18,7 @@ use crate::client::seal::{SealPurpose, SealRecipient};
 use crate::terminal::failure::Failure;
 use crate::terminal::value::protect_process;
 
-/// Largest accepted file. A file with one certificate or one key is smaller.
-const LONGEST: usize = 64 << 10;
+const MAX_FILE_BYTES: usize = 64 << 10;
 
 /// The certificate (DER) and the private key (PEM) of a root CA.
 pub(super) struct ImportedCa {
@@ -31,7 +30,7 @@ impl ImportedCa {
     /// Reads both files. `key` can also be `-` for standard input.
     pub(super) fn read(certificate: &Path, key: &Path) -> Result<Self, Failure> {
         protect_process()?;
-        Ok(Self { certificate: certificate_in(certificate)?, key: key_in(key)? })
+        Ok(Self { certificate: read_certificate(certificate)?, key: read_key(key)? })
     }
 
     /// Encrypts the private key, so that only the receiving manager can read it.
@@ -43,12 +42,12 @@ impl ImportedCa {
 
 /// Reads a PEM file that has one certificate and nothing else. A file with more PEM blocks may also
 /// have the private key. So the whole file is refused.
-fn certificate_in(source: &Path) -> Result<Vec<u8>, Failure> {
+fn read_certificate(source: &Path) -> Result<Vec<u8>, Failure> {
     let file = open(source)?;
     let text = read(source, file.as_fd())?;
     let blocks = pem::parse_many(text.as_slice()).unwrap_or_default();
     match blocks.as_slice() {
-        [one] if one.tag() == "CERTIFICATE" => Ok(one.contents().to_vec()),
+        [block] if block.tag() == "CERTIFICATE" => Ok(block.contents().to_vec()),
         blocks => Err(Failure::new(format!(
             "{} has {} PEM blocks ('-----BEGIN'); give a file that has only the CA's certificate",
             source.display(),
@@ -57,13 +56,13 @@ fn certificate_in(source: &Path) -> Result<Vec<u8>, Failure> {
     }
 }
 
-fn key_in(source: &Path) -> Result<SecretBytes, Failure> {
+fn read_key(source: &Path) -> Result<SecretBytes, Failure> {
     if source.as_os_str() == "-" {
         return read(Path::new("standard input"), io::stdin().as_fd());
     }
     expect_file("ca-key", source)?;
     let file = open(source)?;
-    let mode = file.metadata().map_err(|error| unread(source, &error))?.mode() & 0o7777;
+    let mode = file.metadata().map_err(|error| read_failure(source, &error))?.mode() & 0o7777;
     if mode & 0o077 != 0 {
         return Err(Failure::new(format!(
             "{} has a CA's key, but with mode {mode:04o} other users can read it; run 'chmod 600' on the file",
@@ -74,19 +73,21 @@ fn key_in(source: &Path) -> Result<SecretBytes, Failure> {
 }
 
 fn open(source: &Path) -> Result<File, Failure> {
-    File::open(source).map_err(|error| unread(source, &error))
+    File::open(source).map_err(|error| read_failure(source, &error))
 }
 
 fn read(source: &Path, from: BorrowedFd<'_>) -> Result<SecretBytes, Failure> {
-    SecretBytes::read_from(from, LONGEST).map_err(|error| match error {
-        ReadError::Io(error) => unread(source, &error),
-        ReadError::Empty => unread(source, &"it is empty"),
-        ReadError::TooLarge { limit, .. } => unread(source, &format!("it has over {limit} bytes")),
-        error => unread(source, &error),
+    SecretBytes::read_from(from, MAX_FILE_BYTES).map_err(|error| match error {
+        ReadError::Io(error) => read_failure(source, &error),
+        ReadError::Empty => read_failure(source, &"it is empty"),
+        ReadError::TooLarge { limit, .. } => {
+            read_failure(source, &format!("it has over {limit} bytes"))
+        }
+        error => read_failure(source, &error),
     })
 }
 
-fn unread(source: &Path, error: &dyn std::fmt::Display) -> Failure {
+fn read_failure(source: &Path, error: &dyn std::fmt::Display) -> Failure {
     Failure::new(format!("cannot read {}: {error}", source.display()))
 }
 
@@ -111,8 +112,8 @@ mod tests {
             ["", "rubbish", &private, &CERTIFICATE.repeat(2), &(CERTIFICATE.to_owned() + &private)]
         {
             fs::write(&certificate, wrong).unwrap();
-            let why = refused();
-            assert!(why.contains("ca.pem") && !why.contains("AQID"), "{why}");
+            let message = refused();
+            assert!(message.contains("ca.pem") && !message.contains("AQID"), "{message}");
         }
         fs::write(&certificate, CERTIFICATE).unwrap();
         fs::write(&key, &private).unwrap();
@@ -125,7 +126,7 @@ mod tests {
         fs::set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
         let ca = ImportedCa::read(&certificate, &key).ok().unwrap();
         assert_eq!((ca.certificate, ca.key.as_slice()), (vec![1, 2, 3], private.as_bytes()));
-        fs::write(&key, vec![b'x'; LONGEST + 1]).unwrap();
+        fs::write(&key, vec![b'x'; MAX_FILE_BYTES + 1]).unwrap();
         assert!(refused().contains("ca.key"), "{}", refused());
     }
 }
