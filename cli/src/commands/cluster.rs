@@ -217,7 +217,7 @@ impl ClusterJoinTokenArgs {
             return console.line(&reply.token);
         }
         let v1::JoinTokenReply { token, address, .. } = reply;
-        let (word, command) = match self.role {
+        let (kind, command) = match self.role {
             Role::Worker => {
                 ("node", "keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets")
             }
@@ -227,17 +227,17 @@ impl ClusterJoinTokenArgs {
             ),
         };
         if self.rotate {
-            console.line(&format!("The {word} token was replaced; the old token is invalid.\n"))?;
+            console.line(&format!("The {kind} token was replaced; the old token is invalid.\n"))?;
         }
         let option = if self.role == Role::Manager { "--manager " } else { "" };
-        // The first printed command writes the token to a file that only root can read. The shell runs
-        // `echo` without a new process, so the token appears in no list of processes.
+        // The first printed command writes the token to a root-only file. `echo` is a shell builtin,
+        // so the token never appears in the process list.
         console.print(&format!(
-            "To add a {word} to this cluster, run this as root on the new machine:\n\n    \
+            "To add a {kind} to this cluster, run this as root on the new machine:\n\n    \
              (umask 077; echo {token} > /run/keyhole-token) && \\\n    \
              {command} \\\n        \
              --join {address} --token-file /run/keyhole-token\n\n\
-             The token is needed once; remove the file when the {word} has joined.\n\n\
+             The token is needed once; remove the file when the {kind} has joined.\n\n\
              If Keyhole was installed from its package, this command is enough. It asks for the token:\n\n    \
              keyhole cluster join {option}{address}\n"
         ))
@@ -259,7 +259,7 @@ impl ClusterRotateKeysArgs {
 
 impl ClusterCaArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        let brought = match (&self.ca_cert, &self.ca_key) {
+        let imported = match (&self.ca_cert, &self.ca_key) {
             (Some(certificate), Some(key)) => Some(ImportedCa::read(certificate, key)?),
             _ => None,
         };
@@ -271,11 +271,11 @@ impl ClusterCaArgs {
             let line_ending = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
             return console.line(pem::encode_config(&certificate, line_ending).trim_end());
         }
-        let brought = match brought {
+        let imported = match imported {
             Some(ca) => Some(ca.sealed_for(&manager.receiver().await?)?),
             None => None,
         };
-        let request = v1::RotateCaRequest { brought };
+        let request = v1::RotateCaRequest { brought: imported };
         let mut cluster = manager.api.rotate_ca(request).await?.into_inner();
         let number = cluster.ca_number;
         // Renew this operator's certificate too. Otherwise the cluster would have to trust the

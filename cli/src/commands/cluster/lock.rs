@@ -1,5 +1,5 @@
 //! `keyhole cluster unlock`, `unlock-key`, `rotate-store-keys` and `shred`: commands about the keys
-//! that encrypt the managers' stores.
+//! that encrypt the managers' databases.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -21,14 +21,13 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::{protect_process, typed_secret};
 
-/// Time between two requests for the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a manager may take to accept requests after it was unlocked.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the unlock program may take for both verbs, and the manager for its first rewrite.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(70);
 /// Longest input for an unlock key, with white space around the key.
-const LONGEST: usize = 2 * UNLOCK_KEY_LEN;
+const MAX_KEY_INPUT_BYTES: usize = 2 * UNLOCK_KEY_LEN;
 
 /// Arguments of `keyhole cluster unlock`.
 #[derive(Debug, Args)]
@@ -73,26 +72,20 @@ impl ClusterUnlockArgs {
         if status.is_ok_and(|status| !status.get_ref().locked) {
             return Err(Failure::new("this manager is not locked"));
         }
-        let key = typed_secret(console, "unlock key", LONGEST)?;
+        let key = typed_secret(console, "unlock key", MAX_KEY_INPUT_BYTES)?;
         let receiver = manager.receiver().await?;
         let key = receiver.seal(SealPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
-        console.while_waiting("the manager to serve", serving(global)).await
+        console.while_waiting("the manager to serve", wait_until_serving(global)).await
     }
 }
 
-/// Waits until the manager has opened its store and accepts requests, for at most 60 s.
-async fn serving(global: &GlobalOptions) -> Result<(), Failure> {
-    let until = Instant::now() + SERVE_TIMEOUT;
+async fn wait_until_serving(global: &GlobalOptions) -> Result<(), Failure> {
+    let deadline = Instant::now() + SERVE_TIMEOUT;
     loop {
-        let answer = async {
-            let mut manager = ManagerClient::connect(global).await?;
-            let status = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?;
-            Ok::<_, Failure>(status.into_inner())
-        };
-        match answer.await {
+        match fetch_status(global).await {
             Ok(status) if !status.locked => return Ok(()),
-            _ if Instant::now() >= until => {
+            _ if Instant::now() >= deadline => {
                 return Err(Failure::new(
                     "the manager accepted the key, but does not serve yet; see its log",
                 ));
@@ -102,8 +95,13 @@ async fn serving(global: &GlobalOptions) -> Result<(), Failure> {
     }
 }
 
-/// Gets the unlock key and its number. With `rotate`, the managers make a new key first.
-async fn fetch(
+pub(super) async fn fetch_status(global: &GlobalOptions) -> Result<v1::ClusterInfo, Failure> {
+    let mut manager = ManagerClient::connect(global).await?;
+    Ok(manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner())
+}
+
+/// Returns the unlock key and its number. With `rotate`, the managers generate a new key first.
+async fn fetch_unlock_key(
     manager: &mut ManagerClient,
     rotate: bool,
 ) -> Result<(Zeroizing<String>, u64), Failure> {
@@ -117,8 +115,7 @@ async fn fetch(
     let cluster: ClusterId = sender.cluster.parse().map_err(Failure::new)?;
     let info = SealInfo::new(Protocol::ManagerToCli, &cluster, &sender.manager, "operator");
     let aad = Aad::new().text("unlock key");
-    let opened = pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext);
-    let opened = opened.map_err(|error| {
+    let opened = pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext).map_err(|error| {
         Failure::new(format!("cannot decrypt the unlock key that the manager sent: {error}"))
     })?;
     let text = std::str::from_utf8(opened.as_slice()).map_err(Failure::new)?;
@@ -127,10 +124,10 @@ async fn fetch(
 
 /// Tells the managers that an operator has seen the unlock key. The managers rewrite their stores
 /// under new keys only after this message.
-async fn seen(manager: &mut ManagerClient, number: u64) -> Result<(), Failure> {
+async fn acknowledge_key(manager: &mut ManagerClient, number: u64) -> Result<(), Failure> {
     let request = v1::UnlockKeyRequest { seen: number, ..Default::default() };
-    let told = manager.api.unlock_key(request).await;
-    told.map(drop).map_err(|status| Failure::unseen_unlock_key(&status))
+    manager.api.unlock_key(request).await.map_err(|status| Failure::unseen_unlock_key(&status))?;
+    Ok(())
 }
 
 /// Prints the unlock key and how to use it.
@@ -138,9 +135,9 @@ pub(super) async fn show(
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let (key, number) = fetch(manager, false).await?;
-    explain(console, &key)?;
-    seen(manager, number).await
+    let (key, number) = fetch_unlock_key(manager, false).await?;
+    print_key_instructions(console, &key)?;
+    acknowledge_key(manager, number).await
 }
 
 pub(super) fn show_first_key(
@@ -161,27 +158,29 @@ pub(super) async fn lock_new_cluster(
 ) -> Result<(), Failure> {
     let request = v1::UpdateClusterRequest { autolock: Some(true), ..Default::default() };
     manager.api.update_cluster(request).await?;
-    let (key, number) = fetch(manager, false).await?;
+    let (key, number) = fetch_unlock_key(manager, false).await?;
     show_first_key(console, program, &key)?;
-    seen(manager, number).await?;
-    let until = Instant::now() + LOCK_TIMEOUT;
+    acknowledge_key(manager, number).await?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let cluster = again(manager, "autolock is on").await?;
-        match cluster.managers.iter().find(|it| !it.store_locked) {
+        match cluster.managers.iter().find(|member| !member.store_locked) {
             None => return Ok(()),
-            Some(late) if Instant::now() >= until => return Err(Failure::new(named(late))),
+            Some(pending) if Instant::now() >= deadline => {
+                return Err(Failure::new(named(pending)));
+            }
             Some(_) => {}
         }
     }
 }
 
 /// Warning after a command that also changes the unlock key, but does not show the new key.
-const UNSEEN: &str = "the unlock key changes too; stores keep their old keys until you have seen the new unlock key \
+const UNSEEN_KEY_WARNING: &str = "the unlock key changes too; stores keep their old keys until you have seen the new unlock key \
                       with 'keyhole cluster unlock-key'";
 
 /// Shows a new unlock key, but only if standard output is a terminal. Other output may be stored in
 /// a log. In that case, the operator has to ask for the key with `unlock-key`.
-async fn show_to_person(
+async fn show_key_if_terminal(
     manager: &mut ManagerClient,
     console: &mut Console,
     cluster: &v1::ClusterInfo,
@@ -193,7 +192,7 @@ async fn show_to_person(
     Ok(())
 }
 
-fn explain(console: &mut Console, key: &Zeroizing<String>) -> Result<(), Failure> {
+fn print_key_instructions(console: &mut Console, key: &Zeroizing<String>) -> Result<(), Failure> {
     let text = Zeroizing::new(format!(
         "A manager that is started is locked. To unlock it, run 'keyhole cluster unlock' on its machine and give this key:\n\n    \
          {}\n\n\
@@ -210,10 +209,10 @@ impl ClusterUnlockKeyArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
-        let (key, number) = fetch(&mut manager, self.rotate).await?;
+        let (key, number) = fetch_unlock_key(&mut manager, self.rotate).await?;
         if self.quiet {
             console.print(&Zeroizing::new(format!("{}\n", key.as_str())))?;
-            return seen(&mut manager, number).await;
+            return acknowledge_key(&mut manager, number).await;
         }
         if self.rotate {
             console.line(
@@ -221,8 +220,8 @@ impl ClusterUnlockKeyArgs {
                  key until 'keyhole cluster status' names no manager that is behind.\n",
             )?;
         }
-        explain(console, &key)?;
-        seen(&mut manager, number).await
+        print_key_instructions(console, &key)?;
+        acknowledge_key(&mut manager, number).await
     }
 }
 
@@ -238,9 +237,9 @@ impl ClusterRotateStoreKeysArgs {
         let number = cluster.store_number;
         warn_of_new_key_files(console, &cluster);
         if cluster.autolock && !io::stdout().is_terminal() {
-            console.warn(UNSEEN);
+            console.warn(UNSEEN_KEY_WARNING);
         }
-        show_to_person(&mut manager, console, &cluster).await?;
+        show_key_if_terminal(&mut manager, console, &cluster).await?;
         loop {
             let behind: Vec<String> = cluster
                 .managers
@@ -268,7 +267,7 @@ impl ClusterShredArgs {
         let mut cluster = manager.api.shred(v1::ShredRequest {}).await?.into_inner();
         warn_of_new_key_files(console, &cluster);
         if cluster.autolock {
-            console.warn(UNSEEN);
+            console.warn(UNSEEN_KEY_WARNING);
         }
         loop {
             let Some(left) = shred_left(&cluster) else { return console.line("shredded") };
@@ -276,26 +275,26 @@ impl ClusterShredArgs {
                 return console.line("shredding; 'keyhole cluster status' says how far it is");
             }
             console.progress(&left);
-            show_to_person(&mut manager, console, &cluster).await?;
+            show_key_if_terminal(&mut manager, console, &cluster).await?;
             cluster = again(&mut manager, "shredding has begun").await?;
         }
     }
 }
 
-/// The cluster's status after a short pause. `done` says which change was already made. If the
-/// request for the status fails, `done` is part of the error message.
+/// Fetches the cluster's status after a short pause. `done` describes the change that has already
+/// been committed, for the error message.
 pub(super) async fn again(
     manager: &mut ManagerClient,
     done: &str,
 ) -> Result<v1::ClusterInfo, Failure> {
     tokio::time::sleep(PROGRESS_INTERVAL).await;
-    let status = manager.api.cluster_status(v1::ClusterStatusRequest {}).await;
-    let failed = |status| Failure::while_waiting(done, "cluster status", &status);
-    Ok(status.map_err(failed)?.into_inner())
+    match manager.api.cluster_status(v1::ClusterStatusRequest {}).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) => Err(Failure::while_waiting(done, "cluster status", &status)),
+    }
 }
 
-/// The text for a manager whose store still has old keys. It has the manager's name, its address,
-/// and its current work on the store.
+/// Describes a manager whose database still has old keys, and the progress of its rewrite.
 pub(super) fn named(manager: &v1::ManagerInfo) -> String {
     let work = match manager.store_work.as_str() {
         "" => String::new(),
@@ -311,7 +310,11 @@ pub(super) fn shred_left(cluster: &v1::ClusterInfo) -> Option<String> {
     if shred.values {
         return Some(format!("{} values to encrypt again", cluster.under_old_keys));
     }
-    let waits = |manager: &&v1::ManagerInfo| shred.members.contains(&manager.member);
-    let left: Vec<String> = cluster.managers.iter().filter(waits).map(named).collect();
+    let left: Vec<String> = cluster
+        .managers
+        .iter()
+        .filter(|manager| shred.members.contains(&manager.member))
+        .map(named)
+        .collect();
     Some(format!("waits for {}", left.join(", ")))
 }

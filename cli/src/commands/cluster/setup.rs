@@ -1,7 +1,7 @@
-//! `keyhole cluster init` and `keyhole cluster join`: they make this machine a part of a cluster.
+//! `keyhole cluster init` and `keyhole cluster join`.
 //!
-//! Both first fill the data folders, and then start the services. So the services need no option or
-//! token that is only for their first start. A service with an empty data folder, for example because
+//! Both initialize the data directories before they start the services, which therefore need no
+//! first-start option or token. A service with an empty data directory, for example because
 //! its disk is not mounted, never creates or joins a cluster.
 
 mod services;
@@ -37,7 +37,7 @@ use settings::UnitVariables;
 
 const NODE_FOLDER: &str = "/var/lib/keyhole/node";
 /// Longest input for a join token, with white space around the token.
-const LONGEST_TOKEN: usize = 256;
+const MAX_TOKEN_INPUT_BYTES: usize = 256;
 
 /// Arguments of `keyhole cluster init`.
 #[derive(Debug, Args)]
@@ -73,8 +73,8 @@ pub(crate) struct ClusterJoinArgs {
     kek_file: Option<PathBuf>,
 }
 
-/// The options for a new manager that were typed.
-struct ManagerChoices {
+/// The command-line options for a new manager.
+struct ManagerOptions {
     advertise: Option<String>,
     unlock_with: Option<UnlockProgram>,
     kek_file: Option<PathBuf>,
@@ -92,29 +92,32 @@ impl ClusterInitArgs {
         let has_units = services::has_units();
         let mut settings =
             if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
-        let choices = ManagerChoices {
+        let options = ManagerOptions {
             advertise: self.advertise,
             unlock_with: self.unlock_with,
             kek_file: self.kek_file,
         };
         let NewManager { config, address, command } =
-            NewManager::plan(global, console, &mut settings, choices).await?;
+            NewManager::plan(global, console, &mut settings, options).await?;
         check_no_node()?;
         app::harden_process().map_err(Failure::new)?;
         // This manager runs only until this machine's node has joined, and the store has its keys.
-        let manager = app::start(ManagerConfig { init: true, ..config.clone() }).await;
-        let manager = manager.map_err(Failure::new)?;
+        let manager = app::start(ManagerConfig { init: true, ..config.clone() })
+            .await
+            .map_err(Failure::new)?;
         let finished = async {
-            let joined = join_own_node(&settings, &config.socket, manager.address()).await;
-            joined.map_err(|failure| format!("this machine's node did not join it: {failure}"))?;
-            let protected = protect_store(global, console, &config).await;
-            protected.map_err(|failure| format!("its store was not locked: {failure}"))
-        };
-        let finished = finished.await;
+            join_own_node(&settings, &config.socket, manager.address())
+                .await
+                .map_err(|failure| format!("this machine's node did not join it: {failure}"))?;
+            enable_autolock(global, console, &config)
+                .await
+                .map_err(|failure| format!("its store was not locked: {failure}"))
+        }
+        .await;
         manager.shutdown().await.map_err(Failure::new)?;
-        finished.map_err(|why| {
+        finished.map_err(|reason| {
             Failure::new(format!(
-                "the cluster was created, but {why}; empty {} and {NODE_FOLDER}, and try again",
+                "the cluster was created, but {reason}; empty {} and {NODE_FOLDER}, and try again",
                 config.data_dir.display()
             ))
         })?;
@@ -144,15 +147,15 @@ impl ClusterInitArgs {
 }
 
 /// With an unlock program, turns autolock on in the manager that runs in this process.
-async fn protect_store(
+async fn enable_autolock(
     global: &GlobalOptions,
     console: &mut Console,
     config: &ManagerConfig,
 ) -> Result<(), Failure> {
     let Some(program) = &config.unlock_with else { return Ok(()) };
     let host = Some(ManagerAddress::Unix(config.socket.clone()));
-    let own = GlobalOptions { host, context: None, ..global.clone() };
-    lock::lock_new_cluster(&mut ManagerClient::connect(&own).await?, console, program).await
+    let local = GlobalOptions { host, context: None, ..global.clone() };
+    lock::lock_new_cluster(&mut ManagerClient::connect(&local).await?, console, program).await
 }
 
 fn key_file_notice(config: &ManagerConfig) -> String {
@@ -170,25 +173,27 @@ struct NewManager {
     config: ManagerConfig,
     /// Where other machines reach it.
     address: Option<String>,
-    /// What starts it on a machine without systemd.
+    /// The command that starts it on a machine without systemd.
     command: String,
 }
 
 impl NewManager {
-    /// Checks what can be checked before anything is made.
+    /// Validates as much as possible before anything is created.
     async fn plan(
         global: &GlobalOptions,
         console: &mut Console,
         settings: &mut UnitVariables,
-        ManagerChoices { advertise, unlock_with, kek_file }: ManagerChoices,
+        ManagerOptions { advertise, unlock_with, kek_file }: ManagerOptions,
     ) -> Result<Self, Failure> {
         let mut config = settings.manager(global.config.as_deref())?;
         if Store::exists(&config.data_dir) {
-            return Err(belongs_to_cluster(MANAGER, &config.data_dir.display().to_string()));
+            return Err(already_member(MANAGER, &config.data_dir.display().to_string()));
         }
         let mut command = "keyhole manager run".to_owned();
         let address = settings.advertise(&mut config, advertise);
-        command.extend(address.as_ref().map(|address| format!(" --advertise {address}")));
+        if let Some(address) = &address {
+            command += &format!(" --advertise {address}");
+        }
         if let Some(file) = kek_file {
             command += &format!(" --kek-file {}", settings.kek_file(&mut config, &file)?.display());
         }
@@ -216,21 +221,21 @@ impl ClusterJoinArgs {
         let mut settings =
             if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
         let (command, manager_socket) = if self.manager {
-            let choices = ManagerChoices {
+            let options = ManagerOptions {
                 advertise: self.advertise,
                 unlock_with: self.unlock_with,
                 kek_file: self.kek_file,
             };
             let NewManager { config, command, .. } =
-                NewManager::plan(global, console, &mut settings, choices).await?;
-            let token = pipe(&typed_token(console, "manager")?)?;
-            let join = Some(JoinManager { address: self.address, token_file: path(&token) });
+                NewManager::plan(global, console, &mut settings, options).await?;
+            let token = token_pipe(&read_token(console, "manager")?)?;
+            let join = Some(JoinManager { address: self.address, token_file: fd_path(&token) });
             app::prepare(ManagerConfig { join, ..config.clone() }).await.map_err(Failure::new)?;
             (command, Some(config.socket))
         } else {
             requirements::check().map_err(Failure::new)?;
             check_no_node()?;
-            let token = typed_token(console, "worker")?;
+            let token = read_token(console, "worker")?;
             join_node(&settings, &self.address, &token).await?;
             ("keyhole node run".to_owned(), None)
         };
@@ -252,7 +257,7 @@ impl ClusterJoinArgs {
     }
 }
 
-/// Tries the program as the manager's unit will run it.
+/// Tests the unlock program in the environment of the manager's unit.
 async fn first_unlock_key(
     console: &mut Console,
     settings: &UnitVariables,
@@ -276,7 +281,7 @@ pub(super) struct RestoredKeys {
 }
 
 impl RestoredKeys {
-    /// Without a typed key file, that of the unit counts, if the unit has this data directory.
+    /// Without `--kek-file`, a restore into the unit's data directory uses the unit's key file.
     pub(super) async fn plan(
         console: &mut Console,
         command_line: CommandLine,
@@ -304,7 +309,7 @@ impl RestoredKeys {
         Ok(Self { config, autolock, settings, is_for_unit })
     }
 
-    /// Tells the unit of the typed options, so that it can open the database.
+    /// Saves the options for the unit, so that it can open the database.
     pub(super) fn save(&self) -> Result<(), Failure> {
         if self.is_for_unit { self.settings.save() } else { Ok(()) }
     }
@@ -320,13 +325,13 @@ fn check_root() -> Result<(), Failure> {
 
 fn check_no_node() -> Result<(), Failure> {
     if IdentityStore::at(Path::new(NODE_FOLDER)).path().exists() {
-        Err(belongs_to_cluster(NODE, NODE_FOLDER))
+        Err(already_member(NODE, NODE_FOLDER))
     } else {
         Ok(())
     }
 }
 
-fn belongs_to_cluster(unit: &str, folder: &str) -> Failure {
+fn already_member(unit: &str, folder: &str) -> Failure {
     Failure::new(format!(
         "this machine already belongs to a cluster, whose data is in {folder}: start it with 'systemctl enable --now \
          {unit}', or move the folder away"
@@ -359,30 +364,32 @@ async fn join_node(
     let folder = Path::new(NODE_FOLDER);
     let store = IdentityStore::open(folder).map_err(Failure::new)?;
     registry::renumber(folder).map_err(Failure::new)?;
-    let token = pipe(token)?;
-    let joined = Membership::join(address, &path(&token), &settings.hostname(), &store).await;
-    joined.map(drop).map_err(Failure::new)
+    let token = token_pipe(token)?;
+    Membership::join(address, &fd_path(&token), &settings.hostname(), &store)
+        .await
+        .map_err(Failure::new)?;
+    Ok(())
 }
 
-fn typed_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
+fn read_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
     if std::io::stdin().is_terminal() {
         console.hint(&format!(
             "A manager prints the token with 'keyhole cluster join-token -q {role}'."
         ));
     }
-    let typed = typed_secret(console, "join token", LONGEST_TOKEN)?;
-    let text = std::str::from_utf8(typed.as_slice()).unwrap_or_default();
+    let input = typed_secret(console, "join token", MAX_TOKEN_INPUT_BYTES)?;
+    let text = std::str::from_utf8(input.as_slice()).unwrap_or_default();
     JoinToken::parse(text).map_err(Failure::new)
 }
 
 /// A pipe with the token, because the manager and the node read it from a file.
-fn pipe(token: &JoinToken) -> Result<PipeReader, Failure> {
-    let odd = |error| Failure::new(format!("cannot pass the token on: {error}"));
-    let (reader, mut writer) = std::io::pipe().map_err(odd)?;
-    writer.write_all(token.reveal().as_bytes()).map_err(odd)?;
+fn token_pipe(token: &JoinToken) -> Result<PipeReader, Failure> {
+    let failed = |error| Failure::new(format!("cannot pass the token on: {error}"));
+    let (reader, mut writer) = std::io::pipe().map_err(failed)?;
+    writer.write_all(token.reveal().as_bytes()).map_err(failed)?;
     Ok(reader)
 }
 
-fn path(pipe: &PipeReader) -> PathBuf {
+fn fd_path(pipe: &PipeReader) -> PathBuf {
     format!("/proc/self/fd/{}", pipe.as_raw_fd()).into()
 }

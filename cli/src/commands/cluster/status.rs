@@ -6,8 +6,7 @@ use clap::Args;
 use keyhole_manager::api::operator::can_change;
 use keyhole_proto::v1;
 
-use crate::client::manager::ManagerClient;
-use crate::commands::cluster::lock;
+use crate::commands::cluster::lock::{self, fetch_status};
 use crate::options::global::GlobalOptions;
 use crate::options::wait::WaitTimeout;
 use crate::terminal::console::Console;
@@ -51,10 +50,10 @@ impl ClusterStatusArgs {
         let brief = self.check && self.format.is_none();
         let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
         let cluster = if self.wait {
-            let ready = async || ready(ask(global).await?);
+            let ready = async || require_ready(fetch_status(global).await?);
             self.timeout.retry(console, "the manager", ready).await?
         } else {
-            ask(global).await?
+            fetch_status(global).await?
         };
         if brief {
             console.line(&cluster.health)?;
@@ -67,10 +66,10 @@ impl ClusterStatusArgs {
     }
 }
 
-/// The exit code of `--check` if the cluster can change nothing, or if its state is unknown.
+/// The exit code of `--check` if the cluster accepts no changes, or if its state is unknown.
 pub(in crate::commands) const NOTHING_CHANGES: u8 = 2;
 
-/// Ends a command with `--check` with its exit code, or reports why there is none.
+/// Converts the outcome of `--check` into the command's result, and reports a failure.
 pub(in crate::commands) fn checked(
     exit: Result<u8, Failure>,
     console: &mut Console,
@@ -91,14 +90,9 @@ pub(in crate::commands) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
     }
 }
 
-async fn ask(global: &GlobalOptions) -> Result<v1::ClusterInfo, Failure> {
-    let mut manager = ManagerClient::connect(global).await?;
-    Ok(manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner())
-}
-
-/// Returns the status if the cluster can accept changes, or if this manager is locked. `--wait` ends at
-/// a locked manager, because the operator has to unlock it next.
-fn ready(cluster: v1::ClusterInfo) -> Result<v1::ClusterInfo, Failure> {
+/// Succeeds if the cluster accepts changes, or if this manager is locked. `--wait` returns for a
+/// locked manager, because the operator has to unlock it next.
+fn require_ready(cluster: v1::ClusterInfo) -> Result<v1::ClusterInfo, Failure> {
     if cluster.locked || can_change(&cluster) {
         Ok(cluster)
     } else {
@@ -114,37 +108,38 @@ fn unconstrained(cluster: &v1::ClusterInfo) -> &'static str {
     }
 }
 
-/// The last line of the manager's audit that the cluster has recorded. Returns the line's number,
-/// and the time of the record in nanoseconds since 1970.
-fn audited(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo) -> Option<(u64, u64)> {
+/// The line number and time of the newest checkpoint of the manager's audit log.
+fn audit_checkpoint(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo) -> Option<(u64, u64)> {
     let audit = cluster.audits.iter().find(|audit| audit.member == manager.member)?;
     audit.heads.last().map(|head| (head.seq, head.at))
 }
 
+fn manager_datum(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo) -> Datum {
+    let (line, at) = audit_checkpoint(cluster, manager)
+        .map_or((0, "".into()), |(line, at)| (line, Datum::time(at)));
+    Datum::Record(vec![
+        ("ID", manager.member.into()),
+        ("NodeID", (&manager.id).into()),
+        ("Hostname", (&manager.hostname).into()),
+        ("Addr", (&manager.address).into()),
+        ("Leader", manager.leader.into()),
+        ("Voter", manager.voter.into()),
+        ("Reachable", manager.reached.into()),
+        ("Behind", manager.behind.into()),
+        ("Trouble", (&manager.trouble).into()),
+        ("AuditLine", line.into()),
+        ("AuditNotedAt", at),
+        ("StoreKeys", manager.store_number.into()),
+        ("StoreLocked", manager.store_locked.into()),
+        ("StoreWrittenAt", optional_time(manager.store_written_at)),
+        ("StoreBehind", manager.store_behind.into()),
+        ("StoreWork", (&manager.store_work).into()),
+        ("Version", (&manager.version).into()),
+    ])
+}
+
 pub(super) fn datum(cluster: &v1::ClusterInfo) -> Datum {
-    let members = cluster.managers.iter().map(|manager| {
-        let (line, at) =
-            audited(cluster, manager).map_or((0, "".into()), |(line, at)| (line, Datum::time(at)));
-        Datum::Record(vec![
-            ("ID", manager.member.into()),
-            ("NodeID", (&manager.id).into()),
-            ("Hostname", (&manager.hostname).into()),
-            ("Addr", (&manager.address).into()),
-            ("Leader", manager.leader.into()),
-            ("Voter", manager.voter.into()),
-            ("Reachable", manager.reached.into()),
-            ("Behind", manager.behind.into()),
-            ("Trouble", (&manager.trouble).into()),
-            ("AuditLine", line.into()),
-            ("AuditNotedAt", at),
-            ("StoreKeys", manager.store_number.into()),
-            ("StoreLocked", manager.store_locked.into()),
-            ("StoreWrittenAt", moment(manager.store_written_at)),
-            ("StoreBehind", manager.store_behind.into()),
-            ("StoreWork", (&manager.store_work).into()),
-            ("Version", (&manager.version).into()),
-        ])
-    });
+    let members = cluster.managers.iter().map(|manager| manager_datum(cluster, manager));
     let raft = vec![
         ("Term", cluster.term.into()),
         ("LastLog", cluster.last_log.into()),
@@ -162,16 +157,16 @@ pub(super) fn datum(cluster: &v1::ClusterInfo) -> Datum {
         ("QuotaBytes", cluster.quota_bytes.into()),
         ("ValueBytes", cluster.value_bytes.into()),
         ("CertificateSeconds", cluster.certificate_seconds.into()),
-        ("CASince", moment(cluster.ca_since)),
+        ("CASince", optional_time(cluster.ca_since)),
         ("CAExpiresAt", Datum::time(cluster.ca_expires_at)),
         ("CertificateExpiresAt", Datum::time(cluster.certificate_expires_at)),
         ("KeyEpoch", cluster.epoch.into()),
-        ("KeysSince", moment(cluster.keys_since)),
+        ("KeysSince", optional_time(cluster.keys_since)),
         ("UnderOldKeys", cluster.under_old_keys.into()),
-        ("LastBackupAt", moment(cluster.last_backup_at)),
+        ("LastBackupAt", optional_time(cluster.last_backup_at)),
         ("BackupOfFormerCA", cluster.backup_of_former_ca.into()),
         ("CANumber", cluster.ca_number.into()),
-        ("FormerCAUntil", moment(cluster.former_cas_until)),
+        ("FormerCAUntil", optional_time(cluster.former_cas_until)),
         ("FormerCertificates", cluster.former_certificates.into()),
         ("Autolock", cluster.autolock.into()),
         ("UnlockKeyUnseen", cluster.unlock_key_unseen.into()),
@@ -188,7 +183,7 @@ pub(super) fn datum(cluster: &v1::ClusterInfo) -> Datum {
 }
 
 /// A time for templates. 0 means "never" and gives an empty text.
-fn moment(at: u64) -> Datum {
+fn optional_time(at: u64) -> Datum {
     if at == 0 { "".into() } else { Datum::time(at) }
 }
 
@@ -231,7 +226,7 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
             cluster.former_certificates
         ),
     };
-    let ca = made(cluster.ca_since, now).map_or(String::new(), |made| format!("{made}, "));
+    let ca = key_age(cluster.ca_since, now).map_or(String::new(), |age| format!("{age}, "));
     let used = size::human(cluster.value_bytes);
     let lifetime = Duration::from_secs(cluster.certificate_seconds);
     let mut lines = vec![
@@ -265,33 +260,34 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
     if cluster.shred.is_some() {
         lines.push(("Shredding", shredding(cluster)));
     }
-    let members = cluster.managers.iter().map(|manager| {
-        let status = manager_status(manager);
-        let role = manager_role(manager);
-        let status = status.to_lowercase();
-        let role = role.to_lowercase();
-        let trouble = match manager.trouble.as_str() {
-            "" => String::new(),
-            trouble => format!("; {trouble}"),
-        };
-        let audit = audited(cluster, manager).map_or(String::new(), |(line, at)| {
-            format!(", audit noted to line {line} {}", time::ago(at, now).to_lowercase())
-        });
-        let written = match manager.store_written_at {
-            0 => String::new(),
-            at => format!(", store keys of {}", time::ago(at, now).to_lowercase()),
-        };
-        let store = match (manager.store_behind, manager.store_work.as_str()) {
-            (false, "") => String::new(),
-            (true, "") => "; its store is not under the new keys yet".to_owned(),
-            (_, work) => format!("; {work}"),
-        };
-        format!(
-            "{} {} at {} (member {}, {role}, {status}, {} behind{audit}{written}){trouble}{store}",
-            manager.id, manager.hostname, manager.address, manager.member, manager.behind
-        )
+    let members: Vec<_> =
+        cluster.managers.iter().map(|manager| pretty_manager(cluster, manager, now)).collect();
+    pretty_lines(&lines) + &pretty_list("Managers", &members)
+}
+
+fn pretty_manager(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo, now: u64) -> String {
+    let status = manager_status(manager).to_lowercase();
+    let role = manager_role(manager).to_lowercase();
+    let trouble = match manager.trouble.as_str() {
+        "" => String::new(),
+        trouble => format!("; {trouble}"),
+    };
+    let audit = audit_checkpoint(cluster, manager).map_or(String::new(), |(line, at)| {
+        format!(", audit noted to line {line} {}", time::ago(at, now).to_lowercase())
     });
-    pretty_lines(&lines) + &pretty_list("Managers", &members.collect::<Vec<_>>())
+    let written = match manager.store_written_at {
+        0 => String::new(),
+        at => format!(", store keys of {}", time::ago(at, now).to_lowercase()),
+    };
+    let store = match (manager.store_behind, manager.store_work.as_str()) {
+        (false, "") => String::new(),
+        (true, "") => "; its store is not under the new keys yet".to_owned(),
+        (_, work) => format!("; {work}"),
+    };
+    format!(
+        "{} {} at {} (member {}, {role}, {status}, {} behind{audit}{written}){trouble}{store}",
+        manager.id, manager.hostname, manager.address, manager.member, manager.behind
+    )
 }
 
 fn autolock(cluster: &v1::ClusterInfo) -> &'static str {
@@ -306,8 +302,8 @@ fn autolock(cluster: &v1::ClusterInfo) -> &'static str {
 
 fn epoch(cluster: &v1::ClusterInfo, now: u64) -> String {
     let mut text = cluster.epoch.to_string();
-    if let Some(made) = made(cluster.keys_since, now) {
-        text += &format!(", {made}");
+    if let Some(age) = key_age(cluster.keys_since, now) {
+        text += &format!(", {age}");
     }
     if cluster.under_old_keys > 0 {
         text += &format!(" ({} values to encrypt again)", cluster.under_old_keys);
@@ -315,9 +311,8 @@ fn epoch(cluster: &v1::ClusterInfo, now: u64) -> String {
     text
 }
 
-/// The age of a key in words. `None` if the manager did not send the time, because it runs an older
-/// version.
-fn made(at: u64, now: u64) -> Option<String> {
+/// `None` if the manager is too old to report when the key was created.
+fn key_age(at: u64, now: u64) -> Option<String> {
     (at != 0).then(|| format!("made {}", time::ago(at, now).to_lowercase()))
 }
 
@@ -336,12 +331,12 @@ mod tests {
             locked,
             ..Default::default()
         };
-        let failure = ready(cluster(&[&follower], false)).unwrap_err();
+        let failure = require_ready(cluster(&[&follower], false)).unwrap_err();
         assert_eq!(failure.to_string(), "no manager leads");
-        assert!(ready(cluster(&[&follower, &leader], false)).is_ok());
-        assert!(ready(cluster(&[&lost, &leader], false)).is_err());
-        assert!(ready(cluster(&[&lost, &leader, &follower], false)).is_ok());
-        assert!(ready(cluster(&[], true)).is_ok());
+        assert!(require_ready(cluster(&[&follower, &leader], false)).is_ok());
+        assert!(require_ready(cluster(&[&lost, &leader], false)).is_err());
+        assert!(require_ready(cluster(&[&lost, &leader, &follower], false)).is_ok());
+        assert!(require_ready(cluster(&[], true)).is_ok());
         let exit = |managers: &[&v1::ManagerInfo], locked, health: &str| {
             exit_code(&v1::ClusterInfo { health: health.to_owned(), ..cluster(managers, locked) })
         };

@@ -55,17 +55,20 @@ impl ClusterUpdateArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let settings =
-            [self.unconstrained.is_some(), self.quota.is_some(), self.cert_expiry.is_some()];
-        let others = self.forget_former_ca || self.autolock.is_some() || self.level.is_some();
-        if !settings.contains(&true) && !others {
+        let has_changes = self.unconstrained.is_some()
+            || self.quota.is_some()
+            || self.cert_expiry.is_some()
+            || self.forget_former_ca
+            || self.autolock.is_some()
+            || self.level.is_some();
+        if !has_changes {
             return Err(Failure::usage(
                 "nothing to update: give --unconstrained, --quota, --cert-expiry, --autolock, --forget-former-ca or \
                  --level",
             ));
         }
         if !self.force && console.can_ask() {
-            self.ask_first(global, console).await?;
+            self.confirm_losses(global, console).await?;
         }
         let unconstrained = match self.unconstrained {
             Some(Unconstrained::Allow) => v1::Unconstrained::Allow,
@@ -95,8 +98,8 @@ impl ClusterUpdateArgs {
         }
     }
 
-    /// Asks whether to continue if the new settings take something from running tasks or members.
-    async fn ask_first(
+    /// Asks for confirmation if running tasks would lose files, or members would be locked out.
+    async fn confirm_losses(
         &self,
         global: &GlobalOptions,
         console: &mut Console,
@@ -104,8 +107,8 @@ impl ClusterUpdateArgs {
         let mut losses = Vec::new();
         if self.unconstrained == Some(Unconstrained::Deny) {
             let mut manager = ManagerClient::connect(global).await?;
-            let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner();
-            let mut services = services.services;
+            let mut services =
+                manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
             services.retain(|service| {
                 service
                     .spec
@@ -119,8 +122,8 @@ impl ClusterUpdateArgs {
             let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?;
             let cluster = cluster.get_ref();
             // 0 means that no previous CA is trusted any more, so nobody loses anything.
-            if cluster.former_cas_until != 0 {
-                losses.extend(locked_out(cluster.former_certificates));
+            if cluster.former_cas_until != 0 && cluster.former_certificates > 0 {
+                losses.push(lockout_warning(cluster.former_certificates));
             }
         }
         if losses.is_empty() { Ok(()) } else { confirm(console, &losses.join(" ")) }
@@ -128,12 +131,10 @@ impl ClusterUpdateArgs {
 }
 
 /// Says how many members have only a certificate of a previous root CA.
-fn locked_out(members: u32) -> Option<String> {
+fn lockout_warning(members: u32) -> String {
     let have = if members == 1 { "member has" } else { "members have" };
-    (members > 0).then(|| {
-        format!(
-            "{members} {have} no certificate of the current root CA: managers and nodes must join again, operators must \
+    format!(
+        "{members} {have} no certificate of the current root CA: managers and nodes must join again, operators must \
              be created again."
-        )
-    })
+    )
 }

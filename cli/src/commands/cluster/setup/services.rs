@@ -1,4 +1,4 @@
-//! Starts the services of this machine: with systemd, or by telling the operator the commands.
+//! Starts this machine's systemd units, and waits until they are ready.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,31 +21,33 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether systemd runs on this machine, and has the units of Keyhole.
 pub(super) fn has_units() -> bool {
-    let knows = |unit| systemctl(&["cat", unit]).is_ok();
-    Path::new("/run/systemd/system").exists() && knows(MANAGER) && knows(NODE)
+    let is_installed = |unit| systemctl(&["cat", unit]).is_ok();
+    Path::new("/run/systemd/system").exists() && is_installed(MANAGER) && is_installed(NODE)
 }
 
 /// Starts a unit now and at each boot.
 pub(super) fn enable(unit: &str) -> Result<(), Failure> {
     systemctl(&["enable", "--quiet", unit])?;
     let Err(failure) = systemctl(&["start", unit]) else { return Ok(()) };
-    let log = output("journalctl", &["-u", unit, "-o", "cat", "-n", "50"]).unwrap_or_default();
+    let log = run("journalctl", &["-u", unit, "-o", "cat", "-n", "50"]).unwrap_or_default();
     let error = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
-    let why = error.map_or_else(|| failure.to_string(), str::to_owned);
-    Err(Failure::new(format!("{unit} does not start: {why}")))
+    let reason = error.map_or_else(|| failure.to_string(), str::to_owned);
+    Err(Failure::new(format!("{unit} does not start: {reason}")))
 }
 
-fn systemctl(words: &[&str]) -> Result<String, Failure> {
-    output("systemctl", words)
+fn systemctl(args: &[&str]) -> Result<String, Failure> {
+    run("systemctl", args)
 }
 
-fn output(program: &str, words: &[&str]) -> Result<String, Failure> {
-    let ran = Command::new(program).args(words).output();
-    let ran = ran.map_err(|error| Failure::new(format!("cannot run {program}: {error}")))?;
-    if ran.status.success() {
-        Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
+fn run(program: &str, args: &[&str]) -> Result<String, Failure> {
+    let output = Command::new(program)
+        .args(args)
+        .output()
+        .map_err(|error| Failure::new(format!("cannot run {program}: {error}")))?;
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        Err(Failure::new(String::from_utf8_lossy(&ran.stderr).trim()))
+        Err(Failure::new(String::from_utf8_lossy(&output.stderr).trim()))
     }
 }
 
@@ -60,8 +62,10 @@ pub(super) async fn wait_for_manager(console: &mut Console, socket: &Path) -> Re
             Err(Failure::new(cluster.health))
         }
     };
-    let waited = WaitTimeout::new(START_TIMEOUT).retry(console, "the manager", ready).await;
-    waited.map_err(|failure| with_log(MANAGER, &failure))
+    WaitTimeout::new(START_TIMEOUT)
+        .retry(console, "the manager", ready)
+        .await
+        .map_err(|failure| with_journal_hint(MANAGER, &failure))
 }
 
 /// Waits until the node at this socket is connected to a manager.
@@ -75,10 +79,12 @@ pub(super) async fn wait_for_node(console: &mut Console, socket: &Path) -> Resul
             Ok(())
         }
     };
-    let waited = WaitTimeout::new(START_TIMEOUT).retry(console, "the node", ready).await;
-    waited.map_err(|failure| with_log(NODE, &failure))
+    WaitTimeout::new(START_TIMEOUT)
+        .retry(console, "the node", ready)
+        .await
+        .map_err(|failure| with_journal_hint(NODE, &failure))
 }
 
-fn with_log(unit: &str, failure: &Failure) -> Failure {
+fn with_journal_hint(unit: &str, failure: &Failure) -> Failure {
     Failure::new(format!("{failure}; 'journalctl -u {unit}' says more"))
 }

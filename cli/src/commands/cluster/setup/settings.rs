@@ -23,7 +23,7 @@ const UNLOCK_WITH: &str = "KEYHOLE_MANAGER_RUN_UNLOCK_WITH";
 #[derive(Debug, Default)]
 pub(super) struct UnitVariables {
     /// `None` on a machine without the units.
-    known: Option<UnitEnvironment>,
+    existing: Option<UnitEnvironment>,
     added: Vec<(&'static str, String)>,
 }
 
@@ -33,23 +33,23 @@ impl UnitVariables {
         let file = UnitFile::read()
             .map_err(|error| Failure::new(format!("cannot read {UNIT_FILE}: {error}")))?;
         match file.mistakes(command_line).as_slice() {
-            [] => Ok(Self::of(&file)),
+            [] => Ok(Self::from_file(&file)),
             mistakes => Err(Failure::new(mistakes.join("; "))),
         }
     }
 
-    fn of(file: &UnitFile) -> Self {
-        Self { known: Some(file.variables()), added: Vec::new() }
+    fn from_file(file: &UnitFile) -> Self {
+        Self { existing: Some(file.variables()), added: Vec::new() }
     }
 
     fn get(&self, name: &str) -> Option<&str> {
-        self.known.as_ref()?.get(name).map(String::as_str)
+        self.existing.as_ref()?.get(name).map(String::as_str)
     }
 
     /// The options with which this machine's manager will start. `file` is the options file of this process, which
     /// a unit does not get.
     pub(super) fn manager(&self, file: Option<&Path>) -> Result<ManagerConfig, Failure> {
-        let config = match &self.known {
+        let config = match &self.existing {
             Some(variables) => ManagerRunArgs::of_unit(variables)?,
             None => LayeredCommand::foresee::<ManagerRunArgs>(
                 &["manager", "run"],
@@ -67,17 +67,24 @@ impl UnitVariables {
     pub(super) fn advertise(
         &mut self,
         config: &mut ManagerConfig,
-        typed: Option<String>,
+        requested: Option<String>,
     ) -> Option<String> {
         let listen = &config.listen;
-        let is_any = listen.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
-        let set = config.advertise.as_ref().or((!is_any).then_some(listen));
-        if let (None, Some(set)) = (&typed, set) {
-            return Some(set.clone());
+        let is_wildcard =
+            listen.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+        if requested.is_none() {
+            if let Some(configured) = &config.advertise {
+                return Some(configured.clone());
+            }
+            if !is_wildcard {
+                return Some(listen.clone());
+            }
         }
         let port = listen.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        let found = || Some(SocketAddr::new(own_address()?, port?).to_string());
-        let address = typed.or_else(found)?;
+        let address = match requested {
+            Some(address) => address,
+            None => SocketAddr::new(outbound_address()?, port?).to_string(),
+        };
         self.added.push((ADVERTISE, address.clone()));
         config.advertise = Some(address.clone());
         Some(address)
@@ -89,16 +96,17 @@ impl UnitVariables {
         config: &mut ManagerConfig,
         file: &Path,
     ) -> Result<PathBuf, Failure> {
-        let wrong = |why: &str| Failure::new(format!("--kek-file {}: {why}", file.display()));
-        let absolute = std::path::absolute(file).map_err(|error| wrong(&error.to_string()))?;
+        let invalid =
+            |reason: &str| Failure::new(format!("--kek-file {}: {reason}", file.display()));
+        let absolute = std::path::absolute(file).map_err(|error| invalid(&error.to_string()))?;
         if absolute.is_dir() {
-            return Err(wrong("this is a directory; name a file in it"));
+            return Err(invalid("this is a directory; name a file in it"));
         }
         // Creating it could hide that its device is not mounted.
         if absolute.parent().is_some_and(|folder| !folder.is_dir() && folder != config.data_dir) {
-            return Err(wrong("its directory does not exist; mount or create it first"));
+            return Err(invalid("its directory does not exist; mount or create it first"));
         }
-        let text = absolute.to_str().ok_or_else(|| wrong("the path is not UTF-8"))?;
+        let text = absolute.to_str().ok_or_else(|| invalid("the path is not UTF-8"))?;
         self.added.push((KEK_FILE, text.to_owned()));
         config.kek_file = Some(absolute.clone());
         Ok(absolute)
@@ -112,13 +120,15 @@ impl UnitVariables {
 
     /// The variables of the units. `None` on a machine without them.
     pub(super) fn variables(&self) -> Option<UnitEnvironment> {
-        self.known.clone()
+        self.existing.clone()
     }
 
     /// The host name with which this machine's node joins.
     pub(super) fn hostname(&self) -> String {
-        let own = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        self.get("KEYHOLE_NODE_RUN_HOSTNAME").map_or_else(own, str::to_owned)
+        match self.get("KEYHOLE_NODE_RUN_HOSTNAME") {
+            Some(hostname) => hostname.to_owned(),
+            None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        }
     }
 
     /// The control socket of this machine's node.
@@ -131,28 +141,26 @@ impl UnitVariables {
         if self.added.is_empty() {
             return Ok(());
         }
-        let write = || -> io::Result<()> {
-            let ends = std::fs::read(UNIT_FILE)
-                .is_ok_and(|text| !text.is_empty() && !text.ends_with(b"\n"));
-            let mut lines = if ends { "\n".to_owned() } else { String::new() };
-            for (name, value) in &self.added {
-                lines += &format!("{name}={}\n", quoted(value));
-            }
-            if let Some(folder) = Path::new(UNIT_FILE).parent() {
-                std::fs::create_dir_all(folder)?;
-            }
-            OpenOptions::new()
-                .append(true)
-                .create(true)
-                .open(UNIT_FILE)?
-                .write_all(lines.as_bytes())
-        };
-        write().map_err(|error| Failure::new(format!("cannot write {UNIT_FILE}: {error}")))
+        self.append_to_file()
+            .map_err(|error| Failure::new(format!("cannot write {UNIT_FILE}: {error}")))
+    }
+
+    fn append_to_file(&self) -> io::Result<()> {
+        let needs_newline =
+            std::fs::read(UNIT_FILE).is_ok_and(|text| !text.is_empty() && !text.ends_with(b"\n"));
+        let mut lines = if needs_newline { "\n".to_owned() } else { String::new() };
+        for (name, value) in &self.added {
+            lines += &format!("{name}={}\n", quoted(value));
+        }
+        if let Some(folder) = Path::new(UNIT_FILE).parent() {
+            std::fs::create_dir_all(folder)?;
+        }
+        OpenOptions::new().append(true).create(true).open(UNIT_FILE)?.write_all(lines.as_bytes())
     }
 }
 
 /// The address from which this machine reaches others. `None` if it has no route to them.
-fn own_address() -> Option<IpAddr> {
+fn outbound_address() -> Option<IpAddr> {
     // This sends nothing. The kernel only chooses a route to an address that is reserved for examples.
     let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
     routes.into_iter().find_map(|(any, other)| {
@@ -167,7 +175,7 @@ mod tests {
     use super::*;
 
     fn variables(text: &str) -> UnitVariables {
-        UnitVariables::of(&UnitFile::parse(text))
+        UnitVariables::from_file(&UnitFile::parse(text))
     }
 
     #[test]
@@ -180,12 +188,12 @@ mod tests {
         let config = settings.manager(Some(Path::new("/not/the/units"))).unwrap();
         assert_eq!(config.kek_file.as_deref(), Some(Path::new("/k")));
         assert_eq!(config.socket, ManagerConfig::new("/m").socket);
-        let wrong = variables("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager(None);
-        assert!(wrong.unwrap_err().to_string().contains("CERT_EXPIRY: invalid value 'soon'"));
+        let invalid = variables("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager(None);
+        assert!(invalid.unwrap_err().to_string().contains("CERT_EXPIRY: invalid value 'soon'"));
     }
 
     #[test]
-    fn the_options_file_of_the_unit_counts_below_its_variables() {
+    fn the_units_variables_override_its_options_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let options = "[secret.ls]\nquiet = true\n[manager.run]\nkek_file = '/k'\nlisten = 'a:1'\ndata-dir = '/d'\ninit = true";
         std::fs::write(file.path(), options).unwrap();
@@ -202,11 +210,11 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_set_already_stays() {
-        let advertised = |text: &str, typed: Option<&str>| {
+    fn a_configured_address_is_kept() {
+        let advertised = |text: &str, requested: Option<&str>| {
             let mut settings = variables(text);
             let mut config = settings.manager(None).unwrap();
-            let address = settings.advertise(&mut config, typed.map(str::to_owned)).unwrap();
+            let address = settings.advertise(&mut config, requested.map(str::to_owned)).unwrap();
             (address, config.advertise, settings.added.len())
         };
         let set = |address: &str| Some(address.to_owned());
