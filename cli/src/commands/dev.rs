@@ -1,14 +1,10 @@
-//! `keyhole dev`: runs a manager, a node and one task, for a trial. The task is a command or a
-//! shell that can read secrets. When the task ends, the manager and the node end too. Without a
-//! task, they run until Ctrl-C.
-//!
-//! The module `environment` has the folder, the cgroup and the mount of `keyhole dev`. The module `parts`
-//! has the child processes, and `terminal` has the hints.
+//! `keyhole dev`: runs a throwaway manager and node with one task, which is a command or a shell.
+//! They stop when the task exits, or at Ctrl-C if there is no task.
 //!
 //! The process `keyhole dev` itself holds no secret value. It starts the same commands that an
 //! operator would type.
 //!
-//! Invariant: nothing stays behind when `keyhole dev` ends. If it was killed with SIGKILL, the next
+//! Invariant: `keyhole dev` leaves nothing behind when it exits. After a SIGKILL, the next
 //! `keyhole dev` removes what is left.
 
 mod environment;
@@ -21,11 +17,13 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 
 use clap::Args;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
+use tokio::time::Instant;
 
 use crate::client::manager::ManagerClient;
 use crate::commands::ui::UiServer;
@@ -42,6 +40,8 @@ use parts::{DevDaemons, keyhole};
 const SERVICE: &str = "dev";
 /// Host name of the node.
 const HOSTNAME: &str = "dev";
+/// How long the task may take to exit after SIGTERM or SIGHUP.
+const TERM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Examples at the end of `keyhole dev --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
@@ -80,54 +80,58 @@ fn named_file(text: &str) -> Result<(String, PathBuf), String> {
 }
 
 impl DevArgs {
-    /// Runs until the command, the shell or a signal ends it.
+    /// Runs until the task exits or a signal arrives.
     pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         requirements::check().map_err(Failure::new)?;
-        // Use only one thread. Each child process asks the kernel for a signal when its parent
-        // dies. The kernel already sends this signal when the thread that started the child ends.
+        // Single-threaded, because the children's parent-death signal fires as soon as the thread
+        // that spawned them exits.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| Failure::new(format!("cannot start: {error}")))?;
-        runtime.block_on(self.live(global, console))
+        runtime.block_on(self.run_and_clean_up(global, console))
     }
 
-    async fn live(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        // Handle signals first, so that no signal can end this process before it has cleaned up.
+    async fn run_and_clean_up(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        // Install the handlers first, so that no signal kills this process before it has cleaned up.
         let mut signals = HandledSignals::take()?;
-        let (place, left) = DevEnvironment::make(self.mount.as_deref())?;
-        for failure in left {
+        let (env, sweep_failures) = DevEnvironment::make(self.mount.as_deref())?;
+        for failure in sweep_failures {
             console.warn(&failure.to_string());
         }
         let global = GlobalOptions {
-            host: Some(ManagerAddress::Unix(place.manager_socket())),
+            host: Some(ManagerAddress::Unix(env.manager_socket())),
             ..global.clone()
         };
-        let mut parts = DevDaemons::default();
-        let outcome = self.work(&global, &place, &mut parts, &mut signals, console).await;
-        place.end_tasks();
-        parts.end().await;
-        match (outcome, place.remove()) {
+        let mut daemons = DevDaemons::default();
+        let outcome = self.serve(&global, &env, &mut daemons, &mut signals, console).await;
+        env.end_tasks();
+        daemons.end().await;
+        match (outcome, env.remove()) {
             (Ok(()), removed) => removed,
             (Err(failure), Ok(())) => Err(failure),
-            (Err(failure), Err(left)) => {
-                console.warn(&left.to_string());
+            (Err(failure), Err(cleanup_failure)) => {
+                console.warn(&cleanup_failure.to_string());
                 Err(failure)
             }
         }
     }
 
-    async fn work(
+    async fn serve(
         &self,
         global: &GlobalOptions,
-        place: &DevEnvironment,
-        parts: &mut DevDaemons,
+        env: &DevEnvironment,
+        daemons: &mut DevDaemons,
         signals: &mut HandledSignals,
         console: &mut Console,
     ) -> Result<(), Failure> {
         tokio::select! {
-            started = self.start(global, place, parts) => started?,
-            asked = signals.next() => return Err(Failure::ended(asked.exit_code())),
+            started = self.start(global, env, daemons) => started?,
+            request = signals.next() => return Err(Failure::ended(request.exit_code())),
         }
         if self.ui {
             let server = UiServer::bind(global, 0).await?;
@@ -135,21 +139,17 @@ impl DevArgs {
             tokio::spawn(server.serve());
         }
         if !self.command.is_empty() {
-            return command(&self.command, place, parts, signals).await;
+            return run_task(&self.command, env, daemons, signals).await;
         }
         if io::stdin().is_terminal() {
-            console.print(&format!(
-                "{}{}",
-                terminal::SHELL,
-                terminal::hint(place, terminal::OWN)
-            ))?;
+            console.print(&format!("{}{}", terminal::SHELL, terminal::hint(env, terminal::OWN)))?;
             let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
-            return command(&[shell.unwrap_or_else(|| "/bin/sh".into())], place, parts, signals)
+            return run_task(&[shell.unwrap_or_else(|| "/bin/sh".into())], env, daemons, signals)
                 .await;
         }
-        console.print(&format!("{}{}", terminal::SERVING, terminal::hint(place, "")))?;
+        console.print(&format!("{}{}", terminal::SERVING, terminal::hint(env, "")))?;
         tokio::select! {
-            failure = parts.failed() => Err(failure),
+            failure = daemons.failed() => Err(failure),
             _ = signals.next() => Ok(()),
         }
     }
@@ -157,11 +157,11 @@ impl DevArgs {
     async fn start(
         &self,
         global: &GlobalOptions,
-        place: &DevEnvironment,
-        parts: &mut DevDaemons,
+        env: &DevEnvironment,
+        daemons: &mut DevDaemons,
     ) -> Result<(), Failure> {
-        let kek = place.private("kek");
-        let mut manager = start_manager(global, place, &kek, parts).await?;
+        let kek = env.private("kek");
+        let mut manager = start_manager(global, env, &kek, daemons).await?;
         // Delete the file with the key that encrypts the manager's store. The manager has read this
         // file, so the key is now only in the manager's memory.
         std::fs::remove_file(&kek).map_err(|error| {
@@ -170,50 +170,54 @@ impl DevArgs {
         let request =
             v1::JoinTokenRequest { role: v1::TokenRole::Worker.into(), rotate: false, seconds: 0 };
         let join = manager.api.join_token(request).await?.into_inner();
-        start_node(place, parts, &join).await?;
-        let here = format!("node.hostname=={HOSTNAME}");
-        let create = ["service", "create", SERVICE, "--constraint", &here];
+        start_node(env, daemons, &join).await?;
+        let constraint = format!("node.hostname=={HOSTNAME}");
+        let create = ["service", "create", SERVICE, "--constraint", &constraint];
         let mut create = create.map(str::to_owned).to_vec();
         for (name, file) in &self.secret {
-            let words = ["secret", "create", name].map(OsString::from);
-            let words = words.into_iter().chain([file.into()]);
-            operate(place, words, Stdio::inherit()).await?;
+            let args =
+                ["secret", "create", name].map(OsString::from).into_iter().chain([file.into()]);
+            run_keyhole(env, args, Stdio::inherit()).await?;
             create.extend(["--secret".to_owned(), name.clone()]);
         }
-        operate(place, create.into_iter().map(Into::into), Stdio::null()).await
+        run_keyhole(env, create.into_iter().map(Into::into), Stdio::null()).await
     }
 }
 
 async fn start_manager(
     global: &GlobalOptions,
-    place: &DevEnvironment,
+    env: &DevEnvironment,
     kek: &Path,
-    parts: &mut DevDaemons,
+    daemons: &mut DevDaemons,
 ) -> Result<ManagerClient, Failure> {
-    let mut words: Vec<OsString> =
+    let mut args: Vec<OsString> =
         ["manager", "run", "--init", "--listen", "127.0.0.1:0"].map(Into::into).to_vec();
     for (option, path) in [
-        ("--data-dir", place.private("manager")),
-        ("--socket", place.manager_socket()),
+        ("--data-dir", env.private("manager")),
+        ("--socket", env.manager_socket()),
         ("--kek-file", kek.to_owned()),
     ] {
-        words.extend([option.into(), path.into()]);
+        args.extend([option.into(), path.into()]);
     }
-    parts.start_manager(place, words)?;
-    parts.until(async || ManagerClient::connect(global).await.ok()).await
+    daemons.start_manager(env, args)?;
+    daemons.until(async || ManagerClient::connect(global).await.ok()).await
 }
 
 /// Starts the node and waits until its mount exists.
 async fn start_node(
-    place: &DevEnvironment,
-    parts: &mut DevDaemons,
+    env: &DevEnvironment,
+    daemons: &mut DevDaemons,
     join: &v1::JoinTokenReply,
 ) -> Result<(), Failure> {
-    let token = place.private("token");
-    let written = File::options().write(true).create_new(true).mode(0o600).open(&token);
-    let written = written.and_then(|mut file| file.write_all(join.token.as_bytes()));
-    written.map_err(|error| Failure::new(format!("cannot write {}: {error}", token.display())))?;
-    let mut words: Vec<OsString> = [
+    let token = env.private("token");
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&token)
+        .and_then(|mut file| file.write_all(join.token.as_bytes()))
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", token.display())))?;
+    let mut args: Vec<OsString> = [
         "node",
         "run",
         "--hostname",
@@ -227,76 +231,86 @@ async fn start_node(
     .map(Into::into)
     .to_vec();
     for (option, path) in [
-        ("--data-dir", place.private("node")),
-        ("--control-socket", place.node_socket()),
-        ("--mount", place.mount().to_owned()),
-        ("--cgroup-parent", place.tasks_cgroup()),
+        ("--data-dir", env.private("node")),
+        ("--control-socket", env.node_socket()),
+        ("--mount", env.mount().to_owned()),
+        ("--cgroup-parent", env.tasks_cgroup()),
         ("--token-file", token.clone()),
     ] {
-        words.extend([option.into(), path.into()]);
+        args.extend([option.into(), path.into()]);
     }
-    let pid = parts.start_node(place, words)?;
+    let pid = daemons.start_node(env, args)?;
     // Check the source of the mount too, because another node may be mounted at the same place.
     let source = format!("keyhole-{pid}-");
-    let is_ours = |entry: &mountinfo::MountEntry| {
-        entry.mount_point == place.mount() && entry.source.to_string_lossy().starts_with(&source)
-    };
-    let mounted = async || mountinfo::read().is_ok_and(|all| all.iter().any(is_ours)).then_some(());
-    parts.until(mounted).await?;
+    daemons
+        .until(async || {
+            mountinfo::read().ok()?.into_iter().find(|entry| {
+                entry.mount_point == env.mount()
+                    && entry.source.to_string_lossy().starts_with(&source)
+            })
+        })
+        .await?;
     std::fs::remove_file(&token)
         .map_err(|error| Failure::new(format!("cannot remove {}: {error}", token.display())))
 }
 
 /// Runs a `keyhole` command as an operator would. The command prints its own errors.
-async fn operate(
-    place: &DevEnvironment,
-    words: impl Iterator<Item = OsString>,
+async fn run_keyhole(
+    env: &DevEnvironment,
+    args: impl Iterator<Item = OsString>,
     warnings: Stdio,
 ) -> Result<(), Failure> {
-    let mut command = keyhole(place, words);
+    let mut command = keyhole(env, args);
     command.stdout(Stdio::null()).stderr(warnings);
-    let status = command.status().await;
-    match status.map_err(|error| Failure::new(format!("cannot start keyhole: {error}")))? {
-        status if status.success() => Ok(()),
-        _ => Err(Failure::reported()),
-    }
+    let status = command
+        .status()
+        .await
+        .map_err(|error| Failure::new(format!("cannot start keyhole: {error}")))?;
+    if status.success() { Ok(()) } else { Err(Failure::reported()) }
 }
 
-/// Runs the command as a task, and waits until the command ends. This process then ends with the
-/// same exit code.
-async fn command(
-    words: &[OsString],
-    place: &DevEnvironment,
-    parts: &mut DevDaemons,
+/// Runs the command as a task, and propagates its exit code.
+async fn run_task(
+    args: &[OsString],
+    env: &DevEnvironment,
+    daemons: &mut DevDaemons,
     signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
-    let mut task = parts::task(place, SERVICE, words)?;
-    let mut patience = None;
+    let mut task = parts::task(env, SERVICE, args)?;
+    let mut deadline = None;
     loop {
-        let asked = tokio::select! {
+        let request = tokio::select! {
             status = task.wait() => return match status.map(exit_code) {
                 Ok(0) => Ok(()),
                 Ok(code) => Err(Failure::ended(code)),
                 Err(error) => Err(Failure::new(format!("cannot wait for the command: {error}"))),
             },
-            failure = parts.failed() => return Err(failure),
-            asked = signals.next() => asked,
-            () = terminal::expired(patience) => EndRequest::Now,
+            failure = daemons.failed() => return Err(failure),
+            request = signals.next() => request,
+            () = sleep_until(deadline) => EndRequest::Now,
         };
-        match asked {
-            // The terminal has sent Ctrl-C to the command too. So the command itself decides
-            // whether to end.
+        match request {
+            // The terminal sends Ctrl-C to the command too, which decides whether to exit.
             EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
             EndRequest::Interrupt(signal) => child::signal(&task, signal),
-            EndRequest::End(signal) if patience.is_none() => {
+            EndRequest::End(signal) if deadline.is_none() => {
                 child::signal(&task, signal);
-                patience = Some(terminal::patience());
+                deadline = Some(Instant::now() + TERM_TIMEOUT);
             }
-            EndRequest::End(_) | EndRequest::Now => return Err(Failure::ended(asked.exit_code())),
+            EndRequest::End(_) | EndRequest::Now => {
+                return Err(Failure::ended(request.exit_code()));
+            }
         }
     }
 }
 
+/// Never completes without a deadline.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,51 +35,46 @@ use crate::terminal::failure::Failure;
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time until processes that have survived are killed again.
 const KILL_INTERVAL: Duration = Duration::from_secs(1);
-const TMPFS: rustix::fs::FsWord = 0x0102_1994;
-/// The number of a folder is at least 1 and lower than this limit.
-const MAX: u32 = 10_000;
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+const MAX_INSTANCES: u32 = 10_000;
 
-fn failed(doing: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
-    let what = format!("cannot {doing} {}", path.display());
+fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    let what = format!("cannot {action} {}", path.display());
     move |error| Failure::new(format!("{what}: {error}"))
 }
 
-/// The common folder `keyhole-dev`, which has one folder for each `keyhole dev`. This process keeps
-/// the common folder locked while this value exists. So no other `keyhole dev` adds or removes
-/// folders in it.
-struct Base {
+/// The shared directory `keyhole-dev`, with one subdirectory for each instance. It is locked while
+/// this value exists, so that no other instance adds or removes subdirectories.
+struct BaseDir {
     path: PathBuf,
     _lock: File,
 }
 
-impl Base {
+impl BaseDir {
     /// Uses a folder on a tmpfs, so that nothing of `keyhole dev` is written to a disk.
-    fn standard() -> Result<Self, Failure> {
-        let in_memory = |path: &&str| rustix::fs::statfs(*path).is_ok_and(|fs| fs.f_type == TMPFS);
-        let parent = ["/run", "/dev/shm"].into_iter().find(in_memory).ok_or_else(|| {
+    fn lock_default() -> Result<Self, Failure> {
+        let parent = ["/run", "/dev/shm"].into_iter().find(|path| is_tmpfs(path)).ok_or_else(|| {
             Failure::new(
                 "'keyhole dev' keeps its data in memory, but neither /run nor /dev/shm is a tmpfs: run \"mount -t \
                  tmpfs none /dev/shm\"",
             )
         })?;
-        Self::enter(Path::new(parent).join("keyhole-dev"))
+        Self::lock(Path::new(parent).join("keyhole-dev"))
     }
 
-    fn enter(path: PathBuf) -> Result<Self, Failure> {
+    fn lock(path: PathBuf) -> Result<Self, Failure> {
         loop {
-            make_folder(&path)
-                .or_else(|error| match error.kind() {
-                    io::ErrorKind::AlreadyExists => Ok(()),
-                    _ => Err(error),
-                })
-                .map_err(failed("make the folder", &path))?;
+            match make_folder(&path) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                created => created.map_err(failed("make the folder", &path))?,
+            }
             let lock = match open_folder(&path) {
-                // Another `keyhole dev` has just removed the common folder, so make it again.
+                // Another instance has just removed the shared directory, so create it again.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(failed("open the folder", &path))?,
             };
-            let own = lock.metadata().map_err(failed("look at", &path))?;
-            if own.uid() != rustix::process::geteuid().as_raw() {
+            let metadata = lock.metadata().map_err(failed("look at", &path))?;
+            if metadata.uid() != rustix::process::geteuid().as_raw() {
                 return Err(Failure::new(format!(
                     "{} does not belong to root, because another user created it; remove it",
                     path.display()
@@ -87,7 +82,7 @@ impl Base {
             }
             flock(&lock, FlockOperation::LockExclusive)
                 .map_err(|error| failed("lock", &path)(error.into()))?;
-            if fs::symlink_metadata(&path).is_ok_and(|now| is_same(&now, &own)) {
+            if fs::symlink_metadata(&path).is_ok_and(|now| is_same_inode(&now, &metadata)) {
                 return Ok(Self { path, _lock: lock });
             }
         }
@@ -101,9 +96,9 @@ impl Base {
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
                 continue;
             }
-            let left =
+            let stale =
                 Claim { record: Record::read(&entry.path()), folder: entry.path(), _lock: lock };
-            if let Err(failure) = left.clear().and_then(|()| left.remove_folder()) {
+            if let Err(failure) = stale.release_resources().and_then(|()| stale.remove_folder()) {
                 failures.push(Failure::new(format!(
                     "cannot clean up after a killed 'keyhole dev': {failure}"
                 )));
@@ -112,9 +107,9 @@ impl Base {
         Ok(failures)
     }
 
-    /// Finds the first number for which neither a folder nor a cgroup exists, and makes both.
+    /// Creates a directory and a cgroup with the first number that is free for both.
     fn claim(&self, cgroups: &CgroupRoot) -> Result<Claim, Failure> {
-        for number in 1..MAX {
+        for number in 1..MAX_INSTANCES {
             let folder = self.path.join(number.to_string());
             match make_folder(&folder) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
@@ -129,7 +124,7 @@ impl Base {
                 Ok(()) => {
                     let id = cgroups.id_of(&cgroup).map_err(Failure::new)?;
                     claim.record.cgroup = Some((cgroup, id.0));
-                    claim.note()?;
+                    claim.save_record()?;
                     return Ok(claim);
                 }
                 // A `keyhole dev` in a container uses this number. The container shares the cgroups
@@ -179,24 +174,22 @@ struct Claim {
 }
 
 impl Claim {
-    /// Writes the record, and replaces its file in one step. If this process is killed, the file
-    /// has either the old record or the new record.
-    fn note(&self) -> Result<(), Failure> {
+    /// Replaces the record atomically, because this process may be killed at any time.
+    fn save_record(&self) -> Result<(), Failure> {
         let path = self.folder.join(Record::FILE);
         let new = self.folder.join("record.new");
         let text = serde_json::to_vec(&self.record)
             .map_err(|error| Failure::new(format!("--mount: the path is unusable: {error}")))?;
-        let written = fs::write(&new, text).and_then(|()| fs::rename(&new, &path));
-        written.map_err(failed("write", &path))
+        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(failed("write", &path))
     }
 
     /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the folders that were
     /// made for the mount point. The locked folder itself stays.
-    fn clear(&self) -> Result<(), Failure> {
+    fn release_resources(&self) -> Result<(), Failure> {
         if let Some((path, id)) = &self.record.cgroup {
             let root = CgroupRoot::find().map_err(Failure::new)?;
             if root.id_of(path).is_ok_and(|now| now == CgroupId(*id)) {
-                end_cgroup(path).map_err(failed("end all processes of the cgroup", path))?;
+                destroy_cgroup(path).map_err(failed("end all processes of the cgroup", path))?;
             }
         }
         if let Some(mount) = &self.record.mount {
@@ -226,7 +219,7 @@ impl Claim {
 }
 
 /// Kills all processes in the cgroup, waits until they are gone, and removes the cgroup.
-fn end_cgroup(path: &Path) -> io::Result<()> {
+fn destroy_cgroup(path: &Path) -> io::Result<()> {
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         kill_processes(path)?;
@@ -263,8 +256,8 @@ fn wait_until_empty(path: &Path, deadline: Instant) -> io::Result<()> {
     }
 }
 
-/// Makes a folder that only root can list. Every user can pass through the folder, because tasks
-/// may run as any user. Their secrets are below this folder.
+/// Creates a directory that only root can list. Everyone can traverse it, because the mount is
+/// below it and tasks may run as any user.
 fn make_folder(path: &Path) -> io::Result<()> {
     fs::create_dir(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o711))
@@ -275,7 +268,11 @@ fn open_folder(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
-fn is_same(one: &Metadata, other: &Metadata) -> bool {
+fn is_tmpfs(path: &str) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|fs| fs.f_type == TMPFS_MAGIC)
+}
+
+fn is_same_inode(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
@@ -287,54 +284,59 @@ pub(super) struct DevEnvironment {
 }
 
 impl DevEnvironment {
-    /// Removes what killed `keyhole dev` processes left behind. Then makes the folder and the
-    /// cgroup of this `keyhole dev`. Also returns the errors of the removal.
+    /// Cleans up after killed instances, then creates this instance's directory and cgroup. Also
+    /// returns the errors of the cleanup.
     pub(super) fn make(mount: Option<&Path>) -> Result<(Self, Vec<Failure>), Failure> {
         let cgroups = CgroupRoot::find().map_err(Failure::new)?;
-        let base = Base::standard()?;
-        let left = base.sweep()?;
+        let base = BaseDir::lock_default()?;
+        let sweep_failures = base.sweep()?;
         let claim = base.claim(&cgroups)?;
         drop(base);
         let cgroup = claim.record.cgroup.as_ref().map(|(path, _)| path.clone());
-        let mut place =
+        let mut env =
             Self { mount: claim.folder.join("secrets"), cgroup: cgroup.unwrap_or_default(), claim };
-        match place.furnish(mount) {
-            Ok(()) => Ok((place, left)),
-            Err(failure) => place.remove().and(Err(failure)),
+        match env.populate(mount) {
+            Ok(()) => Ok((env, sweep_failures)),
+            Err(failure) => env.remove().and(Err(failure)),
         }
     }
 
-    fn furnish(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
+    fn populate(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
         for cgroup in [self.parts_cgroup(), self.tasks_cgroup()] {
             fs::create_dir(&cgroup).map_err(failed("make the cgroup", &cgroup))?;
         }
         let private = self.claim.folder.join("private");
-        let made = DirBuilder::new().mode(0o700).create(&private);
-        made.map_err(failed("make the folder", &private))?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&private)
+            .map_err(failed("make the folder", &private))?;
         if let Some(mount) = mount {
-            self.mount_at(mount)?;
+            self.prepare_mount_point(mount)?;
         }
         self.claim.record.mount = Some(self.mount.clone());
-        self.claim.note()
+        self.claim.save_record()
     }
 
-    /// Makes the folders above the mount point. The node makes the mount point itself. Symbolic
-    /// links in the path are resolved, because mountinfo shows paths without such links.
-    fn mount_at(&mut self, wanted: &Path) -> Result<(), Failure> {
-        let path = std::path::absolute(wanted).map_err(failed("resolve --mount", wanted))?;
+    /// Creates the parents of the mount point; the node creates the mount point itself. Resolves
+    /// symlinks, because mountinfo shows canonical paths.
+    fn prepare_mount_point(&mut self, requested: &Path) -> Result<(), Failure> {
+        let path = std::path::absolute(requested).map_err(failed("resolve --mount", requested))?;
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-            return Err(Failure::usage(format!("--mount {}: give a folder", wanted.display())));
+            return Err(Failure::usage(format!("--mount {}: give a folder", requested.display())));
         };
         let mounts = mountinfo::read().map_err(failed("look for mounts at", &path))?;
-        let is_there = |path: &&Path| {
+        let exists = |path: &&Path| {
             mounts.iter().any(|mount| mount.mount_point == **path)
                 || fs::symlink_metadata(path).is_ok()
         };
         self.claim.record.made =
-            path.ancestors().take_while(|path| !is_there(path)).map(Path::to_owned).collect();
-        self.claim.note()?;
-        let made = DirBuilder::new().recursive(true).mode(0o755).create(parent);
-        made.map_err(failed("make the folder", parent))?;
+            path.ancestors().take_while(|path| !exists(path)).map(Path::to_owned).collect();
+        self.claim.save_record()?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o755)
+            .create(parent)
+            .map_err(failed("make the folder", parent))?;
         let parent = parent.canonicalize().map_err(failed("resolve --mount", parent))?;
         self.mount = parent.join(name);
         Ok(())
@@ -378,7 +380,6 @@ impl DevEnvironment {
         ]
     }
 
-    /// Kills all tasks that still run.
     pub(super) fn end_tasks(&self) {
         // An error means that the cgroup no longer exists.
         let _ = kill_processes(&self.tasks_cgroup());
@@ -387,11 +388,10 @@ impl DevEnvironment {
     /// Removes everything that belongs to this `keyhole dev`. If no other `keyhole dev` runs, the
     /// common folder is removed too.
     pub(super) fn remove(self) -> Result<(), Failure> {
-        self.claim.clear()?;
-        let base = Base::standard()?;
+        self.claim.release_resources()?;
+        let base = BaseDir::lock_default()?;
         self.claim.remove_folder()?;
-        // This call fails if the common folder still has the folder of another `keyhole dev`. In
-        // that case the common folder must stay.
+        // This fails, as it should, while another instance has a subdirectory.
         let _ = fs::remove_dir(&base.path);
         Ok(())
     }

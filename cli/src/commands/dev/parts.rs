@@ -1,5 +1,6 @@
-//! The child processes of `keyhole dev`: the manager, the node and the task. Invariant: they end
-//! when `keyhole dev` ends, even if `keyhole dev` is killed.
+//! The child processes of `keyhole dev`: the manager, the node and the task.
+//!
+//! Invariant: they exit with `keyhole dev`, even if it is killed.
 //!
 //! Each child starts as `keyhole dev-part`. This command asks the kernel for a signal when its
 //! parent dies. For the manager and the node, it also enters their cgroup. Then it executes the
@@ -26,14 +27,12 @@ use super::environment::DevEnvironment;
 use crate::terminal::child::{self, exit_code, signal};
 use crate::terminal::failure::Failure;
 
-const SELF: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 /// How long the manager or the node may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time between two checks whether the manager or the node has started.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// How long the manager or the node may take to end. After this time, all processes in their cgroup
-/// are killed.
-const END_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the manager or the node may take to stop, before their whole cgroup is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of the internal command `keyhole dev-part`.
 #[derive(Debug, Args)]
@@ -68,52 +67,48 @@ impl DevPartArgs {
                 Failure::new(format!("cannot enter the cgroup {}: {error}", cgroup.display()))
             })?;
         }
-        let error = std::process::Command::new(SELF).arg0("keyhole").args(self.words).exec();
+        let error = std::process::Command::new(SELF_EXE).arg0("keyhole").args(self.words).exec();
         Err(Failure::new(format!("cannot execute keyhole: {error}")))
     }
 }
 
-/// A `keyhole` command that uses the manager and the node of `place`. It does not inherit the
+/// A `keyhole` command that uses the manager and the node of `env`. It does not inherit the
 /// `KEYHOLE_*` variables of this process.
-pub(super) fn keyhole(
-    place: &DevEnvironment,
-    words: impl IntoIterator<Item = OsString>,
-) -> Command {
-    let mut command = Command::new(SELF);
+pub(super) fn keyhole(env: &DevEnvironment, args: impl IntoIterator<Item = OsString>) -> Command {
+    let mut command = Command::new(SELF_EXE);
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"KEYHOLE_") {
             command.env_remove(name);
         }
     }
-    command.args(words).envs(place.environment()).kill_on_drop(true);
+    command.args(args).envs(env.environment()).kill_on_drop(true);
     command
 }
 
-fn part(place: &DevEnvironment, how: &[&str]) -> Command {
-    let mut command = keyhole(place, ["dev-part".into()]);
-    command.args(["--parent", &std::process::id().to_string()]).args(how);
+fn dev_part(env: &DevEnvironment, options: &[&str]) -> Command {
+    let mut command = keyhole(env, ["dev-part".into()]);
+    command.args(["--parent", &std::process::id().to_string()]).args(options);
     command
 }
 
 /// Starts the command as a task of the service.
 pub(super) fn task(
-    place: &DevEnvironment,
+    env: &DevEnvironment,
     service: &str,
-    words: &[OsString],
+    args: &[OsString],
 ) -> Result<Child, Failure> {
-    let mut command = part(place, &["--kill", "--", "run", "--service", service, "--"]);
-    command.args(words).env("PATH", path());
+    let mut command = dev_part(env, &["--kill", "--", "run", "--service", service, "--"]);
+    command.args(args).env("PATH", search_path());
     command.spawn().map_err(|error| Failure::new(format!("cannot start the command: {error}")))
 }
 
 /// The caller's PATH. If no folder in PATH has a `keyhole`, the folder of this program is added.
-fn path() -> OsString {
+fn search_path() -> OsString {
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    let own = std::env::current_exe().ok();
-    let own = own.as_deref().and_then(Path::parent).map(Path::to_owned);
+    let exe = std::env::current_exe().ok();
     let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
     if !folders.iter().any(|folder| folder.join("keyhole").exists()) {
-        folders.extend(own);
+        folders.extend(exe.as_deref().and_then(Path::parent).map(Path::to_owned));
     }
     std::env::join_paths(folders).unwrap_or(path)
 }
@@ -128,40 +123,40 @@ pub(super) struct DevDaemons {
 impl DevDaemons {
     pub(super) fn start_manager(
         &mut self,
-        place: &DevEnvironment,
-        words: Vec<OsString>,
+        env: &DevEnvironment,
+        args: Vec<OsString>,
     ) -> Result<(), Failure> {
-        self.manager = Some(Daemon::start("manager", place, words)?);
+        self.manager = Some(Daemon::start("manager", env, args)?);
         Ok(())
     }
 
     /// Starts the node and returns its process id.
     pub(super) fn start_node(
         &mut self,
-        place: &DevEnvironment,
-        words: Vec<OsString>,
+        env: &DevEnvironment,
+        args: Vec<OsString>,
     ) -> Result<u32, Failure> {
-        let node = self.node.insert(Daemon::start("node", place, words)?);
+        let node = self.node.insert(Daemon::start("node", env, args)?);
         Ok(node.child.id().unwrap_or(0))
     }
 
-    /// Calls `ask` every 10 ms until `ask` returns an answer. Returns an error if the manager or
-    /// the node ends first. An answer that takes longer than 60 s is also an error.
+    /// Calls `poll` until it returns a value. Fails if the manager or the node exits first, or after
+    /// [`START_TIMEOUT`].
     pub(super) async fn until<T>(
         &mut self,
-        mut ask: impl AsyncFnMut() -> Option<T>,
+        mut poll: impl AsyncFnMut() -> Option<T>,
     ) -> Result<T, Failure> {
-        let asking = async {
+        let polling = async {
             loop {
-                if let Some(answer) = ask().await {
+                if let Some(answer) = poll().await {
                     return answer;
                 }
-                sleep(CHECK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             failure = self.failed() => Err(failure),
-            answer = timeout(START_TIMEOUT, asking) => answer.map_err(|_| {
+            answer = timeout(START_TIMEOUT, polling) => answer.map_err(|_| {
                 Failure::new(format!(
                     "the manager or the node did not start within {} s: is this machine overloaded?",
                     START_TIMEOUT.as_secs()
@@ -170,28 +165,26 @@ impl DevDaemons {
         }
     }
 
-    /// Waits until the manager or the node ends, and returns the reason. Neither of them should end
-    /// while `keyhole dev` runs.
+    /// Waits until the manager or the node exits unexpectedly, and returns the reason.
     pub(super) async fn failed(&mut self) -> Failure {
         tokio::select! {
-            failure = end_of(self.manager.as_mut()) => failure,
-            failure = end_of(self.node.as_mut()) => failure,
+            failure = wait_if_started(self.manager.as_mut()) => failure,
+            failure = wait_if_started(self.node.as_mut()) => failure,
         }
     }
 
-    /// Stops the node and then the manager, and waits up to 10 s for each. The node removes its
-    /// mount before it ends.
+    /// Stops the node, which removes its mount, and then the manager.
     pub(super) async fn end(&mut self) {
         for daemon in [self.node.as_mut(), self.manager.as_mut()].into_iter().flatten() {
             signal(&daemon.child, Signal::TERM);
-            let _ = timeout(END_TIMEOUT, daemon.child.wait()).await;
+            let _ = timeout(STOP_TIMEOUT, daemon.child.wait()).await;
         }
     }
 }
 
-async fn end_of(daemon: Option<&mut Daemon>) -> Failure {
+async fn wait_if_started(daemon: Option<&mut Daemon>) -> Failure {
     match daemon {
-        Some(daemon) => daemon.ended().await,
+        Some(daemon) => daemon.wait().await,
         None => std::future::pending().await,
     }
 }
@@ -206,22 +199,22 @@ struct Daemon {
 impl Daemon {
     fn start(
         name: &'static str,
-        place: &DevEnvironment,
-        words: Vec<OsString>,
+        env: &DevEnvironment,
+        args: Vec<OsString>,
     ) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::new(format!("cannot start the {name}: {error}"));
-        let log = place.private(&format!("{name}.log"));
+        let log = env.private(&format!("{name}.log"));
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&log);
-        let mut command = part(place, &["--cgroup"]);
-        command.arg(place.parts_cgroup()).arg("--").args(words);
+        let mut command = dev_part(env, &["--cgroup"]);
+        command.arg(env.parts_cgroup()).arg("--").args(args);
         command.current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.map_err(failed)?);
         Ok(Self { name, child: command.spawn().map_err(failed)?, log })
     }
 
-    async fn ended(&mut self) -> Failure {
+    async fn wait(&mut self) -> Failure {
         let Self { name, child, log } = self;
-        let how = match child.wait().await {
+        let status = match child.wait().await {
             // Such a signal was probably sent to the whole process group of `keyhole dev`. A daemon
             // that has just started may still be in this group. So the daemon itself did not fail.
             Ok(status) if status.signal().is_some_and(child::ends_a_group) => {
@@ -231,10 +224,10 @@ impl Daemon {
             Err(error) => error.to_string(),
         };
         let log = std::fs::read_to_string(log).unwrap_or_default();
-        let words = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
-        Failure::new(match words {
-            Some(words) => format!("the {name} of 'keyhole dev' has ended: {words}"),
-            None => format!("'keyhole dev' ends because its {name} has ended ({how})"),
+        let error = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
+        Failure::new(match error {
+            Some(error) => format!("the {name} of 'keyhole dev' has ended: {error}"),
+            None => format!("'keyhole dev' ends because its {name} has ended ({status})"),
         })
     }
 }
