@@ -126,8 +126,7 @@ pub(crate) struct ManagerRunArgs {
 }
 
 impl ManagerCommand {
-    /// Runs the manager if the command is `run`, and returns when the manager has ended. Gives back
-    /// any other command.
+    /// Runs the manager until it stops if the command is `run`. Returns any other command as `Err`.
     pub(crate) fn daemon(self, command_line: CommandLine) -> Result<Result<(), Failure>, Self> {
         match self {
             Self::Run(options) => Ok(options.run(command_line)),
@@ -154,7 +153,6 @@ impl ManagerCommand {
 }
 
 impl ManagerRunArgs {
-    /// Runs the manager until it ends.
     fn run(self, command_line: CommandLine) -> Result<(), Failure> {
         if self.prepare_unit {
             return unit::prepare(&self.config()?);
@@ -170,10 +168,9 @@ impl ManagerRunArgs {
 
     /// The options with which the packaged unit starts a manager, if it has these variables.
     pub(crate) fn of_unit(variables: &UnitEnvironment) -> Result<ManagerConfig, Failure> {
-        let words = ["--existing", "--data-dir", UNIT_DATA_DIR];
+        let args = ["--existing", "--data-dir", UNIT_DATA_DIR];
         let file = variables.get("KEYHOLE_CONFIG").map(Path::new);
-        LayeredCommand::foresee::<Self>(&["manager", "run"], &words, file, Some(variables))?
-            .config()
+        LayeredCommand::foresee::<Self>(&["manager", "run"], &args, file, Some(variables))?.config()
     }
 
     pub(crate) fn config(self) -> Result<ManagerConfig, Failure> {

@@ -42,13 +42,16 @@ pub(crate) struct ManagerLsArgs {
     timeout: WaitTimeout,
 }
 
-/// All managers. Fails if fewer than `needed` vote and are in reach of a leader.
-async fn ask(global: &GlobalOptions, needed: usize) -> Result<Vec<v1::ManagerInfo>, Failure> {
+/// Fails if a leader can reach fewer than `needed` voters.
+async fn fetch_managers(
+    global: &GlobalOptions,
+    needed: usize,
+) -> Result<Vec<v1::ManagerInfo>, Failure> {
     let mut manager = ManagerClient::connect(global).await?;
     let managers = manager.api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
-    let is_led = managers.iter().any(|manager| manager.leader);
+    let has_leader = managers.iter().any(|manager| manager.leader);
     let ready =
-        managers.iter().filter(|manager| is_led && manager.voter && manager.reached).count();
+        managers.iter().filter(|manager| has_leader && manager.voter && manager.reached).count();
     if ready < needed {
         return Err(Failure::new(format!("{ready} of {needed} vote and are in reach")));
     }
@@ -64,9 +67,11 @@ pub(crate) async fn list(
     let listing = Listing::new(&COLUMNS, options)?;
     let mut managers = match *wait {
         Some(needed) => {
-            timeout.retry(console, "the managers", async || ask(global, needed).await).await?
+            timeout
+                .retry(console, "the managers", async || fetch_managers(global, needed).await)
+                .await?
         }
-        None => ask(global, 0).await?,
+        None => fetch_managers(global, 0).await?,
     };
     managers.retain(|manager| {
         let subject = FilterSubject {
@@ -114,8 +119,8 @@ impl ManagerSelection {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let promote = async |console: &mut Console, name: &str| {
-            let found = manager.api.promote_manager(object(name)).await?.into_inner();
-            tell(console, &found)
+            let member = manager.api.promote_manager(object(name)).await?.into_inner();
+            print_role_change(console, &member)
         };
         for_each(console, &self.managers, promote).await.1
     }
@@ -127,8 +132,8 @@ impl ManagerSelection {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let demote = async |console: &mut Console, name: &str| {
-            let found = manager.api.demote_manager(object(name)).await?.into_inner();
-            tell(console, &found)
+            let member = manager.api.demote_manager(object(name)).await?.into_inner();
+            print_role_change(console, &member)
         };
         let (demoted, outcome) = for_each(console, &self.managers, demote).await;
         if !demoted.is_empty() {
@@ -154,7 +159,7 @@ impl ManagerSelection {
     }
 }
 
-/// Says that the managers will overwrite their key files, unless there are none.
+/// With autolock, there are no key files to warn about.
 pub(crate) fn warn_of_new_key_files(console: &mut Console, cluster: &v1::ClusterInfo) {
     if !cluster.autolock {
         console.warn("each manager replaces its key file, so renew your copies of key files");
@@ -162,7 +167,7 @@ pub(crate) fn warn_of_new_key_files(console: &mut Console, cluster: &v1::Cluster
 }
 
 /// Prints a manager's id. It also warns if the manager does not have its new role yet.
-fn tell(console: &mut Console, manager: &v1::ManagerInfo) -> Result<(), Failure> {
+fn print_role_change(console: &mut Console, manager: &v1::ManagerInfo) -> Result<(), Failure> {
     if manager.voter != manager.voter_wanted {
         console.warn(&format!("manager {}: {}", manager.hostname, manager.trouble));
     }
@@ -186,10 +191,10 @@ impl ManagerTransferLeaderArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let to = self.manager.unwrap_or_default();
         let request = v1::TransferRequest { to: to.clone() };
-        let moved = manager.api.transfer_leader(request).await;
+        let response = manager.api.transfer_leader(request).await;
         let leader = match to.as_str() {
-            "" => moved?,
-            name => moved.map_err(about(name))?,
+            "" => response?,
+            name => response.map_err(about(name))?,
         };
         console.line(&leader.into_inner().id)
     }

@@ -1,4 +1,4 @@
-//! Tells the packaged manager how systemd would start it the next time.
+//! Detects problems that the packaged manager would have at its next start by systemd.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,7 @@ const UNIT: &str = "keyhole-manager.service";
 #[derive(Debug)]
 pub(super) struct PackagedUnit {
     command_line: CommandLine,
-    /// What the settings said at the start. A drop-in may add to them, so only their changes count.
+    /// The settings at startup. A drop-in may add to them, so only changes to them are reported.
     at_start: Option<ManagerConfig>,
 }
 
@@ -46,9 +46,11 @@ impl PackagedUnit {
                 }
             }
         }
-        let problem =
-            |text: &String| settings_problem(ProblemKind::NextStart, &format!("{text}; there"));
-        report.problems.extend(texts.iter().map(problem));
+        for text in texts {
+            report
+                .problems
+                .push(settings_problem(ProblemKind::NextStart, &format!("{text}; there")));
+        }
     }
 }
 

@@ -20,7 +20,7 @@ const TPM_GROUP: &str = "tss";
 /// Well below the 90 seconds that systemd allows for a start.
 const TPM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lower ports need a capability.
-const FIRST_FREE_PORT: u16 = 1024;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// Runs as root before each start of the unit.
 pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
@@ -28,21 +28,24 @@ pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
         if let Some(syslog) = &config.audit.syslog {
             sandbox.send_to(syslog)?;
         }
-        let port = |address: &String| address.rsplit(':').next()?.parse::<u16>().ok();
-        let mut ports = config.metrics.iter().chain([&config.listen]).filter_map(port);
-        if ports.any(|port| (1..FIRST_FREE_PORT).contains(&port)) {
+        let mut ports = config
+            .metrics
+            .iter()
+            .chain([&config.listen])
+            .filter_map(|address| address.rsplit(':').next()?.parse::<u16>().ok());
+        if ports.any(|port| (1..FIRST_UNPRIVILEGED_PORT).contains(&port)) {
             sandbox.set("CapabilityBoundingSet=CAP_NET_BIND_SERVICE");
             sandbox.set("AmbientCapabilities=CAP_NET_BIND_SERVICE");
         }
-        fit_unlock_program(sandbox, config)?;
+        allow_unlock_program(sandbox, config)?;
         sandbox.take(&config.data_dir)?;
         sandbox.take(&config.data_dir.join("audit"))?;
         sandbox.take_folder_of(&config.kek())?;
-        fit_socket(sandbox, config)
+        prepare_socket(sandbox, config)
     })
 }
 
-fn fit_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
+fn allow_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     let Some(program) = &config.unlock_with else { return Ok(()) };
     if let Some(file) = program.file() {
         sandbox.read(&file)?;
@@ -71,27 +74,31 @@ fn fit_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Resu
     Ok(())
 }
 
+fn is_tpm_ready() -> bool {
+    let Ok(device) = fs::metadata(TPM) else { return false };
+    let record = format!("/run/udev/data/c{}:{}", major(device.rdev()), minor(device.rdev()));
+    device.gid() != 0 || Path::new(&record).exists()
+}
+
 /// At boot, the device may be missing, or still belong to root because udev has not applied its rules yet.
 fn wait_for_tpm() {
-    let is_ready = |device: fs::Metadata| {
-        let record = format!("/run/udev/data/c{}:{}", major(device.rdev()), minor(device.rdev()));
-        device.gid() != 0 || Path::new(&record).exists()
-    };
     let deadline = Instant::now() + TPM_TIMEOUT;
-    let mut has_said = false;
-    while !fs::metadata(TPM).is_ok_and(is_ready) && Instant::now() < deadline {
-        if !std::mem::replace(&mut has_said, true) {
+    let mut announced = false;
+    while !is_tpm_ready() && Instant::now() < deadline {
+        if !announced {
+            announced = true;
             eprintln!("keyhole: waiting up to {} s for {TPM}", TPM_TIMEOUT.as_secs());
         }
         sleep(Duration::from_millis(100));
     }
 }
 
-/// Whoever could write beside the node's sockets could answer in the node's place.
-fn fit_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
+/// The socket gets a directory of its own: write access to the directory of the node's sockets would
+/// allow impersonating the node.
+fn prepare_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     if config.socket != ManagerConfig::new("").socket {
-        let why = format!("its socket is {}; use the default", config.socket.display());
-        return Err(Obstacle::ChosenByRoot(why));
+        let reason = format!("its socket is {}; use the default", config.socket.display());
+        return Err(Obstacle::ChosenByRoot(reason));
     }
     sandbox.divert(&config.socket, Path::new("manager/manager.sock"))?;
     // The socket inherits the group.
