@@ -143,13 +143,13 @@ impl ContextCommand {
             Self::Show => console.line(&contexts.meant()?),
             Self::Use(chosen) => {
                 contexts.choose(&chosen.name)?;
-                let set = match (&global.host, &global.context) {
+                let option = match (&global.host, &global.context) {
                     (Some(_), _) => Some("--host or KEYHOLE_HOST"),
                     (None, Some(_)) => Some("--context or KEYHOLE_CONTEXT"),
                     (None, None) => None,
                 };
-                if let Some(set) = set {
-                    console.warn(&format!("{set} is set, and overrides the context in use"));
+                if let Some(option) = option {
+                    console.warn(&format!("{option} is set, and overrides the context in use"));
                 }
                 console.line(&chosen.name)
             }
@@ -168,9 +168,9 @@ impl ContextCreateArgs {
             bundle.managers_given = true;
         }
         bundle.description = self.description;
-        bundle
-            .live()
-            .map_err(|why| Failure::new(format!("cannot use {}: {why}", self.from.display())))?;
+        bundle.live().map_err(|reason| {
+            Failure::new(format!("cannot use {}: {reason}", self.from.display()))
+        })?;
         contexts.create(&self.name, &bundle)?;
         console.hint(&format!("Use it with 'keyhole context use {}'.", self.name));
         console.line(&self.name)
@@ -195,56 +195,60 @@ fn list(
     let current = contexts.meant()?;
     let default =
         ContextRow { name: DEFAULT.to_owned(), current: current == DEFAULT, bundle: None };
-    let kept = contexts.names()?.into_iter().map(|name| ContextRow {
+    let stored = contexts.names()?.into_iter().map(|name| ContextRow {
         current: name == current,
         bundle: Some(contexts.read(&name).map(|context| context.bundle)),
         name,
     });
-    let mut lines: Vec<ContextRow> = std::iter::once(default).chain(kept).collect();
-    lines.retain(|line| {
-        let subject = FilterSubject { id: &line.name, name: &line.name, labels: None, others: &[] };
+    let mut entries: Vec<ContextRow> = std::iter::once(default).chain(stored).collect();
+    entries.retain(|entry| {
+        let subject =
+            FilterSubject { id: &entry.name, name: &entry.name, labels: None, others: &[] };
         Filter::admit(&options.filters, &subject)
     });
     let now = console.now();
-    let rows: Vec<_> = lines.iter().map(|line| row(line, now)).collect();
+    let rows: Vec<_> = entries.iter().map(|entry| row(entry, now)).collect();
     console.print(&listing.show(&rows)?)
 }
 
-fn row(line: &ContextRow, now: u64) -> Datum {
-    let star = if line.current { " *" } else { "" };
-    let (known, error) = match &line.bundle {
+fn row(entry: &ContextRow, now: u64) -> Datum {
+    let star = if entry.current { " *" } else { "" };
+    let (readable, error) = match &entry.bundle {
         None => (None, String::new()),
         Some(Ok(bundle)) => (Some(bundle), String::new()),
         Some(Err(failure)) => (None, failure.to_string()),
     };
-    let endpoint = match (&line.bundle, known) {
+    let endpoint = match (&entry.bundle, readable) {
         (None, _) => MANAGER_HOST.to_owned(),
         (_, Some(bundle)) => bundle.managers.join(","),
         _ => String::new(),
     };
-    let text = |of: fn(&CredentialBundle) -> &str| known.map(of).unwrap_or_default();
-    let description = match &line.bundle {
+    let text = |field: fn(&CredentialBundle) -> &str| readable.map(field).unwrap_or_default();
+    let description = match &entry.bundle {
         None => "This machine's manager",
         Some(_) => text(|bundle| &bundle.description),
     };
-    let expires = known.map_or(String::new(), |bundle| time::until(ends(bundle), now));
+    let expires =
+        readable.map_or(String::new(), |bundle| time::until(certificate_expiry(bundle), now));
     Datum::Record(vec![
-        ("ID", cell(&line.name)),
-        ("Name", cell(&format!("{}{star}", line.name))),
+        ("ID", cell(&entry.name)),
+        ("Name", cell(&format!("{}{star}", entry.name))),
         ("Description", cell(description)),
         ("Endpoint", cell(&endpoint)),
         ("Operator", cell(text(|bundle| &bundle.operator))),
         ("Role", cell(text(|bundle| &bundle.role))),
         ("Expires", expires.into()),
-        ("Current", line.current.to_string().into()),
+        ("Current", entry.current.to_string().into()),
         ("Error", cell(&error)),
     ])
 }
 
 /// When the operator's certificate expires, in nanoseconds since 1970-01-01 UTC. 0 if the
 /// certificate cannot be read.
-fn ends(bundle: &CredentialBundle) -> u64 {
-    bundle.identity().map_or(0, |own| own.subject().not_after.saturating_mul(1_000_000_000))
+fn certificate_expiry(bundle: &CredentialBundle) -> u64 {
+    bundle
+        .identity()
+        .map_or(0, |identity| identity.subject().not_after.saturating_mul(1_000_000_000))
 }
 
 impl ContextInspectArgs {
@@ -252,22 +256,27 @@ impl ContextInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let names = if self.contexts.is_empty() { vec![contexts.meant()?] } else { self.contexts };
         let current = contexts.meant()?;
-        let read = |name: String| {
+        let mut found = Vec::new();
+        for name in names {
             let bundle = match name.as_str() {
                 DEFAULT => None,
-                kept => Some(contexts.read(kept)?.bundle),
+                stored => Some(contexts.read(stored)?.bundle),
             };
-            Ok::<_, Failure>((name == current, name, bundle))
-        };
-        let found = names.into_iter().map(read).collect::<Result<Vec<_>, _>>()?;
+            found.push(InspectedContext { current: name == current, name, bundle });
+        }
         let now = console.now();
         console.print(&inspection.show(&found, datum, |found| pretty(found, now))?)
     }
 }
 
-type Found = (bool, String, Option<CredentialBundle>);
+struct InspectedContext {
+    name: String,
+    current: bool,
+    /// `None` for the default context.
+    bundle: Option<CredentialBundle>,
+}
 
-fn datum((current, name, bundle): &Found) -> Datum {
+fn datum(InspectedContext { name, current, bundle }: &InspectedContext) -> Datum {
     let list = |texts: &[String]| Datum::List(texts.iter().map(Into::into).collect());
     let mut fields = vec![("Name", name.into()), ("Current", (*current).into())];
     match bundle {
@@ -281,13 +290,13 @@ fn datum((current, name, bundle): &Found) -> Datum {
             ("Role", (&bundle.role).into()),
             ("Secrets", list(&bundle.secrets)),
             ("Services", list(&bundle.services)),
-            ("ExpiresAt", Datum::time(ends(bundle))),
+            ("ExpiresAt", Datum::time(certificate_expiry(bundle))),
         ]),
     }
     Datum::Record(fields)
 }
 
-fn pretty((_, name, bundle): &Found, now: u64) -> String {
+fn pretty(InspectedContext { name, bundle, .. }: &InspectedContext, now: u64) -> String {
     let Some(bundle) = bundle else {
         return pretty_lines(&[("Name", name.clone()), ("Host", MANAGER_HOST.to_owned())]);
     };
@@ -300,17 +309,17 @@ fn pretty((_, name, bundle): &Found, now: u64) -> String {
         ("Role", bundle.role.clone()),
         ("Secrets", bundle.secrets.join(", ")),
         ("Services", bundle.services.join(", ")),
-        ("Expires", time::until(ends(bundle), now)),
+        ("Expires", time::until(certificate_expiry(bundle), now)),
     ])
 }
 
 impl ContextRmArgs {
     fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
         let current = contexts.current()?;
-        let meant = contexts.meant()?;
+        let effective = contexts.meant()?;
         let mut outcome = Ok(());
         for name in &self.contexts {
-            let removed = if [&current, &meant].contains(&name) && !self.force {
+            let removed = if [&current, &effective].contains(&name) && !self.force {
                 Err(Failure::new(format!(
                     "context {name} is in use; select another context first, or give --force"
                 )))
@@ -345,9 +354,9 @@ mod tests {
     use crate::parse::args::Cli;
 
     #[derive(Clone, Default)]
-    struct Said(Arc<Mutex<Vec<u8>>>);
+    struct Captured(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Said {
+    impl Write for Captured {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -368,20 +377,21 @@ mod tests {
         home
     }
 
-    fn keyhole(home: &TempDir, words: &[&str]) -> Result<String, String> {
+    fn keyhole(home: &TempDir, args: &[&str]) -> Result<String, String> {
         let folder = home.path().join("contexts").display().to_string();
-        let argv = ["keyhole", "--context-dir", &folder].into_iter().chain(words.iter().copied());
+        let argv = ["keyhole", "--context-dir", &folder].into_iter().chain(args.iter().copied());
         let matches = Cli::command().try_get_matches_from(argv).unwrap();
         let mut cli = Cli::from_arg_matches(&matches).unwrap();
         cli.global.choose_manager(&matches).map_err(|failure| failure.to_string())?;
-        let out = Said::default();
-        let err = Said::default();
+        let out = Captured::default();
+        let err = Captured::default();
         let now = || 4_000_000_000_000_000_000;
         let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let asked = runtime.block_on(crate::ask(cli.command, &cli.global, &mut console));
-        let text = |said: &Said| String::from_utf8(said.0.lock().unwrap().clone()).unwrap();
-        match asked {
+        let outcome = runtime.block_on(crate::ask(cli.command, &cli.global, &mut console));
+        let text =
+            |captured: &Captured| String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
+        match outcome {
             Ok(()) => Ok(text(&out)),
             Err(failure) => Err(format!("{}{failure}", text(&err))),
         }
@@ -393,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_are_made_chosen_listed_and_removed() {
+    fn contexts_are_created_selected_listed_and_removed() {
         let home = home();
         let no_context = "NAME        DESCRIPTION             KEYHOLE ENDPOINT                    OPERATOR   \
                           EXPIRES   ERROR\n\
@@ -441,12 +451,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_typed_counts_before_what_is_in_use() {
+    fn options_override_the_current_context() {
         let home = home();
         create(&home, "prod").unwrap();
         keyhole(&home, &["context", "use", "prod"]).unwrap();
         let ls = ["secret", "ls"];
-        let with = |words: &[&str]| keyhole(&home, &[words, &ls].concat()).unwrap_err();
+        let with = |args: &[&str]| keyhole(&home, &[args, &ls].concat()).unwrap_err();
         assert!(
             with(&[]).contains("no manager of context prod serves: 127.0.0.1:1: "),
             "{}",
@@ -460,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_ended_is_told_with_the_mend() {
+    fn an_expired_certificate_is_reported_with_the_remedy() {
         let home = home();
         let path = home.path().join("old.toml");
         let mut file = NewFile::create(&path).unwrap();

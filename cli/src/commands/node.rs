@@ -141,8 +141,8 @@ pub(crate) struct NodeRunArgs {
     )]
     csi_socket: PathBuf,
     /// Only check whether this program can continue the running node, which has started it
-    #[arg(long, hide = true)]
-    trial: bool,
+    #[arg(id = "trial", long = "trial", hide = true)]
+    dry_run: bool,
     #[command(flatten)]
     pub(crate) metrics: MetricsOptions,
     #[command(flatten)]
@@ -182,13 +182,12 @@ pub(crate) struct NodeStatusArgs {
 }
 
 impl NodeCommand {
-    /// Runs the node if the command is `run`, or the node's worker if it is `worker`. Returns when
-    /// the node or the worker has ended. Gives back any other command.
+    /// Runs `run`, `worker` or `mounter` until it stops. Returns any other command as `Err`.
     pub(crate) fn daemon(self) -> Result<Result<(), Failure>, Self> {
         match self {
             Self::Run(options) => Ok(options.logs.start().and_then(|()| start(*options))),
-            Self::Worker(worker) => work(worker),
-            Self::Mounter(logs) => Ok(logs.start().and_then(|()| mount_for_tasks())),
+            Self::Worker(worker) => run_worker(worker),
+            Self::Mounter(logs) => Ok(logs.start().and_then(|()| run_mounter())),
             other => Err(other),
         }
     }
@@ -214,7 +213,7 @@ impl NodeCommand {
 }
 
 fn start(options: NodeRunArgs) -> Result<(), Failure> {
-    if options.trial {
+    if options.dry_run {
         return succession::try_state().map_err(Failure::new);
     }
     let logs = options.logs.arguments();
@@ -231,7 +230,7 @@ fn start(options: NodeRunArgs) -> Result<(), Failure> {
     }
 }
 
-fn work(worker: NodeWorkerArgs) -> ! {
+fn run_worker(worker: NodeWorkerArgs) -> ! {
     // Serve the files even if the log cannot be started. In that case only log lines are lost.
     if let Err(failure) = worker.logs.start() {
         eprintln!("keyhole: {failure}");
@@ -245,9 +244,9 @@ fn work(worker: NodeWorkerArgs) -> ! {
     std::process::exit(keyhole_node_fs::worker::run(worker.config_fd, Box::new(mounter)).into())
 }
 
-fn mount_for_tasks() -> Result<(), Failure> {
-    let ended = keyhole_node_fs::serve::mounter::process::run();
-    ended.map_err(|error| Failure::new(format!("the mounter ends: {error}")))
+fn run_mounter() -> Result<(), Failure> {
+    keyhole_node_fs::serve::mounter::process::run()
+        .map_err(|error| Failure::new(format!("the mounter ends: {error}")))
 }
 
 impl NodeRunArgs {
@@ -281,10 +280,10 @@ impl NodeStatusArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
         let status = if self.wait {
-            let connected = async || connected(ask(global).await?);
+            let connected = async || require_connected(fetch_status(global).await?);
             self.timeout.retry(console, "the node to reach a manager", connected).await?
         } else {
-            ask(global).await?
+            fetch_status(global).await?
         };
         if !status.warning.is_empty() {
             console.warn(&status.warning);
@@ -294,14 +293,14 @@ impl NodeStatusArgs {
     }
 }
 
-/// How long the node may take to continue with another program.
+/// How long the node may take to hand over to the newly installed binary.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn reload(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-    let before = ask(global).await?.worker_starts;
+    let before = fetch_status(global).await?.worker_starts;
     connection::node(&global.node_socket).await?.reload(v1::ReloadRequest {}).await?;
     let reloaded = async || {
-        let status = ask(global).await?;
+        let status = fetch_status(global).await?;
         if status.worker_starts > before {
             Ok(status.version)
         } else {
@@ -316,17 +315,15 @@ async fn reload(global: &GlobalOptions, console: &mut Console) -> Result<(), Fai
 
 /// What `keyhole node status` prints.
 pub(super) async fn describe(global: &GlobalOptions, now: u64) -> Result<String, Failure> {
-    Ok(pretty(&ask(global).await?, now))
+    Ok(pretty(&fetch_status(global).await?, now))
 }
 
-async fn ask(global: &GlobalOptions) -> Result<v1::NodeStatusReply, Failure> {
+async fn fetch_status(global: &GlobalOptions) -> Result<v1::NodeStatusReply, Failure> {
     let mut node = connection::node(&global.node_socket).await?;
     Ok(node.node_status(v1::NodeStatusRequest {}).await?.into_inner())
 }
 
-/// Returns the status if the node is connected to a manager. Otherwise returns an error with the
-/// reason.
-fn connected(status: v1::NodeStatusReply) -> Result<v1::NodeStatusReply, Failure> {
+fn require_connected(status: v1::NodeStatusReply) -> Result<v1::NodeStatusReply, Failure> {
     match (status.manager.as_str(), status.trouble.as_str()) {
         ("", "") => Err(Failure::new("the node is still connecting")),
         ("", trouble) => Err(Failure::new(trouble)),
@@ -396,10 +393,10 @@ mod tests {
             trouble: trouble.to_owned(),
             ..Default::default()
         };
-        let why = |status| connected(status).unwrap_err().to_string();
-        assert_eq!(why(status("", "")), "the node is still connecting");
-        assert_eq!(why(status("", "connection refused")), "connection refused");
-        assert!(connected(status("127.0.0.1:7070", "")).is_ok());
+        let error = |status| require_connected(status).unwrap_err().to_string();
+        assert_eq!(error(status("", "")), "the node is still connecting");
+        assert_eq!(error(status("", "connection refused")), "connection refused");
+        assert!(require_connected(status("127.0.0.1:7070", "")).is_ok());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `keyhole operator`: manages operators, who use the cluster from other machines with a
 //! certificate of their own.
 //!
-//! Invariant: an operator's private key is made here, and is written only to the operator's
+//! Invariant: an operator's private key is generated here, and is written only to the operator's
 //! credentials file.
 
 use std::path::PathBuf;
@@ -187,12 +187,12 @@ impl OperatorCreateArgs {
                 "--out - would show the operator's key at a terminal: send the output to a file",
             ));
         }
-        let file = (!is_piped).then(|| NewFile::create(&out)).transpose()?;
+        let file = if is_piped { None } else { Some(NewFile::create(&out)?) };
         let (key, csr) = key_and_csr().map_err(Failure::new)?;
         request.csr = csr.into();
-        let made = manager.api.create_operator(request).await;
-        let made = made.map_err(about(&self.name))?.into_inner();
-        let bundle = CredentialBundle::new(&made, &key);
+        let created =
+            manager.api.create_operator(request).await.map_err(about(&self.name))?.into_inner();
+        let bundle = CredentialBundle::new(&created, &key);
         let Some(mut file) = file else { return console.print(&bundle.to_text()?) };
         file.write(&bundle).map_err(|failure| {
             Failure::new(format!(
@@ -206,7 +206,7 @@ impl OperatorCreateArgs {
             out.display(),
             out.display()
         ));
-        console.line(&made.operator.unwrap_or_default().id)
+        console.line(&created.operator.unwrap_or_default().id)
     }
 }
 
@@ -215,8 +215,8 @@ async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Fail
     let context = ContextStore::chosen(global)?.ok_or_else(|| {
         Failure::usage("only a context has a certificate to renew; name one with --context")
     })?;
-    let (context, ends) = renewed(global, context).await?;
-    let expiry = time::expiry(ends, console.now());
+    let (context, expires_at) = renewed(global, context).await?;
+    let expiry = time::expiry(expires_at, console.now());
     console.line(&format!("{}: {expiry}", context.name))
 }
 
@@ -230,21 +230,18 @@ pub(super) async fn renewed(
     global: &GlobalOptions,
     context: Context,
 ) -> Result<(Context, u64), Failure> {
-    let (now, ends) = renewed_once(global, &context).await?;
-    if now.bundle.is_of_ca_of(&context.bundle) {
-        Ok((now, ends))
+    let (updated, expires_at) = renew_once(global, &context).await?;
+    if updated.bundle.is_of_ca_of(&context.bundle) {
+        Ok((updated, expires_at))
     } else {
-        renewed_once(global, &now).await
+        renew_once(global, &updated).await
     }
 }
 
-async fn renewed_once(
-    global: &GlobalOptions,
-    context: &Context,
-) -> Result<(Context, u64), Failure> {
-    let (context, ends) = renewed_bundle(context).await?;
+async fn renew_once(global: &GlobalOptions, context: &Context) -> Result<(Context, u64), Failure> {
+    let (context, expires_at) = renewed_bundle(context).await?;
     ContextStore::of(global)?.replace(&context)?;
-    Ok((context, ends))
+    Ok((context, expires_at))
 }
 
 /// The patterns for a table. No pattern means that all names are allowed.

@@ -69,7 +69,7 @@ impl RunArgs {
             return Err(Failure::usage("no command is given"));
         };
         // Find the program first, so that a mistyped command creates no task.
-        let file = find(Path::new(program))?;
+        let file = find_program(Path::new(program))?;
         // Use only one thread, because the user and the group are changed only for the current
         // thread.
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -81,7 +81,7 @@ impl RunArgs {
         // ls` shows that, and the node's log says why.
         if own_namespace(Path::new(&task.mount)).unwrap_or_default() {
             let request = v1::MountDirectoryRequest { id: task.id.clone() };
-            let _kept = runtime.block_on(node.mount_directory(request));
+            let _ = runtime.block_on(node.mount_directory(request));
         }
         let mut command = Command::new(&file);
         command.arg0(program).args(arguments);
@@ -93,7 +93,7 @@ impl RunArgs {
         // The command could not be started, so remove its task. The node still accepts this
         // connection, because it was opened before the user changed. If the removal fails, the task
         // ends when this process ends.
-        forget(&runtime, &mut node, &task);
+        remove_task(&runtime, &mut node, &task);
         Err(failure)
     }
 
@@ -105,9 +105,11 @@ impl RunArgs {
         let mut node = connection::node_for(&global.node_socket, self.wait).await?;
         let request =
             v1::RunTaskRequest { service: self.service.clone(), wait_millis: millis(self.wait) };
-        let work = node.run_task(request);
-        let task = console.while_waiting("the task's files", work).await;
-        let task = task.map_err(|status| Failure::from(status).about(&self.service))?.into_inner();
+        let task = console
+            .while_waiting("the task's files", node.run_task(request))
+            .await
+            .map_err(|status| Failure::from(status).about(&self.service))?
+            .into_inner();
         Ok((node, task))
     }
 
@@ -115,39 +117,40 @@ impl RunArgs {
     /// enter it.
     fn enter(&self, task: &v1::NodeTask) -> Result<(), Failure> {
         let procs = Path::new(&task.cgroup).join("cgroup.procs");
-        let join =
-            OpenOptions::new().write(true).open(&procs).and_then(|mut file| file.write_all(b"0"));
-        join.map_err(|error| {
-            Failure::new(format!(
-                "cannot enter the task's cgroup {}: {error}; run this as root",
-                task.cgroup
-            ))
-        })?;
-        let ids = self.become_user();
-        ids.map_err(|error| {
+        OpenOptions::new()
+            .write(true)
+            .open(&procs)
+            .and_then(|mut file| file.write_all(b"0"))
+            .map_err(|error| {
+                Failure::new(format!(
+                    "cannot enter the task's cgroup {}: {error}; run this as root",
+                    task.cgroup
+                ))
+            })?;
+        self.become_user().map_err(|error| {
             Failure::new(format!("cannot change to --uid and --gid: {error}; run this as root"))
         })
     }
 
-    /// Reads the files as the task's own process, so that it counts as the reader and needs the right.
+    /// Reads the files as the task's own process, so that it is recorded as the reader and file
+    /// permissions apply.
     fn set_variables(&self, task: &v1::NodeTask, command: &mut Command) -> Result<(), Failure> {
-        let target = |typed: &str| {
-            let below = Path::new(typed).strip_prefix(&task.mount).ok().and_then(Path::to_str);
-            below.unwrap_or(typed).parse::<Target>().map(|target| target.to_string())
+        let target = |arg: &str| {
+            let below = Path::new(arg).strip_prefix(&task.mount).ok().and_then(Path::to_str);
+            below.unwrap_or(arg).parse::<Target>().map(|target| target.to_string())
         };
         let mut environment = Environment::default();
-        for typed in &self.env_file {
-            let file = target(typed)
-                .map_err(|error| Failure::new(format!("--env-file {typed}: {error}")))?;
+        for arg in &self.env_file {
+            let file =
+                target(arg).map_err(|error| Failure::new(format!("--env-file {arg}: {error}")))?;
             environment.files.push(file);
         }
         // The errors of clap and of `Target` would repeat the text, which may be a value.
-        for typed in &self.env {
-            let (name, file) = typed.split_once('=').unwrap_or((typed, ""));
-            let variable = Variable::new(name, &target(file).unwrap_or_default());
-            environment
-                .variables
-                .push(variable.map_err(|error| Failure::usage(format!("--env: {error}")))?);
+        for arg in &self.env {
+            let (name, file) = arg.split_once('=').unwrap_or((arg, ""));
+            let variable = Variable::new(name, &target(file).unwrap_or_default())
+                .map_err(|error| Failure::usage(format!("--env: {error}")))?;
+            environment.variables.push(variable);
         }
         environment.apply(Path::new(&task.mount), command).map_err(Failure::new)
     }
@@ -169,7 +172,7 @@ impl RunArgs {
     }
 }
 
-fn forget(runtime: &Runtime, node: &mut ControlClient<Channel>, task: &v1::NodeTask) {
+fn remove_task(runtime: &Runtime, node: &mut ControlClient<Channel>, task: &v1::NodeTask) {
     let request = v1::RemoveTaskRequest { id: task.id.clone() };
     let removal = async {
         let _ = tokio::time::timeout(Duration::from_secs(5), node.remove_task(request)).await;
@@ -178,12 +181,12 @@ fn forget(runtime: &Runtime, node: &mut ControlClient<Channel>, task: &v1::NodeT
 }
 
 /// Finds the file that execvp would execute.
-fn find(program: &Path) -> Result<PathBuf, Failure> {
+fn find_program(program: &Path) -> Result<PathBuf, Failure> {
     if program.as_os_str().is_empty() {
         return Err(Failure::command_not_found("the command is empty"));
     }
     if program.components().count() > 1 || program.as_os_str().as_encoded_bytes().contains(&b'/') {
-        return match check(program) {
+        return match check_executable(program) {
             Ok(()) => Ok(program.to_owned()),
             Err(error) => Err(cannot_start(program, &error)),
         };
@@ -192,7 +195,7 @@ fn find(program: &Path) -> Result<PathBuf, Failure> {
     let mut refused = None;
     for folder in std::env::split_paths(&path) {
         let file = folder.join(program);
-        match check(&file) {
+        match check_executable(&file) {
             Ok(()) => return Ok(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => {}
@@ -203,15 +206,15 @@ fn find(program: &Path) -> Result<PathBuf, Failure> {
         Some((file, error)) => Err(cannot_start(&file, &error)),
         None => Err(Failure::command_not_found(format!(
             "{}: command not found in PATH",
-            shown(program)
+            redacted(program)
         ))),
     }
 }
 
 /// Checks that this is an executable file. The kernel may still refuse to execute it.
-fn check(file: &Path) -> io::Result<()> {
-    let kind = std::fs::metadata(file)?;
-    if kind.is_dir() {
+fn check_executable(file: &Path) -> io::Result<()> {
+    let metadata = std::fs::metadata(file)?;
+    if metadata.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
     }
     Ok(access(file, Access::EXEC_OK)?)
@@ -219,7 +222,7 @@ fn check(file: &Path) -> io::Result<()> {
 
 /// The command for an error message. In `PGPASSWORD=… psql`, which only a shell understands, the text
 /// after `=` may be a secret.
-fn shown(program: &Path) -> String {
+fn redacted(program: &Path) -> String {
     let text = program.display().to_string();
     match text.split_once('=') {
         Some((name, _)) => format!("{name}=..."),
@@ -230,7 +233,7 @@ fn shown(program: &Path) -> String {
 /// The failure for a command that cannot be started. The exit code is 127 if the command does not
 /// exist, and else 126.
 fn cannot_start(file: &Path, error: &io::Error) -> Failure {
-    let file = shown(file);
+    let file = redacted(file);
     match error.kind() {
         io::ErrorKind::NotFound => Failure::command_not_found(format!(
             "{file}: not found (or, if it is a script, its interpreter is not)"
@@ -245,12 +248,12 @@ mod tests {
 
     #[test]
     fn commands_are_found_as_a_shell_finds_them() {
-        assert!(find(Path::new("sh")).unwrap().ends_with("sh"));
-        assert_eq!(find(Path::new("/bin/sh")).unwrap(), Path::new("/bin/sh"));
+        assert!(find_program(Path::new("sh")).unwrap().ends_with("sh"));
+        assert_eq!(find_program(Path::new("/bin/sh")).unwrap(), Path::new("/bin/sh"));
     }
 
     #[test]
-    fn what_is_not_there_is_127_and_what_cannot_run_126() {
+    fn a_missing_command_exits_with_127_and_an_unexecutable_one_with_126() {
         for (program, code) in [
             ("keyhole-no-such-command", 127),
             ("/nonexistent/x", 127),
@@ -258,7 +261,7 @@ mod tests {
             ("/", 126),
             ("/etc/passwd", 126),
         ] {
-            let failure = find(Path::new(program)).unwrap_err();
+            let failure = find_program(Path::new(program)).unwrap_err();
             assert_eq!(failure.exit_code_of_run(), code, "{program}: {failure}");
         }
     }

@@ -1,5 +1,5 @@
-//! `keyhole task`: adds, lists and ends the tasks of this node. `task add` makes a task of a cgroup
-//! whose processes already run.
+//! `keyhole task`: adds, lists and removes the tasks of this node. `task add` registers a cgroup
+//! whose processes are already running.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -112,13 +112,13 @@ impl TaskAddArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let request = v1::AddTaskRequest {
             service: self.service,
-            which: self.which.wire()?,
+            which: self.which.to_proto()?,
             allow_delegated: self.allow_delegated,
             wait_millis: millis(self.wait),
         };
         let mut node = connection::node_for(&global.node_socket, self.wait).await?;
-        let work = node.add_task(request);
-        let task = console.while_waiting("the task's files", work).await?.into_inner();
+        let response = node.add_task(request);
+        let task = console.while_waiting("the task's files", response).await?.into_inner();
         if task.state != "Running" {
             console.warn(&format!("the task is {}: {}", task.state, task.reason));
         }
@@ -127,8 +127,8 @@ impl TaskAddArgs {
 }
 
 impl ProcessSelection {
-    fn wire(&self) -> Result<Option<v1::add_task_request::Which>, Failure> {
-        use v1::add_task_request::Which as Wire;
+    fn to_proto(&self) -> Result<Option<v1::add_task_request::Which>, Failure> {
+        use v1::add_task_request::Which;
         Ok(match (&self.cgroup, self.pid) {
             (Some(path), _) => {
                 let path = std::path::absolute(path).map_err(|error| {
@@ -137,9 +137,9 @@ impl ProcessSelection {
                 let text = path.into_os_string().into_string().map_err(|path| {
                     Failure::new(format!("--cgroup {}: not UTF-8", path.to_string_lossy()))
                 })?;
-                Some(Wire::Cgroup(text))
+                Some(Which::Cgroup(text))
             }
-            (None, pid) => pid.map(Wire::Pid),
+            (None, pid) => pid.map(Which::Pid),
         })
     }
 }
@@ -178,16 +178,16 @@ impl TaskLsArgs {
         tasks.sort_by(|a, b| {
             natural::compare(&a.service, &b.service).then_with(|| a.since.cmp(&b.since))
         });
-        let whole = self.no_trunc || self.list.quiet;
+        let full_ids = self.no_trunc || self.list.quiet;
         let now = console.now();
-        let rows: Vec<_> = tasks.iter().map(|task| row(task, whole, now)).collect();
+        let rows: Vec<_> = tasks.iter().map(|task| row(task, full_ids, now)).collect();
         console.print(&listing.show(&rows)?)
     }
 }
 
-fn row(task: &v1::NodeTask, whole: bool, now: u64) -> Datum {
+fn row(task: &v1::NodeTask, full_ids: bool, now: u64) -> Datum {
     Datum::Record(vec![
-        ("ID", cell(short(&task.id, whole))),
+        ("ID", cell(short(&task.id, full_ids))),
         ("Service", cell(&task.service)),
         ("State", cell(&task.state)),
         ("Since", time::ago(task.since, now).into()),

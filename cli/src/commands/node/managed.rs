@@ -189,7 +189,7 @@ enum Availability {
 }
 
 impl Availability {
-    fn wire(self) -> v1::Availability {
+    fn to_proto(self) -> v1::Availability {
         match self {
             Self::Active => v1::Availability::Active,
             Self::Pause => v1::Availability::Pause,
@@ -230,9 +230,9 @@ impl NodeUpdateArgs {
         }
         let is_drain = self.availability == Some(Availability::Drain);
         if is_drain && !self.force && console.can_ask() {
-            ask_before_drain(&self.node, global, console).await?;
+            confirm_drain(&self.node, global, console).await?;
         }
-        let availability = self.availability.map(Availability::wire).unwrap_or_default();
+        let availability = self.availability.map(Availability::to_proto).unwrap_or_default();
         let mut request = v1::UpdateNodeRequest {
             node: self.node.clone(),
             label_add: labels::checked(&self.label_add)?,
@@ -253,7 +253,7 @@ impl NodeUpdateArgs {
 }
 
 /// Asks whether to continue if running tasks of the node have files.
-async fn ask_before_drain(
+async fn confirm_drain(
     node: &str,
     global: &GlobalOptions,
     console: &mut Console,
@@ -261,17 +261,19 @@ async fn ask_before_drain(
     let mut manager = ManagerClient::connect(global).await?;
     let tasks = manager.api.node_tasks(object(node)).await.map_err(about(node))?.into_inner().tasks;
     let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-    let has_files = |task: &&v1::TaskInfo| {
-        let service = services.iter().find(|service| service.id == task.service_id);
-        let spec = service.and_then(|service| service.spec.as_ref());
-        task.ended_at == 0
-            && task.state != "Rejected"
-            && spec.is_some_and(|spec| !spec.grants.is_empty())
-    };
-    match tasks.iter().filter(has_files).count() {
-        0 => Ok(()),
-        losing => confirm(console, &tasks_lose_files(losing as u64, &format!("on node {node}"))),
+    let losing = tasks.iter().filter(|task| has_files(task, &services)).count();
+    if losing == 0 {
+        return Ok(());
     }
+    confirm(console, &tasks_lose_files(losing as u64, &format!("on node {node}")))
+}
+
+fn has_files(task: &v1::TaskInfo, services: &[v1::ServiceInfo]) -> bool {
+    let service = services.iter().find(|service| service.id == task.service_id);
+    let spec = service.and_then(|service| service.spec.as_ref());
+    task.ended_at == 0
+        && task.state != "Rejected"
+        && spec.is_some_and(|spec| !spec.grants.is_empty())
 }
 
 /// Arguments of `keyhole node replace`.
@@ -290,24 +292,14 @@ impl NodeReplaceArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
-        let old = manager
-            .api
-            .inspect_node(object(&self.old))
-            .await
-            .map_err(about(&self.old))?
-            .into_inner();
-        let new = manager
-            .api
-            .inspect_node(object(&self.new))
-            .await
-            .map_err(about(&self.new))?
-            .into_inner();
+        let old = fetch_node(&mut manager, &self.old).await?;
+        let new = fetch_node(&mut manager, &self.new).await?;
         if old.connected {
-            let why = format!(
+            let reason = format!(
                 "node {} is connected, so it is another machine; the old node comes first",
                 self.old
             );
-            return Err(Failure::new(why).about(&self.old));
+            return Err(Failure::new(reason).about(&self.old));
         }
         if old.id == new.id {
             return Err(Failure::usage(
@@ -317,7 +309,7 @@ impl NodeReplaceArgs {
         let is_active = old.availability() == v1::Availability::Active;
         let request = v1::UpdateNodeRequest {
             node: new.id.clone(),
-            label_add: old.labels,
+            label_add: old.labels.clone(),
             availability: if is_active { 0 } else { old.availability },
             ..Default::default()
         };
@@ -327,28 +319,38 @@ impl NodeReplaceArgs {
             .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), force: false })
             .await?;
         for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
-            let mut constraints = service.spec.iter().flat_map(|spec| &spec.constraints);
-            let names_old = |constraint: &&String| {
-                let mut words = constraint.split(['=', ' ', ',']);
-                words.any(|word| word == old.id || word == old.hostname && word != new.hostname)
-            };
-            if let Some(constraint) = constraints.find(names_old) {
-                let (key, value) = constraint.split_at(constraint.find(['=', ' ']).unwrap_or(0));
-                let [before, after] = if key.contains("hostname") {
-                    [&old.hostname, &new.hostname]
-                } else {
-                    [&old.id, &new.id]
-                };
-                console.warn(&format!(
-                    "service {0} still names the old node: keyhole service update --constraint-rm '{constraint}' \
-                     --constraint-add '{key}{1}' {0}",
-                    service.name,
-                    value.replacen(before, after, 1)
-                ));
+            if let Some(warning) = stale_constraint_warning(&service, &old, &new) {
+                console.warn(&warning);
             }
         }
         console.line(&new.hostname)
     }
+}
+
+async fn fetch_node(manager: &mut ManagerClient, name: &str) -> Result<v1::NodeInfo, Failure> {
+    Ok(manager.api.inspect_node(object(name)).await.map_err(about(name))?.into_inner())
+}
+
+/// Says how to fix the first constraint of `service` that still refers to the old node.
+fn stale_constraint_warning(
+    service: &v1::ServiceInfo,
+    old: &v1::NodeInfo,
+    new: &v1::NodeInfo,
+) -> Option<String> {
+    let constraint = service.spec.as_ref()?.constraints.iter().find(|constraint| {
+        constraint
+            .split(['=', ' ', ','])
+            .any(|token| token == old.id || token == old.hostname && token != new.hostname)
+    })?;
+    let (key, value) = constraint.split_at(constraint.find(['=', ' ']).unwrap_or(0));
+    let [before, after] =
+        if key.contains("hostname") { [&old.hostname, &new.hostname] } else { [&old.id, &new.id] };
+    Some(format!(
+        "service {0} still names the old node: keyhole service update --constraint-rm '{constraint}' \
+        --constraint-add '{key}{1}' {0}",
+        service.name,
+        value.replacen(before, after, 1)
+    ))
 }
 
 /// Arguments of `keyhole node rm`.
