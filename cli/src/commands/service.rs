@@ -1,4 +1,4 @@
-//! `keyhole service`: gives secrets to the tasks of a service, as files. It also sets which nodes
+//! `keyhole service`: grants secrets to the tasks of a service, as files. It also sets which nodes
 //! may run the service.
 
 mod apply;
@@ -132,7 +132,7 @@ impl ServicePsArgs {
 impl ServiceRmArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         if !self.force && console.can_ask() {
-            self.ask_first(global, console).await?;
+            self.confirm_removal(global, console).await?;
         }
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
@@ -143,7 +143,7 @@ impl ServiceRmArgs {
         for_each(console, &self.services, remove).await.1
     }
 
-    async fn ask_first(
+    async fn confirm_removal(
         &self,
         global: &GlobalOptions,
         console: &mut Console,
@@ -162,21 +162,23 @@ impl ServiceRmArgs {
     }
 }
 
-/// Says how many running tasks lose their files if none of these services gets any more. `None` if
+/// A warning about the running tasks that would lose their files without these services. `None` if
 /// no task has files.
 pub(super) fn losing_files(services: &[v1::ServiceInfo]) -> Option<String> {
-    let has_files = |service: &&v1::ServiceInfo| {
-        service.running > 0 && service.spec.as_ref().is_some_and(|spec| !spec.grants.is_empty())
-    };
-    let losing: Vec<_> = services.iter().filter(has_files).collect();
+    let losing: Vec<_> = services
+        .iter()
+        .filter(|service| {
+            service.running > 0 && service.spec.as_ref().is_some_and(|spec| !spec.grants.is_empty())
+        })
+        .collect();
     let names: Vec<_> = losing.iter().map(|service| service.name.as_str()).collect();
-    let of = match names.len() {
+    let noun = match names.len() {
         0 => return None,
         1 => "service",
         _ => "services",
     };
     let tasks = losing.iter().map(|service| u64::from(service.running)).sum();
-    Some(tasks_lose_files(tasks, &format!("of {of} {}", names.join(", "))))
+    Some(tasks_lose_files(tasks, &format!("of {noun} {}", names.join(", "))))
 }
 
 /// For example "2 tasks on node alpha lose their files now."
@@ -187,32 +189,31 @@ pub(crate) fn tasks_lose_files(tasks: u64, which: &str) -> String {
     }
 }
 
-/// Parses the texts of `--secret`, and keeps their order.
-fn grants(specs: &[String]) -> Result<Vec<v1::GrantInput>, Failure> {
-    let parsed = specs.iter().map(|text| match text.parse::<GrantSpec>() {
-        Ok(spec) => Ok(v1::GrantInput {
-            source: spec.source.to_string(),
-            field: spec.field,
-            target: spec.target.to_string(),
-            uid: spec.uid,
-            gid: spec.gid,
-            mode: spec.mode.bits().into(),
-            pinned: spec.pinned.map_or(0, |version| version.get()),
-            reads: spec.reads.record(),
-        }),
-        Err(error) => Err(Failure::new(error)),
-    });
-    parsed.collect()
+fn parse_grants(specs: &[String]) -> Result<Vec<v1::GrantInput>, Failure> {
+    specs.iter().map(|text| parse_grant(text)).collect()
 }
 
-/// Parses constraints and writes each in one fixed form. So an operator can remove a constraint
-/// even if the spaces are typed differently.
-fn constraints(texts: &[String]) -> Result<Vec<String>, Failure> {
-    let parsed = texts.iter().map(|text| match text.parse::<Constraint>() {
-        Ok(constraint) => Ok(constraint.to_string()),
-        Err(error) => Err(Failure::new(error)),
-    });
-    parsed.collect()
+fn parse_grant(text: &str) -> Result<v1::GrantInput, Failure> {
+    let spec: GrantSpec = text.parse().map_err(Failure::new)?;
+    Ok(v1::GrantInput {
+        source: spec.source.to_string(),
+        field: spec.field,
+        target: spec.target.to_string(),
+        uid: spec.uid,
+        gid: spec.gid,
+        mode: spec.mode.bits().into(),
+        pinned: spec.pinned.map_or(0, |version| version.get()),
+        reads: spec.reads.record(),
+    })
+}
+
+fn parse_constraints(texts: &[String]) -> Result<Vec<String>, Failure> {
+    texts.iter().map(|text| parse_constraint(text)).collect()
+}
+
+/// Returns the canonical form, so that `--constraint-rm` matches regardless of spacing.
+fn parse_constraint(text: &str) -> Result<String, Failure> {
+    Ok(text.parse::<Constraint>().map_err(Failure::new)?.to_string())
 }
 
 #[cfg(test)]
@@ -223,7 +224,7 @@ mod tests {
     fn grants_carry_every_field() {
         let specs =
             ["db".to_owned(), "source=k,target=a/b,uid=1,gid=2,mode=440,version=3".to_owned()];
-        let grants = grants(&specs).unwrap();
+        let grants = parse_grants(&specs).unwrap();
         assert_eq!((grants[0].target.as_str(), grants[0].mode, grants[0].pinned), ("db", 0o444, 0));
         let long = &grants[1];
         assert_eq!((long.source.as_str(), long.target.as_str()), ("k", "a/b"));
@@ -231,21 +232,21 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_specs_are_refusals_with_the_field() {
+    fn an_invalid_spec_is_rejected_with_its_field() {
         for (spec, word) in [
             ("source=db,colour=red", "colour"),
             ("source=db,mode=1777", "mode"),
             ("source=db,target=../x", ".."),
             ("", "source is required"),
         ] {
-            let failure = grants(&[spec.to_owned()]).unwrap_err();
+            let failure = parse_grants(&[spec.to_owned()]).unwrap_err();
             assert!(failure.to_string().contains(word), "{spec}: {failure}");
             assert_eq!(failure.exit_code(), 1);
         }
-        let failure = constraints(&["node.role==x".to_owned()]).unwrap_err();
+        let failure = parse_constraints(&["node.role==x".to_owned()]).unwrap_err();
         assert!(failure.to_string().contains("node.role"), "{failure}");
         assert_eq!(
-            constraints(&["node.labels.zone == eu".to_owned()]).unwrap(),
+            parse_constraints(&["node.labels.zone == eu".to_owned()]).unwrap(),
             ["node.labels.zone==eu"]
         );
     }

@@ -15,7 +15,7 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::prompt::confirm;
 
-/// All changes travel in one command.
+/// All changes are committed in one Raft entry.
 const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// Arguments of `keyhole service apply`.
@@ -66,11 +66,13 @@ impl ServiceApplyArgs {
         }
         let v1::ServicesApplied { items, revision, fault } =
             manager.api.apply_services(request).await?.into_inner();
-        if let Some(v1::services_applied::Fault { service, grant, why }) = fault {
-            let (first, grants) = lines.get(service as usize).cloned().unwrap_or_default();
-            let line = grant.and_then(|place| grants.get(place as usize)).unwrap_or(&first);
+        if let Some(v1::services_applied::Fault { service, grant, why: reason }) = fault {
+            let (service_line, grant_lines) =
+                lines.get(service as usize).cloned().unwrap_or_default();
+            let line =
+                grant.and_then(|index| grant_lines.get(index as usize)).unwrap_or(&service_line);
             return Err(Failure::new(format!(
-                "{}, line {line}: {why}; no service was changed",
+                "{}, line {line}: {reason}; no service was changed",
                 self.file.display()
             )));
         }
@@ -92,17 +94,16 @@ impl ServiceApplyArgs {
         let name = self.file.display();
         let path = if self.file == Path::new("-") { Path::new("/dev/stdin") } else { &self.file };
         let mut bytes = Vec::new();
-        let read = std::fs::File::open(path)
-            .and_then(|it| it.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
-        if read.map_err(|error| Failure::new(format!("cannot read {name}: {error}")))?
-            > MAX_FILE_BYTES
-        {
+        let len = std::fs::File::open(path)
+            .and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes))
+            .map_err(|error| Failure::new(format!("cannot read {name}: {error}")))?;
+        if len > MAX_FILE_BYTES {
             return Err(Failure::new(format!(
                 "{name} has more than {} MiB; split it",
                 MAX_FILE_BYTES >> 20
             )));
         }
-        file::parse(&bytes).map_err(|why| Failure::new(format!("{name}, {why}")))
+        file::parse(&bytes).map_err(|reason| Failure::new(format!("{name}, {reason}")))
     }
 }
 

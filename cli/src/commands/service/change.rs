@@ -6,7 +6,7 @@ use clap::Args;
 use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern};
 use keyhole_proto::v1;
 
-use super::{constraints, grants};
+use super::{parse_constraints, parse_grants};
 use crate::client::manager::{ManagerClient, about, object};
 use crate::commands::secret::WaitOptions;
 use crate::options::global::GlobalOptions;
@@ -57,7 +57,7 @@ pub(crate) struct ServiceCreateArgs {
     label: Vec<Label>,
     /// Tell programs of new versions: signal:HUP, reload for units, or restart
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
-    on_rotate: Option<Choice>,
+    on_rotate: Option<OnRotateChoice>,
     #[command(flatten)]
     update: UpdateOptions,
     #[command(flatten)]
@@ -93,7 +93,7 @@ pub(crate) struct ServiceUpdateArgs {
     label_rm: Vec<String>,
     /// Tell programs of new versions: signal:HUP, reload for units, restart, or none
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
-    on_rotate: Option<Choice>,
+    on_rotate: Option<OnRotateChoice>,
     #[command(flatten)]
     update: UpdateOptions,
     #[command(flatten)]
@@ -116,9 +116,9 @@ pub(crate) struct ServiceRollbackArgs {
 }
 
 /// What `--on-rotate` asks for. `None` stands for `none`.
-type Choice = Option<OnRotate>;
+type OnRotateChoice = Option<OnRotate>;
 
-fn on_rotate(text: &str) -> Result<Choice, String> {
+fn on_rotate(text: &str) -> Result<OnRotateChoice, String> {
     match text {
         "none" => Ok(None),
         _ => text.parse().map(Some).map_err(|error: OnRotateError| match error {
@@ -129,9 +129,9 @@ fn on_rotate(text: &str) -> Result<Choice, String> {
 }
 
 /// Adds the label for `--on-rotate`.
-fn add_on_rotate(labels: &mut BTreeMap<String, String>, choice: Option<Choice>) {
-    if let Some(Some(how)) = choice {
-        labels.insert(OnRotate::LABEL.to_owned(), how.to_string());
+fn add_on_rotate(labels: &mut BTreeMap<String, String>, choice: Option<OnRotateChoice>) {
+    if let Some(Some(action)) = choice {
+        labels.insert(OnRotate::LABEL.to_owned(), action.to_string());
     }
 }
 
@@ -149,8 +149,8 @@ impl ServiceCreateArgs {
         let request = v1::CreateServiceRequest {
             name: name.to_string(),
             labels,
-            grants: grants(&self.secret)?,
-            constraints: constraints(&self.constraint)?,
+            grants: parse_grants(&self.secret)?,
+            constraints: parse_constraints(&self.constraint)?,
             pods: self.pods.iter().map(ToString::to_string).collect(),
             update: self.update.applied_to(None),
         };
@@ -160,47 +160,50 @@ impl ServiceCreateArgs {
             manager.require_level(3, UPDATE_OPTIONS).await?;
         }
         let has_reads = has_reads(&request.grants);
-        let made = manager.api.create_service(request).await;
-        let made = made.map_err(about(name.as_str()))?.into_inner();
-        warn(console, &made);
-        console.line(&made.id)?;
-        if has_reads { confirm_reads(&mut manager, &made).await } else { Ok(()) }
+        let created =
+            manager.api.create_service(request).await.map_err(about(name.as_str()))?.into_inner();
+        print_warnings(console, &created);
+        console.line(&created.id)?;
+        if has_reads { verify_reads_stored(&mut manager, &created).await } else { Ok(()) }
     }
 }
 
 impl ServiceUpdateArgs {
+    fn request(&self) -> Result<v1::UpdateServiceRequest, Failure> {
+        let mut label_add = labels::checked(&self.label_add)?;
+        add_on_rotate(&mut label_add, self.on_rotate);
+        Ok(v1::UpdateServiceRequest {
+            service: self.service.clone(),
+            secret_rm: self.secret_rm.clone(),
+            secret_add: parse_grants(&self.secret_add)?,
+            constraint_rm: parse_constraints(&self.constraint_rm)?,
+            constraint_add: parse_constraints(&self.constraint_add)?,
+            pods_rm: self.pods_rm.iter().map(ToString::to_string).collect(),
+            pods_add: self.pods_add.iter().map(ToString::to_string).collect(),
+            label_rm: self.label_rm.clone(),
+            update: self.update.applied_to(None),
+            label_add,
+            ..Default::default()
+        })
+    }
+
     pub(super) async fn run(
         self,
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
         self.wait.without_read()?;
-        let mut label_add = labels::checked(&self.label_add)?;
-        add_on_rotate(&mut label_add, self.on_rotate);
-        let mut request = v1::UpdateServiceRequest {
-            service: self.service,
-            secret_rm: self.secret_rm,
-            secret_add: grants(&self.secret_add)?,
-            constraint_rm: constraints(&self.constraint_rm)?,
-            constraint_add: constraints(&self.constraint_add)?,
-            pods_rm: self.pods_rm.iter().map(ToString::to_string).collect(),
-            pods_add: self.pods_add.iter().map(ToString::to_string).collect(),
-            label_rm: self.label_rm,
-            update: self.update.applied_to(None),
-            label_add,
-            ..Default::default()
-        };
+        let mut request = self.request()?;
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
         let mut dismisses_failure = false;
-        let takes_label_away = self.on_rotate == Some(None);
-        if takes_label_away || (request == unchanged && self.docker.force) {
+        let clears_on_rotate = self.on_rotate == Some(None);
+        if clears_on_rotate || (request == unchanged && self.docker.force) {
             let mut manager = ManagerClient::connect(global).await?;
-            let found = manager.api.inspect_service(object(&request.service)).await;
-            let found = found.map_err(about(&request.service))?.into_inner();
+            let found = fetch_service(&mut manager, &request.service).await?;
             let label = OnRotate::LABEL.to_owned();
             let has_label = found.spec.is_some_and(|spec| spec.labels.contains_key(&label));
-            if takes_label_away && has_label && !request.label_rm.contains(&label) {
+            if clears_on_rotate && has_label && !request.label_rm.contains(&label) {
                 request.label_rm.push(label);
             }
             dismisses_failure = self.docker.force && found.has_failed_rollout;
@@ -220,19 +223,17 @@ impl ServiceUpdateArgs {
         require_level(&mut manager, has_pods, &request.secret_add).await?;
         if request.update.is_some() {
             manager.require_level(3, UPDATE_OPTIONS).await?;
-            let found = manager.api.inspect_service(object(&request.service)).await;
-            let found = found.map_err(about(&request.service))?.into_inner();
+            let found = fetch_service(&mut manager, &request.service).await?;
             request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
         }
         keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
-        let name = request.service.clone();
         let has_reads = has_reads(&request.secret_add);
-        let changed = manager.api.update_service(request).await;
-        let changed = changed.map_err(about(&name))?.into_inner();
-        warn(console, &changed);
+        let changed =
+            manager.api.update_service(request).await.map_err(about(&self.service))?.into_inner();
+        print_warnings(console, &changed);
         console.line(&changed.name)?;
         if has_reads {
-            confirm_reads(&mut manager, &changed).await?;
+            verify_reads_stored(&mut manager, &changed).await?;
         }
         self.wait
             .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
@@ -250,7 +251,7 @@ impl ServiceRollbackArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let changed = manager.api.rollback_service(object(&self.service)).await;
         let changed = changed.map_err(about(&self.service))?.into_inner();
-        warn(console, &changed);
+        print_warnings(console, &changed);
         console.line(&changed.name)?;
         self.wait
             .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
@@ -258,7 +259,14 @@ impl ServiceRollbackArgs {
     }
 }
 
-/// A manager before 0.3 would drop these without a word, and give away more than the operator wants.
+async fn fetch_service(
+    manager: &mut ManagerClient,
+    name: &str,
+) -> Result<v1::ServiceInfo, Failure> {
+    Ok(manager.api.inspect_service(object(name)).await.map_err(about(name))?.into_inner())
+}
+
+/// A manager before 0.3 would silently ignore these options, and grant more than intended.
 async fn require_level(
     manager: &mut ManagerClient,
     has_pods: bool,
@@ -273,7 +281,7 @@ async fn require_level(
     Ok(())
 }
 
-/// A `--secret-add` that sets only `reads=` for a file that the service has keeps the file's owner, mode and pin.
+/// A `--secret-add` that only sets `reads=` on an existing grant keeps its owner, mode and pin.
 async fn keep_file_settings(
     manager: &mut ManagerClient,
     specs: &[String],
@@ -282,23 +290,15 @@ async fn keep_file_settings(
     if !specs.iter().any(|spec| GrantSpec::sets_only_reads(spec)) {
         return Ok(());
     }
-    let service = manager.api.inspect_service(object(&request.service)).await;
-    let service = service.map_err(about(&request.service))?.into_inner();
-    let mut present = service.spec.unwrap_or_default().grants;
-    present.retain(|grant| {
+    let service = fetch_service(manager, &request.service).await?;
+    let mut existing = service.spec.unwrap_or_default().grants;
+    existing.retain(|grant| {
         let names = [&grant.secret_name, &grant.secret_id, &grant.field_source];
         !request.secret_rm.iter().any(|removed| names.contains(&removed))
     });
     for (spec, added) in specs.iter().zip(&mut request.secret_add) {
-        let is_same_file = |grant: &&v1::GrantInfo| {
-            let has_source = match added.field {
-                Some(_) => grant.field == added.field && grant.field_source == added.source,
-                None => grant.secret_name == added.source,
-            };
-            has_source && grant.target == added.target
-        };
         if GrantSpec::sets_only_reads(spec)
-            && let Some(grant) = present.iter().find(is_same_file)
+            && let Some(grant) = existing.iter().find(|grant| is_same_file(grant, added))
         {
             added.uid = grant.uid;
             added.gid = grant.gid;
@@ -309,12 +309,20 @@ async fn keep_file_settings(
     Ok(())
 }
 
+fn is_same_file(grant: &v1::GrantInfo, added: &v1::GrantInput) -> bool {
+    let has_source = match added.field {
+        Some(_) => grant.field == added.field && grant.field_source == added.source,
+        None => grant.secret_name == added.source,
+    };
+    has_source && grant.target == added.target
+}
+
 fn has_reads(grants: &[v1::GrantInput]) -> bool {
     grants.iter().any(|grant| !grant.reads.is_empty())
 }
 
-/// A manager before 0.3 drops `reads=` without a word.
-async fn confirm_reads(
+/// A manager before 0.3 silently ignores `reads=`.
+async fn verify_reads_stored(
     manager: &mut ManagerClient,
     changed: &v1::ServiceChanged,
 ) -> Result<(), Failure> {
@@ -327,7 +335,7 @@ async fn confirm_reads(
     ))
 }
 
-fn warn(console: &mut Console, changed: &v1::ServiceChanged) {
+fn print_warnings(console: &mut Console, changed: &v1::ServiceChanged) {
     for warning in &changed.warnings {
         console.warn(warning);
     }

@@ -1,6 +1,7 @@
 //! The file of `service apply` and `service export`, in TOML. It has no values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
 use keyhole_domain::{OnRotate, PodPattern, SERVICE_FILE_LABEL, ServiceName, UpdateConfig};
 use keyhole_proto::v1;
@@ -8,7 +9,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::{constraints, grants};
+use super::{parse_constraint, parse_grant};
 use crate::options::update::{format_monitor, parse_monitor};
 
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -18,7 +19,7 @@ struct FileForm<T> {
     services: BTreeMap<T, ServiceForm<T>>,
 }
 
-/// `T` is a text, with or without its place in the file.
+/// `T` is `Spanned<String>` for reading, and `String` for writing.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", bound(deserialize = "T: Deserialize<'de>"))]
 struct ServiceForm<T> {
@@ -35,92 +36,113 @@ struct ServiceForm<T> {
     labels: BTreeMap<String, String>,
 }
 
-/// A file that was read.
 #[derive(Debug, Default)]
 pub(super) struct ServiceFile {
     pub(super) name: Option<String>,
     pub(super) services: Vec<v1::CreateServiceRequest>,
-    /// For each service its line, and those of its grants.
+    /// For each service, its line number and those of its grants.
     pub(super) lines: Vec<(usize, Vec<usize>)>,
 }
 
-/// An error begins with its line.
+/// Maps byte offsets to line numbers.
+struct LineIndex {
+    newlines: Vec<usize>,
+}
+
+impl LineIndex {
+    fn new(bytes: &[u8]) -> Self {
+        Self { newlines: (0..bytes.len()).filter(|&offset| bytes[offset] == b'\n').collect() }
+    }
+
+    fn line(&self, offset: usize) -> usize {
+        1 + self.newlines.partition_point(|newline| *newline < offset)
+    }
+
+    fn error(&self, offset: usize, reason: impl Display) -> String {
+        format!("line {}: {reason}", self.line(offset))
+    }
+
+    /// Runs `parser` on `text`, and prefixes an error with its line number.
+    fn parse<T, E: Display>(
+        &self,
+        text: &Spanned<String>,
+        parser: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Result<T, String> {
+        parser(text.get_ref()).map_err(|error| self.error(text.span().start, error))
+    }
+}
+
+/// An error begins with its line number.
 pub(super) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
-    let breaks: Vec<usize> =
-        (0..).zip(bytes).filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at).collect();
-    let line = |at: usize| 1 + breaks.partition_point(|end| *end < at);
-    let refuse = |at: usize, why: &dyn std::fmt::Display| format!("line {}: {why}", line(at));
+    let index = LineIndex::new(bytes);
     let not_utf8 = "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8";
     let text =
-        std::str::from_utf8(bytes).map_err(|error| refuse(error.valid_up_to(), &not_utf8))?;
-    text.find('\0').map_or(Ok(()), |at| Err(refuse(at, &not_utf8)))?;
+        std::str::from_utf8(bytes).map_err(|error| index.error(error.valid_up_to(), not_utf8))?;
+    if let Some(offset) = text.find('\0') {
+        return Err(index.error(offset, not_utf8));
+    }
     let form: FileForm<Spanned<String>> = toml::from_str(text).map_err(|error| {
         let hint = "the file is TOML, as 'keyhole service export' prints it, and a label with a dot needs quotes";
-        refuse(error.span().unwrap_or_default().start, &format!("{}; {hint}", error.message()))
+        index.error(error.span().unwrap_or_default().start, format!("{}; {hint}", error.message()))
     })?;
     let mut file = ServiceFile { name: form.name, ..ServiceFile::default() };
     for (name, service) in form.services {
-        let at = |text: &Spanned<String>| text.span().start;
-        name.get_ref().parse::<ServiceName>().map_err(|error| refuse(at(&name), &error))?;
-        let mut request = v1::CreateServiceRequest {
-            name: name.get_ref().clone(),
-            labels: service.labels,
-            ..Default::default()
-        };
-        for text in &service.secrets {
-            request.grants.extend(
-                grants(std::slice::from_ref(text.get_ref()))
-                    .map_err(|error| refuse(at(text), &error))?,
-            );
-        }
-        for text in &service.constraints {
-            request.constraints.extend(
-                constraints(std::slice::from_ref(text.get_ref()))
-                    .map_err(|error| refuse(at(text), &error))?,
-            );
-        }
-        for text in &service.pods {
-            request.pods.push(
-                text.get_ref()
-                    .parse::<PodPattern>()
-                    .map_err(|error| refuse(at(text), &error))?
-                    .to_string(),
-            );
-        }
-        if let Some(text) = service.on_rotate.filter(|text| text.get_ref() != "none") {
-            let how =
-                text.get_ref().parse::<OnRotate>().map_err(|error| refuse(at(&text), &error))?;
-            request.labels.insert(OnRotate::LABEL.to_owned(), how.to_string());
-        }
-        let mut update =
-            UpdateConfig { parallelism: service.update_parallelism, monitor_millis: None };
-        if let Some(text) = &service.update_monitor {
-            update.monitor_millis =
-                Some(parse_monitor(text.get_ref()).map_err(|error| refuse(at(text), &error))?);
-        }
-        request.update = update_config_record(update);
-        file.services.push(request);
-        file.lines
-            .push((line(at(&name)), service.secrets.iter().map(|text| line(at(text))).collect()));
+        let grant_lines = service.secrets.iter().map(|text| index.line(text.span().start));
+        file.lines.push((index.line(name.span().start), grant_lines.collect()));
+        file.services.push(parse_service(&index, &name, service)?);
     }
     Ok(file)
 }
 
-/// The file for these services. It has the name of another file only if they are exactly those of that file among
-/// `all`, because `--prune` would remove the difference.
+fn parse_service(
+    index: &LineIndex,
+    name: &Spanned<String>,
+    service: ServiceForm<Spanned<String>>,
+) -> Result<v1::CreateServiceRequest, String> {
+    index.parse(name, str::parse::<ServiceName>)?;
+    let mut request = v1::CreateServiceRequest {
+        name: name.get_ref().clone(),
+        labels: service.labels,
+        ..Default::default()
+    };
+    for text in &service.secrets {
+        request.grants.push(index.parse(text, parse_grant)?);
+    }
+    for text in &service.constraints {
+        request.constraints.push(index.parse(text, parse_constraint)?);
+    }
+    for text in &service.pods {
+        request.pods.push(index.parse(text, str::parse::<PodPattern>)?.to_string());
+    }
+    if let Some(text) = service.on_rotate.filter(|text| text.get_ref() != "none") {
+        let action = index.parse(&text, str::parse::<OnRotate>)?;
+        request.labels.insert(OnRotate::LABEL.to_owned(), action.to_string());
+    }
+    let mut update = UpdateConfig { parallelism: service.update_parallelism, monitor_millis: None };
+    if let Some(text) = &service.update_monitor {
+        update.monitor_millis = Some(index.parse(text, parse_monitor)?);
+    }
+    request.update = update_config_record(update);
+    Ok(request)
+}
+
+/// Serializes these services. The result inherits the name of the file that owns them only if it
+/// has all of that file's services, because `--prune` would remove the others.
 pub(super) fn write(
     services: Vec<v1::ServiceInfo>,
     all: &[v1::ServiceInfo],
 ) -> Result<String, String> {
     let mut form = FileForm::default();
-    let mut owners = std::collections::BTreeSet::new();
+    let mut owners = BTreeSet::new();
     for v1::ServiceInfo { name, spec, .. } in services {
         let v1::SpecInfo { mut labels, grants, constraints, pods, update } =
             spec.unwrap_or_default();
         owners.insert(labels.remove(SERVICE_FILE_LABEL));
-        let hidden =
-            || format!("service {name} has a secret outside your scope; name the other services");
-        let secrets = grants.iter().map(grant_text).collect::<Option<_>>().ok_or_else(hidden)?;
+        let Some(secrets) = grants.iter().map(grant_text).collect() else {
+            return Err(format!(
+                "service {name} has a secret outside your scope; name the other services"
+            ));
+        };
         let on_rotate = labels.remove(OnRotate::LABEL);
         let update = update_config(update);
         let service = ServiceForm {
@@ -134,31 +156,52 @@ pub(super) fn write(
         };
         form.services.insert(name, service);
     }
-    let is_whole = |owner: &String| {
-        let mut others = all.iter().filter(|it| !form.services.contains_key(&it.name));
-        others
-            .all(|it| it.spec.iter().all(|spec| spec.labels.get(SERVICE_FILE_LABEL) != Some(owner)))
-    };
-    form.name = owners.pop_first().flatten().filter(|owner| owners.is_empty() && is_whole(owner));
+    if owners.len() == 1
+        && let Some(owner) = owners.pop_first().flatten()
+    {
+        let owns_others = all
+            .iter()
+            .filter(|service| !form.services.contains_key(&service.name))
+            .flat_map(|service| &service.spec)
+            .any(|spec| spec.labels.get(SERVICE_FILE_LABEL) == Some(&owner));
+        if !owns_others {
+            form.name = Some(owner);
+        }
+    }
     toml::to_string_pretty(&form).map_err(|error| error.to_string())
 }
 
-/// A grant as it is typed after `--secret`, without what goes without saying.
+/// A grant in the syntax of `--secret`, without defaults. `None` if the secret is out of scope.
 fn grant_text(grant: &v1::GrantInfo) -> Option<String> {
     let v1::GrantInfo { target, uid, gid, mode, pinned, reads, field, .. } = grant;
     let source = if field.is_some() { &grant.field_source } else { &grant.secret_name };
-    let options = [
-        field.as_ref().map(|field| format!(",field={field}")),
-        (target != source || field.is_some()).then(|| format!(",target={target}")),
-        (*uid != 0).then(|| format!(",uid={uid}")),
-        (*gid != 0).then(|| format!(",gid={gid}")),
-        (*mode != 0o444).then(|| format!(",mode={mode:04o}")),
-        (*pinned != 0).then(|| format!(",version={pinned}")),
-        (!reads.is_empty()).then(|| format!(",reads={reads}")),
-    ];
-    let options: String = options.into_iter().flatten().collect();
+    if source.is_empty() {
+        return None;
+    }
+    let mut options = String::new();
+    if let Some(field) = field {
+        options += &format!(",field={field}");
+    }
+    if target != source || field.is_some() {
+        options += &format!(",target={target}");
+    }
+    if *uid != 0 {
+        options += &format!(",uid={uid}");
+    }
+    if *gid != 0 {
+        options += &format!(",gid={gid}");
+    }
+    if *mode != 0o444 {
+        options += &format!(",mode={mode:04o}");
+    }
+    if *pinned != 0 {
+        options += &format!(",version={pinned}");
+    }
+    if !reads.is_empty() {
+        options += &format!(",reads={reads}");
+    }
     let key = if options.is_empty() { "" } else { "source=" };
-    (!source.is_empty()).then(|| format!("{key}{source}{options}"))
+    Some(format!("{key}{source}{options}"))
 }
 
 #[cfg(test)]
@@ -168,7 +211,7 @@ mod tests {
     const FILE: &str = "[services.web]\nsecrets = [\n  'db',\n  'source=key,uid=33',\n]\non-rotate = 'signal:HUP'\n";
 
     #[test]
-    fn a_file_is_the_same_however_it_is_saved() {
+    fn encoding_details_do_not_change_the_result() {
         let clean = parse(FILE.as_bytes()).unwrap();
         assert_eq!(clean.lines, [(1, vec![3, 4])]);
         for saved in [
@@ -183,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_its_line() {
+    fn an_error_reports_its_line() {
         for (from, to, wanted) in [
             ("uid=33", "uid=x", "line 4: "),
             ("secrets", "secret", "line 2: unknown field `secret`"),

@@ -52,16 +52,16 @@ pub(super) async fn list(
     });
     services.sort_by(|a, b| natural::compare(&a.name, &b.name));
     // Shorten ids in the table, as Docker does. Output for programs has full ids.
-    let whole = options.format().is_some();
+    let full_ids = options.format().is_some();
     let now = console.now();
-    let rows: Vec<_> = services.iter().map(|service| row(service, whole, now)).collect();
+    let rows: Vec<_> = services.iter().map(|service| row(service, full_ids, now)).collect();
     console.print(&listing.show(&rows)?)
 }
 
-fn row(service: &v1::ServiceInfo, whole: bool, now: u64) -> Datum {
+fn row(service: &v1::ServiceInfo, full_ids: bool, now: u64) -> Datum {
     let spec = service.spec.clone().unwrap_or_default();
     Datum::Record(vec![
-        ("ID", cell(short(&service.id, whole))),
+        ("ID", cell(short(&service.id, full_ids))),
         ("Name", cell(&service.name)),
         ("Tasks", service.running.to_string().into()),
         ("Secrets", spec.grants.len().to_string().into()),
@@ -118,10 +118,6 @@ pub(super) fn datum(service: &v1::ServiceInfo) -> Datum {
         Some(spec) => spec_datum(&service.name, spec),
         None => Datum::Null,
     };
-    let retained = |retained: &v1::RetainedInfo| {
-        let secrets = Datum::List(retained.grants.iter().map(grant_datum).collect());
-        Datum::Record(vec![("Tasks", Datum::texts(&retained.tasks)), ("Secrets", secrets)])
-    };
     Datum::Record(vec![
         ("ID", (&service.id).into()),
         ("Version", Datum::Record(vec![("Index", service.index.into())])),
@@ -130,8 +126,13 @@ pub(super) fn datum(service: &v1::ServiceInfo) -> Datum {
         ("Spec", spec(&service.spec)),
         ("PreviousSpec", spec(&service.previous)),
         ("RunningTasks", service.running.into()),
-        ("Retained", Datum::List(service.retained.iter().map(retained).collect())),
+        ("Retained", Datum::List(service.retained.iter().map(retained_datum).collect())),
     ])
+}
+
+fn retained_datum(retained: &v1::RetainedInfo) -> Datum {
+    let secrets = Datum::List(retained.grants.iter().map(grant_datum).collect());
+    Datum::Record(vec![("Tasks", Datum::texts(&retained.tasks)), ("Secrets", secrets)])
 }
 
 fn spec_datum(name: &str, spec: &v1::SpecInfo) -> Datum {
@@ -163,7 +164,7 @@ fn update_lines(update: v1::UpdateConfig) -> Vec<String> {
 fn grant_datum(grant: &v1::GrantInfo) -> Datum {
     let file = Datum::Record(vec![
         ("Name", (&grant.target).into()),
-        // As in Docker, uid and gid are texts and the mode is a number.
+        // As in Docker, uid and gid are strings and the mode is a number.
         ("UID", grant.uid.to_string().into()),
         ("GID", grant.gid.to_string().into()),
         ("Mode", grant.mode.into()),
