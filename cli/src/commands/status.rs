@@ -1,7 +1,7 @@
-//! `keyhole status`: what needs a person, the worst first, on one screen of 80 columns.
+//! `keyhole status`: what needs attention, worst first, on one screen of 80 columns.
 //!
-//! The managers make the list (`keyhole_state::problems`), as far as the operator may see it. This module
-//! only shows it.
+//! The managers compute the list (`keyhole_state::problems`) and filter it by the operator's scope.
+//! This module only renders it.
 
 use std::collections::BTreeMap;
 
@@ -47,24 +47,23 @@ const WIDTH: usize = 80;
 /// The column after the heading of each line, such as `STILL IN USE`.
 const NAME_COLUMN: usize = 15;
 /// The widest column of names. A longer name has a line of its own.
-const WIDEST_NAME: usize = 24;
+const MAX_NAME_WIDTH: usize = 24;
 /// How many objects of a kind are shown, so that everything fits on one screen.
-const SHOWN: usize = 3;
-/// Stands for a space at which no line is broken. No printable text has it.
-const UNBROKEN: &str = "\0";
+const MAX_PER_KIND: usize = 3;
+/// A placeholder for a space at which no line is wrapped. No printable text contains it.
+const NO_BREAK_SPACE: &str = "\0";
 /// All lines fit on a screen of this height, if each kind gets at least one object.
 const HEIGHT: usize = 24;
 
 /// A machine whose manager or node is not connected.
 #[derive(Debug, PartialEq, Eq)]
-struct Away {
+struct OfflineMachine {
     hostname: String,
     is_manager: bool,
-    /// In nanoseconds since 1970. 0 if nobody knows.
-    since: u64,
+    /// In nanoseconds since 1970.
+    since: Option<u64>,
 }
 
-/// Everything that needs a person.
 #[derive(Debug, Default)]
 struct Report(v1::ProblemList);
 
@@ -85,12 +84,12 @@ impl StatusArgs {
             Ok(manager) => manager,
             Err(failure) => {
                 if self.format.is_none() && console.output == OutputFormat::Text {
-                    show_own_node(global, console).await?;
+                    show_local_node(global, console).await?;
                 }
                 return Err(failure);
             }
         };
-        let report = Report(ask(&mut manager).await?);
+        let report = Report(fetch_problems(&mut manager).await?);
         let worst = report.0.problems.iter().map(|problem| problem.exit_code).max();
         let now = console.now();
         console.print(&inspection.show(&[report], Report::datum, |report| report.pretty(now))?)?;
@@ -99,7 +98,7 @@ impl StatusArgs {
 }
 
 /// Without a manager, this machine's node is all that can be shown.
-async fn show_own_node(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+async fn show_local_node(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
     if global.host.is_some() || global.context.is_some() {
         return Ok(());
     }
@@ -109,7 +108,9 @@ async fn show_own_node(global: &GlobalOptions, console: &mut Console) -> Result<
     }
 }
 
-pub(super) async fn ask(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
+pub(super) async fn fetch_problems(
+    manager: &mut ManagerClient,
+) -> Result<v1::ProblemList, Failure> {
     match manager.api.list_problems(v1::ListRequest {}).await {
         Err(status) if status.code() == Code::Unimplemented => {}
         answer => return Ok(answer?.into_inner()),
@@ -132,19 +133,24 @@ pub(super) async fn ask(manager: &mut ManagerClient) -> Result<v1::ProblemList, 
 }
 
 impl Report {
-    fn of_kinds(&self, kinds: &[ProblemKind]) -> impl Iterator<Item = &v1::Problem> {
-        self.0.problems.iter().filter(|problem| is_of(problem, kinds))
+    fn with_kinds(&self, kinds: &[ProblemKind]) -> impl Iterator<Item = &v1::Problem> {
+        self.0.problems.iter().filter(|problem| has_kind(problem, kinds))
     }
 
     fn pretty(&self, now: u64) -> String {
-        let listed = self.0.problems.iter().filter(|it| !is_of(it, &[ProblemKind::NotShown]));
-        let listed: Vec<&v1::Problem> = listed.collect();
+        let listed: Vec<&v1::Problem> = self
+            .0
+            .problems
+            .iter()
+            .filter(|problem| !has_kind(problem, &[ProblemKind::NotShown]))
+            .collect();
         let screen = |shown: usize| {
             let kinds = listed.chunk_by(|one, next| one.heading == next.heading);
             let rows: Vec<Row> = kinds.flat_map(|problems| rows(problems, shown)).collect();
-            wrapped("", &self.summary(now), 2) + &table(&rows)
+            wrap("", &self.summary(now), 2) + &table(&rows)
         };
-        let fitting = (2..=SHOWN).rev().map(screen).find(|text| text.lines().count() < HEIGHT);
+        let fitting =
+            (2..=MAX_PER_KIND).rev().map(screen).find(|text| text.lines().count() < HEIGHT);
         let mut text = fitting.unwrap_or_else(|| screen(1));
         if self.0.problems.iter().all(|problem| problem.exit_code == 0) {
             text += "Nothing needs you\n";
@@ -161,14 +167,14 @@ impl Report {
             Some(cluster) if cluster.locked => return "cluster: this manager is locked".to_owned(),
             Some(cluster) => {
                 let health = if self.health() == "ok" { "ok" } else { "not ok" };
-                format!("cluster {health}: {}, ", counted(cluster.managers.len(), "manager"))
+                format!("cluster {health}: {}, ", pluralize(cluster.managers.len(), "manager"))
             }
             None => String::new(),
         };
-        text += &counted(self.0.nodes as usize, "node");
-        let away: Vec<_> = self.away().iter().map(|away| away.text(now)).collect();
-        if !away.is_empty() {
-            text += &format!(", away: {}", listed(&away, ", "));
+        text += &pluralize(self.0.nodes as usize, "node");
+        let offline: Vec<_> = self.offline().iter().map(|machine| machine.text(now)).collect();
+        if !offline.is_empty() {
+            text += &format!(", away: {}", join_truncated(&offline, ", "));
         }
         match &self.0.cluster {
             Some(cluster) if cluster.last_backup_at == 0 => text + "; no backup yet",
@@ -178,67 +184,42 @@ impl Report {
     }
 
     fn health(&self) -> &str {
-        let problem = self.of_kinds(&[ProblemKind::NoQuorum]).next().map(|it| it.text.as_str());
-        problem.or(self.0.cluster.as_ref().map(|it| it.health.as_str())).unwrap_or_default()
+        match self.with_kinds(&[ProblemKind::NoQuorum]).next() {
+            Some(problem) => &problem.text,
+            None => self.0.cluster.as_ref().map_or("", |cluster| &cluster.health),
+        }
     }
 
-    /// The machines that are away, managers first, and then those that left last. A machine with a manager
-    /// and a node is listed once.
-    fn away(&self) -> Vec<Away> {
-        let mut all = BTreeMap::<&str, Away>::new();
-        for problem in self.of_kinds(&[ProblemKind::ManagerAway, ProblemKind::NodeAway]) {
-            let is_manager = is_of(problem, &[ProblemKind::ManagerAway]);
-            let new = || Away { hostname: problem.name.clone(), is_manager, since: problem.at };
-            let away = all.entry(&problem.name).or_insert_with(new);
-            away.since = away.since.max(problem.at);
+    /// Managers come first, then the most recently disconnected. A machine with a manager and a node
+    /// is listed once.
+    fn offline(&self) -> Vec<OfflineMachine> {
+        let mut all = BTreeMap::<&str, OfflineMachine>::new();
+        for problem in self.with_kinds(&[ProblemKind::ManagerAway, ProblemKind::NodeAway]) {
+            let is_manager = has_kind(problem, &[ProblemKind::ManagerAway]);
+            let machine = all.entry(&problem.name).or_insert_with(|| OfflineMachine {
+                hostname: problem.name.clone(),
+                is_manager,
+                since: None,
+            });
+            if problem.at != 0 {
+                machine.since = machine.since.max(Some(problem.at));
+            }
         }
         let mut all: Vec<_> = all.into_values().collect();
-        all.sort_by_key(|away| (!away.is_manager, std::cmp::Reverse(away.since)));
+        all.sort_by_key(|machine| (!machine.is_manager, std::cmp::Reverse(machine.since)));
         all
     }
 
     fn datum(&self) -> Datum {
-        let moment = |at: u64| if at == 0 { "".into() } else { Datum::time(at) };
         let cluster = self.0.cluster.as_ref();
-        let away = self.away().into_iter().map(|away| {
-            Datum::Record(vec![
-                ("Hostname", away.hostname.into()),
-                ("Manager", away.is_manager.into()),
-                ("Since", moment(away.since)),
-            ])
-        });
-        let still_in_use = self.of_kinds(&[ProblemKind::StillInUse]).map(|old| {
-            Datum::Record(vec![
-                ("Secret", (&old.name).into()),
-                ("Service", old.names.concat().into()),
-                ("Node", (&old.hostname).into()),
-                ("Version", old.version.into()),
-                ("CurrentVersion", old.current.into()),
-                ("Since", moment(old.at)),
-            ])
-        });
-        let mut ending: Vec<_> =
-            self.0.problems.iter().filter(|it| !it.subject.is_empty()).collect();
-        ending.sort_by_key(|problem| problem.at);
-        let expiring = ending.into_iter().map(|ending| {
-            Datum::Record(vec![
-                ("Kind", (&ending.subject).into()),
-                ("Name", (&ending.name).into()),
-                ("ExpiresAt", Datum::time(ending.at)),
-                ("Services", Datum::texts(&ending.names)),
-            ])
-        });
-        let problems = self.0.problems.iter().map(|problem| {
-            Datum::Record(vec![
-                ("Kind", (&problem.kind).into()),
-                ("Name", (&problem.name).into()),
-                ("Text", (&problem.text).into()),
-                ("Command", (&problem.command).into()),
-                ("At", moment(problem.at)),
-            ])
-        });
-        let not_used =
-            self.of_kinds(&[ProblemKind::NotUsed]).next().map_or(&[][..], |it| &it.names);
+        let still_in_use = self.with_kinds(&[ProblemKind::StillInUse]).map(still_in_use_datum);
+        let mut expiring: Vec<_> =
+            self.0.problems.iter().filter(|problem| !problem.subject.is_empty()).collect();
+        expiring.sort_by_key(|problem| problem.at);
+        let not_used = self
+            .with_kinds(&[ProblemKind::NotUsed])
+            .next()
+            .map_or(&[][..], |problem| &problem.names);
         let gaps = [
             ProblemKind::NotShown,
             ProblemKind::NotKnown,
@@ -249,29 +230,69 @@ impl Report {
             ("Health", self.health().into()),
             ("Managers", cluster.map_or(0, |cluster| cluster.managers.len() as u64).into()),
             ("Nodes", u64::from(self.0.nodes).into()),
-            ("Away", Datum::List(away.collect())),
-            ("LastBackupAt", moment(cluster.map_or(0, |cluster| cluster.last_backup_at))),
+            ("Away", Datum::List(self.offline().iter().map(OfflineMachine::datum).collect())),
+            ("LastBackupAt", optional_time(cluster.map_or(0, |cluster| cluster.last_backup_at))),
             ("StillInUse", Datum::List(still_in_use.collect())),
-            ("Expiring", Datum::List(expiring.collect())),
+            ("Expiring", Datum::List(expiring.into_iter().map(expiring_datum).collect())),
             ("NotUsed", Datum::texts(not_used)),
-            ("Complete", self.of_kinds(&gaps).next().is_none().into()),
-            ("Problems", Datum::List(problems.collect())),
+            ("Complete", self.with_kinds(&gaps).next().is_none().into()),
+            ("Problems", Datum::List(self.0.problems.iter().map(problem_datum).collect())),
         ])
     }
 }
 
-fn is_of(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {
+fn optional_time(at: u64) -> Datum {
+    if at == 0 { "".into() } else { Datum::time(at) }
+}
+
+fn still_in_use_datum(old: &v1::Problem) -> Datum {
+    Datum::Record(vec![
+        ("Secret", (&old.name).into()),
+        ("Service", old.names.concat().into()),
+        ("Node", (&old.hostname).into()),
+        ("Version", old.version.into()),
+        ("CurrentVersion", old.current.into()),
+        ("Since", optional_time(old.at)),
+    ])
+}
+
+fn expiring_datum(problem: &v1::Problem) -> Datum {
+    Datum::Record(vec![
+        ("Kind", (&problem.subject).into()),
+        ("Name", (&problem.name).into()),
+        ("ExpiresAt", Datum::time(problem.at)),
+        ("Services", Datum::texts(&problem.names)),
+    ])
+}
+
+fn problem_datum(problem: &v1::Problem) -> Datum {
+    Datum::Record(vec![
+        ("Kind", (&problem.kind).into()),
+        ("Name", (&problem.name).into()),
+        ("Text", (&problem.text).into()),
+        ("Command", (&problem.command).into()),
+        ("At", optional_time(problem.at)),
+    ])
+}
+
+fn has_kind(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {
     kinds.iter().any(|kind| kind.word() == problem.kind)
 }
 
-impl Away {
-    /// The host name, and since when it is away. For the last day, this is the time of day.
+impl OfflineMachine {
+    fn datum(&self) -> Datum {
+        Datum::Record(vec![
+            ("Hostname", (&self.hostname).into()),
+            ("Manager", self.is_manager.into()),
+            ("Since", self.since.map_or("".into(), Datum::time)),
+        ])
+    }
+
+    /// The host name, and when it went offline: the time within the last day, or else the date.
     fn text(&self, now: u64) -> String {
-        let layout = if now.saturating_sub(self.since) < DAY { "15:04Z" } else { "2006-01-02" };
-        match self.since {
-            0 => self.hostname.clone(),
-            since => format!("{} since {}", self.hostname, TemplateTime(since).format(layout)),
-        }
+        let Some(since) = self.since else { return self.hostname.clone() };
+        let layout = if now.saturating_sub(since) < DAY { "15:04Z" } else { "2006-01-02" };
+        format!("{} since {}", self.hostname, TemplateTime(since).format(layout))
     }
 }
 
@@ -279,16 +300,16 @@ fn ago(at: u64, now: u64) -> String {
     format!("{} ago", short(now.saturating_sub(at)))
 }
 
-fn counted(number: usize, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+fn pluralize(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// The first texts, and how many more there are.
-fn listed(texts: &[String], between: &str) -> String {
-    let (shown, more) = texts.split_at(texts.len().min(SHOWN));
+fn join_truncated(texts: &[String], separator: &str) -> String {
+    let (shown, more) = texts.split_at(texts.len().min(MAX_PER_KIND));
     match more.len() {
-        0 => shown.join(between),
-        more => format!("{} and {more} more", shown.join(between)),
+        0 => shown.join(separator),
+        more => format!("{} and {more} more", shown.join(separator)),
     }
 }
 
@@ -297,7 +318,7 @@ struct Row {
     heading: String,
     name: String,
     text: String,
-    /// It is never broken, so that it can be copied.
+    /// Never wrapped, so that it can be copied.
     command: String,
 }
 
@@ -320,28 +341,28 @@ fn rows(problems: &[&v1::Problem], shown: usize) -> Vec<Row> {
 
 fn table(rows: &[Row]) -> String {
     let lengths = rows.iter().map(|row| row.name.chars().count());
-    let width = lengths.filter(|length| *length <= WIDEST_NAME).max().unwrap_or(0) + 3;
-    let line = |row: &Row| {
-        let Row { heading, name, text, command } = row;
-        let text = &format!("{text}: {}", command.replace(' ', UNBROKEN));
+    let width = lengths.filter(|length| *length <= MAX_NAME_WIDTH).max().unwrap_or(0) + 3;
+    let mut table = String::new();
+    for Row { heading, name, text, command } in rows {
+        let text = &format!("{text}: {}", command.replace(' ', NO_BREAK_SPACE));
         let heading = format!("{heading:NAME_COLUMN$}");
-        match name.chars().count() {
-            0 => wrapped(&heading, text, NAME_COLUMN),
-            length if length <= WIDEST_NAME => {
-                wrapped(&format!("{heading}{name:width$}"), text, NAME_COLUMN + width)
+        table += &match name.chars().count() {
+            0 => wrap(&heading, text, NAME_COLUMN),
+            length if length <= MAX_NAME_WIDTH => {
+                wrap(&format!("{heading}{name:width$}"), text, NAME_COLUMN + width)
             }
             _ => {
                 let indent = NAME_COLUMN + width;
-                format!("{heading}{name}\n{}", wrapped(&" ".repeat(indent), text, indent))
+                format!("{heading}{name}\n{}", wrap(&" ".repeat(indent), text, indent))
             }
-        }
-    };
-    rows.iter().map(line).collect::<String>().replace(UNBROKEN, " ")
+        };
+    }
+    table.replace(NO_BREAK_SPACE, " ")
 }
 
 /// Breaks a text into lines of [`WIDTH`] columns. `start` is the beginning of the first line, and the
 /// others are indented.
-fn wrapped(start: &str, text: &str, indent: usize) -> String {
+fn wrap(start: &str, text: &str, indent: usize) -> String {
     let mut lines = String::new();
     let mut line = start.to_owned();
     let mut is_empty = true;
@@ -352,9 +373,10 @@ fn wrapped(start: &str, text: &str, indent: usize) -> String {
             line = " ".repeat(indent);
             is_empty = true;
         }
-        if !std::mem::take(&mut is_empty) {
+        if !is_empty {
             line.push(' ');
         }
+        is_empty = false;
         line += word;
     }
     lines + &line + "\n"
@@ -396,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn only_notes_need_nobody_and_no_command_is_broken() {
+    fn notes_need_no_attention_and_commands_are_not_wrapped() {
         let first = "cluster ok: 3 managers, 12 nodes; last backup 6 h ago\n";
         assert_eq!(report(Vec::new()).pretty(NOW), format!("{first}Nothing needs you\n"));
         let note = report(vec![problem(ProblemKind::NotUsed, "", 0)]).pretty(NOW);
@@ -412,14 +434,14 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_a_manager_and_a_node_is_away_once() {
+    fn an_offline_machine_with_a_manager_and_a_node_is_listed_once() {
         let report = report(vec![
             problem(ProblemKind::ManagerAway, "b", NOW - 3 * DAY),
             problem(ProblemKind::NodeAway, "b", 5),
             problem(ProblemKind::NodeAway, "c", NOW - DAY / 24),
             problem(ProblemKind::NodeAway, "d", NOW),
         ]);
-        let texts: Vec<_> = report.away().iter().map(|away| away.text(NOW)).collect();
+        let texts: Vec<_> = report.offline().iter().map(|machine| machine.text(NOW)).collect();
         assert_eq!(texts, ["b since 2026-12-21", "d since 16:02Z", "c since 15:02Z"]);
     }
 

@@ -14,22 +14,25 @@ use crate::terminal::text::natural;
 /// The other nodes are in their list.
 const SHOWN_NODES: usize = 12;
 
-pub(super) async fn page(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let v1::ProblemList { problems, cluster, .. } = status::ask(&mut ask.manager).await?;
+pub(super) async fn page(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let v1::ProblemList { problems, cluster, .. } =
+        status::fetch_problems(&mut ctx.manager).await?;
     // Without a quorum, the managers still list their problems, but no nodes.
     let has_quorum = problems.iter().all(|problem| problem.exit_code < 2);
-    let mut sections =
-        vec![summary(&problems, cluster.as_ref().filter(|_| has_quorum)), problem_list(&problems)];
-    sections.extend(cluster.as_ref().map(|cluster| managers(cluster, ask)));
+    let totals = if has_quorum { cluster.as_ref() } else { None };
+    let mut sections = vec![summary(&problems, totals), problem_list(&problems)];
+    if let Some(cluster) = &cluster {
+        sections.push(managers(cluster, ctx));
+    }
     if has_quorum {
-        let mut nodes = ask.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+        let mut nodes = ctx.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
         nodes.sort_by(|a, b| {
             a.connected.cmp(&b.connected).then_with(|| natural::compare(&a.hostname, &b.hostname))
         });
-        let away = nodes.iter().filter(|node| !node.connected).count();
+        let offline = nodes.iter().filter(|node| !node.connected).count();
         sections.push(html! {
-            h2 { "Nodes " span.quiet { (nodes.len() - away) " connected, " (away) " away" } }
-            (node_table(&nodes[..nodes.len().min(SHOWN_NODES)], ask))
+            h2 { "Nodes " span.quiet { (nodes.len() - offline) " connected, " (offline) " away" } }
+            (node_table(&nodes[..nodes.len().min(SHOWN_NODES)], ctx))
             @if nodes.len() > SHOWN_NODES { p { a href="/nodes" { "All " (nodes.len()) " nodes" } } }
         });
     }
@@ -41,7 +44,8 @@ fn is_hidden(problem: &v1::Problem) -> bool {
 }
 
 fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Markup {
-    let count = problems.iter().filter(|it| it.exit_code > 0 && !is_hidden(it)).count();
+    let count =
+        problems.iter().filter(|problem| problem.exit_code > 0 && !is_hidden(problem)).count();
     let is_limited = problems.iter().any(is_hidden);
     html! {
         h1 {
@@ -64,7 +68,7 @@ fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Marku
 }
 
 fn problem_list(problems: &[v1::Problem]) -> Markup {
-    let shown: Vec<_> = problems.iter().filter(|it| !is_hidden(it)).collect();
+    let shown: Vec<_> = problems.iter().filter(|problem| !is_hidden(problem)).collect();
     html! {
         @if !shown.is_empty() {
             ul.problems {
@@ -73,7 +77,7 @@ fn problem_list(problems: &[v1::Problem]) -> Markup {
                         (state(if problem.exit_code == 0 { Tone::Plain } else { Tone::Bad }, &problem.heading.to_lowercase()))
                         div {
                             p {
-                                @match path_of(problem) {
+                                @match object_path(problem) {
                                     Some(path) if problem.name.is_empty() => a href=(path) { (problem.text) },
                                     Some(path) => { a href=(path) { (problem.name) } ": " (problem.text) },
                                     None if problem.name.is_empty() => (problem.text),
@@ -92,7 +96,7 @@ fn problem_list(problems: &[v1::Problem]) -> Markup {
 }
 
 /// The page of a problem's object. Managers and operators have none.
-fn path_of(problem: &v1::Problem) -> Option<String> {
+fn object_path(problem: &v1::Problem) -> Option<String> {
     use ProblemKind as Kind;
     let name = &problem.name;
     let kind = match (
@@ -116,21 +120,21 @@ fn path_of(problem: &v1::Problem) -> Option<String> {
     Some(kind.path(name))
 }
 
-fn managers(cluster: &v1::ClusterInfo, ask: &PageRequest<'_>) -> Markup {
-    let row = |manager: &v1::ManagerInfo| {
+fn managers(cluster: &v1::ClusterInfo, ctx: &PageRequest<'_>) -> Markup {
+    let rows = cluster.managers.iter().map(|manager| {
         let status = html! {
             @match (manager.leader, manager.reached) {
                 (true, _) => (state(Tone::Good, "leader")),
                 (_, true) => (state(Tone::Good, "reachable")),
                 _ => (state(Tone::Bad, "away")),
             }
-            @if manager.away_since != 0 { span.quiet { ", left " (ask.ago(manager.away_since)) } }
+            @if manager.away_since != 0 { span.quiet { ", left " (ctx.ago(manager.away_since)) } }
             @if !manager.trouble.is_empty() { " " span.quiet { (manager.trouble) } }
         };
         [text(&manager.hostname), status, text(&manager.address), text(&manager.version)]
-    };
+    });
     html! {
         h2 { "Managers" }
-        (table(["Manager", "State", "Address", "Version"], cluster.managers.iter().map(row), &text("This manager does not know the others now.")))
+        (table(["Manager", "State", "Address", "Version"], rows, &text("This manager does not know the others now.")))
     }
 }
