@@ -1,6 +1,6 @@
-//! `keyhole ui`: pages that show what the commands answer, live.
+//! `keyhole ui`: a web UI with a live view of the cluster.
 //!
-//! Invariant: the pages only ask. They change nothing, decide nothing, and never have a value.
+//! Invariant: the UI is read-only. It makes no decisions of its own, and never sees a secret value.
 
 mod history;
 mod lists;
@@ -42,12 +42,11 @@ impl UiArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let unknown = || {
-            Failure::usage(
+        let Some(path) = route::typed_path(&self.path) else {
+            return Err(Failure::usage(
                 "there is no such page: give a path such as /secrets/NAME, /services/NAME, /nodes/NAME or /history",
-            )
+            ));
         };
-        let path = route::typed_path(&self.path).ok_or_else(unknown)?;
         ManagerClient::connect(global).await?;
         let server = UiServer::bind(global, self.port.unwrap_or(0)).await?;
         console.line(&format!(

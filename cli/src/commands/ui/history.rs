@@ -1,6 +1,6 @@
-//! Changes and reads on one time line, and their export.
+//! Changes and reads on one timeline, and their export.
 //!
-//! Invariant: if the audit may lack a row, page and export say so.
+//! Invariant: if the audit log may have a gap, both the page and the export say so.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ struct Event {
 }
 
 #[derive(Debug, Default, Serialize)]
-struct TimeLine {
+struct Timeline {
     /// The newest comes first.
     events: Vec<Event>,
     /// Why events may be missing.
@@ -52,70 +52,72 @@ struct TimeLine {
 }
 
 impl Event {
-    fn of(kind: AuditKind, row: v1::AuditRow, now: u64) -> Self {
+    fn from_row(kind: AuditKind, row: v1::AuditRow, now: u64) -> Self {
         let (action, by, details) = if kind == AuditKind::Changes {
             (row.action, row.actor, row.text)
         } else {
-            let again = (row.last != row.first)
-                .then(|| format!("again until {}", time::day(row.last, now)));
-            let parts =
-                [Some(format!("version {}", ranges(&row.versions))), Some(note(&row)), again];
-            (
-                "read".to_owned(),
-                row.program,
-                Vec::from_iter(parts.into_iter().flatten().filter(|it| !it.is_empty())).join(", "),
-            )
+            let mut details = vec![format!("version {}", ranges(&row.versions)), note(&row)];
+            if row.last != row.first {
+                details.push(format!("again until {}", time::day(row.last, now)));
+            }
+            details.retain(|detail| !detail.is_empty());
+            ("read".to_owned(), row.program, details.join(", "))
         };
         let v1::AuditRow { first: at, secret, service, node, node_id, outcome, .. } = row;
         Self { at, time: exact(at), action, by, secret, service, node, node_id, outcome, details }
     }
 }
 
-async fn time_line(ask: &mut PageRequest<'_>) -> Result<TimeLine, Failure> {
-    let query = ask.query;
+async fn fetch_timeline(ctx: &mut PageRequest<'_>) -> Result<Timeline, Failure> {
+    let query = ctx.query;
     let moment = |text: &str| Moment::parse(text).map_err(Status::invalid_argument);
-    let question = v1::AuditQuestion {
+    let since = match query.get("since") {
+        "" => DEFAULT_SINCE,
+        since => since,
+    };
+    let filter = v1::AuditQuestion {
         secret: query.get("secret").to_owned(),
         service: query.get("service").to_owned(),
         node: query.get("node").to_owned(),
         actor: query.get("operator").to_owned(),
-        since: moment(
-            Some(query.get("since")).filter(|it| !it.is_empty()).unwrap_or(DEFAULT_SINCE),
-        )?
-        .nanos(ask.now),
-        until: if matches!(query.get("until"), "" | "now") {
-            0
-        } else {
-            moment(query.get("until"))?.last_nanos(ask.now)
+        since: moment(since)?.nanos(ctx.now),
+        until: match query.get("until") {
+            "" | "now" => 0,
+            until => moment(until)?.last_nanos(ctx.now),
         },
         ..Default::default()
     };
-    if question.since > ask.now || (1..=question.since).contains(&question.until) {
+    if filter.since > ctx.now || (1..=filter.since).contains(&filter.until) {
         return Err(Status::invalid_argument(
             "the period does not begin before its end; times are UTC",
         )
         .into());
     }
-    let mut line = TimeLine::default();
+    let mut timeline = Timeline::default();
+    let mut kinds = vec![AuditKind::Changes];
     // Operators cannot read values.
-    let reads = question.actor.is_empty().then_some(AuditKind::Reads);
-    for kind in [AuditKind::Changes].into_iter().chain(reads) {
-        let answer = ask.audit(v1::AuditQuestion { kind: kind.into(), ..question.clone() }).await?;
+    if filter.actor.is_empty() {
+        kinds.push(AuditKind::Reads);
+    }
+    for kind in kinds {
+        let answer = ctx.audit(v1::AuditQuestion { kind: kind.into(), ..filter.clone() }).await?;
         let answer = answer.ok_or_else(|| {
             Status::permission_denied("only an admin or an auditor may ask the audit")
         })?;
-        line.events.extend(answer.rows.into_iter().map(|row| Event::of(kind, row, ask.now)));
-        line.gaps.extend(answer.gaps.into_iter().map(|gap| match gap.until {
+        timeline
+            .events
+            .extend(answer.rows.into_iter().map(|row| Event::from_row(kind, row, ctx.now)));
+        timeline.gaps.extend(answer.gaps.into_iter().map(|gap| match gap.until {
             u64::MAX => gap.why,
             until => format!("until {}: {}", exact(until), gap.why),
         }));
     }
-    line.events.sort_by_key(|event| std::cmp::Reverse(event.at));
-    Ok(line)
+    timeline.events.sort_by_key(|event| std::cmp::Reverse(event.at));
+    Ok(timeline)
 }
 
-pub(super) async fn page(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let query = ask.query;
+pub(super) async fn page(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let query = ctx.query;
     let form = html! {
         h1 { "History" }
         form.filters action="/history" {
@@ -125,8 +127,8 @@ pub(super) async fn page(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
             button type="submit" { "Filter" }
         }
     };
-    let events = match time_line(ask).await {
-        Ok(line) => events(&line, query, ask.now),
+    let events = match fetch_timeline(ctx).await {
+        Ok(timeline) => events(&timeline, query, ctx.now),
         // The form has to stay, so that the filter can be corrected.
         Err(failure)
             if matches!(failure.grpc_code(), Some(Code::NotFound | Code::InvalidArgument)) =>
@@ -138,30 +140,36 @@ pub(super) async fn page(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
     Ok(Page { title: "History".to_owned(), sections: vec![form, events] })
 }
 
-fn events(line: &TimeLine, query: &Query, now: u64) -> Markup {
-    let page = query.get("page").parse::<u32>().unwrap_or(0) as usize;
-    let row = |event: &Event| {
-        let what = html! {
-            @if event.action == "read" {
-                (link(ObjectKind::Secret, &event.secret)) " in " (link(ObjectKind::Service, &event.service)) " on " (node_link(&event.node_id, &event.node)) ", "
-            }
-            bdi { (event.details) }
-        };
-        let action = html! { @if event.outcome == "refused" { (state(Tone::Bad, "refused")) " " } code { (event.action) } };
-        [
-            html! { time title=(event.time) { (time::day_and_minute(event.at, now)) } },
-            action,
-            html! { bdi { (event.by) } },
-            what,
-        ]
+fn event_row(event: &Event, now: u64) -> [Markup; 4] {
+    let what = html! {
+        @if event.action == "read" {
+            (link(ObjectKind::Secret, &event.secret)) " in " (link(ObjectKind::Service, &event.service)) " on " (node_link(&event.node_id, &event.node)) ", "
+        }
+        bdi { (event.details) }
     };
-    let rows = line.events.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(row);
+    let action = html! { @if event.outcome == "refused" { (state(Tone::Bad, "refused")) " " } code { (event.action) } };
+    [
+        html! { time title=(event.time) { (time::day_and_minute(event.at, now)) } },
+        action,
+        html! { bdi { (event.by) } },
+        what,
+    ]
+}
+
+fn events(timeline: &Timeline, query: &Query, now: u64) -> Markup {
+    let page = query.get("page").parse::<u32>().unwrap_or(0) as usize;
+    let rows = timeline
+        .events
+        .iter()
+        .skip(page * PAGE_ROWS)
+        .take(PAGE_ROWS)
+        .map(|event| event_row(event, now));
     html! {
-        @for gap in &line.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap) } }
+        @for gap in &timeline.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap) } }
         (table(["Time (UTC)", "Action", "By", "What"], rows, &text("The audit has nothing for these filters.")))
         nav.pages aria-label="More rows, and export" {
             @if page > 0 { a.button href=(query.link("/history", "page", &(page - 1).to_string())) { "Newer" } }
-            @if line.events.len() > (page + 1) * PAGE_ROWS { a.button rel="next" href=(query.link("/history", "page", &(page + 1).to_string())) { "Older" } }
+            @if timeline.events.len() > (page + 1) * PAGE_ROWS { a.button rel="next" href=(query.link("/history", "page", &(page + 1).to_string())) { "Older" } }
             @for format in ["csv", "json"] {
                 button type="button" data-export=(query.link("/export", "format", format)) data-file={ "keyhole-history." (format) } { "Export " (format.to_uppercase()) }
             }
@@ -169,39 +177,37 @@ fn events(line: &TimeLine, query: &Query, now: u64) -> Markup {
     }
 }
 
-pub(super) async fn export(ask: &mut PageRequest<'_>) -> Result<String, Failure> {
-    let line = time_line(ask).await?;
-    if ask.query.get("format") == "json" {
-        return serde_json::to_string_pretty(&line).map_err(Failure::new);
+pub(super) async fn export(ctx: &mut PageRequest<'_>) -> Result<String, Failure> {
+    let timeline = fetch_timeline(ctx).await?;
+    if ctx.query.get("format") == "json" {
+        return serde_json::to_string_pretty(&timeline).map_err(Failure::new);
     }
-    let gaps = line.gaps.into_iter().map(|details| Event {
+    let gaps = timeline.gaps.into_iter().map(|details| Event {
         action: "incomplete".to_owned(),
         details,
         ..Event::default()
     });
-    let row = |Event { time, action, by, secret, service, node, outcome, details, .. }| {
-        [time, action, by, secret, service, node, outcome, details]
-            .map(|text| csv_cell(&text))
-            .join(",")
-            + "\r\n"
-    };
-    Ok("time,action,by,secret,service,node,outcome,details\r\n".to_owned()
-        + &String::from_iter(gaps.chain(line.events).map(row)))
+    let mut csv = "time,action,by,secret,service,node,outcome,details\r\n".to_owned();
+    for event in gaps.chain(timeline.events) {
+        let Event { time, action, by, secret, service, node, outcome, details, .. } = event;
+        let cells = [time, action, by, secret, service, node, outcome, details];
+        csv += &cells.map(|text| csv_cell(&text)).join(",");
+        csv += "\r\n";
+    }
+    Ok(csv)
 }
 
-/// A program chooses its own name, and a spreadsheet would run one that begins like a formula. Some split a row at `;`
-/// in spite of the quotes, so that counts as a beginning, too.
+/// Guards against CSV injection: a program chooses its own name, and a spreadsheet would evaluate a
+/// name that starts like a formula. Some split at `;` despite the quotes, so that starts a cell too.
 fn csv_cell(text: &str) -> String {
-    let harmless = |part: &str| {
-        let is_formula =
-            part.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
-        format!("{}{part}", if is_formula { "'" } else { "" })
-    };
-    let text = crate::terminal::text::printable(text);
-    format!(
-        "\"{}\"",
-        String::from_iter(text.split_inclusive(';').map(harmless)).replace('"', "\"\"")
-    )
+    let mut escaped = String::new();
+    for part in crate::terminal::text::printable(text).split_inclusive(';') {
+        if part.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']) {
+            escaped.push('\'');
+        }
+        escaped += part;
+    }
+    format!("\"{}\"", escaped.replace('"', "\"\""))
 }
 
 #[cfg(test)]

@@ -13,9 +13,9 @@ use crate::terminal::render::listing::short;
 const PAGE_ROWS: u32 = 50;
 const SEARCH_ROWS: u32 = 10;
 
-pub(super) async fn page(kind: ObjectKind, ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let query = ask.query;
-    let (table, next) = rows(kind, PAGE_ROWS, ask).await?;
+pub(super) async fn page(kind: ObjectKind, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let query = ctx.query;
+    let (table, next) = rows(kind, PAGE_ROWS, ctx).await?;
     let section = html! {
         h1 { (kind.title()) @if !query.get("q").is_empty() { span.quiet { " with “" (query.get("q")) "”" } } }
         (table)
@@ -27,17 +27,16 @@ pub(super) async fn page(kind: ObjectKind, ask: &mut PageRequest<'_>) -> Result<
     Ok(Page { title: kind.title().to_owned(), sections: vec![section] })
 }
 
-pub(super) async fn search(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let wanted = ask.query.get("q");
-    let mut sections = vec![
-        html! { h1 { "Search" @if !wanted.is_empty() { span.quiet { " for “" (wanted) "”" } } } },
-    ];
+pub(super) async fn search(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let term = ctx.query.get("q");
+    let mut sections =
+        vec![html! { h1 { "Search" @if !term.is_empty() { span.quiet { " for “" (term) "”" } } } }];
     for kind in ObjectKind::ALL {
-        let (table, next) = rows(kind, SEARCH_ROWS, ask).await?;
+        let (table, next) = rows(kind, SEARCH_ROWS, ctx).await?;
         sections.push(html! {
             h2 { (kind.title()) }
             (table)
-            @if !next.is_empty() { p { a href=(Query::default().link(kind.list_path(), "q", wanted)) { "More " (kind.title().to_lowercase()) } } }
+            @if !next.is_empty() { p { a href=(Query::default().link(kind.list_path(), "q", term)) { "More " (kind.title().to_lowercase()) } } }
         });
     }
     Ok(Page { title: "Search".to_owned(), sections })
@@ -47,7 +46,7 @@ pub(super) async fn search(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
 async fn rows(
     kind: ObjectKind,
     limit: u32,
-    ask: &mut PageRequest<'_>,
+    ctx: &mut PageRequest<'_>,
 ) -> Result<(Markup, String), Failure> {
     let of = match kind {
         ObjectKind::Secret => v1::search_request::Of::Secrets,
@@ -56,75 +55,82 @@ async fn rows(
     };
     let request = v1::SearchRequest {
         of: of.into(),
-        text: ask.query.get("q").into(),
-        after: ask.query.get("after").into(),
+        text: ctx.query.get("q").into(),
+        after: ctx.query.get("after").into(),
         limit,
     };
-    let is_all = request.text.is_empty() && request.after.is_empty();
+    let is_unfiltered = request.text.is_empty() && request.after.is_empty();
     let v1::SearchResults { secrets, services, nodes, next } =
-        ask.manager.api.search(request).await?.into_inner();
-    let first = |what: &str, how: &str| html! { "You see no " (what) " yet. " (command(how)) };
+        ctx.manager.api.search(request).await?.into_inner();
     let table = match kind {
-        _ if !is_all && secrets.len() + services.len() + nodes.len() == 0 => {
-            html! { p.empty { @if ask.query.get("after").is_empty() { "No name or label has this text." } @else { "The list ends before this page." } } }
+        _ if !is_unfiltered && secrets.len() + services.len() + nodes.len() == 0 => {
+            html! { p.empty { @if ctx.query.get("after").is_empty() { "No name or label has this text." } @else { "The list ends before this page." } } }
         }
-        ObjectKind::Secret => {
-            let row = |it: &v1::SecretInfo| {
-                [
-                    link(kind, &it.name),
-                    text(it.current),
-                    links(ObjectKind::Service, &it.services),
-                    ask.ago(it.updated_at),
-                    labels(&it.labels),
-                ]
-            };
-            table(
-                ["Name", "Version", "Services", "Changed", "Labels"],
-                secrets.iter().map(row),
-                &first("secret", "keyhole secret create NAME FILE"),
-            )
-        }
-        ObjectKind::Service => {
-            let row = |service: &v1::ServiceInfo| {
-                let spec = service.spec.clone().unwrap_or_default();
-                let secrets: Vec<_> = spec
-                    .grants
-                    .into_iter()
-                    .map(|it| it.secret_name)
-                    .filter(|name| !name.is_empty())
-                    .collect();
-                [
-                    link(kind, &service.name),
-                    text(service.running),
-                    links(ObjectKind::Secret, &secrets),
-                    ask.ago(service.updated_at),
-                    labels(&spec.labels),
-                ]
-            };
-            table(
-                ["Name", "Tasks", "Secrets", "Changed", "Labels"],
-                services.iter().map(row),
-                &first("service", "keyhole service create NAME --secret SECRET"),
-            )
-        }
-        ObjectKind::Node => node_table(&nodes, ask),
+        ObjectKind::Secret => secret_table(&secrets, ctx),
+        ObjectKind::Service => service_table(&services, ctx),
+        ObjectKind::Node => node_table(&nodes, ctx),
     };
     Ok((table, next))
 }
 
-pub(super) fn node_table(nodes: &[v1::NodeInfo], ask: &PageRequest<'_>) -> Markup {
-    let row = |node: &v1::NodeInfo| {
+fn empty_hint(noun: &str, create: &str) -> Markup {
+    html! { "You see no " (noun) " yet. " (command(create)) }
+}
+
+fn secret_table(secrets: &[v1::SecretInfo], ctx: &PageRequest<'_>) -> Markup {
+    let rows = secrets.iter().map(|secret| {
+        [
+            link(ObjectKind::Secret, &secret.name),
+            text(secret.current),
+            links(ObjectKind::Service, &secret.services),
+            ctx.ago(secret.updated_at),
+            labels(&secret.labels),
+        ]
+    });
+    table(
+        ["Name", "Version", "Services", "Changed", "Labels"],
+        rows,
+        &empty_hint("secret", "keyhole secret create NAME FILE"),
+    )
+}
+
+fn service_table(services: &[v1::ServiceInfo], ctx: &PageRequest<'_>) -> Markup {
+    let rows = services.iter().map(|service| {
+        let spec = service.spec.clone().unwrap_or_default();
+        let secrets: Vec<_> = spec
+            .grants
+            .into_iter()
+            .map(|grant| grant.secret_name)
+            .filter(|name| !name.is_empty())
+            .collect();
+        [
+            link(ObjectKind::Service, &service.name),
+            text(service.running),
+            links(ObjectKind::Secret, &secrets),
+            ctx.ago(service.updated_at),
+            labels(&spec.labels),
+        ]
+    });
+    table(
+        ["Name", "Tasks", "Secrets", "Changed", "Labels"],
+        rows,
+        &empty_hint("service", "keyhole service create NAME --secret SECRET"),
+    )
+}
+
+pub(super) fn node_table(nodes: &[v1::NodeInfo], ctx: &PageRequest<'_>) -> Markup {
+    let rows = nodes.iter().map(|node| {
         [
             html! {
                 (node_link(&node.id, &node.hostname))
-                @if nodes.iter().filter(|it| it.hostname == node.hostname).count() > 1 { " " code.quiet { (short(&node.id, false)) } }
+                @if nodes.iter().filter(|other| other.hostname == node.hostname).count() > 1 { " " code.quiet { (short(&node.id, false)) } }
             },
-            node_state(node, ask),
+            node_state(node, ctx),
             text(node.tasks),
             text(&node.version),
             labels(&node.labels),
         ]
-    };
+    });
     let empty = html! { "No node has joined yet. " (command("keyhole cluster join-token worker")) };
-    table(["Node", "State", "Tasks", "Version", "Labels"], nodes.iter().map(row), &empty)
+    table(["Node", "State", "Tasks", "Version", "Labels"], rows, &empty)
 }

@@ -13,9 +13,9 @@ use crate::client::manager::object;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::short;
 
-pub(super) async fn service(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let service = ask.manager.api.inspect_service(object(name)).await?.into_inner();
-    let tasks = ask.manager.api.service_tasks(object(&service.id)).await?.into_inner().tasks;
+pub(super) async fn service(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let service = ctx.manager.api.inspect_service(object(name)).await?.into_inner();
+    let tasks = ctx.manager.api.service_tasks(object(&service.id)).await?.into_inner().tasks;
     let mut spec = service.spec.unwrap_or_default();
     let on_rotate = spec.labels.remove(OnRotate::LABEL);
     let facts = html! {
@@ -25,63 +25,64 @@ pub(super) async fn service(name: &str, ask: &mut PageRequest<'_>) -> Result<Pag
             dd { @for constraint in &spec.constraints { code { (constraint) } " " } @if spec.constraints.is_empty() { "no constraint" } }
             @if !spec.pods.is_empty() { dt { "Pods" } dd { @for pods in &spec.pods { code { (pods) } " " } } }
             dt { "After a rotation" }
-            dd { @match &on_rotate { Some(how) => code { (how) }, None => "its programs are not told" } }
+            dd { @match &on_rotate { Some(action) => code { (action) }, None => "its programs are not told" } }
             dt { "Changed" }
-            dd { (ask.ago(service.updated_at)) }
+            dd { (ctx.ago(service.updated_at)) }
         }
     };
-    let row = |grant: &v1::GrantInfo| {
-        let secret = html! {
-            @match (grant.secret_name.as_str(), &grant.field) {
-                ("", _) => span.quiet { "outside your scope" },
-                (_, Some(field)) => { (link(ObjectKind::Secret, &grant.field_source)) span.quiet { ", field " (field) } },
-                (name, None) => (link(ObjectKind::Secret, name)),
-            }
-        };
-        let version = if grant.pinned == 0 {
-            text("current")
-        } else {
-            text(format!("pinned to {}", grant.pinned))
-        };
-        [
-            secret,
-            html! { code { (grant.target) } },
-            text(format!("{}:{}", grant.uid, grant.gid)),
-            text(format!("{:04o}", grant.mode)),
-            version,
-        ]
-    };
-    let none = html! { "It has no secret yet. " (command(&format!("keyhole service update --secret-add SECRET {}", service.name))) };
-    let grants = html! { h2 { "Secrets" } (table(["Secret", "File", "Owner", "Mode", "Version"], spec.grants.iter().map(row), &none)) };
+    let empty = html! { "It has no secret yet. " (command(&format!("keyhole service update --secret-add SECRET {}", service.name))) };
+    let grants = html! { h2 { "Secrets" } (table(["Secret", "File", "Owner", "Mode", "Version"], spec.grants.iter().map(grant_row), &empty)) };
     let sections = vec![
         heading("service", &service.name, &service.name, &facts),
         grants,
-        task_table(tasks, ask),
+        task_table(tasks, ctx),
     ];
     Ok(Page { title: service.name, sections })
 }
 
-pub(super) async fn node(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let node = ask.manager.api.inspect_node(object(name)).await?.into_inner();
-    let tasks = ask.manager.api.node_tasks(object(&node.id)).await?.into_inner().tasks;
+fn grant_row(grant: &v1::GrantInfo) -> [Markup; 5] {
+    let secret = html! {
+        @match (grant.secret_name.as_str(), &grant.field) {
+            ("", _) => span.quiet { "outside your scope" },
+            (_, Some(field)) => { (link(ObjectKind::Secret, &grant.field_source)) span.quiet { ", field " (field) } },
+            (name, None) => (link(ObjectKind::Secret, name)),
+        }
+    };
+    let version = if grant.pinned == 0 {
+        text("current")
+    } else {
+        text(format!("pinned to {}", grant.pinned))
+    };
+    [
+        secret,
+        html! { code { (grant.target) } },
+        text(format!("{}:{}", grant.uid, grant.gid)),
+        text(format!("{:04o}", grant.mode)),
+        version,
+    ]
+}
+
+pub(super) async fn node(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let node = ctx.manager.api.inspect_node(object(name)).await?.into_inner();
+    let tasks = ctx.manager.api.node_tasks(object(&node.id)).await?.into_inner().tasks;
     let facts = html! {
         p { (labels(&node.labels)) }
         dl.card {
-            dt { "State" } dd { (node_state(&node, ask)) }
+            dt { "State" } dd { (node_state(&node, ctx)) }
             @if node.connected { dt { "Address" } dd { (node.address) } dt { "Version" } dd { (node.version) } }
-            dt { "Joined" } dd { (ask.ago(node.joined_at)) }
+            dt { "Joined" } dd { (ctx.ago(node.joined_at)) }
             dt { "What it has got" } dd { (command(&format!("keyhole audit exposed --node {}", node.id))) }
         }
     };
-    let sections = vec![heading("node", &node.id, &node.hostname, &facts), task_table(tasks, ask)];
+    let sections = vec![heading("node", &node.id, &node.hostname, &facts), task_table(tasks, ctx)];
     Ok(Page { title: node.hostname, sections })
 }
 
-fn task_table(mut tasks: Vec<v1::TaskInfo>, ask: &PageRequest<'_>) -> Markup {
+fn task_table(mut tasks: Vec<v1::TaskInfo>, ctx: &PageRequest<'_>) -> Markup {
     tasks.sort_by_key(|task| {
         (task.ended_at != 0, task.state == "Running", std::cmp::Reverse(task.claimed_at))
     });
-    let row = |task: &v1::TaskInfo| {
+    let rows = tasks.iter().map(|task| {
         let tone = match task.state.as_str() {
             "Running" => Tone::Good,
             "Complete" => Tone::Plain,
@@ -93,8 +94,8 @@ fn task_table(mut tasks: Vec<v1::TaskInfo>, ask: &PageRequest<'_>) -> Markup {
             link(ObjectKind::Service, &task.service_name),
             node_link(&task.node_id, &task.node_hostname),
             html! { code { @if task.pod.is_empty() { (short(&task.id, false)) } @else { (task.pod) } } },
-            ask.ago(task.claimed_at),
+            ctx.ago(task.claimed_at),
         ]
-    };
-    html! { h2 { "Tasks" } (table(["State", "Service", "Node", "Task", "Started"], tasks.iter().map(row), &text("You see no task."))) }
+    });
+    html! { h2 { "Tasks" } (table(["State", "Service", "Node", "Task", "Started"], rows, &text("You see no task."))) }
 }

@@ -1,4 +1,4 @@
-//! What all pages are made of. `html!` escapes every text, and nothing here uses `PreEscaped`.
+//! Components that the pages share. `html!` escapes all text, and nothing here uses `PreEscaped`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +12,10 @@ use crate::client::manager::ManagerClient;
 use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 
-/// A table without pages has at most so many rows.
+/// The row limit of a table without pagination.
 pub(super) const MAX_ROWS: usize = 200;
 
-/// What a page needs to ask its questions.
+/// What a page needs to fetch its data.
 pub(super) struct PageRequest<'a> {
     pub(super) manager: ManagerClient,
     pub(super) query: &'a Query,
@@ -39,15 +39,15 @@ pub(super) enum Tone {
 }
 
 impl PageRequest<'_> {
-    /// `None` if the role may not ask. It asks only once then, because each refusal is a line of the audit.
+    /// `None` if the role may not query the audit log. A denial is cached, because each one is audited.
     pub(super) async fn audit(
         &mut self,
-        question: v1::AuditQuestion,
+        query: v1::AuditQuestion,
     ) -> Result<Option<v1::AuditAnswer>, Failure> {
         if self.is_audit_denied.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        match self.manager.api.ask_audit(question).await {
+        match self.manager.api.ask_audit(query).await {
             Err(status) if status.code() == Code::PermissionDenied => {
                 self.is_audit_denied.store(true, Ordering::Relaxed);
                 Ok(None)
@@ -67,7 +67,7 @@ pub(super) fn exact(at: u64) -> String {
         .to_string()
 }
 
-/// All of a page but its data. Anybody on this machine can get it.
+/// The page without its data. It is served without authentication.
 pub(super) fn frame(route: &Route, query: &Query) -> Markup {
     let tab = |path: &str, title: &str, is_open: bool| html! { a href=(path) aria-current=[is_open.then_some("page")] { (title) } };
     html! {
@@ -88,7 +88,7 @@ pub(super) fn frame(route: &Route, query: &Query) -> Markup {
                     nav aria-label="Pages" {
                         (tab("/", "Overview", *route == Route::Overview))
                         @for kind in ObjectKind::ALL {
-                            (tab(kind.list_path(), kind.title(), matches!(route, Route::List(it) | Route::Object(it, _) if *it == kind)))
+                            (tab(kind.list_path(), kind.title(), matches!(route, Route::List(active) | Route::Object(active, _) if *active == kind)))
                         }
                         (tab("/history", "History", *route == Route::History))
                     }
@@ -127,7 +127,7 @@ pub(super) fn node_link(id: &str, hostname: &str) -> Markup {
 pub(super) fn links(kind: ObjectKind, names: &[String]) -> Markup {
     const SHOWN: usize = 4;
     html! {
-        @for (place, name) in names.iter().take(SHOWN).enumerate() { @if place > 0 { ", " } (link(kind, name)) }
+        @for (index, name) in names.iter().take(SHOWN).enumerate() { @if index > 0 { ", " } (link(kind, name)) }
         @if names.len() > SHOWN { span.quiet { " and " (names.len() - SHOWN) " more" } }
         @if names.is_empty() { span.quiet { "none" } }
     }
@@ -137,16 +137,16 @@ pub(super) fn labels(labels: &BTreeMap<String, String>) -> Markup {
     html! { @for (key, value) in labels { bdi.label { (key) @if !value.is_empty() { "=" (value) } } " " } }
 }
 
-/// What a person has to type, with a button that copies it.
+/// A shell command with a copy button.
 pub(super) fn command(text: &str) -> Markup {
     html! { span.command { code { (text) } button type="button" data-copy=(text) aria-label={ "Copy " (text) } { "Copy" } } }
 }
 
-pub(super) fn counted(count: usize, one: &str) -> String {
-    format!("{count} {one}{}", if count == 1 { "" } else { "s" })
+pub(super) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The head of an object's page. `filter` is its field in the history, and `key` what it is called there.
+/// The header of an object's page. It links to the history with the query `filter=key`.
 pub(super) fn heading(filter: &str, key: &str, name: &str, facts: &Markup) -> Markup {
     html! {
         p.kind { (filter) }
@@ -183,10 +183,10 @@ pub(super) fn text(text: impl std::fmt::Display) -> Markup {
     html! { (text.to_string()) }
 }
 
-pub(super) fn node_state(node: &v1::NodeInfo, ask: &PageRequest<'_>) -> Markup {
+pub(super) fn node_state(node: &v1::NodeInfo, ctx: &PageRequest<'_>) -> Markup {
     html! {
         @match (node.connected, node.availability()) {
-            (false, _) => { (state(Tone::Bad, "away")) @if node.away_since != 0 { span.quiet { ", left " (ask.ago(node.away_since)) } } },
+            (false, _) => { (state(Tone::Bad, "away")) @if node.away_since != 0 { span.quiet { ", left " (ctx.ago(node.away_since)) } } },
             (true, v1::Availability::Drain) => (state(Tone::Plain, "drained")),
             (true, v1::Availability::Pause) => (state(Tone::Plain, "paused")),
             (true, _) => (state(Tone::Good, "connected")),

@@ -1,4 +1,4 @@
-//! The paths of the pages, in both directions.
+//! Parses and builds the URLs of the pages.
 
 use std::collections::BTreeMap;
 
@@ -70,7 +70,7 @@ impl Route {
     }
 }
 
-/// The part of an address after `?`.
+/// A URL's query string.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Query(BTreeMap<String, String>);
 
@@ -82,7 +82,7 @@ impl Query {
         Self(
             text.split('&')
                 .filter_map(|pair| pair.split_once('='))
-                .map(|(key, it)| (decode(key), decode(it)))
+                .map(|(key, value)| (decode(key), decode(value)))
                 .collect(),
         )
     }
@@ -93,20 +93,26 @@ impl Query {
 
     /// `path` with this query, in which `key` has another value. Empty values are left out.
     pub(super) fn link(&self, path: &str, key: &str, value: &str) -> String {
-        let others = self
+        let pairs: Vec<_> = self
             .0
             .iter()
-            .map(|(key, it)| (key.as_str(), it.as_str()))
-            .filter(|(other, _)| *other != key);
-        let pairs = others.chain([(key, value)]).filter(|(_, value)| !value.is_empty());
-        let pairs = pairs.map(|(key, it)| {
-            format!("{}={}", utf8_percent_encode(key, IN_NAME), utf8_percent_encode(it, IN_NAME))
-        });
-        format!("{path}?{}", Vec::from_iter(pairs).join("&"))
+            .map(|(key, value)| (key.as_str(), value.as_str()))
+            .filter(|(other, _)| *other != key)
+            .chain([(key, value)])
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(key, value)| {
+                format!(
+                    "{}={}",
+                    utf8_percent_encode(key, IN_NAME),
+                    utf8_percent_encode(value, IN_NAME)
+                )
+            })
+            .collect();
+        format!("{path}?{}", pairs.join("&"))
     }
 }
 
-/// The path and the query in what somebody has typed, which may be a whole address. `None` if no page has it.
+/// Extracts the path and query from a path or a full URL. `None` if there is no such page.
 pub(super) fn typed_path(text: &str) -> Option<String> {
     let text = text.split('#').next()?;
     let text = text
@@ -132,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_colleagues_address_loses_its_port_and_its_token() {
+    fn a_pasted_url_loses_its_port_and_its_token() {
         assert_eq!(
             typed_path("http://127.0.0.1:1/history?secret=db#token").as_deref(),
             Some("/history?secret=db")

@@ -1,4 +1,4 @@
-//! The page of one secret: how far its version has come, its tasks, its versions, and who can get it.
+//! The page of one secret: its rollout progress, tasks, versions, and who has access.
 
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
@@ -15,38 +15,37 @@ use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::short;
 use crate::terminal::text::{natural, size, time};
 
-/// A part of the bar.
+/// A segment of the progress bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum BarPart {
-    Of(TaskProgress),
-    /// It is `current`, but with a pinned version. So it is no evidence for the secret's current one.
+enum Segment {
+    Progress(TaskProgress),
+    /// The task is `current` with a pinned version, which says nothing about the current version.
     Pinned,
-    /// The same, with a version on trial.
+    /// The task is `current` with a canary version.
     Canary,
 }
 
-/// The parts of the bar, each with its word and its tone.
-const PARTS: [(BarPart, &str, Tone); 7] = [
-    (BarPart::Of(TaskProgress::Read), "read", Tone::Good),
-    (BarPart::Of(TaskProgress::Delivered), "delivered", Tone::Plain),
-    (BarPart::Pinned, "pinned", Tone::Plain),
-    (BarPart::Canary, "canary", Tone::Plain),
-    (BarPart::Of(TaskProgress::Waiting), "waiting", Tone::Doubt),
-    (BarPart::Of(TaskProgress::Unknown), "unknown", Tone::Doubt),
-    (BarPart::Of(TaskProgress::Outdated), "outdated", Tone::Bad),
+const SEGMENTS: [(Segment, &str, Tone); 7] = [
+    (Segment::Progress(TaskProgress::Read), "read", Tone::Good),
+    (Segment::Progress(TaskProgress::Delivered), "delivered", Tone::Plain),
+    (Segment::Pinned, "pinned", Tone::Plain),
+    (Segment::Canary, "canary", Tone::Plain),
+    (Segment::Progress(TaskProgress::Waiting), "waiting", Tone::Doubt),
+    (Segment::Progress(TaskProgress::Unknown), "unknown", Tone::Doubt),
+    (Segment::Progress(TaskProgress::Outdated), "outdated", Tone::Bad),
 ];
-/// Of the nodes that may run a service, only so many are named.
+/// The access table lists at most this many nodes.
 const SHOWN_NODES: usize = 8;
 
-pub(super) async fn page(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
-    let secret = ask.manager.api.inspect_secret(object(name)).await?.into_inner();
-    let question = v1::AuditQuestion {
+pub(super) async fn page(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let secret = ctx.manager.api.inspect_secret(object(name)).await?.into_inner();
+    let query = v1::AuditQuestion {
         kind: v1::AuditKind::Access.into(),
         secret: secret.name.clone(),
         ..Default::default()
     };
-    let access = ask.audit(question).await?;
-    let mut status = ask.manager.api.secret_status(object(&secret.id)).await?.into_inner();
+    let access = ctx.audit(query).await?;
+    let mut status = ctx.manager.api.secret_status(object(&secret.id)).await?.into_inner();
     status.tasks = status::one_per_task(&status);
     let order = |task: &v1::TaskDelivery| std::cmp::Reverse(status::progress(task));
     status.tasks.sort_by(|a, b| {
@@ -61,28 +60,33 @@ pub(super) async fn page(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, 
     let sections = vec![
         heading("secret", &secret.name, &secret.name, &facts),
         rotation(&status),
-        tasks(&status, ask),
-        versions(&secret, ask),
-        who_can_get(&secret, access.as_ref()),
+        tasks(&status, ctx),
+        versions(&secret, ctx),
+        access_section(&secret, access.as_ref()),
     ];
     Ok(Page { title: secret.name, sections })
 }
 
-fn part_of(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> BarPart {
+fn task_segment(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> Segment {
     match status::progress(task) {
         progress if progress > TaskProgress::Delivered || task.entitled == status.current => {
-            BarPart::Of(progress)
+            Segment::Progress(progress)
         }
-        _ if status.trial.as_ref().is_some_and(|it| it.version == task.entitled) => BarPart::Canary,
-        _ => BarPart::Pinned,
+        _ if status.trial.as_ref().is_some_and(|canary| canary.version == task.entitled) => {
+            Segment::Canary
+        }
+        _ => Segment::Pinned,
     }
 }
 
 fn rotation(status: &v1::SecretDelivery) -> Markup {
-    let counts = PARTS.map(|(part, ..)| {
-        let hidden =
-            if part == BarPart::Of(TaskProgress::Unknown) { status.hidden as usize } else { 0 };
-        hidden + status.tasks.iter().filter(|task| part_of(task, status) == part).count()
+    let counts = SEGMENTS.map(|(segment, ..)| {
+        let hidden = if segment == Segment::Progress(TaskProgress::Unknown) {
+            status.hidden as usize
+        } else {
+            0
+        };
+        hidden + status.tasks.iter().filter(|task| task_segment(task, status) == segment).count()
     });
     let total: usize = counts.iter().sum();
     let summary = readers::summary(status);
@@ -92,13 +96,13 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
             p.summary role="status" { (summary.strip_prefix(&format!("{name}: ")).unwrap_or(&summary)) }
             @if total > 0 {
                 svg.bar viewBox={ "0 0 " (total) " 1" } preserveAspectRatio="none" aria-hidden="true" {
-                    @for (place, (_, word, _)) in PARTS.iter().enumerate().filter(|(place, _)| counts[*place] > 0) {
-                        rect class=(word) x=(counts[..place].iter().sum::<usize>()) width=(counts[place]) height="1" {}
+                    @for (index, (_, word, _)) in SEGMENTS.iter().enumerate().filter(|(index, _)| counts[*index] > 0) {
+                        rect class=(word) x=(counts[..index].iter().sum::<usize>()) width=(counts[index]) height="1" {}
                     }
                 }
                 ul.legend {
-                    @for ((part, word, tone), count) in PARTS.iter().zip(counts) {
-                        @if count > 0 || matches!(part, BarPart::Of(_)) {
+                    @for ((segment, word, tone), count) in SEGMENTS.iter().zip(counts) {
+                        @if count > 0 || matches!(segment, Segment::Progress(_)) {
                             li.none[count == 0] { (state(*tone, &format!("{count} {word}"))) }
                         }
                     }
@@ -116,55 +120,55 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
     }
 }
 
-fn tasks(status: &v1::SecretDelivery, ask: &PageRequest<'_>) -> Markup {
-    let row = |task: &v1::TaskDelivery| {
+fn tasks(status: &v1::SecretDelivery, ctx: &PageRequest<'_>) -> Markup {
+    let rows = status.tasks.iter().map(|task| {
         let progress = status::progress(task);
-        let part = PARTS.iter().find(|(part, ..)| *part == part_of(task, status));
+        let segment = SEGMENTS.iter().find(|(segment, ..)| *segment == task_segment(task, status));
         let program = task
             .reads
             .as_ref()
             .map(|reads| &reads.program)
-            .filter(|it| !it.is_empty() && progress != TaskProgress::Outdated);
+            .filter(|program| !program.is_empty() && progress != TaskProgress::Outdated);
         [
-            html! { @if let Some((_, word, tone)) = part { (state(*tone, word)) } },
+            html! { @if let Some((_, word, tone)) = segment { (state(*tone, word)) } },
             html! { (link(ObjectKind::Service, &task.service)) @if !task.template.is_empty() { span.quiet { " through " (task.template) } } },
             node_link(&task.node, &task.hostname),
             html! { code { @if task.pod.is_empty() { (short(&task.task, false)) } @else { (task.pod) } } @if let Some(name) = readers::workload(task) { " " (name) } },
             html! { @if task.version == 0 { "none" } @else { (task.version) } @if task.version != task.entitled { span.quiet { " → " (task.entitled) } } },
-            html! { bdi { (readers::last_read(task, ask.now).replacen(", Less ", ", less ", 1).replacen(", About ", ", about ", 1)) @if let Some(program) = program { ": " (program) } } },
+            html! { bdi { (readers::last_read(task, ctx.now).replacen(", Less ", ", less ", 1).replacen(", About ", ", about ", 1)) @if let Some(program) = program { ": " (program) } } },
         ]
-    };
+    });
     html! {
         h2 { "Tasks" }
-        (table(["State", "Service", "Node", "Task", "Version", "Last read"], status.tasks.iter().map(row), &text("You see no running task that has it.")))
+        (table(["State", "Service", "Node", "Task", "Version", "Last read"], rows, &text("You see no running task that has it.")))
     }
 }
 
-fn versions(secret: &v1::SecretInfo, ask: &PageRequest<'_>) -> Markup {
-    let row = |version: &v1::VersionInfo| {
+fn versions(secret: &v1::SecretInfo, ctx: &PageRequest<'_>) -> Markup {
+    let rows = secret.versions.iter().rev().map(|version| {
         let marks = html! {
             (version.version) " "
             @if version.current { span.label { "current" } } @else if !version.trial.is_empty() { span.label { (version.trial) } }
             @if version.pinned { " " span.label { "pinned" } }
         };
-        let end = html! {
+        let expiry = html! {
             @match version.expires_at {
                 0 => span.quiet { "not known" },
-                at => time title=(exact(at)) { (time::expiry(at, ask.now)) },
+                at => time title=(exact(at)) { (time::expiry(at, ctx.now)) },
             }
         };
         [
             marks,
-            ask.ago(version.created_at),
+            ctx.ago(version.created_at),
             text(&version.author),
-            end,
+            expiry,
             text(size::human(version.size)),
         ]
-    };
-    html! { h2 { "Versions" } (table(["Version", "Made", "By", "End", "Size"], secret.versions.iter().rev().map(row), &text(""))) }
+    });
+    html! { h2 { "Versions" } (table(["Version", "Made", "By", "End", "Size"], rows, &text(""))) }
 }
 
-fn who_can_get(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Markup {
+fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Markup {
     let Some(access) = access else {
         return html! {
             h2 { "Who can get it" }
@@ -172,24 +176,26 @@ fn who_can_get(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Mar
             p.quiet { "Only an admin or an auditor sees the whole list." }
         };
     };
-    let is_node = |row: &&v1::AuditRow| row.action == "node";
-    let hidden = access.rows.iter().filter(is_node).count().saturating_sub(SHOWN_NODES);
-    let mut nodes = 0;
-    let rows = access.rows.iter().filter(|row| {
-        nodes += usize::from(is_node(row));
-        !is_node(row) || nodes <= SHOWN_NODES
-    });
-    let row = |row: &v1::AuditRow| {
+    let mut rows = Vec::new();
+    let mut nodes: usize = 0;
+    for row in &access.rows {
+        if row.action == "node" {
+            nodes += 1;
+            if nodes > SHOWN_NODES {
+                continue;
+            }
+        }
         let name = match row.action.as_str() {
             "service" => link(ObjectKind::Service, &row.actor),
             _ => text(&row.actor),
         };
-        [text(&row.action), name, text(&row.text)]
-    };
+        rows.push([text(&row.action), name, text(&row.text)]);
+    }
+    let hidden = nodes.saturating_sub(SHOWN_NODES);
     html! {
         h2 { "Who can get it" }
         @for gap in &access.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap.why) } }
-        (table(["Kind", "Name", "How"], Vec::from_iter(rows.map(row)).into_iter(), &text("Nobody in your scope.")))
+        (table(["Kind", "Name", "How"], rows.into_iter(), &text("Nobody in your scope.")))
         @if hidden > 0 { p.quiet { (hidden) " more rows about nodes: " (command(&format!("keyhole secret access {}", secret.name))) } }
     }
 }

@@ -1,7 +1,7 @@
 //! Serves the pages on loopback.
 //!
-//! Invariant: without the token, a caller gets only the empty frame of a page, its script and its styles. The token is in
-//! no cookie, because a browser would send that to all ports of 127.0.0.1.
+//! Invariant: without the token, a caller gets only the empty frame of a page, its script and its
+//! styles. The token is not a cookie, because a browser would send that to all ports of 127.0.0.1.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -29,19 +29,18 @@ use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 
 const TOKEN_HEADER: &str = "x-keyhole-token";
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-/// A large audit takes long.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The first answer of a page counts as at most this slow.
-const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Querying a large audit log is slow.
+const RENDER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Stands in for the previous latency at a page's first render.
+const INITIAL_LATENCY: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SECRET_INTERVAL: Duration = Duration::from_millis(300);
 const PAGE_INTERVAL: Duration = Duration::from_secs(2);
-/// An open page must not keep the managers busy. So it pauses this many times as long as its questions took.
+/// An open page must not keep the managers busy, so it pauses for this multiple of its latency.
 const PAUSE_FACTOR: u32 = 4;
 
-/// A port, and the token for it.
 pub(in crate::commands) struct UiServer {
     listener: TcpListener,
     site: Arc<Site>,
@@ -54,8 +53,18 @@ struct Site {
     is_audit_denied: AtomicBool,
 }
 
+/// The state of one open page between two updates.
+struct LivePage {
+    site: Arc<Site>,
+    route: Route,
+    query: Query,
+    manager: Option<ManagerClient>,
+    pause: Duration,
+    last_latency: Duration,
+}
+
 impl UiServer {
-    /// The port 0 stands for a free one.
+    /// Port 0 selects a free port.
     pub(in crate::commands) async fn bind(
         global: &GlobalOptions,
         port: u16,
@@ -83,21 +92,21 @@ impl UiServer {
     /// Returns only if it fails.
     pub(in crate::commands) async fn serve(self) -> Failure {
         let served =
-            axum::serve(self.listener, Router::new().fallback(answer).with_state(self.site)).await;
+            axum::serve(self.listener, Router::new().fallback(handle).with_state(self.site)).await;
         Failure::new(format!("cannot serve the page any more: {:?}", served.err()))
     }
 }
 
-async fn answer(State(site): State<Arc<Site>>, request: Request) -> Response {
+async fn handle(State(site): State<Arc<Site>>, request: Request) -> Response {
     let headers = [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CSP),
         (header::CACHE_CONTROL, "no-store"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
         (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
     ];
-    (headers, site.answer(request).await).into_response()
+    (headers, site.handle(request).await).into_response()
 }
 
 fn content(kind: &'static str, body: impl Into<Body>) -> Response {
@@ -105,22 +114,22 @@ fn content(kind: &'static str, body: impl Into<Body>) -> Response {
 }
 
 impl Site {
-    async fn answer(self: Arc<Self>, request: Request) -> Response {
+    async fn handle(self: Arc<Self>, request: Request) -> Response {
         let (request, _) = request.into_parts();
         let header = |name| request.headers.get(name).map_or(&[][..], |value| value.as_bytes());
-        // Another site can let its name lead to 127.0.0.1.
+        // Guards against DNS rebinding.
         if !["127.0.0.1", "localhost"]
             .iter()
             .any(|host| header("host") == format!("{host}:{}", self.port).as_bytes())
         {
-            let why = "This page answers only under the address that 'keyhole ui' has printed. A tunnel needs the same port at both ends.\n";
-            return (StatusCode::MISDIRECTED_REQUEST, why).into_response();
+            let message = "This page answers only under the address that 'keyhole ui' has printed. A tunnel needs the same port at both ends.\n";
+            return (StatusCode::MISDIRECTED_REQUEST, message).into_response();
         }
         if request.method != Method::GET {
             return StatusCode::METHOD_NOT_ALLOWED.into_response();
         }
         let query = Query::parse(request.uri.query().unwrap_or_default());
-        // Hashes are compared, so that the time tells nothing about the token.
+        // Comparing hashes keeps the timing independent of the token.
         let has_token = Sha256::digest(header(TOKEN_HEADER)) == Sha256::digest(&self.token);
         let path = request.uri.path();
         match (path, path.strip_prefix("/live").and_then(Route::parse), Route::parse(path)) {
@@ -131,12 +140,15 @@ impl Site {
                 content("text/html; charset=utf-8", frame(&route, &query).into_string())
             }
             (_, None, _) if path != "/export" => {
-                let why = "There is no such page. The paths begin with /secrets, /services, /nodes or /history.\n";
-                (StatusCode::NOT_FOUND, why).into_response()
+                let message = "There is no such page. The paths begin with /secrets, /services, /nodes or /history.\n";
+                (StatusCode::NOT_FOUND, message).into_response()
             }
             _ if !has_token => StatusCode::UNAUTHORIZED.into_response(),
             (_, None, _) => {
-                match self.ask(&mut None, &query, async |ask| history::export(ask).await).await {
+                match self
+                    .with_context(&mut None, &query, async |ctx| history::export(ctx).await)
+                    .await
+                {
                     Ok(text) => content("text/plain; charset=utf-8", text),
                     Err(failure) => (StatusCode::BAD_GATEWAY, failure.to_string()).into_response(),
                 }
@@ -145,14 +157,14 @@ impl Site {
         }
     }
 
-    /// After a failure, `manager` is empty, so that the next question may find another one.
-    async fn ask<T>(
+    /// A failure leaves `manager` empty, so that the next call reconnects, perhaps to another manager.
+    async fn with_context<T>(
         &self,
         manager: &mut Option<ManagerClient>,
         query: &Query,
-        ask: impl AsyncFnOnce(&mut PageRequest<'_>) -> Result<T, Failure>,
+        action: impl AsyncFnOnce(&mut PageRequest<'_>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let asked = async {
+        let work = async {
             let client = match manager.take() {
                 Some(client) => client,
                 None => ManagerClient::connect(&self.global).await?,
@@ -163,78 +175,83 @@ impl Site {
                 now: time::now(),
                 is_audit_denied: &self.is_audit_denied,
             };
-            let answer = ask(&mut request).await?;
+            let answer = action(&mut request).await?;
             *manager = Some(request.manager);
             Ok(answer)
         };
-        timeout(ANSWER_TIMEOUT, asked)
+        timeout(RENDER_TIMEOUT, work)
             .await
             .unwrap_or_else(|_| Err(Failure::new("no answer within a minute")))
     }
 
-    /// The page again and again, each time as a line of JSON. `within` says when the next one is due.
+    /// An endless stream of updates to the page.
     fn live(self: Arc<Self>, route: Route, query: Query) -> Body {
-        let next = move |(mut manager, pause, before): (
-            Option<ManagerClient>,
-            Duration,
-            Duration,
-        )| {
-            let site = self.clone();
-            let route = route.clone();
-            let query = query.clone();
-            async move {
-                sleep(pause).await;
-                let began = Instant::now();
-                let page =
-                    site.ask(&mut manager, &query, async |ask| render(&route, ask).await).await;
-                let latest = began.elapsed();
-                // One late answer may come from a manager that has hung, and must not slow the page down.
-                let took = latest.min(before);
-                let pause = match (&page, &route) {
-                    (Err(failure), _) if is_away(failure) => RETRY_INTERVAL,
-                    // The managers note each refusal in their audit.
-                    (Err(failure), _) if failure.grpc_code() == Some(Code::PermissionDenied) => {
-                        ANSWER_TIMEOUT
-                    }
-                    (Ok(_), Route::Object(ObjectKind::Secret, _)) => SECRET_INTERVAL.max(took / 2),
-                    _ => PAGE_INTERVAL.max(took * PAUSE_FACTOR),
-                };
-                let Page { title, sections } = page.unwrap_or_else(|failure| failed(&failure));
-                let html = Vec::from_iter(sections.into_iter().map(Markup::into_string));
-                let line = serde_json::json!({"title": title, "sections": html, "within": (pause + took).as_millis()});
-                Some((Ok::<_, Infallible>(format!("{line}\n")), (manager, pause, latest)))
-            }
+        let page = LivePage {
+            site: self,
+            route,
+            query,
+            manager: None,
+            pause: Duration::ZERO,
+            last_latency: INITIAL_LATENCY,
         };
-        Body::from_stream(futures::stream::unfold(
-            (None, Duration::ZERO, FIRST_ANSWER_TIMEOUT),
-            next,
-        ))
+        Body::from_stream(futures::stream::unfold(page, |mut page| async move {
+            let line = page.next_update().await;
+            Some((Ok::<_, Infallible>(line), page))
+        }))
     }
 }
 
-async fn render(route: &Route, ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
+impl LivePage {
+    /// Renders the page as a line of JSON, in which `within` says when the next line is due.
+    async fn next_update(&mut self) -> String {
+        sleep(self.pause).await;
+        let started = Instant::now();
+        let Self { site, route, query, manager, .. } = self;
+        let page = site.with_context(manager, query, async |ctx| render(route, ctx).await).await;
+        let latency = started.elapsed();
+        // A single slow response may come from a stalled manager, and must not slow the page down.
+        let took = latency.min(self.last_latency);
+        self.last_latency = latency;
+        self.pause = match (&page, &self.route) {
+            (Err(failure), _) if is_unavailable(failure) => RETRY_INTERVAL,
+            // Each denial adds an event to the audit log.
+            (Err(failure), _) if failure.grpc_code() == Some(Code::PermissionDenied) => {
+                RENDER_TIMEOUT
+            }
+            (Ok(_), Route::Object(ObjectKind::Secret, _)) => SECRET_INTERVAL.max(took / 2),
+            _ => PAGE_INTERVAL.max(took * PAUSE_FACTOR),
+        };
+        let Page { title, sections } = page.unwrap_or_else(|failure| error_page(&failure));
+        let html = Vec::from_iter(sections.into_iter().map(Markup::into_string));
+        let within = (self.pause + took).as_millis();
+        let line = serde_json::json!({"title": title, "sections": html, "within": within});
+        format!("{line}\n")
+    }
+}
+
+async fn render(route: &Route, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
     match route {
-        Route::Overview => overview::page(ask).await,
-        Route::Search => lists::search(ask).await,
-        Route::History => history::page(ask).await,
-        Route::List(kind) => lists::page(*kind, ask).await,
-        Route::Object(ObjectKind::Secret, name) => secret::page(name, ask).await,
-        Route::Object(ObjectKind::Service, name) => objects::service(name, ask).await,
-        Route::Object(ObjectKind::Node, name) => objects::node(name, ask).await,
+        Route::Overview => overview::page(ctx).await,
+        Route::Search => lists::search(ctx).await,
+        Route::History => history::page(ctx).await,
+        Route::List(kind) => lists::page(*kind, ctx).await,
+        Route::Object(ObjectKind::Secret, name) => secret::page(name, ctx).await,
+        Route::Object(ObjectKind::Service, name) => objects::service(name, ctx).await,
+        Route::Object(ObjectKind::Node, name) => objects::node(name, ctx).await,
     }
 }
 
-fn is_away(failure: &Failure) -> bool {
+fn is_unavailable(failure: &Failure) -> bool {
     !matches!(
         failure.grpc_code(),
         Some(Code::NotFound | Code::InvalidArgument | Code::PermissionDenied | Code::Unimplemented)
     )
 }
 
-/// It takes the place of all data, so that nothing old looks like the present.
-fn failed(failure: &Failure) -> Page {
+/// Replaces all data, so that nothing stale looks current.
+fn error_page(failure: &Failure) -> Page {
     let (title, advice) = match failure.grpc_code() {
-        _ if is_away(failure) => (
+        _ if is_unavailable(failure) => (
             "The managers do not answer",
             "Nothing is shown, because it could be out of date. This page keeps trying.",
         ),
@@ -244,9 +261,9 @@ fn failed(failure: &Failure) -> Page {
         Some(Code::Unimplemented) => ("This manager is too old", "Upgrade the managers to 0.3."),
         _ => ("Not found", "It may have been removed, or be outside your scope."),
     };
-    // A page makes no changes.
-    let why = failure.cause();
+    // Show only the cause, because a page makes no change whose outcome could be in doubt.
+    let message = failure.cause();
     let section =
-        html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (why) } } };
+        html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (message) } } };
     Page { title: title.to_owned(), sections: vec![section] }
 }
