@@ -1,9 +1,8 @@
-//! A fake manager and a fake node for tests. They answer over real sockets, so that tests see what
-//! the whole CLI prints.
+//! Runs the CLI against a fake manager and a fake node. They listen on real sockets, so that tests
+//! see everything that the CLI prints.
 //!
-//! The fakes open sealed values, remember the requests, and always give the same answers. They have
-//! none of the checks of a real manager or node. The tests of these checks are in the crates of the
-//! manager and the node.
+//! The fakes unseal values, record requests, and return canned responses. They validate nothing;
+//! the manager's and the node's crates test that.
 
 mod fake;
 mod golden;
@@ -59,15 +58,15 @@ impl Buffer {
     }
 }
 
-/// Runs one command line. `fake` listens until the command has ended.
-fn keyhole_at(fake: &Fake, words: &[&str]) -> Ran {
+/// Runs one command line against `fake`.
+fn keyhole_at(fake: &Fake, args: &[&str]) -> Ran {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("manager.sock");
     let host = format!("unix://{}", socket.display());
     let node_socket = folder.path().join("node.sock");
     let node = node_socket.display().to_string();
-    let places = ["keyhole", "--host", &host, "--node-socket", &node];
-    let argv = places.into_iter().chain(words.iter().copied());
+    let global_args = ["keyhole", "--host", &host, "--node-socket", &node];
+    let argv = global_args.into_iter().chain(args.iter().copied());
     let matches =
         Cli::command().try_get_matches_from(argv).unwrap_or_else(|error| panic!("{error}"));
     let cli = Cli::from_arg_matches(&matches).unwrap();
@@ -92,17 +91,17 @@ fn keyhole_at(fake: &Fake, words: &[&str]) -> Ran {
         node.abort();
         outcome
     });
-    let code = outcome.map_or_else(
-        |failure| {
+    let code = match outcome {
+        Ok(()) => 0,
+        Err(failure) => {
             let exit = failure.exit_code();
             console.report(&failure, exit);
             exit
-        },
-        |()| 0,
-    );
+        }
+    };
     Ran { out: out.text(), err: err.text(), code }
 }
 
-fn keyhole(words: &[&str]) -> Ran {
-    keyhole_at(&Fake::new(), words)
+fn keyhole(args: &[&str]) -> Ran {
+    keyhole_at(&Fake::new(), args)
 }

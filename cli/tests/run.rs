@@ -36,19 +36,19 @@ impl Drop for Cgroup {
 }
 
 #[derive(Clone, Default)]
-struct Node {
+struct FakeNode {
     cgroup: PathBuf,
-    seen: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 #[tonic::async_trait]
-impl Control for Node {
+impl Control for FakeNode {
     async fn run_task(
         &self,
         request: Request<RunTaskRequest>,
     ) -> Result<Response<NodeTask>, Status> {
         let RunTaskRequest { service, wait_millis } = request.into_inner();
-        self.seen.lock().unwrap().push(format!("run {service} {wait_millis}"));
+        self.requests.lock().unwrap().push(format!("run {service} {wait_millis}"));
         if service != "web" {
             return Err(Status::not_found(format!("service {service} not found")));
         }
@@ -81,7 +81,7 @@ impl Control for Node {
         &self,
         request: Request<RemoveTaskRequest>,
     ) -> Result<Response<NodeTask>, Status> {
-        self.seen.lock().unwrap().push(format!("remove {}", request.into_inner().id));
+        self.requests.lock().unwrap().push(format!("remove {}", request.into_inner().id));
         Ok(Response::new(NodeTask::default()))
     }
 
@@ -99,7 +99,7 @@ impl Control for Node {
 
 /// A fake node that listens, a cgroup, and a folder for files.
 struct Setup {
-    node: Node,
+    node: FakeNode,
     cgroup: Cgroup,
     folder: tempfile::TempDir,
     _runtime: Runtime,
@@ -108,7 +108,7 @@ struct Setup {
 impl Setup {
     fn new() -> Self {
         let cgroup = Cgroup::new();
-        let node = Node { cgroup: cgroup.0.clone(), ..Node::default() };
+        let node = FakeNode { cgroup: cgroup.0.clone(), ..FakeNode::default() };
         let folder = tempfile::tempdir().unwrap();
         // Some tests run a command as another user. This command must be able to read files in the
         // folder.
@@ -124,15 +124,15 @@ impl Setup {
         Self { node, cgroup, folder, _runtime: runtime }
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_keyhole"));
         command.arg("--node-socket").arg(self.folder.path().join("node.sock"));
-        command.args(words).stdin(Stdio::null());
+        command.args(args).stdin(Stdio::null());
         command
     }
 
-    fn run(&self, words: &[&str]) -> Output {
-        self.command(words).output().unwrap()
+    fn run(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
     }
 
     fn script(&self, contents: &str) -> PathBuf {
@@ -142,8 +142,8 @@ impl Setup {
         path
     }
 
-    fn seen(&self) -> Vec<String> {
-        self.node.seen.lock().unwrap().clone()
+    fn requests(&self) -> Vec<String> {
+        self.node.requests.lock().unwrap().clone()
     }
 }
 
@@ -160,10 +160,10 @@ fn field<'a>(status: &'a str, name: &str) -> Vec<&'a str> {
 #[ignore = "needs root"]
 fn the_command_is_this_process_in_the_tasks_cgroup_with_its_exit_code() {
     let setup = Setup::new();
-    let words = ["run", "--service", "web", "--wait", "3s", "--", "sh", "-c"];
+    let args = ["run", "--service", "web", "--wait", "3s", "--", "sh", "-c"];
     let script = "echo $$ $0; cat /proc/self/cgroup; exit 7";
     let child = setup
-        .command(&[&words[..], &[script, "-x"]].concat())
+        .command(&[&args[..], &[script, "-x"]].concat())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -174,15 +174,15 @@ fn the_command_is_this_process_in_the_tasks_cgroup_with_its_exit_code() {
     let name = setup.cgroup.0.file_name().unwrap().to_str().unwrap();
     assert!(out.contains(&format!("0::/{name}\n")), "{out}");
     assert_eq!(output.status.code(), Some(7));
-    assert_eq!(setup.seen(), ["run web 3000"]);
+    assert_eq!(setup.requests(), ["run web 3000"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_command_has_the_given_ids_only_and_no_trace_of_ours() {
+fn the_command_has_the_given_ids_and_inherits_nothing_from_keyhole() {
     let setup = Setup::new();
-    let words = ["run", "--service", "web", "--uid", "1234", "--gid", "77", "--", "cat"];
-    let output = setup.run(&[&words[..], &["/proc/self/status"]].concat());
+    let args = ["run", "--service", "web", "--uid", "1234", "--gid", "77", "--", "cat"];
+    let output = setup.run(&[&args[..], &["/proc/self/status"]].concat());
     let status = text(&output.stdout);
     assert_eq!(field(status, "Uid:"), ["1234"; 4]);
     assert_eq!(field(status, "Gid:"), ["77"; 4]);
@@ -206,7 +206,7 @@ fn the_command_has_the_given_ids_only_and_no_trace_of_ours() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_refusal_is_125_with_the_nodes_words() {
+fn a_rejected_task_exits_with_125_and_the_nodes_message() {
     let setup = Setup::new();
     let output = setup.run(&["run", "--service", "none", "--", "true"]);
     assert_eq!(text(&output.stderr), "keyhole: service none not found\n");
@@ -215,14 +215,14 @@ fn a_refusal_is_125_with_the_nodes_words() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_not_there_makes_no_task() {
+fn a_missing_command_creates_no_task() {
     let setup = Setup::new();
     let output = setup.run(&["run", "--service", "web", "--", "keyhole-no-such-command"]);
     assert_eq!(output.status.code(), Some(127));
     assert!(text(&output.stderr).contains("keyhole-no-such-command"));
     let output = setup.run(&["run", "--service", "web", "--", "/etc/passwd"]);
     assert_eq!(output.status.code(), Some(126));
-    assert_eq!(setup.seen(), [""; 0]);
+    assert_eq!(setup.requests(), [""; 0]);
 }
 
 #[test]
@@ -234,12 +234,12 @@ fn a_task_whose_command_does_not_start_is_removed() {
     let output = setup.run(&["run", "--service", "web", "--", script]);
     assert!(text(&output.stderr).contains(script), "{}", text(&output.stderr));
     assert_eq!(output.status.code(), Some(127));
-    assert_eq!(setup.seen(), ["run web 10000", "remove t1"]);
+    assert_eq!(setup.requests(), ["run web 10000", "remove t1"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_task_is_removed_also_when_the_ids_were_dropped_already() {
+fn a_task_is_removed_even_after_privileges_were_dropped() {
     let setup = Setup::new();
     let script = setup.script("#!/bin/sh\n");
     std::fs::set_permissions(&script, PermissionsExt::from_mode(0o700)).unwrap();
@@ -247,12 +247,12 @@ fn a_task_is_removed_also_when_the_ids_were_dropped_already() {
     let output = setup.run(&["run", "--service", "web", "--uid", "1234", "--", script]);
     assert!(text(&output.stderr).contains("Permission denied"), "{}", text(&output.stderr));
     assert_eq!(output.status.code(), Some(126));
-    assert_eq!(setup.seen(), ["run web 10000", "remove t1"]);
+    assert_eq!(setup.requests(), ["run web 10000", "remove t1"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_cgroup_that_is_gone_is_named() {
+fn a_missing_cgroup_is_reported() {
     let setup = Setup::new();
     std::fs::remove_dir(&setup.cgroup.0).unwrap();
     let output = setup.run(&["run", "--service", "web", "--", "true"]);

@@ -1,4 +1,17 @@
-//! A fake manager with fixed answers.
+//! A fake manager with canned responses.
+//!
+//! A real manager can run in process without root, but it cannot produce what these tests assert:
+//!
+//! - Output is compared byte for byte, including ids, timestamps, Raft indexes, tokens and keys. A
+//!   real manager uses random numbers and the system clock.
+//! - The fake acts as an older release: it has no `ListProblems`, ignores `--expires`, and omits
+//!   verdicts and the names of removed objects.
+//! - It freezes transient states and faults: a lagging learner, an unfinished shred, and delivery
+//!   and backup streams that break off.
+//! - It reports connected nodes with tasks and readers. Real nodes need root for FUSE and cgroups.
+//! - It records requests with their unsealed values, which the operator API never returns.
+//!
+//! The tests in `tests/tests` run the CLI against real managers.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -15,7 +28,6 @@ use crate::testing::THEN;
 
 const MINUTE: u64 = 60_000_000_000;
 
-/// A manager that always gives the same answers.
 #[derive(Clone)]
 pub(super) struct Fake {
     key: Arc<EdgeKeyPair>,
@@ -44,8 +56,8 @@ impl Fake {
         self.seen.lock().unwrap().clone()
     }
 
-    fn see(&self, what: String) {
-        self.seen.lock().unwrap().push(what);
+    fn record(&self, request: String) {
+        self.seen.lock().unwrap().push(request);
     }
 
     fn open(
@@ -213,64 +225,70 @@ fn changed(name: &str, version: u64) -> SecretChanged {
         name: name.to_owned(),
         version,
         revision: Some(RevisionRef { incarnation: 1, index: 60 }),
-        // As managers of older versions.
+        // Older managers ignore the expiry date.
         expires_at: 0,
         warnings: Vec::new(),
         results: Vec::new(),
     }
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The answer to a removal. Only a request with the full id gets an answer with a name. The answer
 /// to any other request has no name, like the answers of older managers.
-fn removed(letter: char, typed: &str) -> Response<Removed> {
-    let name = if typed == id(letter) { format!("name-of-{letter}") } else { String::new() };
+fn removed(letter: char, reference: &str) -> Response<Removed> {
+    let name = if reference == id(letter) { format!("name-of-{letter}") } else { String::new() };
     Response::new(Removed { id: id(letter), name, ..Removed::default() })
 }
 
 #[tonic::async_trait]
 impl Operator for Fake {
-    async fn get_seal_key(&self, _: Request<GetSealKeyRequest>) -> Answer<SealKey> {
+    async fn get_seal_key(&self, _: Request<GetSealKeyRequest>) -> RpcResult<SealKey> {
         Ok(Response::new(SealKey {
             cluster: self.cluster.to_string(),
             manager: "m1".to_owned(),
             public_key: self.key.public().as_bytes().to_vec().into(),
-            // As managers of older versions.
+            // Older managers do not support this.
             sequences: false,
             ..Default::default()
         }))
     }
 
-    async fn create_secret(&self, request: Request<CreateSecretRequest>) -> Answer<SecretChanged> {
+    async fn create_secret(
+        &self,
+        request: Request<CreateSecretRequest>,
+    ) -> RpcResult<SecretChanged> {
         let request = request.into_inner();
         let value = self.open("create", &request.name, request.value)?;
         let mut labels: Vec<_> = request.labels.into_iter().collect();
         labels.sort();
-        self.see(format!("create {} {labels:?} {value}", request.name));
+        self.record(format!("create {} {labels:?} {value}", request.name));
         Ok(Response::new(changed(&request.name, 1)))
     }
 
     async fn rotate_secrets(
         &self,
         request: Request<RotateSecretsRequest>,
-    ) -> Answer<SecretsChanged> {
+    ) -> RpcResult<SecretsChanged> {
         let mut secrets = Vec::new();
         for item in request.into_inner().items {
             let value = self.open("rotate", &item.secret, item.value)?;
-            self.see(format!("rotate {} {value}", item.secret));
+            self.record(format!("rotate {} {value}", item.secret));
             secrets.push(changed(&item.secret, 2));
         }
         Ok(Response::new(SecretsChanged { secrets }))
     }
 
     /// Here, `new` does not exist, and `same` has each value already.
-    async fn apply_secrets(&self, request: Request<ApplySecretsRequest>) -> Answer<SecretsApplied> {
+    async fn apply_secrets(
+        &self,
+        request: Request<ApplySecretsRequest>,
+    ) -> RpcResult<SecretsApplied> {
         let ApplySecretsRequest { items, labels, .. } = request.into_inner();
         let mut applied = Vec::new();
         for item in items {
             let value = self.open("apply", &item.secret, item.value)?;
-            self.see(format!("apply {} {labels:?} {value}", item.secret));
+            self.record(format!("apply {} {labels:?} {value}", item.secret));
             let created = item.secret == "new";
             let same = item.secret == "same";
             applied.push(secrets_applied::Item {
@@ -284,22 +302,28 @@ impl Operator for Fake {
         Ok(Response::new(SecretsApplied { items: applied }))
     }
 
-    async fn rollback_secrets(&self, _: Request<RollbackSecretsRequest>) -> Answer<SecretsChanged> {
+    async fn rollback_secrets(
+        &self,
+        _: Request<RollbackSecretsRequest>,
+    ) -> RpcResult<SecretsChanged> {
         Err(Status::unimplemented("as a manager of 0.3 answers"))
     }
 
     async fn rollback_secret(
         &self,
         request: Request<RollbackSecretRequest>,
-    ) -> Answer<SecretChanged> {
+    ) -> RpcResult<SecretChanged> {
         let request = request.into_inner();
-        self.see(format!("rollback {} {}", request.secret, request.to));
+        self.record(format!("rollback {} {}", request.secret, request.to));
         Ok(Response::new(changed(&request.secret, 1)))
     }
 
-    async fn update_secret(&self, request: Request<UpdateSecretRequest>) -> Answer<SecretChanged> {
+    async fn update_secret(
+        &self,
+        request: Request<UpdateSecretRequest>,
+    ) -> RpcResult<SecretChanged> {
         let request = request.into_inner();
-        self.see(format!(
+        self.record(format!(
             "label {} {:?} {:?}",
             request.secret, request.label_add, request.label_rm
         ));
@@ -307,14 +331,14 @@ impl Operator for Fake {
     }
 
     /// The previous specs of two services have the secret `old`.
-    async fn remove_secret(&self, request: Request<RemoveSecretRequest>) -> Answer<Removed> {
+    async fn remove_secret(&self, request: Request<RemoveSecretRequest>) -> RpcResult<Removed> {
         let RemoveSecretRequest { secret: name, forget_previous } = request.into_inner();
         if name == "db10" {
             return Err(Status::failed_precondition(
                 "secret 'db10' is in use by the following service(s): web; remove it from them first",
             ));
         }
-        self.see(format!("rm {name}"));
+        self.record(format!("rm {name}"));
         let mut removed = removed('a', &name);
         if name == "old" && forget_previous {
             removed.get_mut().services = vec!["api".to_owned(), "web".to_owned()];
@@ -322,58 +346,58 @@ impl Operator for Fake {
         Ok(removed)
     }
 
-    async fn list_secrets(&self, _: Request<ListRequest>) -> Answer<SecretList> {
+    async fn list_secrets(&self, _: Request<ListRequest>) -> RpcResult<SecretList> {
         let secrets = vec![secret('a', "db10", 3), secret('b', "db2", 1)];
         Ok(Response::new(SecretList { secrets }))
     }
 
-    async fn inspect_secret(&self, request: Request<ObjectRequest>) -> Answer<SecretInfo> {
+    async fn inspect_secret(&self, request: Request<ObjectRequest>) -> RpcResult<SecretInfo> {
         match request.into_inner().object.as_str() {
             "db10" => Ok(Response::new(secret('a', "db10", 2))),
             name => Err(Status::not_found(format!("secret {name} not found"))),
         }
     }
 
-    async fn list_rotations(&self, _: Request<ListRequest>) -> Answer<RotationList> {
+    async fn list_rotations(&self, _: Request<ListRequest>) -> RpcResult<RotationList> {
         Ok(Response::new(RotationList::default()))
     }
 
-    async fn search(&self, _: Request<SearchRequest>) -> Answer<SearchResults> {
+    async fn search(&self, _: Request<SearchRequest>) -> RpcResult<SearchResults> {
         Ok(Response::new(SearchResults::default()))
     }
 
-    async fn follow_store(&self, _: Request<FollowStoreRequest>) -> Answer<FollowStoreReply> {
+    async fn follow_store(&self, _: Request<FollowStoreRequest>) -> RpcResult<FollowStoreReply> {
         Ok(Response::new(FollowStoreReply::default()))
     }
 
-    async fn apply_services(&self, _: Request<ApplyServicesRequest>) -> Answer<ServicesApplied> {
+    async fn apply_services(&self, _: Request<ApplyServicesRequest>) -> RpcResult<ServicesApplied> {
         Ok(Response::new(ServicesApplied::default()))
     }
 
-    async fn ask_rotation(&self, _: Request<AskRotationRequest>) -> Answer<RotationList> {
+    async fn ask_rotation(&self, _: Request<AskRotationRequest>) -> RpcResult<RotationList> {
         Ok(Response::new(RotationList::default()))
     }
 
     async fn rotate_at_source(
         &self,
         _: Request<RotateAtSourceRequest>,
-    ) -> Answer<RotateAtSourceReply> {
+    ) -> RpcResult<RotateAtSourceReply> {
         Ok(Response::new(RotateAtSourceReply::default()))
     }
 
-    async fn list_problems(&self, _: Request<ListRequest>) -> Answer<ProblemList> {
+    async fn list_problems(&self, _: Request<ListRequest>) -> RpcResult<ProblemList> {
         Err(Status::unimplemented("as a manager of 0.2 answers"))
     }
 
-    async fn list_old_versions(&self, _: Request<ListRequest>) -> Answer<OldVersionList> {
+    async fn list_old_versions(&self, _: Request<ListRequest>) -> RpcResult<OldVersionList> {
         Ok(Response::new(OldVersionList::default()))
     }
 
-    async fn rollout_status(&self, _: Request<RolloutStatusRequest>) -> Answer<RolloutList> {
+    async fn rollout_status(&self, _: Request<RolloutStatusRequest>) -> RpcResult<RolloutList> {
         Err(Status::unimplemented("as a manager of 0.3 answers"))
     }
 
-    async fn secret_status(&self, _: Request<ObjectRequest>) -> Answer<SecretDelivery> {
+    async fn secret_status(&self, _: Request<ObjectRequest>) -> RpcResult<SecretDelivery> {
         let delivery = |letter, version, connected| TaskDelivery {
             task: id(letter),
             service: "web".to_owned(),
@@ -405,9 +429,9 @@ impl Operator for Fake {
     async fn watch_delivery(
         &self,
         request: Request<WatchDeliveryRequest>,
-    ) -> Answer<Self::WatchDeliveryStream> {
+    ) -> RpcResult<Self::WatchDeliveryStream> {
         let request = request.into_inner();
-        self.see(format!("watch {:?} {}", request.revision, request.secrets.len()));
+        self.record(format!("watch {:?} {}", request.revision, request.secrets.len()));
         let steps: Vec<_> = self.progress.iter().cloned().map(Ok).collect();
         Ok(Response::new(Box::pin(tokio_stream::iter(steps))))
     }
@@ -415,9 +439,9 @@ impl Operator for Fake {
     type BackupStream =
         Pin<Box<dyn tokio_stream::Stream<Item = Result<BackupPart, Status>> + Send>>;
 
-    async fn backup(&self, request: Request<BackupRequest>) -> Answer<Self::BackupStream> {
+    async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
         let request = request.into_inner();
-        self.see(format!("backup to {:?} {}", request.recipients, request.passphrase.is_some()));
+        self.record(format!("backup to {:?} {}", request.recipients, request.passphrase.is_some()));
         let header =
             BackupHeader { cluster: id('c'), incarnation: 1, index: 60, ..Default::default() };
         let first = BackupPart {
@@ -437,9 +461,9 @@ impl Operator for Fake {
     async fn create_service(
         &self,
         request: Request<CreateServiceRequest>,
-    ) -> Answer<ServiceChanged> {
+    ) -> RpcResult<ServiceChanged> {
         let request = request.into_inner();
-        self.see(format!(
+        self.record(format!(
             "service {} {:?} {:?}",
             request.name, request.grants, request.constraints
         ));
@@ -454,9 +478,9 @@ impl Operator for Fake {
     async fn update_service(
         &self,
         request: Request<UpdateServiceRequest>,
-    ) -> Answer<ServiceChanged> {
+    ) -> RpcResult<ServiceChanged> {
         let request = request.into_inner();
-        self.see(format!("update {:?} {:?}", request.secret_rm, request.constraint_add));
+        self.record(format!("update {:?} {:?}", request.secret_rm, request.constraint_add));
         Ok(Response::new(ServiceChanged {
             id: id('s'),
             name: "web".to_owned(),
@@ -464,7 +488,7 @@ impl Operator for Fake {
         }))
     }
 
-    async fn rollback_service(&self, request: Request<ObjectRequest>) -> Answer<ServiceChanged> {
+    async fn rollback_service(&self, request: Request<ObjectRequest>) -> RpcResult<ServiceChanged> {
         match request.into_inner().object.as_str() {
             "future" => Err(Status::unimplemented("")),
             name => Ok(Response::new(ServiceChanged {
@@ -475,21 +499,21 @@ impl Operator for Fake {
         }
     }
 
-    async fn remove_service(&self, request: Request<ObjectRequest>) -> Answer<Removed> {
+    async fn remove_service(&self, request: Request<ObjectRequest>) -> RpcResult<Removed> {
         let name = request.into_inner().object;
-        self.see(format!("rm {name}"));
+        self.record(format!("rm {name}"));
         Ok(removed('s', &name))
     }
 
-    async fn list_services(&self, _: Request<ListRequest>) -> Answer<ServiceList> {
+    async fn list_services(&self, _: Request<ListRequest>) -> RpcResult<ServiceList> {
         Ok(Response::new(ServiceList { services: vec![service(&["node.labels.zone==eu"])] }))
     }
 
-    async fn inspect_service(&self, _: Request<ObjectRequest>) -> Answer<ServiceInfo> {
+    async fn inspect_service(&self, _: Request<ObjectRequest>) -> RpcResult<ServiceInfo> {
         Ok(Response::new(service(&[])))
     }
 
-    async fn service_tasks(&self, _: Request<ObjectRequest>) -> Answer<TaskList> {
+    async fn service_tasks(&self, _: Request<ObjectRequest>) -> RpcResult<TaskList> {
         Ok(Response::new(TaskList {
             tasks: vec![
                 task('t', "Complete", "", true),
@@ -499,73 +523,73 @@ impl Operator for Fake {
         }))
     }
 
-    async fn find_managers(&self, _: Request<FindManagersRequest>) -> Answer<FoundManagers> {
+    async fn find_managers(&self, _: Request<FindManagersRequest>) -> RpcResult<FoundManagers> {
         Ok(Response::new(FoundManagers { managers: vec!["127.0.0.1:1".to_owned()] }))
     }
 
-    async fn list_managers(&self, _: Request<ListRequest>) -> Answer<ManagerList> {
+    async fn list_managers(&self, _: Request<ListRequest>) -> RpcResult<ManagerList> {
         Ok(Response::new(ManagerList { managers: vec![manager('p', 2), manager('m', 1)] }))
     }
 
-    async fn promote_manager(&self, request: Request<ObjectRequest>) -> Answer<ManagerInfo> {
-        self.see(request.into_inner().object);
+    async fn promote_manager(&self, request: Request<ObjectRequest>) -> RpcResult<ManagerInfo> {
+        self.record(request.into_inner().object);
         Ok(Response::new(manager('p', 2)))
     }
 
-    async fn demote_manager(&self, request: Request<ObjectRequest>) -> Answer<ManagerInfo> {
-        self.see(request.into_inner().object);
+    async fn demote_manager(&self, request: Request<ObjectRequest>) -> RpcResult<ManagerInfo> {
+        self.record(request.into_inner().object);
         Ok(Response::new(manager('m', 1)))
     }
 
-    async fn remove_manager(&self, request: Request<ObjectRequest>) -> Answer<Removed> {
+    async fn remove_manager(&self, request: Request<ObjectRequest>) -> RpcResult<Removed> {
         let name = request.into_inner().object;
-        self.see(name.clone());
+        self.record(name.clone());
         Ok(removed('p', &name))
     }
 
-    async fn transfer_leader(&self, request: Request<TransferRequest>) -> Answer<ManagerInfo> {
-        self.see(request.into_inner().to);
+    async fn transfer_leader(&self, request: Request<TransferRequest>) -> RpcResult<ManagerInfo> {
+        self.record(request.into_inner().to);
         Ok(Response::new(manager('m', 1)))
     }
 
-    async fn list_nodes(&self, _: Request<ListRequest>) -> Answer<NodeList> {
+    async fn list_nodes(&self, _: Request<ListRequest>) -> RpcResult<NodeList> {
         Ok(Response::new(NodeList {
             nodes: vec![node('o', "beta", false), node('n', "alpha", true)],
         }))
     }
 
-    async fn inspect_node(&self, _: Request<ObjectRequest>) -> Answer<NodeInfo> {
+    async fn inspect_node(&self, _: Request<ObjectRequest>) -> RpcResult<NodeInfo> {
         Ok(Response::new(node('n', "alpha", true)))
     }
 
-    async fn update_node(&self, request: Request<UpdateNodeRequest>) -> Answer<NodeInfo> {
+    async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeInfo> {
         let request = request.into_inner();
-        self.see(format!("{} {:?} {}", request.node, request.label_add, request.availability));
+        self.record(format!("{} {:?} {}", request.node, request.label_add, request.availability));
         Ok(Response::new(node('n', "alpha", true)))
     }
 
-    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Answer<Removed> {
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> RpcResult<Removed> {
         let request = request.into_inner();
         if !request.force {
             return Err(Status::failed_precondition(format!("node {} is connected", request.node)));
         }
-        self.see(format!("rm {}", request.node));
+        self.record(format!("rm {}", request.node));
         Ok(removed('n', &request.node))
     }
 
-    async fn node_tasks(&self, _: Request<ObjectRequest>) -> Answer<TaskList> {
+    async fn node_tasks(&self, _: Request<ObjectRequest>) -> RpcResult<TaskList> {
         Ok(Response::new(TaskList { tasks: vec![task('v', "Running", "", false)] }))
     }
 
     async fn create_operator(
         &self,
         request: Request<CreateOperatorRequest>,
-    ) -> Answer<OperatorCertificate> {
+    ) -> RpcResult<OperatorCertificate> {
         let request = request.into_inner();
         if request.name == "taken" {
             return Err(Status::already_exists("operator taken already exists"));
         }
-        self.see(format!(
+        self.record(format!(
             "create operator {} {:?} {:?} {:?} for {} s",
             request.name,
             request.role(),
@@ -585,11 +609,11 @@ impl Operator for Fake {
     async fn renew_operator(
         &self,
         _: Request<RenewOperatorRequest>,
-    ) -> Answer<OperatorCertificate> {
+    ) -> RpcResult<OperatorCertificate> {
         Err(Status::failed_precondition("use a context"))
     }
 
-    async fn list_operators(&self, _: Request<ListRequest>) -> Answer<OperatorList> {
+    async fn list_operators(&self, _: Request<ListRequest>) -> RpcResult<OperatorList> {
         let admin = OperatorInfo {
             role: OperatorRole::Admin.into(),
             secrets: vec![],
@@ -599,28 +623,28 @@ impl Operator for Fake {
         Ok(Response::new(OperatorList { operators: vec![admin, operator('o', "root2")] }))
     }
 
-    async fn inspect_operator(&self, request: Request<ObjectRequest>) -> Answer<OperatorInfo> {
+    async fn inspect_operator(&self, request: Request<ObjectRequest>) -> RpcResult<OperatorInfo> {
         match request.into_inner().object.as_str() {
             "none" => Err(Status::not_found("operator none not found")),
             name => Ok(Response::new(operator('o', name))),
         }
     }
 
-    async fn remove_operator(&self, request: Request<ObjectRequest>) -> Answer<Removed> {
+    async fn remove_operator(&self, request: Request<ObjectRequest>) -> RpcResult<Removed> {
         let name = request.into_inner().object;
-        self.see(format!("remove operator {name}"));
+        self.record(format!("remove operator {name}"));
         Ok(removed('o', &name))
     }
 
-    async fn ask_audit(&self, _: Request<AuditQuestion>) -> Answer<AuditAnswer> {
+    async fn ask_audit(&self, _: Request<AuditQuestion>) -> RpcResult<AuditAnswer> {
         Ok(Response::new(AuditAnswer::default()))
     }
 
-    async fn audit_heads(&self, _: Request<AuditHeadsRequest>) -> Answer<AuditHeadsReply> {
+    async fn audit_heads(&self, _: Request<AuditHeadsRequest>) -> RpcResult<AuditHeadsReply> {
         Ok(Response::new(AuditHeadsReply::default()))
     }
 
-    async fn cluster_status(&self, _: Request<ClusterStatusRequest>) -> Answer<ClusterInfo> {
+    async fn cluster_status(&self, _: Request<ClusterStatusRequest>) -> RpcResult<ClusterInfo> {
         Ok(Response::new(ClusterInfo {
             id: id('c'),
             incarnation: 1,
@@ -666,32 +690,38 @@ impl Operator for Fake {
         }))
     }
 
-    async fn update_cluster(&self, request: Request<UpdateClusterRequest>) -> Answer<ClusterInfo> {
+    async fn update_cluster(
+        &self,
+        request: Request<UpdateClusterRequest>,
+    ) -> RpcResult<ClusterInfo> {
         let request = request.into_inner();
-        self.see(format!("{:?} {:?}", request.quota_bytes, request.certificate_seconds));
+        self.record(format!("{:?} {:?}", request.quota_bytes, request.certificate_seconds));
         Ok(Response::new(ClusterInfo { id: id('c'), ..Default::default() }))
     }
 
-    async fn rotate_ca(&self, _: Request<RotateCaRequest>) -> Answer<ClusterInfo> {
+    async fn rotate_ca(&self, _: Request<RotateCaRequest>) -> RpcResult<ClusterInfo> {
         Ok(Response::new(ClusterInfo { ca_number: 2, ..Default::default() }))
     }
 
-    async fn rotate_keys(&self, _: Request<RotateKeysRequest>) -> Answer<ClusterInfo> {
+    async fn rotate_keys(&self, _: Request<RotateKeysRequest>) -> RpcResult<ClusterInfo> {
         Ok(Response::new(ClusterInfo { epoch: 2, under_old_keys: 7, ..Default::default() }))
     }
 
-    async fn rotate_store_keys(&self, _: Request<RotateStoreKeysRequest>) -> Answer<ClusterInfo> {
+    async fn rotate_store_keys(
+        &self,
+        _: Request<RotateStoreKeysRequest>,
+    ) -> RpcResult<ClusterInfo> {
         Ok(Response::new(ClusterInfo { store_number: 2, ..Default::default() }))
     }
 
-    async fn shred(&self, _: Request<ShredRequest>) -> Answer<ClusterInfo> {
+    async fn shred(&self, _: Request<ShredRequest>) -> RpcResult<ClusterInfo> {
         let shred = Some(ShredInfo { at: THEN, values: true, ..Default::default() });
         Ok(Response::new(ClusterInfo { shred, ..Default::default() }))
     }
 
-    async fn unlock_key(&self, request: Request<UnlockKeyRequest>) -> Answer<UnlockKeyReply> {
+    async fn unlock_key(&self, request: Request<UnlockKeyRequest>) -> RpcResult<UnlockKeyReply> {
         let request = request.into_inner();
-        self.see(format!("rotate {} seen {}", request.rotate, request.seen));
+        self.record(format!("rotate {} seen {}", request.rotate, request.seen));
         if request.seen != 0 {
             return Ok(Response::new(UnlockKeyReply { key: None, number: request.seen }));
         }
@@ -704,11 +734,11 @@ impl Operator for Fake {
         Ok(Response::new(UnlockKeyReply { key: Some(SealedInput { enc, ciphertext }), number: 3 }))
     }
 
-    async fn unlock(&self, _: Request<UnlockRequest>) -> Answer<UnlockReply> {
+    async fn unlock(&self, _: Request<UnlockRequest>) -> RpcResult<UnlockReply> {
         Ok(Response::new(UnlockReply {}))
     }
 
-    async fn join_token(&self, _: Request<JoinTokenRequest>) -> Answer<JoinTokenReply> {
+    async fn join_token(&self, _: Request<JoinTokenRequest>) -> RpcResult<JoinTokenReply> {
         Ok(Response::new(JoinTokenReply {
             expires_at: 0,
             token: "KH-1-digest-secret".to_owned(),

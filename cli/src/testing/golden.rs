@@ -23,8 +23,8 @@ fn secrets_are_listed_in_natural_order_as_docker_does() {
 }
 
 #[test]
-fn lists_are_filtered_and_formatted_here() {
-    let out = |words: &[&str]| keyhole(words).out;
+fn lists_are_filtered_and_formatted_by_the_client() {
+    let out = |args: &[&str]| keyhole(args).out;
     assert_eq!(out(&["secret", "ls", "-q", "-f", "name=db1"]), format!("{}\n", "a".repeat(25)));
     assert_eq!(out(&["secret", "ls", "-q", "-f", "label=env=dev"]), "");
     assert_eq!(
@@ -40,7 +40,7 @@ fn lists_are_filtered_and_formatted_here() {
 }
 
 #[test]
-fn inspect_is_shaped_as_dockers_and_goes_on_after_a_miss() {
+fn inspect_matches_dockers_shape_and_continues_after_a_missing_secret() {
     let ran = keyhole(&["secret", "inspect", "none", "db10"]);
     assert_eq!(ran.err, "keyhole: secret none not found\n");
     assert_eq!(ran.code, 1);
@@ -108,8 +108,8 @@ fn create_prints_the_id_and_seals_for_its_request() {
 }
 
 #[test]
-fn create_is_refused_before_the_manager_is_asked() {
-    for (words, message, code) in [
+fn an_invalid_create_sends_no_request() {
+    for (args, message, code) in [
         (
             &["secret", "create", "db"][..],
             "keyhole: secret file is required: give a file name, or - for standard input\n",
@@ -128,14 +128,14 @@ fn create_is_refused_before_the_manager_is_asked() {
         ),
     ] {
         let fake = Fake::new();
-        let ran = keyhole_at(&fake, words);
+        let ran = keyhole_at(&fake, args);
         assert_eq!((ran.err.as_str(), ran.code), (message, code));
         assert_eq!((ran.out.as_str(), fake.seen().len()), ("", 0));
     }
 }
 
 #[test]
-fn several_are_rotated_at_once_and_waited_for() {
+fn several_secrets_are_rotated_together_and_awaited() {
     let mut fake = Fake::new();
     let progress = |delivered, waiting: &[&str]| DeliveryProgress {
         nodes: 3,
@@ -148,8 +148,8 @@ fn several_are_rotated_at_once_and_waited_for() {
     let two = file_with("second");
     let argument =
         |name: &str, file: &tempfile::NamedTempFile| format!("{name}={}", file.path().display());
-    let words = ["secret", "rotate", "--wait", &argument("a", &one), &argument("b", &two)];
-    let ran = keyhole_at(&fake, &words);
+    let args = ["secret", "rotate", "--wait", &argument("a", &one), &argument("b", &two)];
+    let ran = keyhole_at(&fake, &args);
     assert_eq!(ran.out, "a: version 2\nb: version 2\n");
     assert_eq!(
         ran.err,
@@ -177,7 +177,7 @@ fn a_watch_that_ends_early_is_a_failure() {
 }
 
 #[test]
-fn rm_goes_on_after_a_refusal_and_fails_in_the_end() {
+fn rm_continues_after_an_error_and_then_fails() {
     let fake = Fake::new();
     let ran = keyhole_at(&fake, &["secret", "rm", "a", "db10", "b"]);
     assert_eq!(ran.out, "a\nb\n");
@@ -209,8 +209,8 @@ fn apply_says_what_was_done_to_each_secret() {
     let fake = Fake::new();
     let file = file_with("hunter2");
     let items = ["new", "db", "same"].map(|name| format!("{name}={}", file.path().display()));
-    let words = ["secret", "apply", &items[0], &items[1], &items[2]];
-    let ran = keyhole_at(&fake, &words);
+    let args = ["secret", "apply", &items[0], &items[1], &items[2]];
+    let ran = keyhole_at(&fake, &args);
     assert_eq!(
         ran.out,
         "new: created, version 1\ndb: rotated, version 2\nsame: unchanged, version 2\n"
@@ -233,7 +233,7 @@ fn apply_says_what_was_done_to_each_secret() {
 }
 
 #[test]
-fn history_and_status_tell_versions() {
+fn history_and_status_show_versions() {
     assert_eq!(
         keyhole(&["secret", "history", "db10"]).out,
         "VERSION   CREATED              SIZE      CURRENT   PINNED\n\
@@ -257,7 +257,7 @@ fn history_and_status_tell_versions() {
 }
 
 #[test]
-fn services_are_made_listed_and_changed() {
+fn services_are_created_listed_and_updated() {
     let fake = Fake::new();
     let spec = "source=db,target=x/y,uid=1,gid=2,mode=440";
     let ran = keyhole_at(&fake, &["service", "create", "--name", "web", "--secret", spec]);
@@ -336,7 +336,7 @@ fn nodes_are_listed_as_docker_does() {
 }
 
 #[test]
-fn managers_are_listed_with_what_is_wrong() {
+fn managers_are_listed_with_their_problems() {
     assert_eq!(
         keyhole(&["manager", "ls"]).out,
         "ID                          HOSTNAME    STATUS      ROLE      ADDRESS         BEHIND    VERSION   TROUBLE\n\
@@ -368,7 +368,7 @@ fn join_tokens_come_alone_or_with_a_command() {
 }
 
 #[test]
-fn the_cluster_tells_how_it_is() {
+fn cluster_status_shows_totals_and_managers() {
     let out = keyhole(&["cluster", "status"]).out;
     for line in [
         "Secrets:         2 (96B of 1.074GB)\n",
@@ -385,7 +385,7 @@ fn the_cluster_tells_how_it_is() {
 }
 
 #[test]
-fn what_a_manager_does_not_know_is_a_matter_of_versions() {
+fn an_unimplemented_rpc_is_reported_as_a_version_mismatch() {
     let ran = keyhole(&["service", "rollback", "future"]);
     assert!(ran.err.contains("another version of keyhole"), "{}", ran.err);
     assert_eq!(ran.code, 1);

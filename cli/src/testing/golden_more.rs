@@ -3,9 +3,9 @@
 
 use crate::testing::{Fake, keyhole, keyhole_at};
 
-fn out(words: &[&str]) -> String {
-    let ran = keyhole(words);
-    assert_eq!(ran.code, 0, "{words:?}: {}", ran.err);
+fn out(args: &[&str]) -> String {
+    let ran = keyhole(args);
+    assert_eq!(ran.code, 0, "{args:?}: {}", ran.err);
     ran.out
 }
 
@@ -65,7 +65,7 @@ fn every_list_is_a_line_of_json_for_each_row() {
 
 #[test]
 fn every_list_and_status_is_json_with_output_json() {
-    for words in [
+    for args in [
         &["secret", "ls"][..],
         &["secret", "history", "db10"],
         &["service", "ls"],
@@ -77,17 +77,17 @@ fn every_list_and_status_is_json_with_output_json() {
         &["cluster", "status"],
         &["node", "status"],
     ] {
-        let with = |options: &[&str]| out(&[words, options].concat());
-        assert_eq!(with(&["--output", "json"]), with(&["--format", "json"]), "{words:?}");
-        assert!(with(&["--output", "json"]).starts_with('{'), "{words:?}");
+        let with = |options: &[&str]| out(&[args, options].concat());
+        assert_eq!(with(&["--output", "json"]), with(&["--format", "json"]), "{args:?}");
+        assert!(with(&["--output", "json"]).starts_with('{'), "{args:?}");
     }
-    let ids = |words: &[&str]| out(&[&["service", "ls"], words].concat());
+    let ids = |args: &[&str]| out(&[&["service", "ls"], args].concat());
     assert_eq!(ids(&["--output", "json", "-q"]), ids(&["-q"]));
 }
 
 #[test]
-fn lists_know_dockers_formats_and_filters() {
-    for (words, text) in [
+fn lists_support_dockers_formats_and_filters() {
+    for (args, text) in [
         (
             &["secret", "ls", "--format", "{{upper .Name}} {{.Label \"env\" | lower}}"][..],
             "DB2 prod\nDB10 prod\n",
@@ -136,7 +136,7 @@ fn lists_know_dockers_formats_and_filters() {
             "tttttttttttt\n",
         ),
     ] {
-        assert_eq!(out(words), text, "{words:?}");
+        assert_eq!(out(args), text, "{args:?}");
     }
     assert_eq!(out(&["service", "ls", "-q"]), format!("{S}\n"));
     assert_eq!(out(&["node", "ls", "-q", "-f", "status=ready"]), format!("{N}\n"));
@@ -255,7 +255,7 @@ fn nodes_are_inspected_in_three_forms() {
 }
 
 #[test]
-fn the_cluster_and_this_node_tell_how_they_are() {
+fn cluster_and_node_commands_print_their_status() {
     assert_eq!(
         out(&["cluster", "status", "-f", "json"]),
         format!(
@@ -280,10 +280,10 @@ fn the_cluster_and_this_node_tell_how_they_are() {
     );
     let key = "KHKEY-1-key\n";
     assert_eq!(out(&["cluster", "unlock-key", "-q"]), key);
-    let told = out(&["cluster", "unlock-key", "--rotate"]);
-    assert!(told.contains("was replaced") && told.contains("    KHKEY-1-key\n"), "{told}");
-    let told = out(&["cluster", "update", "--autolock=true"]);
-    assert!(told.starts_with("ccccc") && told.contains("    KHKEY-1-key\n"), "{told}");
+    let printed = out(&["cluster", "unlock-key", "--rotate"]);
+    assert!(printed.contains("was replaced") && printed.contains("    KHKEY-1-key\n"), "{printed}");
+    let printed = out(&["cluster", "update", "--autolock=true"]);
+    assert!(printed.starts_with("ccccc") && printed.contains("    KHKEY-1-key\n"), "{printed}");
     assert_eq!(out(&["cluster", "update", "--autolock", "false"]).lines().count(), 1);
     assert_eq!(out(&["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
     assert!(out(&["cluster", "shred"]).starts_with("shredding; "));
@@ -337,7 +337,7 @@ fn the_cluster_and_this_node_tell_how_they_are() {
 }
 
 #[test]
-fn tasks_of_this_machine() {
+fn local_tasks_are_listed_added_and_removed() {
     assert_eq!(
         out(&["task", "ls"]),
         "ID             SERVICE   STATE      SINCE           FILES             CGROUP                     ERROR\n\
@@ -364,8 +364,8 @@ fn tasks_of_this_machine() {
 }
 
 #[test]
-fn what_was_removed_by_its_id_is_named() {
-    for (words, letter) in [
+fn removal_by_id_prints_the_name() {
+    for (args, letter) in [
         (&["secret", "rm"][..], 'a'),
         (&["service", "rm"], 's'),
         (&["node", "rm", "--force"], 'n'),
@@ -373,8 +373,8 @@ fn what_was_removed_by_its_id_is_named() {
         (&["operator", "rm"], 'o'),
     ] {
         let id = letter.to_string().repeat(25);
-        let words = [words, &[id.as_str()]].concat();
-        assert_eq!(out(&words), format!("name-of-{letter}\n"), "{words:?}");
+        let args = [args, &[id.as_str()]].concat();
+        assert_eq!(out(&args), format!("name-of-{letter}\n"), "{args:?}");
     }
     assert_eq!(out(&["node", "update", "--availability", "drain", &"n".repeat(25)]), "alpha\n");
 }
@@ -382,24 +382,24 @@ fn what_was_removed_by_its_id_is_named() {
 #[test]
 fn changes_print_the_name() {
     let fake = Fake::new();
-    let ran = |words: &[&str]| {
-        let ran = keyhole_at(&fake, words);
+    let ran = |args: &[&str]| {
+        let ran = keyhole_at(&fake, args);
         (ran.out, ran.err, ran.code)
     };
     let done = |name: &str| (format!("{name}\n"), String::new(), 0);
-    let words = ["secret", "update", "--label-add", "env=test", "--label-rm", "old", "db"];
-    assert_eq!(ran(&words), done("db"));
+    let args = ["secret", "update", "--label-add", "env=test", "--label-rm", "old", "db"];
+    assert_eq!(ran(&args), done("db"));
     assert_eq!(ran(&["service", "rollback", "web"]), done("web"));
     assert_eq!(ran(&["service", "rm", "web", "api"]), done("web\napi"));
-    let words = ["node", "update", "--label-add", "zone=eu", "--availability", "drain", "alpha"];
-    assert_eq!(ran(&words), done("alpha"));
+    let args = ["node", "update", "--label-add", "zone=eu", "--availability", "drain", "alpha"];
+    assert_eq!(ran(&args), done("alpha"));
     let (name, note, code) = ran(&["node", "rm", "--force", "alpha"]);
     assert_eq!((name.as_str(), code), ("alpha\n", 0));
     assert!(note.contains("keyhole audit exposed --node nnnn"), "{note}");
     let refused = ran(&["node", "rm", "alpha"]);
     assert_eq!(refused, (String::new(), "keyhole: node alpha is connected\n".into(), 1));
-    let words = ["cluster", "update", "--quota", "2GiB", "--cert-expiry", "12h"];
-    assert_eq!(ran(&words), done(&"c".repeat(25)));
+    let args = ["cluster", "update", "--quota", "2GiB", "--cert-expiry", "12h"];
+    assert_eq!(ran(&args), done(&"c".repeat(25)));
     let drain = keyhole_proto::v1::Availability::Drain as i32;
     assert_eq!(
         fake.seen(),
@@ -414,21 +414,19 @@ fn changes_print_the_name() {
     );
 }
 
-/// The parts of a backup are written to a private file, one after the other. The file gets its name
-/// only when all parts have arrived.
 #[test]
-fn a_backup_is_there_whole_or_not_at_all() {
+fn a_backup_file_is_written_atomically() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("b.age");
-    let place = file.to_str().unwrap();
+    let path = file.to_str().unwrap();
     let fake = Fake::new();
-    let ran = keyhole_at(&fake, &["cluster", "backup", "--recipient", "age1broken", place]);
+    let ran = keyhole_at(&fake, &["cluster", "backup", "--recipient", "age1broken", path]);
     assert!(ran.err.contains("cannot make the backup"), "{}", ran.err);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-    let ran = keyhole_at(&fake, &["cluster", "backup", "-r", "age1a", "-r", "age1b", place]);
-    assert_eq!(ran.out, format!("{place}: cluster {} at revision 1.60\n", "c".repeat(25)));
+    let ran = keyhole_at(&fake, &["cluster", "backup", "-r", "age1a", "-r", "age1b", path]);
+    assert_eq!(ran.out, format!("{path}: cluster {} at revision 1.60\n", "c".repeat(25)));
     assert_eq!(std::fs::read(&file).unwrap(), b"one two");
-    let ran = keyhole_at(&fake, &["cluster", "backup", "-r", "age1a", place]);
+    let ran = keyhole_at(&fake, &["cluster", "backup", "-r", "age1a", path]);
     assert!(ran.err.contains("--overwrite"), "{}", ran.err);
 }
 
@@ -476,8 +474,8 @@ fn a_new_operators_file_is_written_once_and_not_left_behind() {
     let file = path.to_str().unwrap();
     let fake = Fake::new();
     let create = |name| {
-        let words = ["operator", "create", name, "--role", "writer", "--secrets", "web-*", "--out"];
-        keyhole_at(&fake, &[&words[..], &[file]].concat())
+        let args = ["operator", "create", name, "--role", "writer", "--secrets", "web-*", "--out"];
+        keyhole_at(&fake, &[&args[..], &[file]].concat())
     };
     let refused = create("taken");
     assert_eq!(refused.code, 1);

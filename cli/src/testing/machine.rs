@@ -1,4 +1,4 @@
-//! A fake node with fixed answers.
+//! A fake node with canned responses.
 
 use keyhole_proto::v1::control_server::Control;
 use keyhole_proto::v1::*;
@@ -6,9 +6,8 @@ use tonic::{Request, Response, Status};
 
 use crate::testing::THEN;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-/// A node that always gives the same answers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FakeNode;
 
@@ -29,11 +28,11 @@ fn task(letter: char, service: &str, state: &str, reason: &str) -> NodeTask {
 
 #[tonic::async_trait]
 impl Control for FakeNode {
-    async fn run_task(&self, _: Request<RunTaskRequest>) -> Answer<NodeTask> {
+    async fn run_task(&self, _: Request<RunTaskRequest>) -> RpcResult<NodeTask> {
         Err(Status::unimplemented(""))
     }
 
-    async fn add_task(&self, request: Request<AddTaskRequest>) -> Answer<NodeTask> {
+    async fn add_task(&self, request: Request<AddTaskRequest>) -> RpcResult<NodeTask> {
         let service = request.into_inner().service;
         match service.as_str() {
             "none" => Err(Status::not_found("service none not found")),
@@ -42,11 +41,11 @@ impl Control for FakeNode {
         }
     }
 
-    async fn mount_directory(&self, _: Request<MountDirectoryRequest>) -> Answer<NodeTask> {
+    async fn mount_directory(&self, _: Request<MountDirectoryRequest>) -> RpcResult<NodeTask> {
         Err(Status::unimplemented(""))
     }
 
-    async fn list_tasks(&self, _: Request<ListTasksRequest>) -> Answer<NodeTaskList> {
+    async fn list_tasks(&self, _: Request<ListTasksRequest>) -> RpcResult<NodeTaskList> {
         let tasks = vec![
             task('v', "web10", "Running", ""),
             task('t', "web2", "Rejected", "node alpha does not meet\nnode.labels.zone==eu"),
@@ -54,14 +53,14 @@ impl Control for FakeNode {
         Ok(Response::new(NodeTaskList { tasks }))
     }
 
-    async fn remove_task(&self, request: Request<RemoveTaskRequest>) -> Answer<NodeTask> {
+    async fn remove_task(&self, request: Request<RemoveTaskRequest>) -> RpcResult<NodeTask> {
         match request.into_inner().id.as_str() {
             "none" => Err(Status::not_found("task none not found")),
             _ => Ok(Response::new(task('t', "web", "Complete", ""))),
         }
     }
 
-    async fn node_status(&self, _: Request<NodeStatusRequest>) -> Answer<NodeStatusReply> {
+    async fn node_status(&self, _: Request<NodeStatusRequest>) -> RpcResult<NodeStatusReply> {
         Ok(Response::new(NodeStatusReply {
             id: "n".repeat(25),
             cluster: "c".repeat(25),
@@ -77,7 +76,7 @@ impl Control for FakeNode {
         }))
     }
 
-    async fn reload(&self, _: Request<ReloadRequest>) -> Answer<ReloadReply> {
+    async fn reload(&self, _: Request<ReloadRequest>) -> RpcResult<ReloadReply> {
         Err(Status::unavailable("the node is ending"))
     }
 }
