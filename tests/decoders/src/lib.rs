@@ -16,7 +16,7 @@ mod rotator;
 mod shared;
 mod store;
 
-/// A function that accepts any bytes. It panics only if it finds a fault.
+/// A function that accepts any bytes. It panics only if it finds a bug.
 pub type Decoder = fn(&[u8]);
 
 /// All functions. Each has the name of its fuzz target, which is also the name of its corpus.
@@ -50,7 +50,7 @@ pub fn call(name: &str, bytes: &[u8]) {
 }
 
 /// Makes panics behave as in the daemons. Some calls of libraries are guarded: a panic in such a
-/// call becomes an error. Any other panic prints its place in the code and aborts the process.
+/// call becomes an error. Any other panic prints its location and aborts the process.
 pub fn panic_as_daemons_do() {
     keyhole_secmem::harden::install_panic_hook();
 }

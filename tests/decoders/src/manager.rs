@@ -1,5 +1,5 @@
 //! The parsers of managers: commands and rows, calls between managers, snapshots, backups and the
-//! audit.
+//! audit log.
 
 use std::fs;
 use std::io::Write;
@@ -36,14 +36,14 @@ pub(crate) fn command(bytes: &[u8]) {
         if let Ok(row) = row_from_bytes(piece) {
             assert_eq!(decode_row(encode_row(&row)).as_ref(), Ok(&row));
         }
-        let Ok(envelope) = v1::Envelope::decode(piece).map(decode_envelope) else { continue };
-        let Ok(envelope) = envelope else { continue };
+        let Ok(Ok(envelope)) = v1::Envelope::decode(piece).map(decode_envelope) else { continue };
         assert_eq!(decode_envelope(encode_envelope(&envelope)).as_ref(), Ok(&envelope));
         // The state may accept the command or refuse it. Both are correct.
         let _ = state.apply(index, &envelope);
         let rows = state.row_keys().into_iter().filter_map(|key| state.row(key));
-        let again = rows.map(|row| decode_row(encode_row(&row)).expect("what is applied is kept"));
-        assert!(State::from_rows(index, again) == state, "a restart changes the state");
+        let reloaded =
+            rows.map(|row| decode_row(encode_row(&row)).expect("what is applied is kept"));
+        assert!(State::from_rows(index, reloaded) == state, "a restart changes the state");
     }
 }
 
@@ -59,8 +59,10 @@ pub(crate) fn peer(bytes: &[u8]) {
         decoders::transfer,
         decoders::answers,
     ];
-    // An error is a correct result. Only a panic is a fault.
-    all.iter().for_each(|decoder| drop(decoder(bytes)));
+    // An error is a correct result. Only a panic is a bug.
+    for decoder in all {
+        let _ = decoder(bytes);
+    }
 }
 
 /// Reads a snapshot from its chunks, and loads the state from its rows.
@@ -112,8 +114,8 @@ fn read_backup(bytes: &[u8], unlock: &BackupKey) {
 static FOLDER: LazyLock<TempDir> =
     LazyLock::new(|| tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
 
-/// Reads the input as the files of an audit, separated by zero bytes. Verifies the files, and then
-/// continues the audit as a restarted manager does.
+/// Reads the input as the files of an audit log, separated by zero bytes. Verifies them, and then
+/// appends to the log as a restarted manager does.
 pub(crate) fn audit(bytes: &[u8]) {
     let names = (1..).map(|number| format!("audit-{number:06}.jsonl"));
     let has_new_line = verify_and_continue(names.zip(bytes.split(|byte| *byte == 0)));
@@ -135,22 +137,24 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     for (name, file) in files {
         fs::write(folder.join(name), file).expect("it is ours");
     }
-    let found = [false, true].map(|all| verify(Verifier::new(None, all)));
+    let reports = [false, true].map(|all| verify(Verifier::new(None, all)));
     verify(Verifier::of_node(None, true));
-    let _damaged = node_checkpoints(&written(), &written());
-    ask_all_questions(&AuditFiles(folder.into()));
-    assert!(found.iter().flat_map(|it| &it.problems).all(|problem| !problem.what.is_empty()));
+    let _damaged = node_checkpoints(&audit_files(), &audit_files());
+    run_all_queries(&AuditFiles(folder.into()));
+    assert!(
+        reports.iter().flat_map(|report| &report.problems).all(|problem| !problem.what.is_empty())
+    );
     let config = AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() };
     let audit = AuditLog::open(folder, &config).expect("any bytes are followed");
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
     audit.applied([&Event::new(LAST_INDEX, 1, Who::Manager { member: 1 }, "x")]);
-    verify(Verifier::new(None, false)).lines > found[0].lines
+    verify(Verifier::new(None, false)).lines > reports[0].lines
 }
 
 /// Damaged files may make a query fail, but not panic.
-fn ask_all_questions(files: &AuditFiles) {
+fn run_all_queries(files: &AuditFiles) {
     let mut state = State::default();
     state.skip(LAST_INDEX);
     let named = |name: &str| Some(name.to_owned());
@@ -172,13 +176,13 @@ fn ask_all_questions(files: &AuditFiles) {
 
 const LAST_INDEX: u64 = u64::MAX;
 
-fn written() -> Vec<PathBuf> {
+fn audit_files() -> Vec<PathBuf> {
     let files = files(FOLDER.path()).expect("the folder is ours");
     files.into_iter().map(|(_, path)| path).collect()
 }
 
 fn verify(mut verifier: Verifier) -> VerifyReport {
-    for path in written() {
+    for path in audit_files() {
         let file = open(&path).expect("it is there");
         verifier.file(&path.display().to_string(), file).expect("it is in memory");
     }
@@ -193,9 +197,9 @@ pub(crate) fn template(bytes: &[u8]) {
         return;
     };
     let value = parts.next().unwrap_or_default();
-    if let Ok(filled) =
+    if let Ok(rendered) =
         keyhole_manager::fill::fill(&template, |_| keyhole_secmem::SecretBytes::joined(&[value]))
     {
-        assert!(filled.value.len() <= keyhole_domain::MAX_SECRET_BYTES);
+        assert!(rendered.value.len() <= keyhole_domain::MAX_SECRET_BYTES);
     }
 }

@@ -36,14 +36,14 @@ use crate::pieces;
 /// Reads the pieces as messages of one assignment stream, in which a manager tells a node its
 /// tasks. The node's key is constant, so an input always gives the same result.
 pub(crate) fn assignment(bytes: &[u8]) {
-    let parts = pieces(bytes).map_while(|piece| v1::AssignmentPart::decode(piece).ok());
+    let chunks = pieces(bytes).map_while(|piece| v1::AssignmentPart::decode(piece).ok());
     let key = Key32::from_bytes(&mut [7; 32]).expect("there is memory");
     let info = SealInfo::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", "n");
     let run = SecretFd::create().expect("there is memory");
     let memory = memfd_create("values", MemfdFlags::CLOEXEC).expect("there is memory");
     let values = SealedValues::open_in(&run, memory.into(), []).expect("there is memory");
-    // An error is a correct result. Only a panic is a fault.
-    let _ = follow(parts, EdgeKeyPair::from_secret(key), info, &values);
+    // An error is a correct result. Only a panic is a bug.
+    let _ = follow(chunks, EdgeKeyPair::from_secret(key), info, &values);
 }
 
 /// Reads the input as the state that a worker saved. First the input is the decrypted content, then
@@ -53,13 +53,13 @@ pub(crate) fn node_state(bytes: &[u8]) {
     if let Ok(state) = v1::NodeState::decode(bytes) {
         let _ = SavedState::try_from(state);
     }
-    let key = || RUN.map().expect("there is memory");
-    let file = memory_of(bytes);
-    let again = file.try_clone().expect("a descriptor");
+    let key = || STATE_KEY.map().expect("there is memory");
+    let file = memfd_with(bytes);
+    let duplicate = file.try_clone().expect("a descriptor");
     let (mut memory, found) = StateMemory::open(file, key()).expect("there is memory");
     assert!(matches!(found, Ok(None) | Err(_)), "a forged state opens");
     memory.save(&SavedState::default(), BTreeMap::new(), |_| None).expect("there is memory");
-    let found = StateMemory::open(again, key()).expect("there is memory").1;
+    let found = StateMemory::open(duplicate, key()).expect("there is memory").1;
     assert!(matches!(found, Ok(Some(_))), "what follows it does not open");
     let table = File::from(HandleCounts::create().expect("there is memory"));
     table.write_all_at(bytes, 0).expect("there is memory");
@@ -69,9 +69,10 @@ pub(crate) fn node_state(bytes: &[u8]) {
 }
 
 /// The key that seals the saved state. It is random, so no input can contain a valid seal.
-static RUN: LazyLock<SecretFd> = LazyLock::new(|| SecretFd::create().expect("there is memory"));
+static STATE_KEY: LazyLock<SecretFd> =
+    LazyLock::new(|| SecretFd::create().expect("there is memory"));
 
-fn memory_of(bytes: &[u8]) -> File {
+fn memfd_with(bytes: &[u8]) -> File {
     let memory = memfd_create("memory", MemfdFlags::CLOEXEC).expect("there is memory");
     let memory = File::from(memory);
     memory.write_all_at(bytes, 0).expect("there is memory");
@@ -102,12 +103,14 @@ pub(crate) fn identity(bytes: &[u8]) {
 pub(crate) fn proc(bytes: &[u8]) {
     let entries = mountinfo::parse(bytes);
     for entry in &entries {
-        let here = || entries.iter().filter(|other| other.mount_point == entry.mount_point);
+        let stacked = || entries.iter().filter(|other| other.mount_point == entry.mount_point);
         match mountinfo::top_mount_at(&entries, &entry.mount_point) {
             Some(top) => assert_eq!(top.mount_point, entry.mount_point),
-            // There is no top mount only if the mounts lie on each other in a circle. The kernel
-            // never reports such a circle.
-            None => assert!(here().all(|it| here().any(|on| on.parent == it.id && on.id != it.id))),
+            // There is no top mount only if the mounts' parents form a cycle, which the kernel never
+            // reports.
+            None => assert!(stacked().all(|lower| {
+                stacked().any(|upper| upper.parent == lower.id && upper.id != lower.id)
+            })),
         }
     }
     for line in String::from_utf8_lossy(bytes).lines() {

@@ -29,7 +29,7 @@ static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
 });
 
 /// The root CA that the cluster has before the import, with its key.
-static FORMER: LazyLock<(Vec<u8>, SecretBytes)> = LazyLock::new(|| {
+static PREVIOUS_ROOT: LazyLock<(Vec<u8>, SecretBytes)> = LazyLock::new(|| {
     let key = KeyPair::generate().expect("there are random bytes");
     let params = ca_params(&ClusterId::from_entropy([0; 16]), NOW - 9, NOW + 9).expect("a time");
     let root = params.self_signed(&key).expect("it can be signed");
@@ -52,21 +52,21 @@ pub(crate) fn root(bytes: &[u8]) {
     for root in [Some(certificate.to_vec()), signed_anew(certificate)].into_iter().flatten() {
         let _ = check_chain(leaf, &root, &root, NOW);
         if check_root(&root, NOW..=NOW).is_ok() {
-            is_repeated(&root);
+            assert_subject_round_trips(&root);
         }
-        let former = RootCa { certificate: &FORMER.0, key: &FORMER.1 };
-        match decoders::brought(root, &key, former, NOW) {
+        let previous = RootCa { certificate: &PREVIOUS_ROOT.0, key: &PREVIOUS_ROOT.1 };
+        match decoders::brought(root, &key, previous, NOW) {
             Ok(()) | Err(CaError::Imported(_)) => {}
-            Err(late) => panic!("it is taken, and then: {late}"),
+            Err(error) => panic!("it is taken, and then: {error}"),
         }
     }
 }
 
-fn is_repeated(root: &[u8]) {
+fn assert_subject_round_trips(root: &[u8]) {
     let mut params = CertificateParams::default();
     params.distinguished_name = subject_of(root).expect("it was looked at");
-    let again = params.self_signed(&*KEY).expect("it can be signed");
-    assert_eq!(subject(again.der()), subject(root), "who follows it has another name");
+    let reissued = params.self_signed(&*KEY).expect("it can be signed");
+    assert_eq!(subject(reissued.der()), subject(root), "who follows it has another name");
 }
 
 fn subject(der: &[u8]) -> Option<&[u8]> {
@@ -76,15 +76,14 @@ fn subject(der: &[u8]) -> Option<&[u8]> {
 /// Signs the content of a certificate again, with [`ROOT_KEY`]. Returns `None` if the bytes are not
 /// a certificate.
 pub fn signed_anew(der: &[u8]) -> Option<Vec<u8>> {
-    let said = X509Certificate::from_der(der).ok()?.1.tbs_certificate.as_ref().to_vec();
-    let signature = KEY.sign(&said).ok()?;
-    let algorithm = element(0x30, b"\x06\x03\x2b\x65\x70");
-    let signature = element(0x03, &[&[0], signature.as_slice()].concat());
-    Some(element(0x30, &[said, algorithm, signature].concat()))
+    let tbs = X509Certificate::from_der(der).ok()?.1.tbs_certificate.as_ref().to_vec();
+    let signature = KEY.sign(&tbs).ok()?;
+    let algorithm = der_element(0x30, b"\x06\x03\x2b\x65\x70");
+    let signature = der_element(0x03, &[&[0], signature.as_slice()].concat());
+    Some(der_element(0x30, &[tbs, algorithm, signature].concat()))
 }
 
-/// Encodes one element of DER.
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+fn der_element(tag: u8, content: &[u8]) -> Vec<u8> {
     let [.., high, low] = content.len().to_be_bytes();
     let length = match content.len() {
         0..0x80 => vec![low],

@@ -9,7 +9,12 @@ pub(crate) fn env_file(bytes: &[u8]) {
     let literal = parse(bytes, EnvDialect::Literal);
     if let Ok(common) = parse(bytes, EnvDialect::Common) {
         let literal = literal.expect("--literal takes more files");
-        assert!(common.iter().map(|it| &it.name).eq(literal.iter().map(|it| &it.name)));
+        assert!(
+            common
+                .iter()
+                .map(|variable| &variable.name)
+                .eq(literal.iter().map(|variable| &variable.name))
+        );
     }
 }
 
@@ -21,5 +26,11 @@ pub(crate) fn fetched_page(bytes: &[u8]) {
     for (name, value) in items.iter().flat_map(|item| &item.secrets) {
         assert!(name.as_str().starts_with("shop.") && !value.as_slice().is_empty());
     }
-    assert!(!walk.problems.iter().chain(&walk.warnings).any(|it| it.contains(char::is_control)));
+    assert!(
+        !walk
+            .problems
+            .iter()
+            .chain(&walk.warnings)
+            .any(|message| message.contains(char::is_control))
+    );
 }

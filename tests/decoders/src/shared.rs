@@ -1,5 +1,5 @@
 //! The parsers that managers, nodes and the CLI share. They read certificates, seals, keys, and
-//! texts from people.
+//! user input.
 
 use std::fmt::{Debug, Display};
 use std::fs::{self, Permissions};
@@ -53,9 +53,9 @@ pub(crate) fn seal(bytes: &[u8]) {
         "a forged seal opens"
     );
     let _ = EdgePublicKey::try_from(enc);
-    let of = ValueKey { secret: SecretId::from_entropy([2; 16]), version: Version::FIRST };
+    let value_key = ValueKey { secret: SecretId::from_entropy([2; 16]), version: Version::FIRST };
     let sealed = SealedValue { epoch: 1, salt: [3; 32], ciphertext: ciphertext.to_vec() };
-    assert!(open_value(&key(), &cluster, of, &sealed).is_err(), "a forged value opens");
+    assert!(open_value(&key(), &cluster, value_key, &sealed).is_err(), "a forged value opens");
     let kek = Kek::from_key(key(), "the fuzzer's");
     assert!(kek.unwrap(bytes, STORE).is_err(), "a forged key opens");
 }
@@ -89,19 +89,19 @@ pub(crate) fn text(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(token) = JoinToken::parse(text) {
         let shown = token.reveal();
-        let again = JoinToken::parse(&shown).expect("what is shown is a token");
-        assert!(again.verify(&token.hash()), "another token is shown");
+        let reparsed = JoinToken::parse(&shown).expect("what is shown is a token");
+        assert!(reparsed.verify(&token.hash()), "another token is shown");
     }
-    same_when_shown::<SecretName>(text);
-    same_when_shown::<Target>(text);
-    same_when_shown::<FileMode>(text);
-    same_when_shown::<Version>(text);
-    same_when_shown::<SecretId>(text);
-    same_when_shown::<Constraint>(text);
+    assert_round_trips::<SecretName>(text);
+    assert_round_trips::<Target>(text);
+    assert_round_trips::<FileMode>(text);
+    assert_round_trips::<Version>(text);
+    assert_round_trips::<SecretId>(text);
+    assert_round_trips::<Constraint>(text);
     let _ = GrantSpec::from_str(text);
 }
 
-fn same_when_shown<T: FromStr<Err: Debug> + Display + PartialEq + Debug>(text: &str) {
+fn assert_round_trips<T: FromStr<Err: Debug> + Display + PartialEq + Debug>(text: &str) {
     if let Ok(parsed) = text.parse::<T>() {
         assert_eq!(parsed.to_string().parse::<T>().as_ref().ok(), Some(&parsed), "{text:?}");
     }

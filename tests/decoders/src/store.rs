@@ -61,7 +61,7 @@ pub(crate) fn store(changes: &[u8]) {
         let mut bytes = Vec::from_iter(files.values().rev().cloned()).concat();
         for piece in pieces(changes) {
             // A piece that is too short changes nothing.
-            let _ = change(&mut bytes, piece);
+            let _ = apply_change(&mut bytes, piece);
         }
         for file in files.values_mut() {
             *file = bytes.split_off(bytes.len() - file.len());
@@ -73,17 +73,17 @@ pub(crate) fn store(changes: &[u8]) {
     }
 }
 
-fn change(bytes: &mut [u8], piece: &[u8]) -> Option<()> {
-    let place = |four: &[u8; 4]| u32::from_le_bytes(*four) as usize % bytes.len();
+fn apply_change(bytes: &mut [u8], piece: &[u8]) -> Option<()> {
+    let offset = |four: &[u8; 4]| u32::from_le_bytes(*four) as usize % bytes.len();
     let (kind, piece) = piece.split_first()?;
     let (to, piece) = piece.split_first_chunk()?;
-    let to = place(to);
+    let to = offset(to);
     let new = if kind % 2 == 0 {
         piece.to_vec()
     } else {
         let (from, piece) = piece.split_first_chunk()?;
         let length = usize::from(u16::from_le_bytes(*piece.first_chunk()?));
-        bytes[place(from)..].iter().copied().take(length).collect()
+        bytes[offset(from)..].iter().copied().take(length).collect()
     };
     bytes[to..].iter_mut().zip(new).for_each(|(old, new)| *old = new);
     Some(())

@@ -24,8 +24,7 @@ use rcgen::{
     KeyUsagePurpose, NameConstraints,
 };
 
-/// The largest allowed size of the whole corpus.
-const MOST_BYTES: u64 = 300_000;
+const MAX_CORPUS_BYTES: u64 = 300_000;
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -41,41 +40,44 @@ fn read(path: &str) -> String {
 
 /// Reads a golden file. Each line is one record: a kind, and some bytes in hexadecimal.
 fn records(path: &str) -> Vec<(String, Vec<u8>)> {
-    let record = |line: &str| {
-        let (kind, hex) = line.split_once(' ').expect("kind and digits");
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimals");
-        (kind.to_owned(), (0..hex.len()).step_by(2).map(byte).collect())
-    };
-    read(path).lines().map(record).collect()
+    read(path).lines().map(parse_record).collect()
 }
 
-fn of_kind(records: &[(String, Vec<u8>)], kind: &str) -> Vec<Vec<u8>> {
+fn parse_record(line: &str) -> (String, Vec<u8>) {
+    let (kind, hex) = line.split_once(' ').expect("kind and digits");
+    let bytes = (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimals"));
+    (kind.to_owned(), bytes.collect())
+}
+
+fn with_kind(records: &[(String, Vec<u8>)], kind: &str) -> Vec<Vec<u8>> {
     let all = records.iter().filter(|(found, _)| found == kind);
     all.map(|(_, bytes)| bytes.clone()).collect()
 }
 
 /// Joins several pieces to one input.
-fn together(pieces: &[Vec<u8>]) -> Vec<u8> {
+fn join_all(pieces: &[Vec<u8>]) -> Vec<u8> {
     joined(pieces.iter().map(Vec::as_slice))
 }
 
 /// Makes a seed for each kind of command and of row, named as in `store.proto`. Names of rows get
 /// the prefix `row-`. Two more seeds contain all commands and all rows.
 fn commands_and_rows(commands: &[Vec<u8>], rows: &[Vec<u8>]) -> BTreeMap<String, Vec<u8>> {
-    let word = |debug: String| debug.split(['(', ' ']).nth(1).expect("Some(Name(…").to_owned();
+    let variant = |debug: String| debug.split(['(', ' ']).nth(1).expect("Some(Name(…").to_owned();
     let command = |bytes: &[u8]| {
-        word(format!("{:?}", v1::Envelope::decode(bytes).expect("a command").command))
+        variant(format!("{:?}", v1::Envelope::decode(bytes).expect("a command").command))
     };
     let row = |bytes: &[u8]| {
-        format!("row-{}", word(format!("{:?}", v1::Row::decode(bytes).expect("a row").row)))
+        format!("row-{}", variant(format!("{:?}", v1::Row::decode(bytes).expect("a row").row)))
     };
     let mut named = BTreeMap::from([
-        ("all-commands".to_owned(), together(commands)),
-        ("all-rows".to_owned(), together(rows)),
+        ("all-commands".to_owned(), join_all(commands)),
+        ("all-rows".to_owned(), join_all(rows)),
     ]);
     let commands = commands.iter().map(|bytes| (command(bytes), bytes));
     for (name, bytes) in commands.chain(rows.iter().map(|bytes| (row(bytes), bytes))) {
-        named.entry(name).or_insert_with(|| together(std::slice::from_ref(bytes)));
+        named.entry(name).or_insert_with(|| join_all(std::slice::from_ref(bytes)));
     }
     named
 }
@@ -84,7 +86,7 @@ fn commands_and_rows(commands: &[Vec<u8>], rows: &[Vec<u8>]) -> BTreeMap<String,
 fn named_seeds(name: &str) -> BTreeMap<String, Vec<u8>> {
     if name == "command" {
         let golden = records("manager/store/src/codec/golden.txt");
-        return commands_and_rows(&of_kind(&golden, "command"), &of_kind(&golden, "row"));
+        return commands_and_rows(&with_kind(&golden, "command"), &with_kind(&golden, "row"));
     }
     let numbered = (0..).zip(seeds(name));
     numbered.map(|(number, seed)| (format!("seed-{number}"), seed)).collect()
@@ -92,11 +94,11 @@ fn named_seeds(name: &str) -> BTreeMap<String, Vec<u8>> {
 
 fn seeds(name: &str) -> Vec<Vec<u8>> {
     let golden = records("manager/store/src/codec/golden.txt");
-    let commands = of_kind(&golden, "command");
-    let rows = of_kind(&golden, "row");
+    let commands = with_kind(&golden, "command");
+    let rows = with_kind(&golden, "row");
     let dispatch = records("tests/golden/dispatch.txt");
     let identity = fs::read(repository().join("tests/golden/node.identity")).expect("it is there");
-    let kept = v1::NodeIdentity::decode(&*identity).expect("it is one");
+    let node_identity = v1::NodeIdentity::decode(&*identity).expect("it is one");
     let text = |lines: &[&str]| lines.iter().map(|line| line.as_bytes().to_vec()).collect();
     match name {
         "snapshot" => vec![snapshot(&rows)],
@@ -104,30 +106,35 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
         "peer" => peer_calls(&commands),
         "assignment" => vec![assignment(&dispatch)],
         "node_state" => {
-            let part = v1::AssignmentPart::decode(&*of_kind(&dispatch, "part")[0]).expect("a part");
+            let part =
+                v1::AssignmentPart::decode(&*with_kind(&dispatch, "part")[0]).expect("a part");
             let state = v1::NodeState { tasks: part.tasks, mounted: 3, ..Default::default() };
             vec![state.encode_to_vec(), memory(4096, 8), memory(u64::MAX, u64::MAX)]
         }
         "identity" => vec![identity, TASKS.as_bytes().to_vec()],
         "certificate" => {
-            let chain: Vec<_> =
-                kept.chain.iter().chain([&kept.key]).map(|der| der.to_vec()).collect();
-            let text = pem::encode(&pem::Pem::new("CERTIFICATE", kept.chain[0].to_vec()));
-            let leaf = kept.chain[0].to_vec();
-            let root = kept.roots[0].to_vec();
-            vec![leaf, root, together(&chain), text.into_bytes()]
+            let chain: Vec<_> = node_identity
+                .chain
+                .iter()
+                .chain([&node_identity.key])
+                .map(|der| der.to_vec())
+                .collect();
+            let text = pem::encode(&pem::Pem::new("CERTIFICATE", node_identity.chain[0].to_vec()));
+            let leaf = node_identity.chain[0].to_vec();
+            let root = node_identity.roots[0].to_vec();
+            vec![leaf, root, join_all(&chain), text.into_bytes()]
         }
-        "root" => roots(&kept),
+        "root" => roots(&node_identity),
         "key" => {
             let key = Key32::from_bytes(&mut [7; 32]).expect("there is memory");
             let typed = unlock_key_text(&key).expect("there is memory").as_slice().to_vec();
             vec![format!("KH-KEK-1-{}\n", "0f".repeat(32)).into_bytes(), typed]
         }
-        "seal" => vec![together(&[vec![9; 32], vec![1; 40]]), [vec![1], vec![2; 60]].concat()],
-        "audit" => vec![AUDIT.as_bytes().to_vec(), last_line(u64::MAX), last_line(7)],
+        "seal" => vec![join_all(&[vec![9; 32], vec![1; 40]]), [vec![1], vec![2; 60]].concat()],
+        "audit" => vec![AUDIT.as_bytes().to_vec(), truncated_log(u64::MAX), truncated_log(7)],
         "compressed_audit" => {
             let whole = compressed(AUDIT.as_bytes());
-            vec![whole[..whole.len() / 2].to_vec(), whole, compressed(&last_line(7))]
+            vec![whole[..whole.len() / 2].to_vec(), whole, compressed(&truncated_log(7))]
         }
         "state_file" => {
             ["readers", "service-reads", "trials", "unreported-reads"].map(node_file).into()
@@ -194,7 +201,7 @@ const AUDIT: &str = include_str!("audit.jsonl");
 
 /// An audit file that ends in the middle of its second line, as after a crash. `seq` is the number
 /// of the first line.
-fn last_line(seq: u64) -> Vec<u8> {
+fn truncated_log(seq: u64) -> Vec<u8> {
     let hash = "0".repeat(64);
     format!("{{\"index\":9,\"seq\":{seq},\"hash\":\"{hash}\"}}\n{{\"index").into_bytes()
 }
@@ -209,13 +216,13 @@ fn memory(offset: u64, length: u64) -> Vec<u8> {
 }
 
 /// Root CAs like those that organisations have. The key belongs to the first two of them.
-fn roots(kept: &v1::NodeIdentity) -> Vec<Vec<u8>> {
+fn roots(node_identity: &v1::NodeIdentity) -> Vec<Vec<u8>> {
     let pem = pem::encode(&pem::Pem::new("PRIVATE KEY", ROOT_KEY));
     let key = KeyPair::from_pem(&pem).expect("it is one");
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let leaf = kept.chain[0].to_vec();
-    let input = |root: Vec<u8>| together(&[root, pem.clone().into_bytes(), leaf.clone()]);
+    let leaf = node_identity.chain[0].to_vec();
+    let input = |root: Vec<u8>| join_all(&[root, pem.clone().into_bytes(), leaf.clone()]);
     let root = |params: &CertificateParams| {
         let signed = params.self_signed(&key).expect("it can be signed");
         signed.der().to_vec()
@@ -237,7 +244,7 @@ fn roots(kept: &v1::NodeIdentity) -> Vec<Vec<u8>> {
     let permitted_subtrees = vec![below("manager")];
     let excluded_subtrees = vec![below("a.org")];
     params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees });
-    vec![input(plain), input(root(&params)), input(kept.roots[0].to_vec())]
+    vec![input(plain), input(root(&params)), input(node_identity.roots[0].to_vec())]
 }
 
 fn snapshot(rows: &[Vec<u8>]) -> Vec<u8> {
@@ -247,8 +254,9 @@ fn snapshot(rows: &[Vec<u8>]) -> Vec<u8> {
     // A piece of an input has at most 64 KiB.
     let batches = batch.chunks(200).map(|rows| Chunk::Rows(v1::RowBatch { rows: rows.to_vec() }));
     let chunks = std::iter::once(Chunk::Header(header)).chain(batches);
-    let encode = |chunk| v1::SnapshotChunk { chunk: Some(chunk) }.encode_to_vec();
-    together(&Vec::from_iter(chunks.map(encode)))
+    let encoded: Vec<_> =
+        chunks.map(|chunk| v1::SnapshotChunk { chunk: Some(chunk) }.encode_to_vec()).collect();
+    join_all(&encoded)
 }
 
 fn backup(rows: &[Vec<u8>]) -> Vec<u8> {
@@ -311,7 +319,7 @@ fn peer_calls(commands: &[Vec<u8>]) -> Vec<Vec<u8>> {
 /// A stream of assignment messages. The first two have no values, because a value would have to be
 /// sealed with the right key.
 fn assignment(dispatch: &[(String, Vec<u8>)]) -> Vec<u8> {
-    let part = v1::AssignmentPart::decode(&*of_kind(dispatch, "part")[0]).expect("a part");
+    let part = v1::AssignmentPart::decode(&*with_kind(dispatch, "part")[0]).expect("a part");
     let mut first = v1::AssignmentPart {
         applies_to: None,
         removed_tasks: Vec::new(),
@@ -330,7 +338,7 @@ fn assignment(dispatch: &[(String, Vec<u8>)]) -> Vec<u8> {
         tasks: Vec::new(),
         ..first.clone()
     };
-    together(&[first.encode_to_vec(), second.encode_to_vec(), part.encode_to_vec()])
+    join_all(&[first.encode_to_vec(), second.encode_to_vec(), part.encode_to_vec()])
 }
 
 /// Changes that easily confuse a database. They concern the flags in the header, the choice between
@@ -341,12 +349,12 @@ fn store_changes() -> Vec<Vec<u8>> {
         [&[1], &to.to_le_bytes()[..], &from.to_le_bytes(), &len.to_le_bytes()].concat()
     };
     vec![
-        together(&[write(9, &[7])]),
-        together(&[write(9, &[4])]),
-        together(&[write(9, &[6]), copy(192, 64, 128), write(64, &[0xff])]),
-        together(&[write(12, &[0xff; 20])]),
-        together(&[copy(4096, 8192, 4096), write(5000, &[0; 64])]),
-        together(&[write(565_248, &[0; 48])]),
+        join_all(&[write(9, &[7])]),
+        join_all(&[write(9, &[4])]),
+        join_all(&[write(9, &[6]), copy(192, 64, 128), write(64, &[0xff])]),
+        join_all(&[write(12, &[0xff; 20])]),
+        join_all(&[copy(4096, 8192, 4096), write(5000, &[0; 64])]),
+        join_all(&[write(565_248, &[0; 48])]),
     ]
 }
 
@@ -359,8 +367,8 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 
 /// G27: no file of the corpus may cause a panic.
 #[test]
-fn every_file_of_the_corpus_is_read_by_its_function() {
-    let places = if std::env::var_os("KEYHOLE_SOAK").is_some() { 40 } else { 5 };
+fn no_corpus_file_panics_its_decoder() {
+    let mutations = if std::env::var_os("KEYHOLE_SOAK").is_some() { 40 } else { 5 };
     let mut bytes = 0;
     for (name, decoder) in ALL {
         let folder = corpus().join(name);
@@ -381,7 +389,7 @@ fn every_file_of_the_corpus_is_read_by_its_function() {
             decoder(&input);
             // Also try what a fuzzer tries first: a shorter input, and an input with one flipped
             // bit.
-            for at in (0..input.len()).step_by(input.len() / places + 1) {
+            for at in (0..input.len()).step_by(input.len() / mutations + 1) {
                 decoder(&input[..at]);
                 let mut flipped = input.clone();
                 flipped[at] ^= 1 << (at % 8);
@@ -389,13 +397,13 @@ fn every_file_of_the_corpus_is_read_by_its_function() {
             }
         }
     }
-    assert!(bytes < MOST_BYTES, "the corpus has {bytes} bytes");
+    assert!(bytes < MAX_CORPUS_BYTES, "the corpus has {bytes} bytes");
 }
 
 /// The functions must accept their seeds. The fuzzer learns nothing from a seed that is refused at
 /// once.
 #[test]
-fn seeds_are_what_their_functions_accept() {
+fn decoders_accept_their_seeds() {
     let commands = named_seeds("command");
     for piece in commands.values().flat_map(|seed| pieces(seed)) {
         let command = v1::Envelope::decode(piece).map(keyhole_manager::codec::decode_envelope);
@@ -418,11 +426,11 @@ fn seeds_are_what_their_functions_accept() {
 /// targets or corpora.
 #[test]
 fn targets_corpora_and_functions_are_the_same() {
-    let named = |path: &PathBuf| path.file_stem().expect("a name").to_string_lossy().into_owned();
+    let stem = |path: &PathBuf| path.file_stem().expect("a name").to_string_lossy().into_owned();
     let functions: BTreeSet<String> = ALL.iter().map(|(name, _)| (*name).to_owned()).collect();
-    let of = |folder: &str| files(&repository().join(folder)).iter().map(named).collect();
-    let targets: BTreeSet<String> = of("fuzz/fuzz_targets");
-    let corpora: BTreeSet<String> = of("fuzz/corpus");
+    let stems_in = |folder: &str| files(&repository().join(folder)).iter().map(stem).collect();
+    let targets: BTreeSet<String> = stems_in("fuzz/fuzz_targets");
+    let corpora: BTreeSet<String> = stems_in("fuzz/corpus");
     assert_eq!((&targets, &corpora), (&functions, &functions));
     let manifest = read("fuzz/Cargo.toml");
     for name in &functions {
