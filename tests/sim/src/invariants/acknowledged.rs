@@ -62,9 +62,9 @@ impl Acknowledged {
         for (id, versions) in &self.versions {
             for (version, (mark, index)) in versions.iter().rev().take(KEPT_VERSIONS) {
                 if *index <= state.index() {
-                    holds_one(state, *id, *version, *mark).map_err(|why| {
+                    check_version(state, *id, *version, *mark).map_err(|reason| {
                         format!(
-                            "acknowledged version: secret {id} version {version}, made at {index}, {why} on \
+                            "acknowledged version: secret {id} version {version}, made at {index}, {reason} on \
                              m{member} at {}",
                             state.index()
                         )
@@ -76,7 +76,12 @@ impl Acknowledged {
     }
 }
 
-fn holds_one(state: &State, id: SecretId, version: Version, mark: u64) -> Result<(), &'static str> {
+fn check_version(
+    state: &State,
+    id: SecretId,
+    version: Version,
+    mark: u64,
+) -> Result<(), &'static str> {
     let secret = state.secrets().get(&id).ok_or("is gone with its secret")?;
     if secret.last < version {
         return Err("is gone");
@@ -84,8 +89,8 @@ fn holds_one(state: &State, id: SecretId, version: Version, mark: u64) -> Result
     if version.get() + KEPT_VERSIONS as u64 <= secret.last.get() {
         return Ok(());
     }
-    let kept = secret.versions.get(version).ok_or("is gone, and others after it are there")?;
-    if kept.value.salt[..8] == mark.to_le_bytes() { Ok(()) } else { Err("has another value") }
+    let stored = secret.versions.get(version).ok_or("is gone, and others after it are there")?;
+    if stored.value.salt[..8] == mark.to_le_bytes() { Ok(()) } else { Err("has another value") }
 }
 
 #[cfg(test)]
@@ -115,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_is_there_from_its_index_on() {
+    fn an_acknowledged_version_must_exist_from_its_index_on() {
         let mut acknowledged = Acknowledged::default();
         acknowledged.written(2, kept(1, 7));
         acknowledged.written(3, kept(2, 8));
@@ -128,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_not_behind_what_was_acknowledged_before_it() {
+    fn a_stale_read_is_a_violation() {
         let mut acknowledged = Acknowledged::default();
         acknowledged.written(2, kept(1, 7));
         acknowledged.read(1, &state(), 2).unwrap();

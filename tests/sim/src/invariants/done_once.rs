@@ -29,8 +29,8 @@ impl Undone {
     /// Checks that a manager's state has no value from the commands in `marks`.
     pub(crate) fn holds(&self, member: u64, state: &State) -> Result<(), String> {
         for (id, secret) in state.secrets() {
-            for (version, kept) in secret.versions.iter() {
-                let salt = kept.value.salt.first_chunk().copied();
+            for (version, stored) in secret.versions.iter() {
+                let salt = stored.value.salt.first_chunk().copied();
                 let mark = salt.map_or(0, u64::from_le_bytes);
                 if self.marks.contains(&mark) {
                     return Err(format!(
@@ -54,7 +54,7 @@ mod tests {
     use crate::cast;
 
     #[test]
-    fn what_was_said_not_to_be_done_is_nowhere() {
+    fn a_rejected_write_must_not_be_applied() {
         let mut state = State::default();
         state.apply(1, &cast::envelope(1, cast::init())).unwrap();
         let create = Command::CreateSecret {

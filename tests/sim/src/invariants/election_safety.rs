@@ -16,9 +16,14 @@ use keyhole_proto::v1;
 #[derive(Debug, Default)]
 pub(crate) struct Terms {
     leaders: BTreeMap<u64, u64>,
-    /// The last vote of each manager: the term, whether the vote is committed, and the manager that
-    /// got the vote.
-    votes: BTreeMap<u64, (u64, bool, u64)>,
+    votes: BTreeMap<u64, Vote>,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+struct Vote {
+    term: u64,
+    committed: bool,
+    leader: u64,
 }
 
 impl Terms {
@@ -34,16 +39,16 @@ impl Terms {
     /// Checks the vote that is now on a manager's disk.
     pub(crate) fn voted(&mut self, member: u64, vote: &v1::Vote) -> Result<(), String> {
         let (term, leader) = vote.leader.map_or((0, 0), |leader| (leader.term, leader.member));
-        let vote = (term, vote.committed, leader);
+        let vote = Vote { term, committed: vote.committed, leader };
         let before = self.votes.insert(member, vote).unwrap_or_default();
         // A new vote must be greater than the previous vote. Votes are compared by their term
         // first. In the same term, a committed vote is greater than an uncommitted one.
-        if before == vote || (before.0, before.1) < (vote.0, vote.1) {
+        if before == vote || (before.term, before.committed) < (vote.term, vote.committed) {
             Ok(())
         } else {
             Err(format!(
                 "election safety: m{member} voted for m{} in term {}, and then for m{leader} in term {term}",
-                before.2, before.0
+                before.leader, before.term
             ))
         }
     }
@@ -67,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_is_never_taken_back() {
+    fn a_vote_never_regresses() {
         let vote = |term, member, committed| v1::Vote {
             leader: Some(v1::LeaderRef { term, member }),
             committed,

@@ -22,8 +22,8 @@ impl Entries {
     pub(crate) fn entry(&mut self, member: u64, index: u64, log: &Log) -> Result<(), String> {
         let Some(entry) = log.entries.get(&index) else { return Ok(()) };
         let before = index.checked_sub(1).and_then(|before| log.term(before));
-        let place = (index, entry.term);
-        let (digest, follows) = *self.0.entry(place).or_insert((entry.digest, before));
+        let position = (index, entry.term);
+        let (digest, follows) = *self.0.entry(position).or_insert((entry.digest, before));
         if digest != entry.digest {
             return Err(format!(
                 "log matching: m{member} has another entry at {index} of term {}",
@@ -37,7 +37,7 @@ impl Entries {
                 entry.term
             )),
             (None, Some(_)) => {
-                self.0.insert(place, (digest, before));
+                self.0.insert(position, (digest, before));
                 Ok(())
             }
             _ => Ok(()),
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_place_has_one_entry_with_one_past() {
+    fn equal_positions_have_equal_entries_and_predecessors() {
         let mut entries = Entries::default();
         let log = log_of(None, &[(1, 1, 11), (1, 2, 12), (2, 3, 13)]);
         (1..=3).for_each(|index| entries.entry(1, index, &log).unwrap());

@@ -27,9 +27,8 @@ use prost::Message;
 
 use crate::world::Running;
 
-/// States are compared only when their log index is a multiple of this number, because a comparison
-/// is slow. Some of these indexes are missed, because managers are looked at only between two steps
-/// of the network.
+/// States are compared only at multiples of this log index, because a comparison is slow. Some of
+/// these indexes are missed, because managers are observed only between two network steps.
 const COMPARED: u64 = 4;
 
 /// A manager's log. `purged` is the last entry that was deleted at the beginning of the log.
@@ -54,15 +53,19 @@ impl Log {
         self.entries.get(&index).map(|entry| entry.term).or(purged)
     }
 
+    /// Returns the indexes of `rows`.
+    fn append(&mut self, rows: &[LogRow]) -> Vec<u64> {
+        self.entries.extend(rows.iter().map(|row| (row.position.index, to_entry(row))));
+        rows.iter().map(|row| row.position.index).collect()
+    }
     fn last(&self) -> Option<LogPosition> {
         let last = self.entries.last_key_value();
         last.map(|(index, entry)| LogPosition { term: entry.term, index: *index }).or(self.purged)
     }
 }
 
-/// What was found at the last look at a running manager.
 #[derive(Default)]
-struct Seen {
+struct LastObserved {
     bounds: Option<LogBounds>,
     log: Log,
     term: u64,
@@ -71,8 +74,8 @@ struct Seen {
     vote: Option<Vec<u8>>,
 }
 
-/// The result of a look at a manager. It becomes part of the trace. The trace is a hash that shows
-/// whether two runs were the same.
+/// One observation of a manager. It is hashed into the trace, which shows whether two runs were
+/// identical.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Look {
     pub(crate) term: u64,
@@ -84,7 +87,7 @@ pub(crate) struct Look {
 /// All invariants, with what each of them remembers.
 #[derive(Default)]
 pub(crate) struct Watch {
-    seen: BTreeMap<u64, Seen>,
+    seen: BTreeMap<u64, LastObserved>,
     election: election_safety::Terms,
     matching: log_matching::Entries,
     completeness: leader_completeness::Committed,
@@ -96,12 +99,12 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Forgets the last look at a manager, because the manager has ended.
+    /// Forgets the last observation of a manager that was killed.
     pub(crate) fn ended(&mut self, member: u64) {
         self.seen.remove(&member);
     }
 
-    /// Checks a manager. Returns `None` if nothing has changed since the last look.
+    /// Checks a manager. Returns `None` if nothing has changed since the last observation.
     pub(crate) fn look(&mut self, member: u64, running: &Running) -> Result<Option<Look>, String> {
         let (term, leads) = {
             let metrics = running.replica.raft().metrics();
@@ -123,7 +126,7 @@ impl Watch {
             self.election.voted(member, &decoded.map_err(|e| e.to_string())?)?;
         }
         if seen.bounds != Some(bounds) {
-            let fresh = read(&running.store, &mut seen.log, bounds)?;
+            let fresh = sync_log(&running.store, &mut seen.log, bounds)?;
             for index in fresh {
                 self.matching.entry(member, index, &seen.log)?;
             }
@@ -157,7 +160,7 @@ impl Watch {
     /// managers. Everything that was acknowledged must be there.
     pub(crate) fn settled(&mut self, member: u64, state: &State) -> Result<(), String> {
         self.machine.state(member, state.index(), digest(state))?;
-        state.invariants().map_err(|why| format!("state of m{member}: {why}"))?;
+        state.invariants().map_err(|reason| format!("state of m{member}: {reason}"))?;
         self.acknowledged.holds(member, state)?;
         self.undone.holds(member, state)
     }
@@ -175,38 +178,25 @@ impl Watch {
 
 /// Updates `log`, a copy of a manager's log, from the manager's store. Returns the indexes of the
 /// new entries.
-fn read(store: &Store, log: &mut Log, bounds: LogBounds) -> Result<Vec<u64>, String> {
+fn sync_log(store: &Store, log: &mut Log, bounds: LogBounds) -> Result<Vec<u64>, String> {
     log.purged = bounds.purged;
     if let Some(purged) = bounds.purged {
         log.entries = log.entries.split_off(&(purged.index + 1));
     }
-    let known = log.entries.last_key_value().map(|(index, entry)| (*index, *entry));
-    let rows = |from| store.read_log(from..u64::MAX, u64::MAX).map_err(|e| e.to_string());
-    let extended = match known {
-        Some((index, entry)) => {
-            let rows = rows(index)?;
-            rows.first()
-                .is_some_and(|row| row.position.index == index && of(row) == entry)
-                .then_some(rows)
-        }
-        None => None,
-    };
-    let rows = match extended {
-        Some(rows) => rows,
-        // Nothing is known yet, or the end of the log was truncated. So read the whole log.
-        None => {
-            log.entries.clear();
-            rows(0)?
-        }
-    };
-    let skipped = log.entries.len().min(1);
-    let fresh = rows.iter().skip(skipped).map(|row| (row.position.index, of(row)));
-    let fresh: Vec<(u64, Entry)> = fresh.collect();
-    log.entries.extend(fresh.iter().copied());
-    Ok(fresh.into_iter().map(|(index, _)| index).collect())
+    let read_from = |from| store.read_log(from..u64::MAX, u64::MAX).map_err(|e| e.to_string());
+    if let Some((&index, &last)) = log.entries.last_key_value()
+        && let [first, new @ ..] = read_from(index)?.as_slice()
+        && first.position.index == index
+        && to_entry(first) == last
+    {
+        return Ok(log.append(new));
+    }
+    // Nothing is known yet, or the end of the log was truncated. So read the whole log.
+    log.entries.clear();
+    Ok(log.append(&read_from(0)?))
 }
 
-fn of(row: &LogRow) -> Entry {
+fn to_entry(row: &LogRow) -> Entry {
     let mut hasher = DefaultHasher::new();
     hasher.write(&row.data);
     Entry { term: row.position.term, digest: hasher.finish() }

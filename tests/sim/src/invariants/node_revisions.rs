@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_goes_forward_and_a_revision_is_one() {
+    fn revisions_are_monotonic_and_identify_one_assignment() {
         let mut shown = Shown::default();
         shown.shown(1, 1, &at(3, vec![])).unwrap();
         shown.shown(2, 1, &at(2, vec![])).unwrap();
