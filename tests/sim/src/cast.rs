@@ -28,7 +28,7 @@ pub(crate) fn cluster() -> ClusterId {
 }
 
 /// The id in a manager's certificate.
-fn certificate(member: u64) -> NodeId {
+pub(crate) fn certificate(member: u64) -> NodeId {
     NodeId::from_entropy([100 + member as u8; 16])
 }
 
@@ -42,13 +42,6 @@ pub(crate) fn node_host(node: u64) -> String {
 
 fn address(member: u64) -> String {
     format!("{}:{PORT}", manager_host(member))
-}
-
-/// The id in the certificate of the manager that listens at this address. It is empty if no manager
-/// listens there.
-pub(crate) fn at(address_of: &str) -> String {
-    let member = (1..=MANAGERS).find(|member| address(*member) == address_of);
-    member.map_or_else(String::new, |member| certificate(member).to_string())
 }
 
 pub(crate) fn peer(member: u64) -> Peer {
@@ -118,14 +111,14 @@ pub(crate) fn init() -> Command {
     Command::Init(Box::new(init))
 }
 
-/// Makes the envelope of a command that a caller sends to the manager `by`.
-pub(crate) fn envelope(by: u64, command: Command) -> Envelope {
+/// Wraps a command that a caller sends to `manager`.
+pub(crate) fn envelope(manager: u64, command: Command) -> Envelope {
     let actor = match &command {
         Command::AddMember { .. } | Command::JoinNode { .. } => {
-            Actor::Joiner { address: by.to_string() }
+            Actor::Joiner { address: manager.to_string() }
         }
         Command::ClaimTask { node, .. } => Actor::Node(*node),
         _ => Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None },
     };
-    Envelope { at: Timestamp(machine::clock(by)), actor, via: by, command }
+    Envelope { at: Timestamp(machine::clock(manager)), actor, via: manager, command }
 }

@@ -1,7 +1,7 @@
 //! Clients that create, rotate, roll back and read secrets. They also record the answers.
 //!
-//! Invariant: the checks use only clear answers, that is, "done" and "not done". If the outcome is
-//! unknown, the command may or may not be done.
+//! Invariant: the checks use only definite outcomes. A command with an unknown outcome may or may
+//! not have been applied.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use crate::world::World;
 
 /// When there are this many secrets, the clients create no more. They continue to change and read
 /// the existing secrets.
-const SECRETS: u64 = 12;
+const MAX_SECRETS: u64 = 12;
 
-/// Sends requests to this manager until the manager ends.
+/// Sends requests to this manager until it is killed.
 pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut dice: Dice) {
     loop {
         sleep(Duration::from_millis(dice.between(5, 120))).await;
-        let (quiet, made) = {
+        let (quiet, created) = {
             let world = world.lock();
             (world.quiet, world.next_secret)
         };
@@ -32,7 +32,7 @@ pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut dice
         }
         match dice.below(10) {
             0..4 => read(&world, &replica).await,
-            4 if made <= SECRETS => {
+            4 if created <= MAX_SECRETS => {
                 create(&world, member, &replica, &mut dice).await;
             }
             5 => roll_back(&world, member, &replica, &mut dice).await,
@@ -41,8 +41,7 @@ pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut dice
     }
 }
 
-/// Tries to create a secret, again and again, until one attempt succeeds. This success proves that
-/// the manager takes writes.
+/// Retries creating a secret until it succeeds, which proves that the manager accepts writes.
 pub(crate) async fn prove(world: &World, member: u64, replica: &RaftHandle) {
     let mut dice = Dice::new(member);
     while !world.lock().proven.contains_key(&member) {
@@ -100,14 +99,8 @@ async fn rotate(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dic
 
 async fn roll_back(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dice) {
     let Some(id) = any_secret(replica, dice) else { return };
-    write(
-        world,
-        member,
-        replica,
-        Command::RollbackSecret { id, to: None, results: Vec::new() },
-        None,
-    )
-    .await;
+    let command = Command::RollbackSecret { id, to: None, results: Vec::new() };
+    write(world, member, replica, command, None).await;
 }
 
 /// Proposes a command and records the outcome. `kept` is the version that the command makes.
@@ -119,9 +112,9 @@ async fn write(
     command: Command,
     kept: Option<Kept>,
 ) -> bool {
-    let done = replica.propose(cast::envelope(member, command)).await;
+    let outcome = replica.propose(cast::envelope(member, command)).await;
     let mut world = world.lock();
-    match done {
+    match outcome {
         Ok(committed) if committed.result.is_ok() => {
             world.counts.written += 1;
             world.trace.note(("written", member, committed.index));
@@ -134,13 +127,17 @@ async fn write(
             // The refused command also has an entry in the log. Later reads must not be older than
             // this entry.
             world.watch.acknowledged.written(committed.index, None);
-            kept.into_iter().for_each(|kept| world.watch.undone.told(kept.mark));
+            if let Some(kept) = kept {
+                world.watch.undone.told(kept.mark);
+            }
             false
         }
         Err(ProposeError::NotLeader { .. } | ProposeError::Refused { .. }) => {
             world.counts.undone += 1;
             world.trace.note(("undone", member));
-            kept.into_iter().for_each(|kept| world.watch.undone.told(kept.mark));
+            if let Some(kept) = kept {
+                world.watch.undone.told(kept.mark);
+            }
             false
         }
         Err(error) => {

@@ -26,12 +26,12 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0 up to `end`, but never `end` itself. `end` must be greater than 0.
+    /// A number in `0..end`, which must not be empty.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
 
-    /// A number from `low` up to `high`, but never `high` itself.
+    /// A number in `low..high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low)
     }

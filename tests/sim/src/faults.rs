@@ -1,7 +1,7 @@
 //! The faults of a simulation, and what operators do at the same time. The seed chooses one event
 //! after another.
 //!
-//! Invariant: [`Faults::heal`] ends all faults. After that, the network and all disks work, and
+//! Invariant: [`Faults::heal`] clears all faults. After that, the network and all disks work, and
 //! every member runs.
 
 mod mistakes;
@@ -28,9 +28,9 @@ pub(crate) struct Faults {
     down: BTreeMap<u64, u64>,
     /// The number of the last manager that was told to join.
     joining: u64,
-    /// The manager that is removed for good, or 0 if there is none yet.
-    leaving: u64,
-    /// What people do to the disks and clocks. `None` if they make no mistakes.
+    /// The one manager that is removed permanently.
+    leaving: Option<u64>,
+    /// `None` unless operator mistakes are simulated.
     mistakes: Option<Mistakes>,
 }
 
@@ -43,26 +43,28 @@ impl Faults {
             next: begin,
             down: BTreeMap::new(),
             joining: cast::FOUNDERS,
-            leaving: 0,
+            leaving: None,
             mistakes: None,
         }
     }
 
     /// Does everything that is due at `now`, in simulated milliseconds.
     pub(crate) fn tick(&mut self, sim: &mut Sim<'_>, now: u64) {
-        let back: Vec<u64> =
+        let due: Vec<u64> =
             self.down.iter().filter(|(_, until)| **until <= now).map(|(id, _)| *id).collect();
-        back.into_iter().for_each(|member| self.start(sim, member));
+        for member in due {
+            self.start(sim, member);
+        }
         if now >= self.next {
             self.next = now + self.dice.between(50, 900);
             match self.mistakes {
-                None => self.happen(sim, now),
+                None => self.inject_fault(sim, now),
                 Some(_) => self.mistake(sim, now),
             }
         }
     }
 
-    fn happen(&mut self, sim: &mut Sim<'_>, now: u64) {
+    fn inject_fault(&mut self, sim: &mut Sim<'_>, now: u64) {
         match self.dice.below(21) {
             0..4 => self.crash(sim, now),
             4..9 => self.cut(sim),
@@ -86,10 +88,12 @@ impl Faults {
     fn limit_packets(&mut self) {
         let member = self.leader().unwrap_or_else(|| self.any());
         let is_firewall = self.dice.once_in(2);
-        let limit = |other| {
-            if is_firewall { ((other, member), 0) } else { ((member, other), SMALL_PACKET) }
-        };
-        self.world.lock().packet_limits = (1..=MANAGERS).map(limit).collect();
+        self.world.lock().packet_limits =
+            (1..=MANAGERS)
+                .map(|other| {
+                    if is_firewall { ((other, member), 0) } else { ((member, other), SMALL_PACKET) }
+                })
+                .collect();
     }
 
     /// Makes each disk slow or fast, at random.
@@ -105,7 +109,7 @@ impl Faults {
     }
 
     /// The host names of two different managers.
-    fn two(&mut self) -> (String, String) {
+    fn random_pair(&mut self) -> (String, String) {
         let one = self.any();
         let other = (one + self.dice.between(0, MANAGERS - 1)) % MANAGERS + 1;
         (manager_host(one), manager_host(other))
@@ -116,7 +120,10 @@ impl Faults {
     fn crash(&mut self, sim: &mut Sim<'_>, now: u64) {
         let running: Vec<u64> = self.world.lock().running.keys().copied().collect();
         if self.dice.once_in(3) {
-            return running.into_iter().for_each(|member| self.end(sim, member, true, now));
+            for member in running {
+                self.end(sim, member, true, now);
+            }
+            return;
         }
         if let Some(member) = self.dice.pick(&running) {
             let power_lost = self.dice.once_in(2);
@@ -127,7 +134,7 @@ impl Faults {
     fn end(&mut self, sim: &mut Sim<'_>, member: u64, power_lost: bool, now: u64) {
         let until = now + self.dice.between(10, 3000);
         self.down.insert(member, until);
-        let left = {
+        let disk = {
             let world = &mut *self.world.lock();
             world.trace.note(("ended", member, power_lost));
             world.counts.power_losses += u64::from(power_lost);
@@ -138,7 +145,7 @@ impl Faults {
                 world.disks[&member].after_kill()
             }
         };
-        manager::end(&self.world, sim, member, left);
+        manager::end(&self.world, sim, member, disk);
     }
 
     fn start(&mut self, sim: &mut Sim<'_>, member: u64) {
@@ -151,29 +158,31 @@ impl Faults {
         self.world.lock().counts.cuts += 1;
         match self.dice.below(4) {
             0 => {
-                let (one, other) = self.two();
+                let (one, other) = self.random_pair();
                 sim.partition(one, other);
             }
             1 => {
-                let (from, to) = self.two();
+                let (from, to) = self.random_pair();
                 sim.partition_oneway(from, to);
             }
             2 => {
-                let (one, other) = self.two();
+                let (one, other) = self.random_pair();
                 sim.hold(one, other);
             }
             _ => {
                 // Isolate one manager, often the leader. Cut both directions or only one.
-                let leader = self.leader().filter(|_| self.dice.once_in(2));
-                let alone = leader.unwrap_or_else(|| self.any());
-                let way = self.dice.below(3);
-                for other in (1..=MANAGERS).filter(|other| *other != alone) {
-                    let alone = manager_host(alone);
+                let isolated = match self.leader() {
+                    Some(leader) if self.dice.once_in(2) => leader,
+                    _ => self.any(),
+                };
+                let direction = self.dice.below(3);
+                for other in (1..=MANAGERS).filter(|other| *other != isolated) {
+                    let isolated = manager_host(isolated);
                     let other = manager_host(other);
-                    match way {
-                        0 => sim.partition(alone, other),
-                        1 => sim.partition_oneway(alone, other),
-                        _ => sim.partition_oneway(other, alone),
+                    match direction {
+                        0 => sim.partition(isolated, other),
+                        1 => sim.partition_oneway(isolated, other),
+                        _ => sim.partition_oneway(other, isolated),
                     }
                 }
             }
@@ -193,17 +202,26 @@ impl Faults {
 
     fn leader(&self) -> Option<u64> {
         let world = self.world.lock();
-        let leads = |(id, running): (&u64, &crate::world::Running)| {
-            running.replica.status().is_leader.then_some(*id)
-        };
-        world.running.iter().find_map(leads)
+        world
+            .running
+            .iter()
+            .find(|(_, running)| running.replica.status().is_leader)
+            .map(|(id, _)| *id)
+    }
+
+    fn has_joined(&self, id: u64) -> bool {
+        let world = self.world.lock();
+        world
+            .running
+            .values()
+            .any(|running| running.replica.read(|state| state.members().contains_key(&id)))
     }
 
     /// Gives an order to the leader. If there is no leader, any running manager gets the order.
     fn order(&mut self, order: Order) {
         let running: Vec<u64> = self.world.lock().running.keys().copied().collect();
-        let somebody = self.leader().or_else(|| self.dice.pick(&running));
-        if let Some(member) = somebody {
+        let recipient = self.leader().or_else(|| self.dice.pick(&running));
+        if let Some(member) = recipient {
             self.world.lock().orders.entry(member).or_default().push_back(order);
         }
     }
@@ -214,21 +232,15 @@ impl Faults {
         let id = self.any();
         let order = match self.dice.below(8) {
             0..4 if self.joining < MANAGERS => {
-                let joined = |id: u64| {
-                    let world = self.world.lock();
-                    world.running.values().any(|running| {
-                        running.replica.read(|state| state.members().contains_key(&id))
-                    })
-                };
-                if self.joining == cast::FOUNDERS || joined(self.joining) {
+                if self.joining == cast::FOUNDERS || self.has_joined(self.joining) {
                     self.joining += 1;
                 }
                 Order::Join(self.joining)
             }
             4 => Order::Promote(id),
             5 | 6 => Order::Demote(id),
-            7 if self.leaving == 0 && self.dice.once_in(3) => {
-                self.leaving = id;
+            7 if self.leaving.is_none() && self.dice.once_in(3) => {
+                self.leaving = Some(id);
                 Order::Remove(id)
             }
             _ => Order::Promote(id),
@@ -249,6 +261,8 @@ impl Faults {
         sim.set_max_message_latency(Duration::from_millis(4));
         self.world.lock().slow.values_mut().for_each(|slow| *slow = false);
         let down: Vec<u64> = self.down.keys().copied().collect();
-        down.into_iter().for_each(|member| self.start(sim, member));
+        for member in down {
+            self.start(sim, member);
+        }
     }
 }

@@ -14,27 +14,27 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// When a simulation begins, in nanoseconds since the Unix epoch. It is a moment in 2026.
-const BEGIN: u64 = 1_790_000_000_000_000_000;
+const START_NANOS: u64 = 1_790_000_000_000_000_000;
 
-static NOW: AtomicU64 = AtomicU64::new(BEGIN);
+static NOW: AtomicU64 = AtomicU64::new(START_NANOS);
 
-/// By how many seconds people have turned each manager's clock.
-static TURNED: Mutex<BTreeMap<u64, i64>> = Mutex::new(BTreeMap::new());
+/// Each manager's clock skew, in seconds.
+static CLOCK_SKEW: Mutex<BTreeMap<u64, i64>> = Mutex::new(BTreeMap::new());
 
 thread_local! {
     /// The state of this thread's random generator. No thread uses another thread's state, so the
     /// order in which threads run makes no difference.
-    static CHANCE: Cell<u64> = const { Cell::new(0) };
+    static RNG_STATE: Cell<u64> = const { Cell::new(0) };
 }
 
 /// From now on, all random numbers on this thread depend only on `seed`.
 pub(crate) fn begin(seed: u64) {
-    CHANCE.set(seed ^ 0x6a09_e667_f3bc_c908);
+    RNG_STATE.set(seed ^ 0x6a09_e667_f3bc_c908);
 }
 
 /// Sets how much simulated time has passed since the simulation began.
 pub(crate) fn set_elapsed(elapsed: std::time::Duration) {
-    NOW.store(BEGIN + elapsed.as_nanos() as u64, Ordering::Relaxed);
+    NOW.store(START_NANOS + elapsed.as_nanos() as u64, Ordering::Relaxed);
 }
 
 /// The simulated time, in nanoseconds since the Unix epoch.
@@ -42,21 +42,21 @@ pub(crate) fn now() -> u64 {
     NOW.load(Ordering::Relaxed)
 }
 
-/// Turns the clock of a manager to `seconds` before or after the simulated time.
+/// Offsets a manager's clock from the simulated time.
 pub(crate) fn turn_clock(member: u64, seconds: i64) {
-    TURNED.lock().unwrap().insert(member, seconds);
+    CLOCK_SKEW.lock().unwrap().insert(member, seconds);
 }
 
 /// The time that this manager's clock shows, in nanoseconds since the Unix epoch.
 pub(crate) fn clock(member: u64) -> u64 {
-    let seconds = TURNED.lock().unwrap().get(&member).copied().unwrap_or(0);
+    let seconds = CLOCK_SKEW.lock().unwrap().get(&member).copied().unwrap_or(0);
     now().saturating_add_signed(seconds * 1_000_000_000)
 }
 
-fn draw() -> u8 {
-    let mut dice = crate::dice::Dice::new(CHANCE.get());
+fn random_byte() -> u8 {
+    let mut dice = crate::dice::Dice::new(RNG_STATE.get());
     let byte = dice.next();
-    CHANCE.set(byte);
+    RNG_STATE.set(byte);
     (byte >> 32) as u8
 }
 
@@ -72,7 +72,7 @@ unsafe extern "C" fn getrandom(
 ) -> libc::ssize_t {
     for at in 0..len {
         // SAFETY: the caller gave `len` bytes that may be written.
-        unsafe { buffer.cast::<u8>().add(at).write(draw()) };
+        unsafe { buffer.cast::<u8>().add(at).write(random_byte()) };
     }
     len as libc::ssize_t
 }
@@ -87,11 +87,11 @@ unsafe extern "C" fn clock_gettime(
     time: *mut libc::timespec,
 ) -> libc::c_int {
     let now = now();
-    let shown = libc::timespec {
+    let value = libc::timespec {
         tv_sec: (now / 1_000_000_000) as libc::time_t,
         tv_nsec: (now % 1_000_000_000) as libc::c_long,
     };
     // SAFETY: the caller gave a pointer that may be written.
-    unsafe { time.write(shown) };
+    unsafe { time.write(value) };
     0
 }

@@ -47,28 +47,30 @@ fn main() -> ExitCode {
         eprintln!("usage: keyhole-sim SEED [faults|one-in-reach|back|mistakes]");
         return ExitCode::from(2);
     };
-    // A panic in any async task ends the whole simulation.
+    // A panic in any async task aborts the whole simulation.
     std::panic::set_hook(Box::new(move |panic| {
         eprintln!("seed {seed}: {panic}");
-        // With old disks, managers forget their votes, and a term can have two leaders. Debug
-        // assertions of openraft then end the manager. Releases go on, so this is no violation.
+        // With stale disks, managers forget their votes, and a term can have two leaders. That trips
+        // openraft's debug assertions. Release builds continue, so it is not a violation.
         let text = panic.to_string();
         let forgot_vote = text.contains("committed_vote") || text.contains("commit vote");
         std::process::exit(i32::from(!(scene == run::Scene::Mistakes && forgot_vote)));
     }));
-    let log = EnvFilter::builder().with_default_directive(LevelFilter::OFF.into());
-    let log = log.with_env_var("KEYHOLE_LOG").from_env_lossy();
+    let log = EnvFilter::builder()
+        .with_default_directive(LevelFilter::OFF.into())
+        .with_env_var("KEYHOLE_LOG")
+        .from_env_lossy();
     tracing_subscriber::fmt().with_env_filter(log).with_writer(std::io::stderr).init();
     machine::begin(seed);
-    let ended = run::run(seed, scene);
+    let outcome = run::run(seed, scene);
     println!(
         "seed {seed}: trace {:016x}, {:?} simulated, {:?}",
-        ended.trace, ended.after, ended.counts
+        outcome.trace, outcome.after, outcome.counts
     );
-    match ended.broken {
+    match outcome.broken {
         None => ExitCode::SUCCESS,
         Some(broken) => {
-            eprintln!("seed {seed}, after {:?}: {broken}", ended.after);
+            eprintln!("seed {seed}, after {:?}: {broken}", outcome.after);
             ExitCode::FAILURE
         }
     }

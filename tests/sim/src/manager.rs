@@ -31,8 +31,8 @@ const OPTIONS: [StartOptions; 3] = [
     StartOptions { log_limit: |_| 3_000, keep_log_bytes: 1_000 },
 ];
 const CLIENTS: u64 = 2;
-/// How long a manager waits between two questions to the leader, as a real manager does.
-const LOOK: Duration = Duration::from_secs(2);
+/// The same as in a real manager.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates the store of a manager that has never run.
 pub(crate) fn create_store(world: &World, member: u64) {
@@ -43,11 +43,11 @@ pub(crate) fn create_store(world: &World, member: u64) {
     world.slow.insert(member, false);
 }
 
-/// Ends a manager without warning. The next start uses the disk `left`.
-pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, left: MemDisk) {
-    let ended = {
+/// Kills a manager. Its next start uses `disk`.
+pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, disk: MemDisk) {
+    let killed = {
         let world = &mut *world.lock();
-        world.disks.insert(member, left);
+        world.disks.insert(member, disk);
         world.watch.ended(member);
         world.orders.remove(&member);
         world.running.remove(&member)
@@ -55,25 +55,25 @@ pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, left: MemDisk) 
     sim.crash(cast::manager_host(member));
     // The store closes when its last user is dropped, and may then still write something. These
     // writes are lost, because they go to the previous disk.
-    drop(ended);
+    drop(killed);
 }
 
 /// Runs a manager until its host is stopped.
 pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let mut dice = world.begin_life(member);
     let disk = world.lock().disks[&member].clone();
-    let writing = Dice::new(dice.next());
+    let writer_rng = Dice::new(dice.next());
     let failed = world.clone();
     let mut opened = None;
     let open = |on_fatal: OnFatal, load: RowLoader<'_>| {
         let kek = cast::kek(member);
-        let (store, turns) = Store::open_by_turns(disk.shared(), &kek, on_fatal, load)?;
+        let (store, writer) = Store::open_by_turns(disk.shared(), &kek, on_fatal, load)?;
         let store = Arc::new(store);
         opened = Some(store.clone());
-        tokio::spawn(write(world.clone(), member, turns, writing));
+        tokio::spawn(run_writer(world.clone(), member, writer, writer_rng));
         Ok(store)
     };
-    let on_stop = Arc::new(move |why: String| failed.stopped(member, &why));
+    let on_stop = Arc::new(move |reason: String| failed.stopped(member, &reason));
     let peers = Peers::default();
     let network = SimNetwork::new(peers.clone(), world.clone());
     let options = OPTIONS[dice.below(OPTIONS.len() as u64) as usize];
@@ -95,42 +95,41 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     tokio::spawn(resign_when_stalled(replica.clone()));
     tokio::spawn(watch_quorum(replica.clone()));
     tokio::spawn(nodes::dispatch(world.clone(), replica.clone()));
-    tokio::spawn(follow_orders(world.clone(), member, replica.clone()));
+    tokio::spawn(run_orders(world.clone(), member, replica.clone()));
     for _ in 0..CLIENTS {
         tokio::spawn(clients::ask(world.clone(), member, replica.clone(), Dice::new(dice.next())));
     }
     if member == 1 {
-        tokio::spawn(found(replica.clone()));
+        tokio::spawn(bootstrap_cluster(replica.clone()));
     }
     network::serve(replica).await;
     Ok(())
 }
 
-/// Commits the changes in the store's queue, again and again. Before each commit, the function
-/// sleeps as long as a real disk might take.
-async fn write(world: World, member: u64, mut turns: StoreWriter, mut dice: Dice) {
+/// Commits the store's queued changes, each time after a simulated disk latency.
+async fn run_writer(world: World, member: u64, mut writer: StoreWriter, mut dice: Dice) {
     loop {
         let slow = world.lock().slow[&member];
         let millis = if slow { dice.between(50, 400) } else { dice.between(1, 9) };
         sleep(Duration::from_millis(millis)).await;
-        if !turns.turn() {
+        if !writer.turn() {
             return;
         }
     }
 }
 
-/// Asks the leader again and again whether this manager has everything. A real manager does this to
-/// notice that it is cut off. It also notices if it has more than the leader.
+/// Periodically catches up with the leader. That is how a real manager notices that it is
+/// partitioned, or that it is ahead of the leader.
 async fn watch_quorum(replica: RaftHandle) {
     loop {
-        let _ = timeout(LOOK, replica.catch_up()).await;
-        sleep(LOOK).await;
+        let _ = timeout(QUORUM_CHECK_INTERVAL, replica.catch_up()).await;
+        sleep(QUORUM_CHECK_INTERVAL).await;
     }
 }
 
 /// Creates the cluster with its first members, its nodes and a service. Does nothing if the cluster
 /// already exists.
-async fn found(replica: RaftHandle) {
+async fn bootstrap_cluster(replica: RaftHandle) {
     replica.bootstrap(cast::peer(1)).await.expect("a cluster of one can be made");
     if replica.read(|state| state.cluster().is_some()) {
         return;
@@ -147,17 +146,17 @@ async fn found(replica: RaftHandle) {
     }
 }
 
-async fn follow_orders(world: World, member: u64, replica: RaftHandle) {
+async fn run_orders(world: World, member: u64, replica: RaftHandle) {
     loop {
         sleep(Duration::from_millis(20)).await;
         let order = world.lock().orders.entry(member).or_default().pop_front();
         if let Some(order) = order {
-            follow(&world, member, &replica, order).await;
+            execute(&world, member, &replica, order).await;
         }
     }
 }
 
-async fn follow(world: &World, member: u64, replica: &RaftHandle, order: Order) {
+async fn execute(world: &World, member: u64, replica: &RaftHandle, order: Order) {
     let propose = async |command| {
         // The answer is not needed. The list of members in the replicated state shows whether the
         // command was done.
@@ -169,12 +168,12 @@ async fn follow(world: &World, member: u64, replica: &RaftHandle, order: Order) 
         }
         Order::Promote(id) => propose(Command::PromoteMember { id, keys: cast::keys() }).await,
         Order::Demote(id) => {
-            if let Some(voters) = can_spare(replica, id) {
+            if let Some(voters) = voters_if_removable(replica, id) {
                 propose(Command::DemoteMember { id, voters }).await;
             }
         }
         Order::Remove(id) => {
-            if let Some(voters) = can_spare(replica, id) {
+            if let Some(voters) = voters_if_removable(replica, id) {
                 propose(Command::RemoveMember { id, voters }).await;
             }
         }
@@ -191,20 +190,19 @@ async fn follow(world: &World, member: u64, replica: &RaftHandle, order: Order) 
 
 /// Returns the voters if this manager leads, and the cluster keeps a quorum without the manager
 /// `id`. A real leader makes the same check before a manager loses its vote.
-fn can_spare(replica: &RaftHandle, id: u64) -> Option<BTreeSet<u64>> {
+fn voters_if_removable(replica: &RaftHandle, id: u64) -> Option<BTreeSet<u64>> {
     let status = replica.status();
-    let voting = status.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id);
-    let voting: BTreeSet<u64> = voting.collect();
-    let reached = |id: &u64| {
-        *id == status.member
-            || status
-                .others
-                .get(id)
-                .and_then(|other| other.silent)
-                .is_some_and(|silent| silent < REACH_TIMEOUT)
-    };
-    let reached = voting.iter().copied().filter(|id| reached(id)).collect();
-    let spare =
-        |state: &State| state.quorum_without(id, &voting, &reached).is_ok().then(|| state.voters());
-    replica.read(spare).filter(|_| status.is_leader)
+    if !status.is_leader {
+        return None;
+    }
+    let voting: BTreeSet<u64> =
+        status.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
+    let mut reached = voting.clone();
+    reached.retain(|voter| {
+        let silent = status.others.get(voter).and_then(|other| other.silent);
+        *voter == status.member || silent.is_some_and(|silent| silent < REACH_TIMEOUT)
+    });
+    replica.read(|state: &State| {
+        state.quorum_without(id, &voting, &reached).is_ok().then(|| state.voters())
+    })
 }

@@ -42,7 +42,7 @@ use crate::world::World;
 /// This value and the next two are the same as in a real manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE: Duration = Duration::from_secs(5);
-const MAX_CALL: usize = 21 << 20;
+const MAX_MESSAGE_BYTES: usize = 21 << 20;
 /// Under a wrong MTU, this is the largest write that arrives. Heartbeats are smaller, and many entries are larger.
 pub(crate) const SMALL_PACKET: usize = 450;
 /// The port on which managers listen for each other.
@@ -62,16 +62,18 @@ impl PeerDialer for SimDial {
     }
 
     async fn dial(&self, address: &str) -> Result<ManagerConnection, ConnectError> {
-        let timed_out =
-            |_| ConnectError::TimedOut { addr: address.to_owned(), within: CONNECT_TIMEOUT };
-        tokio::time::timeout(CONNECT_TIMEOUT, connect(self, address)).await.map_err(timed_out)?
+        tokio::time::timeout(CONNECT_TIMEOUT, connect(self, address)).await.map_err(|_| {
+            ConnectError::TimedOut { addr: address.to_owned(), within: CONNECT_TIMEOUT }
+        })?
     }
 }
 
 async fn connect(dial: &SimDial, address: &str) -> Result<ManagerConnection, ConnectError> {
     let network = |source| ConnectError::Network { addr: address.to_owned(), source };
-    let to = (1..=cast::MANAGERS).find(|member| cast::peer(*member).address == address);
-    let link = (dial.from, to.expect("only managers are called"));
+    let to = (1..=cast::MANAGERS)
+        .find(|member| cast::peer(*member).address == address)
+        .expect("only managers are called");
+    let link = (dial.from, to);
     if dial.world.lock().packet_limits.get(&link) == Some(&0) {
         return std::future::pending().await;
     }
@@ -86,7 +88,7 @@ async fn connect(dial: &SimDial, address: &str) -> Result<ManagerConnection, Con
     let manager = PeerIdentity {
         cluster: cast::cluster(),
         role: Role::Manager,
-        id: cast::at(address),
+        id: cast::certificate(to).to_string(),
         serial: String::new(),
         not_before: 0,
         not_after: u64::MAX,
@@ -100,7 +102,7 @@ async fn connect(dial: &SimDial, address: &str) -> Result<ManagerConnection, Con
 /// Makes the clients for calls to other managers. These clients differ from the real clients in two
 /// points. They read a snapshot completely before they send it. A real manager reads the snapshot on
 /// another thread while it sends, and the simulation could not control that thread. They also hide
-/// from openraft that a disk [went back](SimLine::hide_old_disk).
+/// from openraft that a disk [has regressed](SimClient::hide_old_disk).
 pub(crate) struct SimNetwork {
     peers: Peers,
     world: World,
@@ -116,69 +118,75 @@ impl SimNetwork {
         Self { peers, world, matched: Matched::default() }
     }
 
-    fn line(&self, target: u64, peer: RaftPeer) -> SimLine {
-        SimLine { peer, target, world: self.world.clone(), matched: self.matched.clone() }
+    fn client(&self, target: u64, peer: RaftPeer) -> SimClient {
+        SimClient { peer, target, world: self.world.clone(), matched: self.matched.clone() }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for SimNetwork {
-    type Network = SimLine;
+    type Network = SimClient;
 
-    async fn new_client(&mut self, target: u64, node: &keyhole_manager::raft::Peer) -> SimLine {
-        self.line(target, self.peers.clone().new_client(target, node).await)
+    async fn new_client(&mut self, target: u64, node: &keyhole_manager::raft::Peer) -> SimClient {
+        self.client(target, self.peers.clone().new_client(target, node).await)
     }
 
     async fn new_heartbeat_client(
         &mut self,
         target: u64,
         node: &keyhole_manager::raft::Peer,
-    ) -> SimLine {
-        self.line(target, self.peers.clone().new_heartbeat_client(target, node).await)
+    ) -> SimClient {
+        self.client(target, self.peers.clone().new_heartbeat_client(target, node).await)
     }
 
     async fn new_snapshot_client(
         &mut self,
         target: u64,
         node: &keyhole_manager::raft::Peer,
-    ) -> SimLine {
-        self.line(target, self.peers.clone().new_snapshot_client(target, node).await)
+    ) -> SimClient {
+        self.client(target, self.peers.clone().new_snapshot_client(target, node).await)
     }
 }
 
 /// The client for calls to one other manager.
-pub(crate) struct SimLine {
+pub(crate) struct SimClient {
     peer: RaftPeer,
     target: u64,
     world: World,
     matched: Matched,
 }
 
-impl SimLine {
-    fn matched(&self, term: u64, index: u64) {
+impl SimClient {
+    fn record_match(&self, term: u64, index: u64) {
         let mut matched = self.matched.lock().unwrap();
         let known = matched.entry(self.target).or_default();
         *known = (*known).max((term, index));
     }
 
-    /// If a member lacks entries that it had acknowledged, openraft's debug assertions end the
-    /// leader. Releases have no such assertions. They send the member no more entries, and its
-    /// heartbeats still count. This function has the same effect without the assertion.
+    /// If a member has lost entries that it had acknowledged, openraft's debug assertions crash the
+    /// leader. Release builds instead send the member no more entries, while its heartbeats still
+    /// count. This function has the same effect without the assertion.
     fn hide_old_disk(
         &self,
-        (term, before): (u64, u64),
+        term: u64,
+        prev_index: u64,
         is_heartbeat: bool,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let had = self.matched.lock().unwrap().get(&self.target).copied();
-        let went_back = is_heartbeat || had.is_some_and(|had| had.0 == term && before <= had.1);
-        match cfg!(debug_assertions) && went_back && self.world.lock().lossy {
-            false => Ok(AppendEntriesResponse::Conflict),
-            true if is_heartbeat => Ok(AppendEntriesResponse::Success),
-            true => Err(Unreachable::new(&io::Error::other("its disk is old")).into()),
+        let matched = self.matched.lock().unwrap().get(&self.target).copied();
+        let regressed = is_heartbeat
+            || matched
+                .is_some_and(|(matched_term, index)| matched_term == term && prev_index <= index);
+        let hide = cfg!(debug_assertions) && regressed && self.world.lock().lossy;
+        if !hide {
+            Ok(AppendEntriesResponse::Conflict)
+        } else if is_heartbeat {
+            Ok(AppendEntriesResponse::Success)
+        } else {
+            Err(Unreachable::new(&io::Error::other("its disk is old")).into())
         }
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for SimLine {
+impl RaftNetworkV2<TypeConfig> for SimClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -187,15 +195,17 @@ impl RaftNetworkV2<TypeConfig> for SimLine {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let term = rpc.vote.leader_id.term;
-        let before = rpc.prev_log_id.map_or(0, |id| id.index);
-        let last = rpc.entries.last().map_or(before, |entry| entry.log_id.index);
+        let prev_index = rpc.prev_log_id.map_or(0, |id| id.index);
+        let last = rpc.entries.last().map_or(prev_index, |entry| entry.log_id.index);
         let is_heartbeat = rpc.entries.is_empty();
         let reply = self.peer.append_entries(rpc, option).await?;
         match &reply {
-            AppendEntriesResponse::Success => self.matched(term, last),
-            AppendEntriesResponse::PartialSuccess(Some(last)) => self.matched(term, last.index),
+            AppendEntriesResponse::Success => self.record_match(term, last),
+            AppendEntriesResponse::PartialSuccess(Some(last)) => {
+                self.record_match(term, last.index)
+            }
             AppendEntriesResponse::Conflict => {
-                return self.hide_old_disk((term, before), is_heartbeat);
+                return self.hide_old_disk(term, prev_index, is_heartbeat);
             }
             AppendEntriesResponse::PartialSuccess(None) | AppendEntriesResponse::HigherVote(_) => {}
         }
@@ -246,7 +256,7 @@ impl RaftNetworkV2<TypeConfig> for SimLine {
             closed = cancel => return Err(closed.into()),
             sent = sending => sent?,
         };
-        self.matched(vote.leader_id.term, snapshot.meta.last_log_id.map_or(0, |id| id.index));
+        self.record_match(vote.leader_id.term, snapshot.meta.last_log_id.map_or(0, |id| id.index));
         Ok(sent)
     }
 }
@@ -260,7 +270,7 @@ struct SimPeer {
     replica: RaftHandle,
 }
 
-fn not_here() -> Status {
+fn not_simulated() -> Status {
     Status::unimplemented("no part of the simulation")
 }
 
@@ -298,11 +308,11 @@ impl Peer for SimPeer {
         // A real manager learns from the certificate which manager forwarded a command. Here there
         // are no certificates, so the command itself names that manager.
         let v1::ProposeRequest { envelope, proposal, term } = request.into_inner();
-        let envelope = envelope.ok_or_else(not_here)?;
+        let envelope = envelope.ok_or_else(not_simulated)?;
         let envelope = decode_envelope(envelope).map_err(|e| Status::internal(e.to_string()))?;
         let from = envelope.via;
-        if let Err(why) = self.replica.read(|state| state.admit_forwarded(from, &envelope)) {
-            return Ok(Response::new(v1::ProposeReply { index: 0, refused: why.to_string() }));
+        if let Err(reason) = self.replica.read(|state| state.admit_forwarded(from, &envelope)) {
+            return Ok(Response::new(v1::ProposeReply { index: 0, refused: reason.to_string() }));
         }
         let command = LogCommand { envelope: Arc::new(envelope), proposal };
         let index = self.calls.propose(command, term).await?;
@@ -318,29 +328,29 @@ impl Peer for SimPeer {
     }
 
     async fn progress(&self, _request: Request<v1::ProgressRequest>) -> Reply<v1::ProgressReply> {
-        Err(not_here())
+        Err(not_simulated())
     }
 
     async fn ask_audit(
         &self,
         _request: Request<v1::ScopedAuditQuestion>,
     ) -> Reply<v1::AuditAnswer> {
-        Err(not_here())
+        Err(not_simulated())
     }
 
     async fn hand_over(&self, _request: Request<v1::HandOverRequest>) -> Reply<v1::HandOverReply> {
-        Err(not_here())
+        Err(not_simulated())
     }
 
     async fn sessions(&self, _request: Request<v1::SessionsRequest>) -> Reply<v1::SessionsReply> {
-        Err(not_here())
+        Err(not_simulated())
     }
 
     async fn watch_sessions(
         &self,
         _request: Request<v1::WatchSessionsRequest>,
     ) -> Reply<Self::WatchSessionsStream> {
-        Err(not_here())
+        Err(not_simulated())
     }
 }
 
@@ -349,8 +359,8 @@ pub(crate) async fn serve(replica: RaftHandle) {
     let listener = TcpListener::bind(("0.0.0.0", PORT)).await.expect("the port is free");
     let service = SimPeer { calls: PeerCalls::new(replica.clone()), replica };
     let service = PeerServer::new(service)
-        .max_decoding_message_size(MAX_CALL)
-        .max_encoding_message_size(MAX_CALL);
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let server = tonic::transport::Server::builder().add_service(service);
     server.serve_with_incoming(incoming(listener)).await.expect("the server runs");
 }
@@ -399,7 +409,7 @@ impl AsyncWrite for Incoming {
     }
 }
 
-/// A connection that a manager has made. Nothing gets past a packet that was too large, because TCP keeps the order.
+/// An outgoing connection. Nothing gets past an oversized packet, because TCP delivers in order.
 struct Outgoing {
     stream: TcpStream,
     world: World,

@@ -24,9 +24,9 @@ use crate::world::World;
 const PORT: u16 = 7001;
 /// After a change, a manager waits for this time. Then it sends all changes since the last message
 /// together, as a real manager does.
-const COALESCE: Duration = Duration::from_millis(5);
+const COALESCE_DELAY: Duration = Duration::from_millis(5);
 /// A node that receives nothing for this long connects to another manager.
-const SILENCE: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The commands that fill a new cluster. They create a secret, and a service with a grant for this
 /// secret. They also add the nodes, each with one task of the service.
@@ -79,17 +79,21 @@ pub(crate) fn beginning() -> Vec<Command> {
     commands
 }
 
-/// Sends the connected nodes their assignments until the manager ends.
+/// Sends the connected nodes their assignments until the manager is killed.
 pub(crate) async fn dispatch(world: World, replica: RaftHandle) {
     let listener = TcpListener::bind(("0.0.0.0", PORT)).await.expect("the port is free");
     while let Ok((stream, _)) = listener.accept().await {
-        tokio::spawn(tell(world.clone(), replica.clone(), stream));
+        tokio::spawn(stream_assignments(world.clone(), replica.clone(), stream));
     }
 }
 
 /// Sends one node its assignments. The first message has the complete assignment. Later messages
 /// have only the changes.
-async fn tell(world: World, replica: RaftHandle, mut stream: TcpStream) -> Option<()> {
+async fn stream_assignments(
+    world: World,
+    replica: RaftHandle,
+    mut stream: TcpStream,
+) -> Option<()> {
     let node = cast::node(stream.read_u64().await.ok()?);
     let mut changes = replica.subscribe();
     let mut sent: Option<Assignment> = None;
@@ -98,11 +102,11 @@ async fn tell(world: World, replica: RaftHandle, mut stream: TcpStream) -> Optio
         let delta = AssignmentDelta::between(sent.as_ref(), &assignment);
         if !delta.is_empty() {
             sent = Some(assignment);
-            let letter = post(&world, delta);
-            stream.write_u64(letter).await.ok()?;
+            let delta_id = store_delta(&world, delta);
+            stream.write_u64(delta_id).await.ok()?;
         }
         next_change(&mut changes, node).await?;
-        sleep(COALESCE).await;
+        sleep(COALESCE_DELAY).await;
     }
 }
 
@@ -120,12 +124,12 @@ async fn next_change(
     }
 }
 
-fn post(world: &World, delta: AssignmentDelta) -> u64 {
+fn store_delta(world: &World, delta: AssignmentDelta) -> u64 {
     let mut world = world.lock();
-    let letter = world.next_letter;
+    let delta_id = world.next_letter;
     world.next_letter += 1;
-    world.letters.insert(letter, delta);
-    letter
+    world.letters.insert(delta_id, delta);
+    delta_id
 }
 
 /// Runs a node. The node follows a manager until the stream ends, but for at most 20 s. Then it
@@ -142,13 +146,13 @@ pub(crate) async fn live(world: World, number: u64) -> turmoil::Result {
 
 async fn follow(world: &World, number: u64, manager: u64, seen: &mut Revision) -> Option<()> {
     let connect = TcpStream::connect((cast::manager_host(manager), PORT));
-    let mut stream = timeout(SILENCE, connect).await.ok()?.ok()?;
+    let mut stream = timeout(IDLE_TIMEOUT, connect).await.ok()?.ok()?;
     stream.write_u64(number).await.ok()?;
     let mut shown: Option<Assignment> = None;
     loop {
-        let letter = timeout(SILENCE, stream.read_u64()).await.ok()?.ok()?;
+        let delta_id = timeout(IDLE_TIMEOUT, stream.read_u64()).await.ok()?.ok()?;
         let mut world = world.lock();
-        let delta = world.letters.get(&letter).cloned()?;
+        let delta = world.letters.get(&delta_id).cloned()?;
         if !delta.results_in.may_follow(*seen) {
             world.counts.refused += 1;
             return None;

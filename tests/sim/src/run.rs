@@ -22,9 +22,9 @@ use crate::{manager, nodes};
 /// The length of one step of the network, in simulated milliseconds.
 const TICK: u64 = 2;
 /// Time limit for starting a cluster of three managers, in simulated milliseconds.
-const BEGINNING: u64 = 20_000;
+const STARTUP_TIMEOUT: u64 = 20_000;
 /// How long faults happen, in simulated milliseconds.
-const FAULTS: u64 = 12_000;
+const FAULT_DURATION: u64 = 12_000;
 /// Time limit for each step of the recovery after the repair, in simulated milliseconds.
 ///
 /// An election takes at most 2 s. A call to a manager that is gone also takes at most 2 s. A call
@@ -63,12 +63,17 @@ pub(crate) fn run(seed: u64, scene: Scene) -> Ended {
         let world = world.clone();
         sim.host(node_host(number), move || nodes::live(world.clone(), number));
     }
-    let mut watched = Watched { world, sim, now: 0 };
-    let ended = watched.phases(scene);
-    let inner = watched.world.lock();
+    let mut simulation = Watched { world, sim, now: 0 };
+    let result = simulation.run_scene(scene);
+    let inner = simulation.world.lock();
     let mut counts = inner.counts.clone();
     counts.leaders = inner.watch.led_terms();
-    Ended { trace: inner.trace.hash(), counts, after: watched.sim.elapsed(), broken: ended.err() }
+    Ended {
+        trace: inner.trace.hash(),
+        counts,
+        after: simulation.sim.elapsed(),
+        broken: result.err(),
+    }
 }
 
 /// A simulation that is checked after each step.
@@ -79,8 +84,8 @@ struct Watched<'a> {
 }
 
 impl Watched<'_> {
-    fn phases(&mut self, scene: Scene) -> Result<(), String> {
-        self.until(BEGINNING, "no cluster of three with its nodes", Self::begun)?;
+    fn run_scene(&mut self, scene: Scene) -> Result<(), String> {
+        self.until(STARTUP_TIMEOUT, "no cluster of three with its nodes", Self::has_started)?;
         match scene {
             Scene::Faults => self.faults(),
             Scene::OneInReach => self.one_in_reach(),
@@ -97,13 +102,13 @@ impl Watched<'_> {
     /// cluster recovers.
     fn faults(&mut self) -> Result<(), String> {
         let mut faults = Faults::new(self.world.clone(), self.now + TICK);
-        let end = self.now + FAULTS;
+        let end = self.now + FAULT_DURATION;
         while self.now < end {
             faults.tick(&mut self.sim, self.now);
             self.step()?;
         }
         faults.heal(&mut self.sim);
-        self.until(RECOVERY, "not every member runs again", Self::all_run)?;
+        self.until(RECOVERY, "not every member runs again", Self::all_running)?;
         self.world.lock().quiet = true;
         self.until(RECOVERY, "not every manager that votes takes a write", Self::all_proven)?;
         self.until(RECOVERY, "the managers do not come to the same state", Self::settled)?;
@@ -117,18 +122,17 @@ impl Watched<'_> {
         Ok(())
     }
 
-    /// Runs the simulation until `is` returns true. If this takes longer than `within` simulated
-    /// milliseconds, the function fails with the text `otherwise`.
+    /// Steps until `condition` holds. Fails with `failure` after `within` simulated milliseconds.
     fn until(
         &mut self,
         within: u64,
-        otherwise: &str,
-        is: impl Fn(&Self) -> bool,
+        failure: &str,
+        condition: impl Fn(&Self) -> bool,
     ) -> Result<(), String> {
         let end = self.now + within;
-        while !is(self) {
+        while !condition(self) {
             if self.now >= end {
-                return Err(format!("liveness: {otherwise} after {within} ms\n{}", self.picture()));
+                return Err(format!("liveness: {failure} after {within} ms\n{}", self.picture()));
             }
             self.step()?;
         }
@@ -145,41 +149,40 @@ impl Watched<'_> {
         let world = &mut *self.world.lock();
         for (member, running) in &world.running {
             let purged = world.watch.purged(*member);
-            if let Some(look) = world.watch.look(*member, running)? {
-                world.trace.note((self.now, member, look));
+            if let Some(observation) = world.watch.look(*member, running)? {
+                world.trace.note((self.now, member, observation));
                 world.counts.snapshots += u64::from(world.watch.purged(*member) > purged);
             }
         }
         world.broken.take().map_or(Ok(()), Err)
     }
 
-    fn read<R>(&self, member: u64, look: impl FnOnce(&keyhole_state::State) -> R) -> Option<R> {
+    fn read<R>(&self, member: u64, read: impl FnOnce(&keyhole_state::State) -> R) -> Option<R> {
         let running = self.world.lock().running.get(&member).cloned()?;
-        Some(running.replica.read(look))
+        Some(running.replica.read(read))
     }
 
     /// Reads the state of the manager that has applied the most entries.
-    fn latest<R>(&self, look: impl Fn(&keyhole_state::State) -> R) -> Option<R> {
-        let all =
-            (1..=MANAGERS).filter_map(|member| Some((self.read(member, |s| s.index())?, member)));
+    fn latest<R>(&self, read: impl Fn(&keyhole_state::State) -> R) -> Option<R> {
+        let all = (1..=MANAGERS)
+            .filter_map(|member| Some((self.read(member, |state| state.index())?, member)));
         let (_, member) = all.max()?;
-        self.read(member, look)
+        self.read(member, read)
     }
 
-    fn begun(&self) -> bool {
-        let founders = (1..=FOUNDERS).collect::<BTreeSet<_>>();
-        let voting = |member: u64| {
-            let running = self.world.lock().running.get(&member).cloned();
-            running.is_some_and(|running| {
-                let status = running.replica.status();
-                let votes = status.members.iter().filter(|(_, (_, votes))| *votes);
-                votes.map(|(id, _)| *id).eq(founders.iter().copied())
+    fn has_started(&self) -> bool {
+        (1..=FOUNDERS).all(|member| self.is_founder_ready(member))
+    }
+
+    /// Whether this manager sees the founders as the voters, and a task on every node.
+    fn is_founder_ready(&self, member: u64) -> bool {
+        let Some(running) = self.world.lock().running.get(&member).cloned() else { return false };
+        let status = running.replica.status();
+        let votes = status.members.iter().filter(|(_, (_, votes))| *votes);
+        votes.map(|(id, _)| *id).eq(1..=FOUNDERS)
+            && running.replica.read(|state| {
+                (1..=NODES).all(|n| !state.assignment(cast::node(n)).tasks.is_empty())
             })
-        };
-        let tasks = |state: &keyhole_state::State| {
-            (1..=NODES).all(|n| !state.assignment(cast::node(n)).tasks.is_empty())
-        };
-        (1..=FOUNDERS).all(|member| voting(member) && self.read(member, tasks) == Some(true))
     }
 
     fn voters(&self) -> BTreeSet<u64> {
@@ -190,7 +193,7 @@ impl Watched<'_> {
         self.latest(|state| state.members().keys().copied().collect()).unwrap_or_default()
     }
 
-    fn all_run(&self) -> bool {
+    fn all_running(&self) -> bool {
         let members = self.members();
         let world = self.world.lock();
         members.iter().all(|member| world.running.contains_key(member))
@@ -215,25 +218,29 @@ impl Watched<'_> {
         let members = self.members();
         let voters = self.voters();
         let world = self.world.lock();
-        let of = |member: &u64| {
-            let replica = &world.running.get(member)?.replica;
-            let status = replica.status();
+        let mut indexes = BTreeSet::new();
+        for member in &members {
+            let Some(running) = world.running.get(member) else { return false };
+            let status = running.replica.status();
             let votes: BTreeSet<u64> =
                 status.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
-            (votes == voters && !status.joint).then(|| replica.read(|state| state.index()))
-        };
-        let indexes: Option<BTreeSet<u64>> = members.iter().map(of).collect();
-        indexes.is_some_and(|indexes| indexes.len() == 1)
+            if votes != voters || status.joint {
+                return false;
+            }
+            indexes.insert(running.replica.read(|state| state.index()));
+        }
+        indexes.len() == 1
     }
 
     /// Describes all running managers and their logs, to help find out why a run failed.
     fn picture(&self) -> String {
         let world = self.world.lock();
-        let line = |(member, running): (&u64, &crate::world::Running)| {
+        let mut text = String::new();
+        for (member, running) in &world.running {
             let status = running.replica.status();
-            let state = running.replica.read(|s| (s.index(), s.voters()));
-            format!("  m{member}: {status:?}, state {state:?}\n")
-        };
-        world.running.iter().map(line).collect()
+            let state = running.replica.read(|state| (state.index(), state.voters()));
+            text += &format!("  m{member}: {status:?}, state {state:?}\n");
+        }
+        text
     }
 }

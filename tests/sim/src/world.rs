@@ -38,7 +38,7 @@ pub(crate) enum Order {
     RemoveLost(u64),
     /// Transfer leadership to another manager.
     HandOver,
-    /// Write something, to prove that the manager takes writes.
+    /// Write something, to prove that the manager accepts writes.
     Prove,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Counts {
     pub(crate) mistakes: Mistaken,
 }
 
-/// How often people made each mistake, and how the cluster ended after mistakes.
+/// How often each mistake was made, and the outcomes of the rounds.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Mistaken {
     pub(crate) old_disks: u64,
@@ -82,8 +82,8 @@ pub(crate) struct Mistaken {
 pub(crate) struct Trace(DefaultHasher);
 
 impl Trace {
-    pub(crate) fn note(&mut self, what: impl Hash) {
-        what.hash(&mut self.0);
+    pub(crate) fn note(&mut self, event: impl Hash) {
+        event.hash(&mut self.0);
     }
 
     pub(crate) fn hash(&self) -> u64 {
@@ -96,7 +96,7 @@ pub(crate) struct Inner {
     pub(crate) disks: BTreeMap<u64, MemDisk>,
     pub(crate) running: BTreeMap<u64, Running>,
     /// How often each manager and each node has started.
-    lives: BTreeMap<u64, u64>,
+    starts: BTreeMap<u64, u64>,
     pub(crate) orders: BTreeMap<u64, VecDeque<Order>>,
     /// Whether each manager's disk is slow.
     pub(crate) slow: BTreeMap<u64, bool>,
@@ -116,7 +116,7 @@ pub(crate) struct Inner {
     /// The managers that have carried out [`Order::Prove`]. Each has the last log index that it had
     /// applied by then.
     pub(crate) proven: BTreeMap<u64, u64>,
-    /// Whether people put old disks back. Then acknowledged writes may be lost, so only the
+    /// Whether stale disks are restored. Then acknowledged writes may be lost, so only the
     /// invariant `same_state` holds.
     pub(crate) lossy: bool,
     /// The managers that have stopped themselves since the last step.
@@ -142,7 +142,7 @@ impl World {
             inner: Arc::new(Mutex::new(Inner {
                 disks: BTreeMap::new(),
                 running: BTreeMap::new(),
-                lives: BTreeMap::new(),
+                starts: BTreeMap::new(),
                 orders: BTreeMap::new(),
                 slow: BTreeMap::new(),
                 packet_limits: BTreeMap::new(),
@@ -166,38 +166,37 @@ impl World {
         self.inner.lock().unwrap()
     }
 
-    /// Counts a start of this host. Returns the random generator that the host uses until it ends.
+    /// Counts a start of this host, and returns its random generator for this run.
     pub(crate) fn begin_life(&self, host: u64) -> Dice {
         let mut inner = self.lock();
-        let life = inner.lives.entry(host).or_default();
-        *life += 1;
-        Dice::for_number(self.seed, host * 1_000_000 + *life)
+        let starts = inner.starts.entry(host).or_default();
+        *starts += 1;
+        Dice::for_number(self.seed, host * 1_000_000 + *starts)
     }
 
-    /// Remembers the violation `what`, unless there was an earlier one.
-    pub(crate) fn broken(&self, what: String) {
-        self.lock().broken.get_or_insert(what);
+    /// Only the first violation is kept.
+    pub(crate) fn broken(&self, violation: String) {
+        self.lock().broken.get_or_insert(violation);
     }
 
-    /// Takes the reason why a manager has stopped itself. Without mistakes, none may do this.
-    pub(crate) fn stopped(&self, member: u64, why: &str) {
+    /// Records that a manager has stopped itself, which is a violation unless `lossy` is set.
+    pub(crate) fn stopped(&self, member: u64, reason: &str) {
         let mut inner = self.lock();
         if inner.lossy {
             inner.stopped.insert(member);
         } else {
-            inner.broken.get_or_insert(format!("m{member} stopped: {why}"));
+            inner.broken.get_or_insert(format!("m{member} stopped: {reason}"));
         }
     }
 }
 
 impl Inner {
-    /// Remembers the violation in `checked`, if there is one. An earlier violation is never
-    /// replaced. After mistakes, these checks say nothing.
+    /// Records the first violation. Does nothing if `lossy` is set.
     pub(crate) fn check(&mut self, checked: Result<(), String>) {
-        if let Err(what) = checked
+        if let Err(violation) = checked
             && !self.lossy
         {
-            self.broken.get_or_insert(what);
+            self.broken.get_or_insert(violation);
         }
     }
 }

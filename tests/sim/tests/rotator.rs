@@ -29,7 +29,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct World(Arc<Mutex<Inner>>);
 
 struct Inner {
-    dice: u64,
+    rng_state: u64,
     state: State,
     /// The role and the password in each version.
     values: BTreeMap<Version, (String, u64)>,
@@ -46,12 +46,11 @@ fn db() -> SecretId {
 }
 
 impl Inner {
-    /// A random number below `limit`.
-    fn dice(&mut self, limit: u64) -> u64 {
-        self.dice ^= self.dice << 13;
-        self.dice ^= self.dice >> 7;
-        self.dice ^= self.dice << 17;
-        self.dice % limit
+    fn random_below(&mut self, limit: u64) -> u64 {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        self.rng_state % limit
     }
 
     fn apply(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
@@ -81,9 +80,9 @@ impl Inner {
         self.roles[role] == Some(*password)
     }
 
-    fn answer(&mut self, verb: Verb, ask: &Value) -> Result<Value, String> {
-        let id = ask["id"].as_str().unwrap_or_default().to_owned();
-        let run = ask["run"].as_str().unwrap_or_default();
+    fn answer(&mut self, verb: Verb, request: &Value) -> Result<Value, String> {
+        let id = request["id"].as_str().unwrap_or_default().to_owned();
+        let run = request["run"].as_str().unwrap_or_default();
         if matches!(verb, Verb::Make | Verb::End) {
             if run < self.newest_run.as_str() {
                 return Err("a newer run has changed a role".to_owned());
@@ -93,20 +92,20 @@ impl Inner {
         match verb {
             Verb::Make => {
                 let keep: Vec<&str> =
-                    ask["keep"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
-                let free = |(name, password): &(&String, &Option<u64>)| {
-                    password.is_none() || !keep.contains(&name.as_str())
-                };
-                let role =
-                    self.roles.iter().filter(free).min_by_key(|(_, password)| password.is_some());
-                let role =
-                    role.map(|(name, _)| name.clone()).ok_or_else(|| NONE_FREE.to_owned())?;
+                    request["keep"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
+                let role = self
+                    .roles
+                    .iter()
+                    .filter(|(name, password)| password.is_none() || !keep.contains(&name.as_str()))
+                    .min_by_key(|(_, password)| password.is_some())
+                    .map(|(name, _)| name.clone())
+                    .ok_or_else(|| NONE_FREE.to_owned())?;
                 self.passwords += 1;
                 self.roles.insert(role.clone(), Some(self.passwords));
                 Ok(json!({"id": role, "value": format!("{} {role}", self.passwords)}))
             }
             Verb::Test => match self.roles[&id] {
-                Some(password) if ask["value"] == format!("{password} {id}") => Ok(json!({})),
+                Some(password) if request["value"] == format!("{password} {id}") => Ok(json!({})),
                 _ => Err("the login failed".to_owned()),
             },
             Verb::Used => Ok(json!({"by": []})),
@@ -124,7 +123,7 @@ impl Inner {
 impl World {
     fn new(seed: u64) -> Self {
         let mut inner = Inner {
-            dice: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             state: State::default(),
             values: BTreeMap::new(),
             roles: [("a".to_owned(), None), ("b".to_owned(), None)].into(),
@@ -141,12 +140,12 @@ impl World {
         self.0.lock().unwrap()
     }
 
-    /// Does something, after and before a pause. Most pauses are short, and some last a minute.
-    async fn slowly<T>(&self, work: impl FnOnce(&mut Inner) -> T) -> T {
+    /// Runs `work` between two random delays. Most are short, and some last up to a minute.
+    async fn with_latency<T>(&self, work: impl FnOnce(&mut Inner) -> T) -> T {
         let pause = || {
             let mut inner = self.lock();
-            let longest = if inner.dice(8) == 0 { 60_000 } else { 50 };
-            Duration::from_millis(inner.dice(longest))
+            let longest = if inner.random_below(8) == 0 { 60_000 } else { 50 };
+            Duration::from_millis(inner.random_below(longest))
         };
         let before = pause();
         sleep(before).await;
@@ -161,14 +160,15 @@ impl Managers for World {
     async fn list(&self) -> Result<Vec<RotationInfo>, ManagerError> {
         let info = |inner: &mut Inner| {
             let rotation = inner.state.rotations().get(&db())?;
-            let credentials = rotation.credentials.iter().map(|(version, one)| CredentialInfo {
-                version: version.get(),
-                id: one.id.clone(),
-                ending: matches!(one.life, CredentialLife::Ending { .. }),
-                now: matches!(one.life, CredentialLife::Ending { now: true }),
-                ended_at: u64::from(matches!(one.life, CredentialLife::Ended(_))),
-                ..CredentialInfo::default()
-            });
+            let credentials =
+                rotation.credentials.iter().map(|(version, credential)| CredentialInfo {
+                    version: version.get(),
+                    id: credential.id.clone(),
+                    ending: matches!(credential.life, CredentialLife::Ending { .. }),
+                    now: matches!(credential.life, CredentialLife::Ending { now: true }),
+                    ended_at: u64::from(matches!(credential.life, CredentialLife::Ended(_))),
+                    ..CredentialInfo::default()
+                });
             Some(RotationInfo {
                 name: "db".to_owned(),
                 current: inner.current().map_or(0, Version::get),
@@ -180,7 +180,7 @@ impl Managers for World {
                 ..RotationInfo::default()
             })
         };
-        Ok(self.slowly(info).await.into_iter().collect())
+        Ok(self.with_latency(info).await.into_iter().collect())
     }
 
     async fn step(&self, _: &SecretName, step: Step) -> Result<RotateAtSourceReply, ManagerError> {
@@ -189,22 +189,23 @@ impl Managers for World {
             Step::Begin(_) => {
                 inner.source(SourceStep::Begin { name: "db".parse().unwrap() })?;
                 let living = inner.state.rotations()[&db()].living();
-                let keep = living.map(|(_, one)| one.id.clone()).collect();
+                let keep = living.map(|(_, credential)| credential.id.clone()).collect();
                 Ok(RotateAtSourceReply { run: inner.run(), keep, ..Default::default() })
             }
             Step::End(end) => {
-                let of = version(end.version);
-                let users = inner.programs.iter().filter(|has| **has == Some(of)).count();
+                let target = version(end.version);
+                let users = inner.programs.iter().filter(|held| **held == Some(target)).count();
                 let rotation = inner.state.rotations().get(&db());
-                let credential = rotation.and_then(|rotation| rotation.credentials.get(&of));
-                let is_decided =
-                    credential.is_some_and(|one| matches!(one.life, CredentialLife::Ending { .. }));
+                let credential = rotation.and_then(|rotation| rotation.credentials.get(&target));
+                let is_decided = credential.is_some_and(|credential| {
+                    matches!(credential.life, CredentialLife::Ending { .. })
+                });
                 if users > 0 && !end.now && !is_decided {
                     let needed_by = format!("{users} programs still have it");
                     return Ok(RotateAtSourceReply { needed_by, ..Default::default() });
                 }
                 if !end.only_ask {
-                    inner.source(SourceStep::Ending { version: of, now: end.now })?;
+                    inner.source(SourceStep::Ending { version: target, now: end.now })?;
                 }
                 Ok(RotateAtSourceReply { run: inner.run(), ..Default::default() })
             }
@@ -221,14 +222,14 @@ impl Managers for World {
             Step::Watch(_) | Step::Unproven(_) => Ok(RotateAtSourceReply::default()),
             Step::Deliver(_) => Err("deliver has a function of its own".to_owned()),
         };
-        self.slowly(work).await.map_err(ManagerError::Refused)
+        self.with_latency(work).await.map_err(ManagerError::Refused)
     }
 
     async fn deliver(
         &self,
         _: &SecretName,
         run: &RunNumber,
-        made: &NewCredential,
+        created: &NewCredential,
     ) -> Result<u64, ManagerError> {
         let work = |inner: &mut Inner| {
             let secret = inner.state.secrets().get(&db());
@@ -236,7 +237,7 @@ impl Managers for World {
             let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 20] };
             let run =
                 keyhole_domain::Revision { incarnation: 1, index: run.as_str().parse().unwrap() };
-            let credential = made.id.clone();
+            let credential = created.id.clone();
             inner.source(SourceStep::Deliver {
                 run,
                 credential,
@@ -244,12 +245,12 @@ impl Managers for World {
                 value,
                 results: Vec::new(),
             })?;
-            let text = String::from_utf8(made.value.as_slice().to_vec()).unwrap();
+            let text = String::from_utf8(created.value.as_slice().to_vec()).unwrap();
             let password = text.split(' ').next().unwrap().parse().unwrap();
-            inner.values.insert(next, (made.id.clone(), password));
+            inner.values.insert(next, (created.id.clone(), password));
             Ok(next.get())
         };
-        self.slowly(work).await.map_err(ManagerError::Refused)
+        self.with_latency(work).await.map_err(ManagerError::Refused)
     }
 }
 
@@ -257,10 +258,10 @@ impl Sources for World {
     async fn ask<A: SourceRequest + Send + Sync>(
         &self,
         _: &Section,
-        ask: &A,
+        request: &A,
     ) -> Result<A::Answer, Error> {
-        let ask = serde_json::to_value(ask).unwrap();
-        let answer = self.slowly(|inner| inner.answer(A::VERB, &ask)).await;
+        let request = serde_json::to_value(request).unwrap();
+        let answer = self.with_latency(|inner| inner.answer(A::VERB, &request)).await;
         let answer = answer.map_err(Error::Refused)?;
         Ok(serde_json::from_value(answer).unwrap())
     }
@@ -274,8 +275,9 @@ async fn programs(world: World, seed: u64, until: Instant) -> usize {
         let pause = {
             let mut inner = world.lock();
             for program in 0..inner.programs.len() {
-                let reads =
-                    program < 2 || inner.dice(500) == 0 || inner.programs[program].is_none();
+                let reads = program < 2
+                    || inner.random_below(500) == 0
+                    || inner.programs[program].is_none();
                 if reads {
                     inner.programs[program] = inner.current();
                 }
@@ -287,7 +289,7 @@ async fn programs(world: World, seed: u64, until: Instant) -> usize {
                     logins += 1;
                 }
             }
-            Duration::from_millis(inner.dice(2000))
+            Duration::from_millis(inner.random_below(2000))
         };
         sleep(pause).await;
     }
@@ -314,12 +316,16 @@ async fn simulate(seed: u64) -> usize {
     let logins = tokio::spawn(programs(world.clone(), seed, Instant::now() + 5 * HOUR));
     let mut rotators = [start(), start()];
     for _ in 0..60 {
-        let (pause, act, which) = {
+        let (pause, action, which) = {
             let mut inner = world.lock();
-            (Duration::from_millis(inner.dice(180_000)), inner.dice(6), inner.dice(2) as usize)
+            (
+                Duration::from_millis(inner.random_below(180_000)),
+                inner.random_below(6),
+                inner.random_below(2) as usize,
+            )
         };
         sleep(pause).await;
-        match act {
+        match action {
             0..3 => {
                 rotators[which].abort();
                 rotators[which] = start();

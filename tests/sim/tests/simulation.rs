@@ -2,7 +2,7 @@
 //! recover from its faults. The same seed must always give the same run.
 //!
 //! `KEYHOLE_SIM_SEED=N` runs only the seed N. `KEYHOLE_SOAK=1` runs a thousand seeds with
-//! faults, and a thousand with mistakes of people.
+//! faults, and a thousand with operator mistakes.
 
 use std::num::NonZeroUsize;
 use std::process::{Command, Output};
@@ -30,7 +30,7 @@ fn is_soak() -> bool {
     std::env::var_os("KEYHOLE_SOAK").is_some()
 }
 
-fn must_end_well(scene: &str) {
+fn assert_scene_passes(scene: &str) {
     let seeds = if is_soak() { LONG_SCENES } else { SHORT_SCENES };
     for seed in 1..=seeds {
         let output = simulate(seed, scene);
@@ -60,7 +60,7 @@ fn seeds(short: u64) -> std::ops::RangeInclusive<u64> {
 }
 
 /// Runs a scene with many seeds, as many at once as there are cores.
-fn all_must_end_well(scene: &str, seeds: std::ops::RangeInclusive<u64>) {
+fn assert_seeds_pass(scene: &str, seeds: std::ops::RangeInclusive<u64>) {
     let started = Instant::now();
     let next = AtomicU64::new(*seeds.start());
     let run = || {
@@ -89,20 +89,20 @@ fn all_must_end_well(scene: &str, seeds: std::ops::RangeInclusive<u64>) {
 /// them. Nodes never go back to an older state.
 #[test]
 fn every_seed_keeps_the_invariants_and_recovers() {
-    all_must_end_well(FAULTS, seeds(SHORT));
+    assert_seeds_pass(FAULTS, seeds(SHORT));
 }
 
-/// People put old disks back, empty data folders and turn clocks. Then managers may lose changes, but
-/// they never have different states without a report.
+/// With stale disks, wiped data directories and skewed clocks, managers may lose changes, but they
+/// never diverge without reporting it.
 #[test]
 fn every_seed_reports_managers_that_differ_after_mistakes() {
-    all_must_end_well("mistakes", seeds(SHORT_MISTAKES));
+    assert_seeds_pass("mistakes", seeds(SHORT_MISTAKES));
 }
 
 /// The same seed must always give the same run. Otherwise a failure could not be repeated and
 /// examined.
 #[test]
-fn a_seed_gives_the_same_run_again() {
+fn a_seed_is_deterministic() {
     let first = simulate(3, FAULTS);
     let second = simulate(3, FAULTS);
     let other = simulate(4, FAULTS);
@@ -118,26 +118,26 @@ fn a_seed_gives_the_same_run_again() {
 /// ADR 6: a leader that has lost its majority stops its heartbeats. One follower still received
 /// these heartbeats, and so voted for nobody else. Now this follower can vote for another manager.
 #[test]
-fn a_majority_that_is_connected_leads_though_the_old_leader_reaches_one_of_it() {
-    must_end_well("one-in-reach");
+fn a_connected_majority_replaces_a_partially_connected_leader() {
+    assert_scene_passes("one-in-reach");
 }
 
 /// ADR 6: an isolated manager does not raise its term. So the leader stays when the isolated
 /// manager comes back.
 #[test]
 fn a_manager_that_comes_back_does_not_change_the_leader() {
-    must_end_well("back");
+    assert_scene_passes("back");
 }
 
 /// ADR 6: heartbeats alone do not keep a leader in place.
 #[test]
-fn a_leader_that_cannot_commit_or_be_called_gives_way() {
-    must_end_well("large-packets");
-    must_end_well("firewall");
+fn a_stalled_or_unreachable_leader_steps_down() {
+    assert_scene_passes("large-packets");
+    assert_scene_passes("firewall");
 }
 
 #[test]
-fn a_slow_or_hopeless_network_causes_no_string_of_elections() {
-    must_end_well("slow");
-    must_end_well("nobody-is-better");
+fn a_slow_or_broken_network_causes_no_election_storm() {
+    assert_scene_passes("slow");
+    assert_scene_passes("nobody-is-better");
 }

@@ -1,5 +1,5 @@
-//! What people do to the disks and clocks of managers: they put old copies of disks back, empty data
-//! folders, and turn clocks. The seed chooses one mistake after another.
+//! Operator mistakes: restoring stale copies of disks, wiping data directories, and skewing clocks.
+//! The seed chooses one mistake after another.
 //!
 //! Invariant: a copy of a disk has everything that the disk had at one moment of the same run.
 
@@ -14,8 +14,7 @@ use crate::manager;
 use crate::world::{Order, World};
 use keyhole_memdisk::MemDisk;
 
-/// A turned clock shows a time at most this many seconds away from the right time. This is a year.
-const TURNED: u64 = 365 * 24 * 3600;
+const MAX_SKEW_SECONDS: u64 = 365 * 24 * 3600;
 
 /// What the mistakes need to know about earlier ones.
 #[derive(Default)]
@@ -29,7 +28,7 @@ pub(super) struct Mistakes {
 }
 
 impl Faults {
-    /// Like [`Self::new`], but people make mistakes, too.
+    /// Like [`Self::new`], with operator mistakes.
     pub(crate) fn with_mistakes(world: World, begin: u64) -> Self {
         Self { mistakes: Some(Mistakes::default()), ..Self::new(world, begin) }
     }
@@ -39,15 +38,14 @@ impl Faults {
         self.next = now;
     }
 
-    /// Does one thing that people do, or causes one fault. Members change only when a manager was
-    /// emptied.
+    /// Injects one mistake or fault. Membership changes only to replace a wiped manager.
     pub(super) fn mistake(&mut self, sim: &mut Sim<'_>, now: u64) {
         match self.dice.below(20) {
             0..5 => self.back_up(),
-            5 => self.put_back(sim, 1, now),
-            6..10 => self.put_back(sim, 2, now),
-            10 => self.put_back(sim, MANAGERS as usize, now),
-            11..13 => self.empty(sim),
+            5 => self.restore_disks(sim, 1, now),
+            6..10 => self.restore_disks(sim, 2, now),
+            10 => self.restore_disks(sim, MANAGERS as usize, now),
+            11..13 => self.wipe_disk(sim),
             13 => self.start_stopped(sim),
             14 => self.turn_clock(),
             15..17 => self.cut(sim),
@@ -68,9 +66,9 @@ impl Faults {
         self.mistakes().backups.push(backup);
     }
 
-    /// Puts the old disks of some managers back. All of them come from the same backup. Often, the
-    /// other managers are off meanwhile, and start later.
-    fn put_back(&mut self, sim: &mut Sim<'_>, count: usize, now: u64) {
+    /// Restores the disks of `count` managers from one backup. Often the other managers are down
+    /// meanwhile, and start later.
+    fn restore_disks(&mut self, sim: &mut Sim<'_>, count: usize, now: u64) {
         let which = self.dice.next() as usize;
         let backups = &self.mistakes().backups;
         let Some(backup) = backups.get(which % backups.len().max(1)).cloned() else { return };
@@ -101,14 +99,16 @@ impl Faults {
         }
     }
 
-    /// Empties the data folder of a manager. The manager is then gone for good. People often choose
-    /// one that does not follow the leader.
-    fn empty(&mut self, sim: &mut Sim<'_>) {
+    /// Wipes a manager's data directory, so that it is lost for good. Operators often pick a manager
+    /// that does not follow the leader.
+    fn wipe_disk(&mut self, sim: &mut Sim<'_>) {
         if self.mistakes().emptied.is_some() {
             return;
         }
         let mut members = self.members();
-        if let Some(leader) = self.leader().filter(|_| !self.dice.once_in(3)) {
+        if let Some(leader) = self.leader()
+            && !self.dice.once_in(3)
+        {
             let others = self.world.lock().running[&leader].replica.status().others;
             members.retain(|id| others.get(id).is_some_and(|other| !other.is_reached()));
         }
@@ -130,11 +130,11 @@ impl Faults {
             return;
         };
         let replica = self.world.lock().running[&leader].replica.clone();
-        let (left, next) = replica.read(|state| {
+        let (is_removed, next) = replica.read(|state| {
             let next = state.cluster().map_or(MANAGERS + 1, |cluster| cluster.next_member);
             (!state.members().contains_key(&emptied), next)
         });
-        if !left {
+        if !is_removed {
             return self.order(Order::RemoveLost(emptied));
         }
         self.mistakes().emptied = None;
@@ -151,7 +151,7 @@ impl Faults {
 
     fn turn_clock(&mut self) {
         let member = self.any();
-        let seconds = self.dice.below(2 * TURNED) as i64 - TURNED as i64;
+        let seconds = self.dice.below(2 * MAX_SKEW_SECONDS) as i64 - MAX_SKEW_SECONDS as i64;
         machine::turn_clock(member, seconds);
         let world = &mut *self.world.lock();
         world.counts.mistakes.clocks += 1;
@@ -163,8 +163,12 @@ impl Faults {
     fn members(&mut self) -> Vec<u64> {
         let gone = self.mistakes().gone.clone();
         let world = self.world.lock();
-        let newest = world.running.values().max_by_key(|one| one.replica.read(|s| s.index()));
-        let members = newest.map(|one| one.replica.read(|s| s.members().keys().copied().collect()));
+        let newest = world
+            .running
+            .values()
+            .max_by_key(|running| running.replica.read(|state| state.index()));
+        let members = newest
+            .map(|running| running.replica.read(|state| state.members().keys().copied().collect()));
         let mut members: Vec<u64> = members.unwrap_or_default();
         members.retain(|member| !gone.contains(member));
         members

@@ -1,4 +1,4 @@
-//! Simulations in which people make mistakes with disks and clocks.
+//! Simulations with operator mistakes that affect disks and clocks.
 //!
 //! Invariant: after each round of mistakes, the cluster repairs itself, or it reports what is wrong.
 
@@ -10,11 +10,11 @@ use crate::invariants::same_state;
 use crate::manager;
 
 const ROUNDS: u64 = 2;
-/// How long people make mistakes in each round, in simulated milliseconds.
-const MISTAKES: u64 = 5_000;
+/// In simulated milliseconds.
+const ROUND_DURATION: u64 = 5_000;
 /// How long the cluster may take to elect a leader that reaches all members, in simulated
 /// milliseconds. After this time, its health counts.
-const CALM: u64 = 5_000;
+const SETTLE_TIME: u64 = 5_000;
 
 impl Watched<'_> {
     /// Old disks may lose acknowledged writes. But managers must not have different states without
@@ -25,20 +25,20 @@ impl Watched<'_> {
         for _ in 0..ROUNDS {
             self.world.lock().quiet = false;
             faults.resume(self.now + TICK);
-            let end = self.now + MISTAKES;
+            let end = self.now + ROUND_DURATION;
             while self.now < end {
                 faults.tick(&mut self.sim, self.now);
                 self.step()?;
             }
             faults.heal(&mut self.sim);
             self.world.lock().quiet = true;
-            self.calm_down()?;
+            self.settle()?;
         }
         Ok(())
     }
 
     /// Waits until all members have the same state, or the cluster reports a problem.
-    fn calm_down(&mut self) -> Result<(), String> {
+    fn settle(&mut self) -> Result<(), String> {
         let begin = self.now;
         loop {
             self.step()?;
@@ -49,7 +49,7 @@ impl Watched<'_> {
                 counts.healthy += 1;
                 return Ok(());
             }
-            if !healthy && self.now >= begin + CALM {
+            if !healthy && self.now >= begin + SETTLE_TIME {
                 counts.reported += 1;
                 return Ok(());
             }
@@ -64,13 +64,22 @@ impl Watched<'_> {
     /// show all members as reachable.
     fn is_healthy(&self) -> bool {
         let world = self.world.lock();
-        let leader = world.running.values().map(|one| (one, one.replica.status()));
-        let leader = leader.filter(|(_, status)| status.is_leader);
-        let Some((leader, status)) = leader.max_by_key(|(_, status)| status.term) else {
+        let Some((leader, status)) = world
+            .running
+            .values()
+            .map(|running| (running, running.replica.status()))
+            .filter(|(_, status)| status.is_leader)
+            .max_by_key(|(_, status)| status.term)
+        else {
             return false;
         };
-        let reached = status.others.iter().filter(|(_, other)| other.is_reached());
-        let reached = reached.map(|(id, _)| *id).chain([status.member]).collect();
+        let reached = status
+            .others
+            .iter()
+            .filter(|(_, other)| other.is_reached())
+            .map(|(id, _)| *id)
+            .chain([status.member])
+            .collect();
         let newest = leader.replica.digest().index;
         let differs = |id: &u64| {
             let other = world.running.get(id).map(|other| other.replica.digest());
@@ -94,19 +103,22 @@ impl Watched<'_> {
         running.all(|other| other.is_some_and(|other| same_state::is_same(first, other)))
     }
 
-    /// Ends the managers that have stopped themselves, and compares the others.
+    /// Kills the hosts of managers that have stopped themselves, and compares the others.
     pub(super) fn step_after_mistakes(&mut self) -> Result<(), String> {
         let stopped = std::mem::take(&mut self.world.lock().stopped);
         for member in stopped {
-            let left = self.world.lock().disks[&member].after_kill();
-            manager::end(&self.world, &mut self.sim, member, left);
+            let disk = self.world.lock().disks[&member].after_kill();
+            manager::end(&self.world, &mut self.sim, member, disk);
             let world = &mut *self.world.lock();
             world.counts.mistakes.stopped += 1;
             world.trace.note((self.now, "stopped", member));
         }
         let world = &mut *self.world.lock();
-        let indexes = world.running.iter().map(|(id, one)| (*id, one.replica.read(State::index)));
-        let indexes = indexes.collect();
+        let indexes = world
+            .running
+            .iter()
+            .map(|(id, running)| (*id, running.replica.read(State::index)))
+            .collect();
         if world.watch.same_state.is_new(&indexes) {
             world.trace.note((self.now, indexes));
             world.counts.mistakes.differing += world.watch.same_state.check(&world.running)?;

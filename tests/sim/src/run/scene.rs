@@ -28,7 +28,7 @@ pub(crate) enum Scene {
     NobodyIsBetter,
     /// The leader's disk and all links are slow.
     Slow,
-    /// People put old disks back, empty data folders and turn clocks.
+    /// Operators restore stale disks, wipe data directories and skew clocks.
     Mistakes,
 }
 
@@ -51,22 +51,22 @@ impl FromStr for Scene {
 }
 
 /// Time limit for a new manager to join and vote, in simulated milliseconds.
-const JOINING: u64 = 20_000;
+const JOIN_TIMEOUT: u64 = 20_000;
 /// Time limit for a connected majority to take a write, in simulated milliseconds. The majority
 /// first needs a new leader. It can elect one only while the old leader sends no heartbeats. The
 /// old leader stops its heartbeats for 2.4 s, sends them again for 2.4 s, and so on.
-const ELECTED: u64 = 12_000;
+const ELECTION_TIMEOUT: u64 = 12_000;
 /// How long the manager is isolated, in simulated milliseconds. This is enough time for it to stand
 /// for election several times.
-const AWAY: u64 = 6_000;
+const ISOLATION_DURATION: u64 = 6_000;
 /// Time limit for the manager to catch up after it is connected again, in simulated milliseconds.
-const BACK: u64 = 5_000;
+const CATCH_UP_TIMEOUT: u64 = 5_000;
 /// Time limit for a stalled leader to be replaced, in simulated milliseconds.
-const REPLACED: u64 = 25_000;
+const REPLACEMENT_TIMEOUT: u64 = 25_000;
 /// How long a fault lasts that no election can cure, in simulated milliseconds.
-const INCURABLE: u64 = 50_000;
+const INCURABLE_DURATION: u64 = 50_000;
 /// How long the cluster is slow, in simulated milliseconds. A stall would show after a third of this time.
-const SLOW: u64 = 20_000;
+const SLOW_DURATION: u64 = 20_000;
 
 impl Watched<'_> {
     /// A leader that has lost its majority must not prevent a connected majority from electing
@@ -75,15 +75,17 @@ impl Watched<'_> {
         for id in FOUNDERS + 1..=MANAGERS {
             let (leader, _) = self.leads()?;
             self.world.lock().orders.entry(leader).or_default().push_back(Order::Join(id));
-            self.until(JOINING, "no one more that votes", |sim| sim.all_vote(id))?;
+            self.until(JOIN_TIMEOUT, "no one more that votes", |sim| sim.all_vote(id))?;
         }
         let (leader, _) = self.leads()?;
         let others: Vec<u64> = (1..=MANAGERS).filter(|id| *id != leader).collect();
-        let [away, far, other, _near] = others[..] else { return Err("five managers".to_owned()) };
-        self.cut(away, (1..=MANAGERS).filter(|id| *id != away));
+        let [isolated, far, other, _near] = others[..] else {
+            return Err("five managers".to_owned());
+        };
+        self.cut(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
         self.cut(leader, [far, other]);
         self.world.lock().orders.entry(far).or_default().push_back(Order::Prove);
-        self.until(ELECTED, "a majority that is connected takes no write", |sim| {
+        self.until(ELECTION_TIMEOUT, "a majority that is connected takes no write", |sim| {
             sim.world.lock().proven.contains_key(&far)
         })
     }
@@ -91,18 +93,18 @@ impl Watched<'_> {
     /// A manager that comes back must not cause a change of leader.
     pub(super) fn back(&mut self) -> Result<(), String> {
         let (leader, term) = self.leads()?;
-        let away = leader % FOUNDERS + 1;
-        self.cut(away, (1..=MANAGERS).filter(|id| *id != away));
-        self.run_for(AWAY)?;
+        let isolated = leader % FOUNDERS + 1;
+        self.cut(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
+        self.run_for(ISOLATION_DURATION)?;
         self.repair();
-        let there = self.read(leader, |state| state.index());
-        self.until(BACK, "who was away does not catch up", |sim| {
-            sim.read(away, |state| state.index()) >= there
+        let leader_index = self.read(leader, |state| state.index());
+        self.until(CATCH_UP_TIMEOUT, "who was away does not catch up", |sim| {
+            sim.read(isolated, |state| state.index()) >= leader_index
         })?;
         if self.leads()? == (leader, term) {
             Ok(())
         } else {
-            Err(format!("m{away} came back, and the lead went\n{}", self.picture()))
+            Err(format!("m{isolated} came back, and the lead went\n{}", self.picture()))
         }
     }
 
@@ -119,38 +121,40 @@ impl Watched<'_> {
         limit: fn(u64, u64) -> ((u64, u64), usize),
     ) -> Result<(), String> {
         // While the third manager is being promoted, the others cannot elect a leader without the first one.
-        self.until(JOINING, "the last promotion does not finish", Self::has_settled_voters)?;
+        self.until(JOIN_TIMEOUT, "the last promotion does not finish", Self::has_settled_voters)?;
         let (leader, term) = self.leads()?;
         self.world.lock().packet_limits =
             (1..=FOUNDERS).map(|other| limit(leader, other)).collect();
-        self.until(REPLACED, "the stalled leader stays", |sim| sim.newest_term() > term)?;
+        self.until(REPLACEMENT_TIMEOUT, "the stalled leader stays", |sim| {
+            sim.newest_term() > term
+        })?;
         let other = leader % FOUNDERS + 1;
         self.world.lock().orders.entry(other).or_default().push_back(Order::Prove);
-        self.until(ELECTED, "the others take no write", |sim| {
+        self.until(ELECTION_TIMEOUT, "the others take no write", |sim| {
             sim.world.lock().proven.contains_key(&other)
         })
     }
 
-    /// Each manager may try once whether another one does better.
+    /// Each manager may resign once, in case another one makes more progress.
     pub(super) fn nobody_is_better(&mut self) -> Result<(), String> {
         let links = (1..=FOUNDERS)
             .flat_map(|from| (1..=FOUNDERS).map(move |to| ((from, to), SMALL_PACKET)));
         self.world.lock().packet_limits = links.collect();
-        self.allow_new_leaders(FOUNDERS, INCURABLE)
+        self.allow_new_leaders(FOUNDERS, INCURABLE_DURATION)
     }
 
     pub(super) fn slow(&mut self) -> Result<(), String> {
         let (leader, _) = self.leads()?;
         self.world.lock().slow.insert(leader, true);
         self.sim.set_max_message_latency(Duration::from_millis(50));
-        self.allow_new_leaders(0, SLOW)
+        self.allow_new_leaders(0, SLOW_DURATION)
     }
 
-    fn allow_new_leaders(&mut self, most: u64, time: u64) -> Result<(), String> {
+    fn allow_new_leaders(&mut self, limit: u64, time: u64) -> Result<(), String> {
         let before = self.world.lock().watch.led_terms();
         self.run_for(time)?;
         let new = self.world.lock().watch.led_terms() - before;
-        if new > most {
+        if new > limit {
             return Err(format!("{new} new leaders in {time} ms\n{}", self.picture()));
         }
         Ok(())
