@@ -1,4 +1,4 @@
-//! Part j of the benchmark. Measures the answers from an audit with a million lines, and with ten million.
+//! Part j of the benchmark. Measures queries of an audit log with one and with ten million lines.
 //!
 //! The lines are copies of real ones: a rotation, a task's start and end, and a read of one of 1,000 nodes.
 
@@ -14,10 +14,9 @@ use crate::figure::{Aim, Figure};
 use crate::scale::memory;
 
 const MILLION: usize = 1_000_000;
-/// So many lines fill a file of the default size.
+/// This many lines fill a file of the default size.
 const FILE_LINES: usize = 150_000;
-const QUESTIONS: [&str; 3] =
-    ["changes --service web", "reads --secret pw", "exposed --service web"];
+const QUERIES: [&str; 3] = ["changes --service web", "reads --secret pw", "exposed --service web"];
 
 pub(crate) fn measure() -> Vec<Figure> {
     let mut machine = Machine::start();
@@ -29,12 +28,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let kinds = ["{\"file\"", "task.claim", "{\"read\"", "secret.rotate", "task.end"];
     let records = wait::until("all kinds of lines", || {
         let text = fs::read_to_string(folder.join("audit-000001.jsonl")).expect("it is there");
-        let record = |kind: &&str| {
-            let line =
-                ChainedLine::parse(text.lines().find(|line| line.contains(*kind))?.as_bytes())?;
-            String::from_utf8(line.record()).ok()
-        };
-        kinds.iter().map(record).collect::<Option<Vec<_>>>().ok_or(text)
+        kinds.iter().map(|kind| find_record(&text, kind)).collect::<Option<Vec<_>>>().ok_or(text)
     });
     let read_bytes = ChainHead::default().extend(&records[2]).0.len() + 1;
 
@@ -46,26 +40,18 @@ pub(crate) fn measure() -> Vec<Figure> {
             written += FILE_LINES.min(lines - written);
         }
         machine.cluster.resume();
-        wait::until_within(Duration::from_secs(1800), "compressed files", || {
-            let files = fs::read_dir(&folder).expect("it is there").flatten();
-            // The first file stays as it is.
-            let later =
-                files.map(|file| file.path()).filter(|path| !path.ends_with("audit-000001.jsonl"));
-            let plain =
-                later.filter(|path| path.extension().is_some_and(|end| end != "gz")).count();
-            (plain == 1).then_some(()).ok_or(format!("{plain} are not"))
-        });
+        wait_for_compression(&folder);
         machine.node.ok(["node", "status", "--wait"]);
         let before = memory(machine.cluster.manager().pid()).rss;
-        let seconds = QUESTIONS.map(|question| {
+        let seconds = QUERIES.map(|query| {
             let start = Instant::now();
-            machine.cluster.ok(["audit"].into_iter().chain(question.split(' ')));
+            machine.cluster.ok(["audit"].into_iter().chain(query.split(' ')));
             start.elapsed().as_secs_f64()
         });
         (seconds, memory(machine.cluster.manager().pid()).peak - before)
     };
-    let (seconds, more) = seconds_with(MILLION);
-    let (tenfold, most) = seconds_with(10 * MILLION);
+    let (seconds, extra_memory) = seconds_with(MILLION);
+    let (tenfold, tenfold_memory) = seconds_with(10 * MILLION);
     let slowest = |seconds: [f64; 3]| seconds.into_iter().fold(0.0, f64::max);
     vec![
         Figure::new('j', "the slowest answer from a million lines", slowest(seconds), "s")
@@ -73,9 +59,9 @@ pub(crate) fn measure() -> Vec<Figure> {
             .with("changes", seconds[0])
             .with("reads", seconds[1])
             .with("exposed", seconds[2]),
-        Figure::new('j', "the manager's further memory meanwhile", more, "MiB")
+        Figure::new('j', "the manager's further memory meanwhile", extra_memory, "MiB")
             .aim(Aim::AtMost(100.0))
-            .with("with ten million", most),
+            .with("with ten million", tenfold_memory),
         Figure::new(
             'j',
             "ten million lines, against one",
@@ -90,6 +76,23 @@ pub(crate) fn measure() -> Vec<Figure> {
     ]
 }
 
+fn find_record(log: &str, kind: &str) -> Option<String> {
+    let line = ChainedLine::parse(log.lines().find(|line| line.contains(kind))?.as_bytes())?;
+    String::from_utf8(line.record()).ok()
+}
+
+fn wait_for_compression(folder: &std::path::Path) {
+    wait::until_within(Duration::from_secs(1800), "compressed files", || {
+        let files = fs::read_dir(folder).expect("it is there").flatten();
+        // The first file stays as it is.
+        let later =
+            files.map(|file| file.path()).filter(|path| !path.ends_with("audit-000001.jsonl"));
+        let plain = later
+            .filter(|path| path.extension().is_some_and(|extension| extension != "gz"))
+            .count();
+        if plain == 1 { Ok(()) } else { Err(format!("{plain} are not")) }
+    });
+}
 /// Continues the chain in a new file.
 fn write_file(folder: &std::path::Path, records: &[String], lines: usize) {
     let names = fs::read_dir(folder).expect("it is there").flatten().map(|file| file.file_name());

@@ -1,4 +1,4 @@
-//! The limit for part a: a FUSE filesystem with one file, which does nothing but answer.
+//! The baseline for part a: a minimal FUSE filesystem with one file.
 //!
 //! The kernel caches attributes and pages. If it caches the name too, as in a task's own directory, each read costs two
 //! requests. Otherwise it costs three, as in the caller view.
@@ -27,14 +27,14 @@ const BATCH_FORGET: u32 = 42;
 const KEEP_CACHE: u64 = 2;
 pub(crate) const CACHE_SECONDS: u64 = 3600;
 
-/// It is unmounted when it is dropped, which ends its threads.
+/// Dropping it unmounts the filesystem, which stops its threads.
 pub(crate) struct BareMount(PathBuf);
 
 impl BareMount {
     /// Serves with one thread for each entry of `cpus`. `None` lets the kernel place that thread.
     /// The kernel may cache the name for `name_seconds`.
-    pub(crate) fn start(at: &Path, cpus: &[Option<usize>], name_seconds: u64) -> Self {
-        std::fs::create_dir_all(at).expect("the folder is ours");
+    pub(crate) fn start(mount_point: &Path, cpus: &[Option<usize>], name_seconds: u64) -> Self {
+        std::fs::create_dir_all(mount_point).expect("the folder is ours");
         let device = Arc::new(
             File::options().read(true).write(true).open("/dev/fuse").expect("it is there"),
         );
@@ -42,13 +42,13 @@ impl BareMount {
             "fd={},rootmode=40000,user_id=0,group_id=0",
             device.as_raw_fd()
         ));
-        mount("bare", at, "fuse", MountFlags::RDONLY, options.expect("no NUL").as_c_str())
+        mount("bare", mount_point, "fuse", MountFlags::RDONLY, options.expect("no NUL").as_c_str())
             .expect("we are root");
         for cpu in cpus.iter().copied() {
             let device = device.clone();
             std::thread::spawn(move || serve(&device, cpu, name_seconds));
         }
-        Self(at.to_owned())
+        Self(mount_point.to_owned())
     }
 
     /// Only another process may touch it.
@@ -65,9 +65,9 @@ impl Drop for BareMount {
 
 fn serve(mut device: &File, cpu: Option<usize>, name_seconds: u64) {
     if let Some(cpu) = cpu {
-        let mut one = CpuSet::new();
-        one.set(cpu);
-        sched_setaffinity(None, &one).expect("the CPU is there");
+        let mut affinity = CpuSet::new();
+        affinity.set(cpu);
+        sched_setaffinity(None, &affinity).expect("the CPU is there");
     }
     let mut request = vec![0; 1 << 16];
     while device.read(&mut request).is_ok() {

@@ -5,7 +5,6 @@
 //! task has read every new value.
 
 use std::fs;
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -56,14 +55,16 @@ pub(crate) fn measure() -> Vec<Figure> {
 fn new_values(node: &Node, value: &str) -> Vec<String> {
     let folder = node.ground().folder().join("new");
     fs::create_dir_all(&folder).expect("the folder is ours");
-    let write = |name: String| {
-        let file: PathBuf = folder.join(&name);
-        fs::write(&file, value).expect("the folder is ours");
-        format!("{name}={}", file.display())
-    };
-    let names = (0..SIZE.services)
-        .flat_map(|service| (0..SIZE.grants).map(move |number| secret(service, number)));
-    names.map(write).collect()
+    let mut args = Vec::new();
+    for service in 0..SIZE.services {
+        for number in 0..SIZE.grants {
+            let name = secret(service, number);
+            let file = folder.join(&name);
+            fs::write(&file, value).expect("the folder is ours");
+            args.push(format!("{name}={}", file.display()));
+        }
+    }
+    args
 }
 
 fn rotate(cluster: &Cluster, args: &[String]) {

@@ -26,11 +26,11 @@ const PAUSE: Duration = Duration::from_millis(20);
 const KILLS: usize = 20;
 const SECRETS: usize = 100_000;
 const CALLERS: usize = 64;
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest time in seconds and the most memory in MiB for a new manager. A machine that is busy
 /// with other work can reach these aims too.
-const SECONDS: Aim = Aim::AtMost(20.0);
-const MEMORY: Aim = Aim::AtMost(500.0);
+const TIME_AIM: Aim = Aim::AtMost(20.0);
+const MEMORY_AIM: Aim = Aim::AtMost(500.0);
 
 pub(crate) fn measure() -> Vec<Figure> {
     let mut managers = Cluster::of(3);
@@ -50,8 +50,8 @@ fn create_figure(
     runtime: &Runtime,
     (callers, creates): (usize, usize),
 ) -> Figure {
-    let at = |number: usize| number % managers.len();
-    let sockets = (0..callers).map(|number| managers[at(number)].socket());
+    let manager_index = |number: usize| number % managers.len();
+    let sockets = (0..callers).map(|number| managers[manager_index(number)].socket());
     let operators = runtime.block_on(async {
         let mut operators = Vec::new();
         for socket in sockets {
@@ -63,15 +63,15 @@ fn create_figure(
         .map(|round| {
             // A value is encrypted for the manager that receives it, so each manager needs its own
             // requests.
-            let sealed = |(share, by): (usize, &Operator)| {
+            let sealed = |(share, operator): (usize, &Operator)| {
                 let name = move |number| format!("e{callers}-{round}-{share}-{number}");
-                seal(by, (0..creates / managers.len()).map(name))
+                seal(operator, (0..creates / managers.len()).map(name))
             };
             let shares: Vec<_> =
                 operators.iter().take(managers.len()).enumerate().map(sealed).collect();
-            let callers = operators.iter().enumerate();
-            let callers =
-                callers.map(|(number, operator)| (operator.clone(), shares[at(number)].clone()));
+            let callers = operators.iter().enumerate().map(|(number, operator)| {
+                (operator.clone(), shares[manager_index(number)].clone())
+            });
             runtime.block_on(create_sealed(callers, ROUND))
         })
         .collect();
@@ -142,42 +142,42 @@ pub(crate) fn kill_leader(managers: &mut [Cluster], runtime: &Runtime, round: us
     });
     let took = started.elapsed().as_secs_f64();
     managers[lost].resume();
-    caught_up(&managers[other], &managers[lost]);
+    wait_for_catch_up(&managers[other], &managers[lost]);
     took
 }
 
-fn caught_up(by: &Cluster, of: &Cluster) {
-    let address = of.address().to_string();
-    wait::until_within(PATIENCE, "it to catch up", || {
-        let list = by.keyhole([
+fn wait_for_catch_up(observer: &Cluster, follower: &Cluster) {
+    let address = follower.address().to_string();
+    wait::until_within(TIMEOUT, "it to catch up", || {
+        let list = observer.keyhole([
             "manager",
             "ls",
             "--format",
             "{{.Address}} {{.Role}} {{.Status}} {{.Behind}}",
         ]);
-        let there = |line: &str| {
+        let has_caught_up = list.stdout.lines().any(|line| {
             line.starts_with(&address) && line.contains("Voter") && line.ends_with("Reachable 0")
-        };
-        list.stdout.lines().any(there).then_some(()).ok_or(list.stdout)
+        });
+        if has_caught_up { Ok(()) } else { Err(list.stdout) }
     });
 }
 
 /// Adds a manager to a cluster with 100,000 secrets of 1 KiB. The new manager receives the secrets
 /// as a snapshot, and later changes as log entries. After that, it is restarted.
 fn newcomer(managers: &mut Vec<Cluster>, runtime: &Runtime) -> Vec<Figure> {
-    let at = Cluster::leader(managers);
-    let operators = runtime.block_on(connect(managers[at].socket(), CALLERS));
+    let leader = Cluster::leader(managers);
+    let operators = runtime.block_on(connect(managers[leader].socket(), CALLERS));
     let names = (0..SECRETS).map(|number| format!("n{number}"));
-    runtime.block_on(create_all(&operators, names, PATIENCE));
-    let filled = memory(managers[at].manager().pid());
+    runtime.block_on(create_all(&operators, names, TIMEOUT));
+    let filled = memory(managers[leader].manager().pid());
     let started = Instant::now();
-    let newcomer = managers[at].join();
-    caught_up(&managers[at], &newcomer);
+    let newcomer = managers[leader].join();
+    wait_for_catch_up(&managers[leader], &newcomer);
     let took = started.elapsed().as_secs_f64();
     managers.push(newcomer);
     let last = managers.len() - 1;
-    let sent = memory(managers[at].manager().pid());
-    let taken = memory(managers[last].manager().pid());
+    let leader_memory = memory(managers[leader].manager().pid());
+    let receiver_memory = memory(managers[last].manager().pid());
     let installed = managers[last].manager().log().contains("installing a snapshot");
     assert!(installed, "it came by a snapshot");
     let started = Instant::now();
@@ -185,16 +185,16 @@ fn newcomer(managers: &mut Vec<Cluster>, runtime: &Runtime) -> Vec<Figure> {
     let restarted = started.elapsed().as_secs_f64();
     vec![
         Figure::new('e', "100,000 secrets: until a newcomer has them and votes", took, "s")
-            .aim(SECONDS)
+            .aim(TIME_AIM)
             .gated(),
-        Figure::new('e', "100,000 secrets: its memory at most", taken.peak, "MiB")
-            .aim(MEMORY)
+        Figure::new('e', "100,000 secrets: its memory at most", receiver_memory.peak, "MiB")
+            .aim(MEMORY_AIM)
             .gated()
-            .with("its RSS MiB", taken.rss)
+            .with("its RSS MiB", receiver_memory.rss)
             .with("leader's RSS before", filled.rss)
-            .with("leader's peak", sent.peak),
+            .with("leader's peak", leader_memory.peak),
         Figure::new('e', "100,000 secrets: its restart until it serves", restarted, "s")
-            .aim(SECONDS)
+            .aim(TIME_AIM)
             .gated(),
     ]
 }

@@ -30,7 +30,7 @@ const ROUNDS: usize = 25;
 const VALUE: [u8; 1024] = [b'k'; 1024];
 /// A round ends after this time, even if some secrets are not created yet.
 const ROUND: Duration = Duration::from_millis(250);
-const DISK: Duration = Duration::from_millis(60);
+const DISK_PROBE_TIME: Duration = Duration::from_millis(60);
 
 pub(crate) fn measure() -> Vec<Figure> {
     let mut cluster = Cluster::start();
@@ -38,12 +38,15 @@ pub(crate) fn measure() -> Vec<Figure> {
     let runtime = Runtime::new().expect("a runtime");
     let disk = Disk::new(&cluster.ground().folder().join("disk"));
     let swarm = swarm::start(cluster.ground());
-    let figure = |level: &_| level_figure((&cluster, swarm.as_ref()), pid, &runtime, &disk, *level);
-    LEVELS.iter().map(figure).collect()
+    LEVELS
+        .iter()
+        .map(|level| level_figure(&cluster, swarm.as_ref(), pid, &runtime, &disk, *level))
+        .collect()
 }
 
 fn level_figure(
-    (cluster, swarm): (&Cluster, Option<&Docker>),
+    cluster: &Cluster,
+    swarm: Option<&Docker>,
     pid: i32,
     runtime: &Runtime,
     disk: &Disk,
@@ -61,7 +64,7 @@ fn level_figure(
             .expect("a number")
     };
     let secrets_before = secrets();
-    let written_before = written(pid);
+    let written_before = bytes_written(pid);
     for round in 0..ROUNDS {
         let names = (0..creates).map(|number| format!("c{callers}-{round}-{number}"));
         rates.push(runtime.block_on(create_all(&operators, names, ROUND)));
@@ -77,7 +80,7 @@ fn level_figure(
         .aim(Aim::AtLeast(aim))
         .with(
             "KB written for each",
-            (written(pid) - written_before) / (secrets() - secrets_before) / 1e3,
+            (bytes_written(pid) - written_before) / (secrets() - secrets_before) / 1e3,
         )
         .with("fdatasync /s", median(&disk_rates))
         .with("creates per fdatasync", median(&rates) / median(&disk_rates));
@@ -89,7 +92,7 @@ fn level_figure(
 }
 
 /// The bytes that a process has made the kernel write to disks: log, snapshots, mark and audit.
-fn written(pid: i32) -> f64 {
+fn bytes_written(pid: i32) -> f64 {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process lives");
     let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
     bytes.expect("the kernel says it")
@@ -121,8 +124,8 @@ pub(crate) async fn create_all(
 pub(crate) type Sealed = Arc<Mutex<Vec<v1::CreateSecretRequest>>>;
 
 /// Makes requests for new secrets, with values encrypted for the manager of this operator.
-pub(crate) fn seal(by: &Operator, names: impl Iterator<Item = String>) -> Sealed {
-    Arc::new(Mutex::new(names.map(|name| by.new_secret(&name, &VALUE)).collect()))
+pub(crate) fn seal(operator: &Operator, names: impl Iterator<Item = String>) -> Sealed {
+    Arc::new(Mutex::new(names.map(|name| operator.new_secret(&name, &VALUE)).collect()))
 }
 
 /// As [`create_all`], for values that are already encrypted.
@@ -141,9 +144,9 @@ pub(crate) async fn create_sealed(
     f64::from(created) / start.elapsed().as_secs_f64()
 }
 
-async fn caller(mut operator: Operator, waiting: Sealed, end: Instant) -> u32 {
+async fn caller(mut operator: Operator, waiting: Sealed, deadline: Instant) -> u32 {
     let mut created = 0;
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         let Some(request) = waiting.lock().expect("no panic").pop() else { break };
         operator.api.create_secret(request).await.expect("a new secret");
         created += 1;
@@ -169,9 +172,9 @@ impl Disk {
     fn rate(&self) -> f64 {
         let start = Instant::now();
         let mut count = 0_u32;
-        while start.elapsed() < DISK {
-            let at = u64::from(count % 256) * 4096;
-            self.file.write_all_at(&[count as u8; 4096], at).expect("there is room");
+        while start.elapsed() < DISK_PROBE_TIME {
+            let offset = u64::from(count % 256) * 4096;
+            self.file.write_all_at(&[count as u8; 4096], offset).expect("there is room");
             self.file.sync_data().expect("a disk");
             count += 1;
         }

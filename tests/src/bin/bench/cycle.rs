@@ -1,8 +1,8 @@
 //! The part of the read benchmark that runs inside a task. It opens, stats, reads and closes files
 //! again and again, and reports how long this takes.
 //!
-//! Invariant: the files are measured in turns, each for a short time (a window). So other work on
-//! the machine slows down all files alike.
+//! Invariant: the files are measured alternately in short windows, so that other load on the
+//! machine slows them all equally.
 
 use std::fs::File;
 use std::io::Read;
@@ -31,9 +31,9 @@ pub(crate) type Times = Vec<Vec<f64>>;
 pub(crate) fn run(spec: &str) -> ExitCode {
     let spec: CycleSpec = serde_json::from_str(spec).expect("the bench writes what it reads");
     if let Some(cpu) = spec.cpu {
-        let mut one = CpuSet::new();
-        one.set(cpu);
-        sched_setaffinity(None, &one).expect("the CPU is there");
+        let mut affinity = CpuSet::new();
+        affinity.set(cpu);
+        sched_setaffinity(None, &affinity).expect("the CPU is there");
     }
     let mut buffer = Vec::new();
     let mut times: Times = vec![Vec::new(); spec.files.len()];

@@ -91,10 +91,9 @@ impl Report {
         let mut text = format!("Linux {}, {} CPUs\n\n", self.kernel, self.cpus);
         let mut rows = vec![["", "measured", "aim", "", "with"].map(str::to_owned)];
         rows.extend(self.figures.iter().map(Figure::cells));
-        let width = |column: usize| {
+        let widths: [usize; 5] = std::array::from_fn(|column| {
             rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default()
-        };
-        let widths: [usize; 5] = std::array::from_fn(width);
+        });
         for (number, row) in rows.iter().enumerate() {
             let cells = row.iter().zip(widths);
             let line: Vec<String> = cells.map(|(cell, width)| format!("{cell:<width$}")).collect();

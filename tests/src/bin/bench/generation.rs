@@ -19,7 +19,7 @@ use crate::scale::{memory, secret, timed};
 const VALUE: [u8; 1024] = [b'g'; 1024];
 const ROUNDS: usize = 3;
 const CALLERS: usize = 64;
-/// So many rotations make the log nearly as large as the snapshot.
+/// This many rotations make the log nearly as large as the snapshot.
 const ROTATIONS: usize = 102_000;
 
 pub(crate) fn measure(cluster: &mut Cluster, runtime: &Runtime) -> Vec<Figure> {
@@ -45,9 +45,9 @@ pub(crate) fn measure(cluster: &mut Cluster, runtime: &Runtime) -> Vec<Figure> {
     cluster.ok(["cluster", "rotate-store-keys", "--wait"]);
     runtime.block_on(fill_log(operators));
     let restarts = [(); ROUNDS].map(|()| timed(|| cluster.restart(Signal::TERM)));
-    let more = median(&during) - median(&without);
+    let added_wait = median(&during) - median(&without);
     vec![
-        Figure::new('d', "longest wait of a change, added by a new generation", more, "ms")
+        Figure::new('d', "longest wait of a change, added by a new generation", added_wait, "ms")
             .aim(Aim::AtMost(10.0))
             .with("during one, median ms", median(&during))
             .with("worst ms", quantile(&during, 1.0))
@@ -63,7 +63,7 @@ pub(crate) fn measure(cluster: &mut Cluster, runtime: &Runtime) -> Vec<Figure> {
     ]
 }
 
-/// Makes one change after another. Returns the longest time of one, in milliseconds.
+/// Rotates sequentially until `is_over`, and returns the worst latency in milliseconds.
 async fn longest_wait(operator: &Operator, is_over: impl Fn() -> bool) -> f64 {
     let mut longest = 0.0_f64;
     while !is_over() {
@@ -76,12 +76,15 @@ async fn longest_wait(operator: &Operator, is_over: impl Fn() -> bool) -> f64 {
 
 /// A secret keeps only its last versions, so the state hardly grows.
 async fn fill_log(operators: Vec<Operator>) {
-    let rotate = |(number, operator): (usize, Operator)| async move {
-        for _ in 0..ROTATIONS / CALLERS {
-            operator.rotate(&secret(1, number), &VALUE).await.expect("a version");
-        }
-    };
-    JoinSet::from_iter(operators.into_iter().enumerate().map(rotate)).join_all().await;
+    let mut callers = JoinSet::new();
+    for (number, operator) in operators.into_iter().enumerate() {
+        callers.spawn(async move {
+            for _ in 0..ROTATIONS / CALLERS {
+                operator.rotate(&secret(1, number), &VALUE).await.expect("a version");
+            }
+        });
+    }
+    callers.join_all().await;
 }
 
 fn mebibytes(cluster: &Cluster, prefix: &str) -> f64 {

@@ -25,10 +25,10 @@ use crate::tasks::processor_time;
 const NODES: usize = 10_000;
 /// How many nodes join or connect at the same time. A manager accepts only a limited number of
 /// connections without a certificate, and this number is below the limit.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 const VALUE: [u8; 1024] = [b'k'; 1024];
 /// How often the manager is asked what all nodes have read.
-const QUESTIONS: usize = 5;
+const STATUS_REQUESTS: usize = 5;
 
 /// A connected node, and the milliseconds that it needed to connect and get its files.
 struct Connected {
@@ -42,7 +42,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         Ok(number) => number.parse().expect("KEYHOLE_BENCH_NODES is a number of nodes"),
         Err(_) => NODES,
     };
-    allow_files();
+    raise_fd_limit();
     let mut cluster = Cluster::start();
     let runtime = Runtime::new().expect("a runtime");
     let operator = runtime.block_on(Operator::connect(cluster.socket())).expect("it serves");
@@ -61,16 +61,16 @@ pub(crate) fn measure() -> Vec<Figure> {
     let after = memory(cluster.manager().pid());
     let took: Vec<f64> = connected.iter().map(|node| node.took).collect();
     let (reached, connected) = runtime.block_on(rotate(&operator, connected));
-    let (told, connected) = runtime.block_on(status(&operator, connected));
+    let (status_latency, connected) = runtime.block_on(status(&operator, connected));
     let pages =
         crate::pages::measure('f', &cluster, &["/nodes", "/search?q=load", "/services/web"]);
     let started = Instant::now();
     cluster.restart(Signal::TERM);
     let serves = started.elapsed().as_secs_f64();
-    let again = runtime.block_on(come_back(connected, operator.manager()));
+    let reconnected = runtime.block_on(reconnect(connected, operator.manager()));
     let back = started.elapsed().as_secs_f64();
     let used = processor_time(cluster.manager().pid()) / 1e3;
-    let again: Vec<f64> = again.iter().map(|node| node.took).collect();
+    let reconnected: Vec<f64> = reconnected.iter().map(|node| node.took).collect();
     let count = nodes as f64;
     let name = |what: &str| format!("{nodes} nodes: {what}");
     vec![
@@ -91,15 +91,15 @@ pub(crate) fn measure() -> Vec<Figure> {
         Figure::new(
             'f',
             name("until 'secret status' knows what each has read"),
-            median(&told),
+            median(&status_latency),
             "ms",
         )
         .aim(Aim::AtMost(1000.0))
-        .with("worst", quantile(&told, 1.0)),
+        .with("worst", quantile(&status_latency, 1.0)),
         Figure::new('f', name("all are back after the manager's restart"), back, "s")
             .aim(Aim::AtMost(8.0))
             .with("until the manager serves s", serves)
-            .with("each node, median ms", median(&again))
+            .with("each node, median ms", median(&reconnected))
             .with("processor time of the manager s", used),
         pages,
     ]
@@ -107,7 +107,7 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 /// Raises the limit for open files. In this process, each node needs a descriptor, and the usual
 /// limit is too low.
-fn allow_files() {
+fn raise_fd_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -115,14 +115,14 @@ fn allow_files() {
 }
 
 async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<Member> {
-    let turns = Arc::new(Semaphore::new(AT_ONCE));
+    let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let token = Arc::<str>::from(token);
     let mut joining = JoinSet::new();
     for number in 0..nodes {
-        let turns = turns.clone();
+        let permits = permits.clone();
         let token = token.clone();
         joining.spawn(async move {
-            let _turn = turns.acquire().await.expect("it is open");
+            let _permit = permits.acquire().await.expect("it is open");
             Member::join(address, &token, &format!("load-{number}")).await.expect("it joins")
         });
     }
@@ -130,14 +130,14 @@ async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<Member> {
 }
 
 async fn connect(members: Vec<Member>, manager: &str) -> Vec<Connected> {
-    let turns = Arc::new(Semaphore::new(AT_ONCE));
+    let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let manager = Arc::<str>::from(manager);
     let mut connecting = JoinSet::new();
     for member in members {
-        let turns = turns.clone();
+        let permits = permits.clone();
         let manager = manager.clone();
         connecting.spawn(async move {
-            let _turn = turns.acquire().await.expect("it is open");
+            let _permit = permits.acquire().await.expect("it is open");
             let started = Instant::now();
             let opened = member.open(&["web"], &manager).await;
             connected(member, started, opened)
@@ -147,15 +147,15 @@ async fn connect(members: Vec<Member>, manager: &str) -> Vec<Connected> {
 }
 
 /// Connects the nodes again. They keep their tasks.
-async fn come_back(nodes: Vec<Connected>, manager: &str) -> Vec<Connected> {
-    let turns = Arc::new(Semaphore::new(AT_ONCE));
+async fn reconnect(nodes: Vec<Connected>, manager: &str) -> Vec<Connected> {
+    let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let manager = Arc::<str>::from(manager);
     let mut connecting = JoinSet::new();
     for Connected { member, stream, .. } in nodes {
-        let turns = turns.clone();
+        let permits = permits.clone();
         let manager = manager.clone();
         connecting.spawn(async move {
-            let _turn = turns.acquire().await.expect("it is open");
+            let _permit = permits.acquire().await.expect("it is open");
             let started = Instant::now();
             let opened = member.come_back(stream, &manager).await;
             connected(member, started, opened)
@@ -189,10 +189,10 @@ async fn rotate(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Co
             }
         });
     }
-    let asked = started.elapsed();
+    let requested = started.elapsed();
     operator.rotate("pw", b"second").await.expect("a new version");
     let reached = waiting.join_all().await;
-    let since = |at: Duration| at.saturating_sub(asked).as_secs_f64() * 1e3;
+    let since = |at: Duration| at.saturating_sub(requested).as_secs_f64() * 1e3;
     reached.into_iter().map(|(at, node)| (since(at), node)).unzip()
 }
 
@@ -201,21 +201,21 @@ async fn rotate(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Co
 async fn status(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Connected>) {
     let count = nodes.len();
     let mut answering = JoinSet::new();
-    // The nodes answer until this end is dropped.
-    let (asks, asking) = watch::channel(());
+    // The nodes respond until the sender is dropped.
+    let (stop, stopped) = watch::channel(());
     for mut node in nodes {
-        let mut asking = asking.clone();
+        let mut stopped = stopped.clone();
         answering.spawn(async move {
             loop {
                 tokio::select! {
                     change = node.stream.next() => drop(change.expect("it goes on")),
-                    _ends = asking.changed() => return node,
+                    _ = stopped.changed() => return node,
                 }
             }
         });
     }
     let mut took = Vec::new();
-    for _ in 0..QUESTIONS {
+    for _ in 0..STATUS_REQUESTS {
         let started = Instant::now();
         let request = v1::ObjectRequest { object: "pw".to_owned() };
         let status = operator.api().secret_status(request).await.expect("an answer").into_inner();
@@ -223,6 +223,6 @@ async fn status(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Co
         let known = status.tasks.iter().filter(|task| task.reads.is_some()).count();
         assert_eq!(known, count, "each node has answered in time");
     }
-    drop(asks);
+    drop(stop);
     (took, answering.join_all().await)
 }

@@ -6,7 +6,7 @@
 //! program and the `keyhole` that it measures.
 //!
 //! Invariants: every aim is written in this program and nowhere else. If the benchmark compares two
-//! things, it measures them in turns. So other work on the machine slows both down.
+//! things, it alternates between them, so that other load on the machine slows both equally.
 
 mod audit;
 mod bare;
@@ -47,7 +47,7 @@ const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|v]… [--json FILE] [--ga
   --gate       exit 1 when a gated aim is missed";
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct Options {
     parts: Vec<char>,
     json: Option<PathBuf>,
     gate: bool,
@@ -55,13 +55,13 @@ struct Wanted {
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    match words.as_slice() {
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    match args.as_slice() {
         // The benchmark runs these two commands inside a task, for its parts a and b.
         ["cycle", spec] => cycle::run(spec),
         ["poll", path] => rotate::poll(path.as_ref()),
-        words => match wanted(words) {
-            Some(wanted) => measure(&wanted),
+        args => match parse_args(args) {
+            Some(options) => measure(&options),
             None => {
                 eprintln!("{USAGE}");
                 ExitCode::from(2)
@@ -70,28 +70,28 @@ fn main() -> ExitCode {
     }
 }
 
-fn wanted(words: &[&str]) -> Option<Wanted> {
-    let mut wanted = Wanted::default();
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        match *word {
-            "--gate" => wanted.gate = true,
-            "--json" => wanted.json = Some(words.next()?.into()),
+fn parse_args(args: &[&str]) -> Option<Options> {
+    let mut options = Options::default();
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        match *arg {
+            "--gate" => options.gate = true,
+            "--json" => options.json = Some(args.next()?.into()),
             "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" | "v" => {
-                wanted.parts.extend(word.chars())
+                options.parts.extend(arg.chars())
             }
             _ => return None,
         }
     }
-    if wanted.parts.is_empty() {
-        wanted.parts = ('a'..='j').chain(['v']).collect();
+    if options.parts.is_empty() {
+        options.parts = ('a'..='j').chain(['v']).collect();
     }
-    Some(wanted)
+    Some(options)
 }
 
-fn measure(wanted: &Wanted) -> ExitCode {
+fn measure(options: &Options) -> ExitCode {
     let mut report = Report::of_this_machine();
-    for part in &wanted.parts {
+    for part in &options.parts {
         eprintln!("bench: {part}");
         report.figures.extend(match part {
             'a' => read::measure(),
@@ -108,14 +108,14 @@ fn measure(wanted: &Wanted) -> ExitCode {
         });
     }
     print!("{}", report.table());
-    if let Some(path) = &wanted.json {
+    if let Some(path) = &options.json {
         std::fs::write(path, report.json()).expect("the file of --json can be written");
     }
     let missed = report.missed_gates();
     for name in &missed {
         eprintln!("bench: missed: {name}");
     }
-    if wanted.gate && !missed.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if options.gate && !missed.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 #[cfg(test)]
@@ -124,11 +124,11 @@ mod tests {
 
     #[test]
     fn parts_and_options_come_in_any_order_and_none_means_all() {
-        let all = Wanted { parts: ('a'..='j').chain(['v']).collect(), ..Wanted::default() };
-        assert_eq!(wanted(&[]), Some(all));
-        let some = Wanted { parts: vec!['c', 'a'], json: Some("x".into()), gate: true };
-        assert_eq!(wanted(&["c", "--json", "x", "--gate", "a"]), Some(some));
-        assert_eq!(wanted(&["z"]), None);
-        assert_eq!(wanted(&["--json"]), None);
+        let all = Options { parts: ('a'..='j').chain(['v']).collect(), ..Options::default() };
+        assert_eq!(parse_args(&[]), Some(all));
+        let some = Options { parts: vec!['c', 'a'], json: Some("x".into()), gate: true };
+        assert_eq!(parse_args(&["c", "--json", "x", "--gate", "a"]), Some(some));
+        assert_eq!(parse_args(&["z"]), None);
+        assert_eq!(parse_args(&["--json"]), None);
     }
 }

@@ -13,7 +13,7 @@ pub(crate) fn measure(part: char, cluster: &Cluster, paths: &[&str]) -> Figure {
     let mut ui = Daemon::start(cluster.ground(), "ui", cluster.command(["ui"]));
     let line = ui.wait_for_word("http");
     let (host, rest) =
-        line.split_once("http://").and_then(|it| it.1.split_once("/#")).expect("an address");
+        line.split_once("http://").and_then(|(_, url)| url.split_once("/#")).expect("an address");
     let token = rest.split(' ').next().unwrap_or_default();
     let load = |path: &str| {
         let mut connection = TcpStream::connect(host).expect("it listens");

@@ -26,7 +26,7 @@ const WINDOWS: u32 = 200;
 const CYCLES: u32 = 100;
 /// The number of cycles while FUSE requests are counted. It is high, so that the worker's other
 /// work hardly changes the result.
-const COUNTED: u32 = 10_000;
+const COUNTED_CYCLES: u32 = 10_000;
 
 pub(crate) fn measure() -> Vec<Figure> {
     let mut figures = measure_view("caller view");
@@ -36,7 +36,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     figures
 }
 
-/// What the kernel alone costs, and whether a thread on each CPU saves the waking of another one.
+/// The cost of the kernel alone, and whether a thread on each CPU avoids cross-CPU wakeups.
 fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
     let ground = Ground::new();
     let disk = ground.small_disk("tmpfs", 8);
@@ -44,12 +44,12 @@ fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
     fs::write(&reference, [b'k'; bare::BYTES]).expect("the disk is ours");
     let all = sched_getaffinity(None).expect("our own");
     let each: Vec<_> = (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).map(Some).collect();
-    let ways = [
+    let placements = [
         ("one CPU", each[0], &each[..1]),
         ("unpinned", None, &[None]),
         ("unpinned, a thread on each CPU", None, &each),
     ];
-    let figure = |(name, cpu, threads): (&str, _, &[Option<usize>])| {
+    let figures = placements.map(|(name, cpu, threads)| {
         let mount = BareMount::start(&ground.folder().join(name), threads, name_seconds);
         let spec = CycleSpec {
             files: vec![mount.file(), reference.clone()],
@@ -57,12 +57,12 @@ fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
             windows: WINDOWS,
             cycles: CYCLES,
         };
-        compared(
+        ratio_figure(
             &format!("4 KiB, {name}, bare FUSE loop, {requests} requests"),
             &cycles(Command::new("env"), &spec),
         )
-    };
-    ways.map(figure).into()
+    });
+    figures.into()
 }
 
 fn measure_view(view: &str) -> Vec<Figure> {
@@ -82,13 +82,13 @@ fn measure_view(view: &str) -> Vec<Figure> {
     let all = sched_getaffinity(None).expect("our own");
     let last = (0..CpuSet::MAX_CPU).rev().find(|cpu| all.is_set(*cpu)).expect("we run somewhere");
     let mut figures = Vec::new();
-    for (where_, cpu) in [("one CPU", Some(last)), ("unpinned", None)] {
-        place_worker(&machine, cpu, &all);
+    for (placement, cpu) in [("one CPU", Some(last)), ("unpinned", None)] {
+        pin_worker(&machine, cpu, &all);
         for (label, size) in SIZES {
             let file = format!("s{size}");
             let reference = disk.at().join(format!("s{size}"));
             let mut figure =
-                ratio(&machine, &file, reference, cpu, &format!("{label}, {where_}, {view}"));
+                ratio(&machine, &file, reference, cpu, &format!("{label}, {placement}, {view}"));
             if cpu.is_some() {
                 let per_cycle = requests(&machine, &file, cpu);
                 figure = figure.aim(aim).gated().with("requests per cycle", per_cycle);
@@ -108,10 +108,10 @@ fn ratio(
 ) -> Figure {
     let files = vec![machine.node.path(file), reference];
     let spec = CycleSpec { files, cpu, windows: WINDOWS, cycles: CYCLES };
-    compared(name, &in_task(machine, &spec))
+    ratio_figure(name, &in_task(machine, &spec))
 }
 
-fn compared(name: &str, times: &Times) -> Figure {
+fn ratio_figure(name: &str, times: &Times) -> Figure {
     let [mount, tmpfs] = times.as_slice() else { panic!("two files were measured: {times:?}") };
     let ratios: Vec<f64> = mount.iter().zip(tmpfs).map(|(mount, tmpfs)| mount / tmpfs).collect();
     Figure::new('a', name, median(&ratios), "x")
@@ -131,8 +131,8 @@ fn requests(machine: &Machine, file: &str, cpu: Option<usize>) -> f64 {
     };
     let files = vec![machine.node.path(file)];
     let before = reads();
-    in_task(machine, &CycleSpec { files, cpu, windows: 1, cycles: COUNTED });
-    (reads() - before) / f64::from(COUNTED)
+    in_task(machine, &CycleSpec { files, cpu, windows: 1, cycles: COUNTED_CYCLES });
+    (reads() - before) / f64::from(COUNTED_CYCLES)
 }
 
 fn in_task(machine: &Machine, spec: &CycleSpec) -> Times {
@@ -141,31 +141,31 @@ fn in_task(machine: &Machine, spec: &CycleSpec) -> Times {
 
 /// `command` runs the program that is added to it.
 fn cycles(mut command: Command, spec: &CycleSpec) -> Times {
-    let own = std::env::current_exe().expect("this executable has a path");
-    command.arg(own).arg("cycle").arg(serde_json::to_string(spec).expect("plain data"));
+    let exe = std::env::current_exe().expect("this executable has a path");
+    command.arg(exe).arg("cycle").arg(serde_json::to_string(spec).expect("plain data"));
     let ran = run(command, b"");
     assert_eq!(ran.code, 0, "the task failed: {}", ran.stderr);
     serde_json::from_str(&ran.stdout).expect("the task says its times")
 }
 
 /// Moves all threads of the worker to one CPU, or lets them run on all CPUs.
-fn place_worker(machine: &Machine, cpu: Option<usize>, all: &CpuSet) {
+fn pin_worker(machine: &Machine, cpu: Option<usize>, all: &CpuSet) {
     let set = match cpu {
         Some(cpu) => {
-            let mut one = CpuSet::new();
-            one.set(cpu);
-            one
+            let mut affinity = CpuSet::new();
+            affinity.set(cpu);
+            affinity
         }
         None => *all,
     };
     let worker = machine.node.worker().expect("a node has a worker");
-    for thread in numbers(Path::new(&format!("/proc/{worker}/task"))) {
+    for thread in thread_ids(Path::new(&format!("/proc/{worker}/task"))) {
         // Ignore errors: the thread may have just ended.
         let _ = sched_setaffinity(Pid::from_raw(thread), &set);
     }
 }
 
-fn numbers(folder: &Path) -> Vec<i32> {
+fn thread_ids(folder: &Path) -> Vec<i32> {
     let entries = fs::read_dir(folder).expect("the worker lives");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.filter_map(|name| name.parse().ok()).collect()

@@ -19,10 +19,10 @@ use crate::figure::{Aim, Figure, median, quantile};
 const ROTATIONS: u32 = 200;
 const WARM_UP: u32 = 5;
 /// The pause between two reads by the task. It is part of the measured time.
-const POLL: Duration = Duration::from_micros(500);
-/// The pause between two rotations. A manager sends changes that follow each other faster together.
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
+/// The pause between two rotations. A manager batches changes that come faster.
 const PAUSE: Duration = Duration::from_millis(7);
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn measure() -> Vec<Figure> {
     let machine = Machine::start();
@@ -31,7 +31,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let mut task = Poller::start(&machine);
     let file = machine.node.ground().folder().join("value");
     let mut seen = Vec::new();
-    let mut ended = Vec::new();
+    let mut command_times = Vec::new();
     for number in 1..=WARM_UP + ROTATIONS {
         fs::write(&file, number.to_string()).expect("the folder is ours");
         let mut command = machine.cluster.command(["secret", "rotate", "turning"]);
@@ -42,13 +42,13 @@ pub(crate) fn measure() -> Vec<Figure> {
         let status = command.spawn().and_then(|mut child| child.wait());
         let command_time = start.elapsed();
         assert!(status.expect("the binary runs").success(), "rotation {number}");
-        let new = task.saw(number);
+        let new = task.wait_for_value(number);
         if number > WARM_UP {
             seen.push(new.saturating_sub(at).as_secs_f64() * 1e3);
-            ended.push(command_time.as_secs_f64() * 1e3);
+            command_times.push(command_time.as_secs_f64() * 1e3);
         }
     }
-    let command = median(&ended);
+    let command = median(&command_times);
     let mut figures = block_on(requests(&machine, &mut task));
     figures.extend([
         Figure::new('b', "whole command, median", median(&seen), "ms")
@@ -58,13 +58,13 @@ pub(crate) fn measure() -> Vec<Figure> {
         Figure::new('b', "whole command, p99", quantile(&seen, 0.99), "ms")
             .aim(Aim::AtMost(60.0))
             .with("worst ms", quantile(&seen, 1.0)),
-        program(&machine),
+        startup_figure(&machine),
     ]);
     figures
 }
 
-/// The same command with one word too many, so that it ends before it connects.
-fn program(machine: &Machine) -> Figure {
+/// The same command with one argument too many, so that it exits before it connects.
+fn startup_figure(machine: &Machine) -> Figure {
     let time = |mut command: std::process::Command| {
         command.stdin(Stdio::null()).stderr(Stdio::null());
         let mut once = || crate::scale::timed(|| drop(command.status())) * 1e3;
@@ -72,10 +72,10 @@ fn program(machine: &Machine) -> Figure {
     };
     let keyhole = time(machine.cluster.command(["secret", "rotate", "turning", "a", "b"]));
     // `die_with_parent` makes Rust fork, as it does for `keyhole`. Otherwise `true` would start faster.
-    let mut nothing = std::process::Command::new("true");
-    die_with_parent(&mut nothing, libc::SIGKILL);
+    let mut baseline = std::process::Command::new("true");
+    die_with_parent(&mut baseline, libc::SIGKILL);
     Figure::new('b', "part: `keyhole` starts and ends", keyhole, "ms")
-        .with("`true` ms", time(nothing))
+        .with("`true` ms", time(baseline))
 }
 
 /// The command's requests, made by this process. The time begins before it connects.
@@ -93,7 +93,7 @@ async fn requests(machine: &Machine, task: &mut Poller) -> Vec<Figure> {
         let operator = Operator::connect(machine.cluster.socket()).await.expect("it serves");
         let connected = now();
         operator.rotate("turning", number.to_string().as_bytes()).await.expect("a version");
-        let moments = [start, connected, now(), task.saw(number)];
+        let moments = [start, connected, now(), task.wait_for_value(number)];
         whole.push(moments[3].saturating_sub(start).as_secs_f64() * 1e3);
         for ((_, times), pair) in parts.iter_mut().zip(moments.windows(2)) {
             times.push(pair[1].saturating_sub(pair[0]).as_secs_f64() * 1e3);
@@ -130,7 +130,7 @@ pub(crate) fn poll(path: &Path) -> ExitCode {
                 last = value;
             }
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -142,9 +142,9 @@ struct Poller {
 
 impl Poller {
     fn start(machine: &Machine) -> Self {
-        let own = std::env::current_exe().expect("this executable has a path");
+        let exe = std::env::current_exe().expect("this executable has a path");
         let mut command = machine.node.command(["run", "--service", "bench", "--"]);
-        command.arg(own).arg("poll").arg(machine.node.path("turning"));
+        command.arg(exe).arg("poll").arg(machine.node.path("turning"));
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("the binary runs");
         let output = BufReader::new(child.stdout.take().expect("it is piped"));
@@ -153,14 +153,14 @@ impl Poller {
             output.lines().map_while(Result::ok).all(|line| sender.send(line).is_ok())
         });
         let mut poller = Self { child, lines };
-        poller.saw(0);
+        poller.wait_for_value(0);
         poller
     }
 
     /// The time when the task saw this value.
-    fn saw(&mut self, number: u32) -> Duration {
+    fn wait_for_value(&mut self, number: u32) -> Duration {
         loop {
-            let line = self.lines.recv_timeout(LIMIT);
+            let line = self.lines.recv_timeout(TIMEOUT);
             let line = line.unwrap_or_else(|error| panic!("value {number} was not seen: {error}"));
             let (value, at) = line.split_once(' ').expect("value and time");
             if value == number.to_string() {

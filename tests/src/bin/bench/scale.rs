@@ -17,13 +17,13 @@ use tokio::runtime::Runtime;
 use crate::create::{connect, create_all};
 use crate::figure::{Aim, Figure, median, quantile};
 
-/// The most grants that one service may have are 1,000.
+/// A service may have at most 1,000 grants.
 const SIZE: Size = Size { services: 100, grants: 1_000 };
 const CALLERS: usize = 64;
 const ROTATIONS: u32 = 200;
-const MEMORY: Aim = Aim::AtMost(250.0);
-const START: Aim = Aim::AtMost(2.0);
-const PATIENCE: Duration = Duration::from_secs(120);
+const MEMORY_AIM: Aim = Aim::AtMost(250.0);
+const STARTUP_AIM: Aim = Aim::AtMost(2.0);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How many services there are, and how many secrets each of them has for itself.
 #[derive(Clone, Copy)]
@@ -53,8 +53,8 @@ pub(crate) fn measure() -> Vec<Figure> {
         node_start = timed(|| node.resume());
         tasks.wait();
     });
-    let again = node_memory(&mut node);
-    let mib = |figure: &str, value: f64| Figure::new('d', figure, value, "MiB").aim(MEMORY);
+    let after_restart = node_memory(&mut node);
+    let mib = |figure: &str, value: f64| Figure::new('d', figure, value, "MiB").aim(MEMORY_AIM);
     node.stop(Signal::TERM);
     let mut figures = vec![
         crate::pages::measure(
@@ -67,13 +67,13 @@ pub(crate) fn measure() -> Vec<Figure> {
             .with("peak", manager.peak)
             .with("when just filled", filled.rss)
             .with("with a node connected", serving.rss),
-        Figure::new('d', "manager's restart until it serves", manager_start, "s").aim(START),
+        Figure::new('d', "manager's restart until it serves", manager_start, "s").aim(STARTUP_AIM),
         mib("node's memory (RSS and kept state)", used.all())
             .with("worker", used.worker.rss)
             .with("its peak", used.worker.peak)
             .with("supervisor", used.supervisor.rss)
-            .with("kept state", used.kept)
-            .with("after a restart", again.all()),
+            .with("kept state", used.memfds)
+            .with("after a restart", after_restart.all()),
         Figure::new(
             'd',
             "rotation of one of them until a task reads it, median",
@@ -82,7 +82,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         )
         .with("rotations", f64::from(ROTATIONS))
         .with("worst ms", quantile(&rotated, 1.0)),
-        Figure::new('d', "node's restart until it serves", node_start, "s").aim(START),
+        Figure::new('d', "node's restart until it serves", node_start, "s").aim(STARTUP_AIM),
         Figure::new('d', "node's restart until the last file is there", node_back, "s")
             .with("adding 100 tasks s", added),
     ];
@@ -105,7 +105,7 @@ pub(crate) async fn fill(cluster: &Cluster, size: Size) {
     let operators = connect(cluster.socket(), CALLERS).await;
     for service in 0..size.services {
         let names = (0..size.grants).map(|number| secret(service, number));
-        create_all(&operators, names, PATIENCE).await;
+        create_all(&operators, names, TIMEOUT).await;
         grant(operators.first().expect("there is a caller"), service, size.grants).await;
     }
 }
@@ -127,10 +127,10 @@ pub(crate) struct Tasks {
 
 impl Tasks {
     pub(crate) fn new(node: &Node, size: Size) -> Self {
-        let cgroup = |service| node.ground().cgroup().child(&format!("t{service}"));
-        let cgroups: Vec<PathBuf> = (0..size.services).map(cgroup).collect();
-        let probe = |cgroup: &PathBuf| Probe::in_cgroup(node.ground(), cgroup);
-        let probes = cgroups.iter().map(probe).collect();
+        let cgroups: Vec<PathBuf> = (0..size.services)
+            .map(|service| node.ground().cgroup().child(&format!("t{service}")))
+            .collect();
+        let probes = cgroups.iter().map(|cgroup| Probe::in_cgroup(node.ground(), cgroup)).collect();
         let last = size.grants - 1;
         Self { probes, cgroups, file: node.path(&format!("f{last}")), last }
     }
@@ -154,7 +154,7 @@ impl Tasks {
             let start = Instant::now();
             operator.rotate(&secret(0, self.last), &value).await.expect("a version");
             while task.slurp(&self.file).ok().as_ref() != Some(&value) {
-                assert!(start.elapsed() < PATIENCE, "rotation {number} is not seen");
+                assert!(start.elapsed() < TIMEOUT, "rotation {number} is not seen");
             }
             took.push(start.elapsed().as_secs_f64() * 1e3);
         }
@@ -164,9 +164,9 @@ impl Tasks {
     /// Waits until each task can read its last file.
     pub(crate) fn wait(&self) {
         for probe in &self.probes {
-            wait::until_within(PATIENCE, "a task's last file", || {
+            wait::until_within(TIMEOUT, "a task's last file", || {
                 let read = probe.slurp(&self.file).map_err(|errno| format!("{errno:?}"))?;
-                (read.len() == 1024).then_some(()).ok_or_else(|| format!("{} bytes", read.len()))
+                if read.len() == 1024 { Ok(()) } else { Err(format!("{} bytes", read.len())) }
             });
         }
     }
@@ -196,12 +196,12 @@ pub(crate) struct NodeMemory {
     supervisor: Memory,
     worker: Memory,
     /// The memory of the memfds, which no process has mapped.
-    kept: f64,
+    memfds: f64,
 }
 
 impl NodeMemory {
     pub(crate) fn all(&self) -> f64 {
-        self.supervisor.rss + self.worker.rss + self.kept
+        self.supervisor.rss + self.worker.rss + self.memfds
     }
 }
 
@@ -211,11 +211,13 @@ pub(crate) fn node_memory(node: &mut Node) -> NodeMemory {
     let memfds = fds.flatten().map(|entry| entry.path()).filter(|path| {
         fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with("/memfd:"))
     });
-    let bytes: u64 =
-        memfds.filter_map(|path| fs::metadata(path).ok()).map(|facts| facts.blocks() * 512).sum();
+    let bytes: u64 = memfds
+        .filter_map(|path| fs::metadata(path).ok())
+        .map(|metadata| metadata.blocks() * 512)
+        .sum();
     NodeMemory {
         worker: memory(node.worker().expect("a node has a worker")),
         supervisor: memory(supervisor),
-        kept: bytes as f64 / f64::from(1 << 20),
+        memfds: bytes as f64 / f64::from(1 << 20),
     }
 }

@@ -18,12 +18,13 @@ fn value() -> String {
 
 /// Starts an engine and makes it a swarm. `None` if Docker is not installed.
 pub(crate) fn start(ground: &Ground) -> Option<Docker> {
-    Path::new("/usr/sbin/dockerd").exists().then(|| {
-        let engine = Docker::start(ground);
-        let address = free_address().to_string();
-        engine.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);
-        engine
-    })
+    if !Path::new("/usr/sbin/dockerd").exists() {
+        return None;
+    }
+    let engine = Docker::start(ground);
+    let address = free_address().to_string();
+    engine.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);
+    Some(engine)
 }
 
 /// Creates secrets of 1 KiB until `limit` has passed. Returns the number of created secrets per
@@ -34,10 +35,13 @@ pub(crate) async fn create(socket: &Path, callers: usize, prefix: &str, limit: D
         connections.push(UnixStream::connect(socket).await.expect("the engine serves"));
     }
     let start = Instant::now();
-    let caller = |(number, connection)| {
-        tokio::spawn(caller(connection, format!("{prefix}-{number}"), start + limit))
-    };
-    let callers: Vec<_> = connections.into_iter().enumerate().map(caller).collect();
+    let callers: Vec<_> = connections
+        .into_iter()
+        .enumerate()
+        .map(|(number, connection)| {
+            tokio::spawn(caller(connection, format!("{prefix}-{number}"), start + limit))
+        })
+        .collect();
     let mut created = 0;
     for caller in callers {
         created += caller.await.expect("no panic");
@@ -45,11 +49,11 @@ pub(crate) async fn create(socket: &Path, callers: usize, prefix: &str, limit: D
     f64::from(created) / start.elapsed().as_secs_f64()
 }
 
-async fn caller(connection: UnixStream, prefix: String, end: Instant) -> u32 {
+async fn caller(connection: UnixStream, prefix: String, deadline: Instant) -> u32 {
     let mut connection = BufReader::new(connection);
     let value = value();
     let mut created = 0;
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         let body = format!(r#"{{"Name":"{prefix}-{created}","Data":"{value}"}}"#);
         let request = format!(
             "POST /secrets/create HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",

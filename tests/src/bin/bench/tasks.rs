@@ -16,7 +16,7 @@ use crate::figure::{Aim, Figure, median};
 use crate::scale::node_memory;
 
 const TASKS: usize = 4_000;
-/// How many of them are started and ended once more, to measure one at a time.
+/// How many tasks are removed and added again, to measure one event at a time.
 const EVENTS: usize = 250;
 /// How many tasks an ordinary node has.
 const FEW: usize = 40;
@@ -26,7 +26,7 @@ const DIRECTORIES: usize = 400;
 const ROTATIONS: usize = 20;
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(120);
 /// The kernel counts processor time in units of 10 ms.
-const TICK: f64 = 10.0;
+const TICK_MILLIS: f64 = 10.0;
 
 type Control = ControlClient<Channel>;
 
@@ -53,7 +53,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         let files = std::fs::read_dir(node.data().join("tasks")).expect("it is there").flatten();
         let texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
         let complete = texts.filter(|text| text.contains("service_id")).count();
-        (complete == count).then_some(()).ok_or(format!("{complete} are complete"))
+        if complete == count { Ok(()) } else { Err(format!("{complete} are complete")) }
     });
     let before = processor_time(worker);
     runtime.block_on(async {
@@ -71,7 +71,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let other = cluster.node();
     let control = runtime.block_on(connect(&other));
     let start = Instant::now();
-    let late = runtime.block_on(burst(&control));
+    let timed_out = runtime.block_on(burst(&control));
     vec![
         Figure::new('g', format!("memory of a node with {FEW} tasks"), memory, "MiB")
             .aim(Aim::AtMost(50.0)),
@@ -89,9 +89,14 @@ pub(crate) fn measure() -> Vec<Figure> {
             "ms",
         )
         .aim(Aim::AtMost(100.0)),
-        Figure::new('g', "starts that time out when 1,000 tasks start at once", late as f64, "")
-            .aim(Aim::AtMost(0.0))
-            .with("until all run s", start.elapsed().as_secs_f64()),
+        Figure::new(
+            'g',
+            "starts that time out when 1,000 tasks start at once",
+            timed_out as f64,
+            "",
+        )
+        .aim(Aim::AtMost(0.0))
+        .with("until all run s", start.elapsed().as_secs_f64()),
     ]
 }
 
@@ -123,31 +128,33 @@ async fn connect(node: &Node) -> Control {
     ControlClient::new(endpoint.expect("a path").connect().await.expect("the node serves"))
 }
 
-/// Makes tasks of the cgroups, and returns their ids.
+/// Registers the cgroups as tasks, and returns their ids.
 async fn add(control: &Control, tasks: &[Task]) -> Vec<String> {
-    let add = |task: &Task| {
-        let request = v1::AddTaskRequest {
-            service: "web".to_owned(),
-            which: Some(v1::add_task_request::Which::Cgroup(task.cgroup.display().to_string())),
-            allow_delegated: false,
-            wait_millis: 60_000,
-        };
-        let mut control = control.clone();
-        async move { control.add_task(request).await.expect("a new task").into_inner().id }
-    };
-    let added: Vec<_> = tasks.iter().map(add).collect();
-    stream::iter(added).buffered(16).collect().await
+    let requests = tasks
+        .iter()
+        .map(|task| {
+            let request = v1::AddTaskRequest {
+                service: "web".to_owned(),
+                which: Some(v1::add_task_request::Which::Cgroup(task.cgroup.display().to_string())),
+                allow_delegated: false,
+                wait_millis: 60_000,
+            };
+            let mut control = control.clone();
+            async move { control.add_task(request).await.expect("a new task").into_inner().id }
+        })
+        .collect::<Vec<_>>();
+    stream::iter(requests).buffered(16).collect().await
 }
 
 /// Starts many tasks at the same time, and returns how many were not started within 10 s.
 async fn burst(control: &Control) -> usize {
-    let run = |_| {
+    let starts = (0..BURST).map(|_| {
         let mut control = control.clone();
         let request = v1::RunTaskRequest { service: "web".to_owned(), wait_millis: 10_000 };
         async move { control.run_task(request).await.is_err() }
-    };
-    let late = futures::future::join_all((0..BURST).map(run)).await;
-    late.into_iter().filter(|late| *late).count()
+    });
+    let timed_out = futures::future::join_all(starts).await;
+    timed_out.into_iter().filter(|timed_out| *timed_out).count()
 }
 
 /// Starts tasks with directories of their own. Returns the milliseconds until a rotation has reached
@@ -159,16 +166,16 @@ fn in_directories() -> f64 {
     let node = cluster.node();
     let file = node.path("pw").display().to_string();
     let script = "cat \"$1\" && exec sleep infinity";
-    let start = |_| {
+    let mut tasks = Vec::new();
+    for _ in 0..DIRECTORIES {
         let mut task =
             node.command(["run", "--service", "web", "--", "sh", "-c", script, "sh", &file]);
         let mut task = task.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it runs");
         let mut value = [0; 5];
         let output = task.stdout.as_mut().expect("it is piped");
         output.read_exact(&mut value).expect("the task reads its secret");
-        task
-    };
-    let mut tasks: Vec<Child> = (0..DIRECTORIES).map(start).collect();
+        tasks.push(task);
+    }
     let views = node.ok(["task", "ls", "--format", "{{.View}}"]);
     assert_eq!(views.lines().filter(|view| *view == "directory").count(), DIRECTORIES);
     let rotated: Vec<f64> = (0..ROTATIONS).map(|_| rotate(&cluster)).collect();
@@ -191,5 +198,5 @@ pub(crate) fn processor_time(pid: i32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives");
     let after_name = stat.rsplit_once(')').expect("the kernel's format").1;
     let times = after_name.split_whitespace().skip(11).take(2);
-    times.map(|ticks| ticks.parse::<f64>().expect("a number") * TICK).sum()
+    times.map(|ticks| ticks.parse::<f64>().expect("a number") * TICK_MILLIS).sum()
 }

@@ -1,4 +1,4 @@
-//! Part v of the benchmark. Keyhole and Vault with its agent do the same work in turns.
+//! Part v of the benchmark. Keyhole and Vault with its agent alternate at the same work.
 //!
 //! Both have Raft on the same disk, an audit file, and values of 1 KiB. Where there is a choice, it is in Vault's favour: its
 //! callers and its agent need no TLS, the root token writes, `performance_multiplier` is 1, and the agent writes to tmpfs and
@@ -107,7 +107,7 @@ async fn writes(machine: &Machine, vault: &Vault<'_>, callers: usize) -> Figure 
             connections.push(vault.connect(0).await);
         }
         let start = Instant::now();
-        let caller = |(caller, mut connection): (usize, BufReader<TcpStream>)| {
+        let writers = connections.into_iter().enumerate().map(|(caller, mut connection)| {
             let token = vault.token.clone();
             tokio::spawn(async move {
                 let mut count = 0_u32;
@@ -125,9 +125,8 @@ async fn writes(machine: &Machine, vault: &Vault<'_>, callers: usize) -> Figure 
                 }
                 count
             })
-        };
-        let counts =
-            futures::future::try_join_all(connections.into_iter().enumerate().map(caller)).await;
+        });
+        let counts = futures::future::try_join_all(writers).await;
         rates[1].push(
             f64::from(counts.expect("no panic").iter().sum::<u32>())
                 / start.elapsed().as_secs_f64(),
@@ -205,10 +204,10 @@ impl<'a> Vault<'a> {
         vault
     }
 
-    fn command(&self, server: usize, words: &[&str]) -> Command {
+    fn command(&self, server: usize, args: &[&str]) -> Command {
         let mut command = Command::new("vault");
         command
-            .args(words)
+            .args(args)
             .env("HOME", self.ground.folder())
             .env("DBUS_SESSION_BUS_ADDRESS", "/dev/null");
         command.env("VAULT_ADDR", format!("http://{}", self.servers[server].address));
@@ -221,12 +220,10 @@ impl<'a> Vault<'a> {
     }
 
     /// Repeats a command until the server is ready for it.
-    fn ok(&self, server: usize, words: &[&str]) -> Value {
-        wait::until_within(VAULT_TIMEOUT, words[0], || {
-            match run(self.command(server, words), b"") {
-                ran if ran.code == 0 => Ok(serde_json::from_str(&ran.stdout).unwrap_or_default()),
-                ran => Err(ran.stderr),
-            }
+    fn ok(&self, server: usize, args: &[&str]) -> Value {
+        wait::until_within(VAULT_TIMEOUT, args[0], || match run(self.command(server, args), b"") {
+            ran if ran.code == 0 => Ok(serde_json::from_str(&ran.stdout).unwrap_or_default()),
+            ran => Err(ran.stderr),
         })
     }
 
@@ -269,11 +266,13 @@ impl<'a> Vault<'a> {
                 answers[2]["data"]["config"]["servers"].as_array().cloned().unwrap_or_default();
             let leader = servers
                 .iter()
-                .find(|it| it["leader"] == true)
-                .and_then(|it| it["node_id"].as_str()?.parse().ok());
-            leader
-                .filter(|_| servers.iter().filter(|it| it["voter"] == true).count() == 3)
-                .ok_or_else(|| format!("{servers:?}"))
+                .find(|server| server["leader"] == true)
+                .and_then(|server| server["node_id"].as_str()?.parse().ok());
+            let voters = servers.iter().filter(|server| server["voter"] == true).count();
+            match leader {
+                Some(leader) if voters == 3 => Ok(leader),
+                _ => Err(format!("{servers:?}")),
+            }
         })
     }
 
