@@ -11,7 +11,7 @@ use keyhole_wire::chain::{ChainHead, ChainedLine};
 use rustix::process::Signal;
 
 use crate::figure::{Aim, Figure};
-use crate::scale::memory;
+use crate::resources::memory;
 
 const MILLION: usize = 1_000_000;
 /// This many lines fill a file of the default size.

@@ -11,8 +11,10 @@ use std::time::Instant;
 use keyhole_tests::{Cluster, Node};
 use tokio::runtime::Runtime;
 
+use crate::create::secret;
 use crate::figure::{Aim, Figure, median};
-use crate::scale::{Size, Tasks, fill, secret, timed};
+use crate::resources::timed;
+use crate::scale::{Size, Tasks, fill};
 
 const SIZE: Size = Size { services: 40, grants: 250 };
 const ROUNDS: usize = 3;

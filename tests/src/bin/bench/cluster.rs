@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 
 use crate::create::{connect, create_all, create_sealed, seal};
 use crate::figure::{Aim, Figure, median, quantile};
-use crate::scale::memory;
+use crate::resources::memory;
 
 /// For each measurement: the number of callers, and of secrets to create in one round.
 const LEVELS: [(usize, usize); 3] = [(1, 2_000), (16, 10_000), (256, 20_000)];

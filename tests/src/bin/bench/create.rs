@@ -98,6 +98,10 @@ fn bytes_written(pid: i32) -> f64 {
     bytes.expect("the kernel says it")
 }
 
+pub(crate) fn secret(service: usize, number: usize) -> String {
+    format!("s{service}-{number}")
+}
+
 /// Opens one connection for each caller, because each CLI process has its own connection.
 pub(crate) async fn connect(socket: &Path, callers: usize) -> Vec<Operator> {
     let mut operators = Vec::new();

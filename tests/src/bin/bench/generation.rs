@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::create::connect;
+use crate::create::{connect, secret};
 use crate::figure::{Aim, Figure, median, quantile};
-use crate::scale::{memory, secret, timed};
+use crate::resources::{memory, timed};
 
 const VALUE: [u8; 1024] = [b'g'; 1024];
 const ROUNDS: usize = 3;

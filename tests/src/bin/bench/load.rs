@@ -19,8 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::figure::{Aim, Figure, median, quantile};
-use crate::scale::memory;
-use crate::tasks::processor_time;
+use crate::resources::{memory, processor_time};
 
 const NODES: usize = 10_000;
 /// How many nodes join or connect at the same time. A manager accepts only a limited number of

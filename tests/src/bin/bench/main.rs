@@ -19,6 +19,7 @@ mod generation;
 mod load;
 mod pages;
 mod read;
+mod resources;
 mod rotate;
 mod scale;
 mod swarm;

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use keyhole_tests::{Cluster, Daemon};
 
 use crate::figure::{Aim, Figure};
-use crate::scale::timed;
+use crate::resources::timed;
 
 /// The slowest of these pages, from the request until its data is there.
 pub(crate) fn measure(part: char, cluster: &Cluster, paths: &[&str]) -> Figure {

@@ -67,7 +67,7 @@ pub(crate) fn measure() -> Vec<Figure> {
 fn startup_figure(machine: &Machine) -> Figure {
     let time = |mut command: std::process::Command| {
         command.stdin(Stdio::null()).stderr(Stdio::null());
-        let mut once = || crate::scale::timed(|| drop(command.status())) * 1e3;
+        let mut once = || crate::resources::timed(|| drop(command.status())) * 1e3;
         median(&Vec::from_iter((0..ROTATIONS).map(|_| once())))
     };
     let keyhole = time(machine.cluster.command(["secret", "rotate", "turning", "a", "b"]));

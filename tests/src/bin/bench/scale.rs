@@ -4,8 +4,6 @@
 //! Invariant: the node's memory includes the state that the supervisor keeps for the next worker.
 //! That state is in memfds, which no process counts as its own.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -14,8 +12,9 @@ use keyhole_tests::{Cluster, Node, Probe, wait};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
-use crate::create::{connect, create_all};
+use crate::create::{connect, create_all, secret};
 use crate::figure::{Aim, Figure, median, quantile};
+use crate::resources::{memory, node_memory, timed};
 
 /// A service may have at most 1,000 grants.
 const SIZE: Size = Size { services: 100, grants: 1_000 };
@@ -90,16 +89,6 @@ pub(crate) fn measure() -> Vec<Figure> {
     figures
 }
 
-pub(crate) fn timed(work: impl FnOnce()) -> f64 {
-    let start = Instant::now();
-    work();
-    start.elapsed().as_secs_f64()
-}
-
-pub(crate) fn secret(service: usize, number: usize) -> String {
-    format!("s{service}-{number}")
-}
-
 /// Creates all secrets, and the services that grant them.
 pub(crate) async fn fill(cluster: &Cluster, size: Size) {
     let operators = connect(cluster.socket(), CALLERS).await;
@@ -169,55 +158,5 @@ impl Tasks {
                 if read.len() == 1024 { Ok(()) } else { Err(format!("{} bytes", read.len())) }
             });
         }
-    }
-}
-
-/// The memory of one process, in MiB.
-pub(crate) struct Memory {
-    pub(crate) rss: f64,
-    pss: f64,
-    pub(crate) peak: f64,
-}
-
-pub(crate) fn memory(pid: i32) -> Memory {
-    let read =
-        |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process lives");
-    let rollup = read("smaps_rollup");
-    let status = read("status");
-    let mib = |text: &str, name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name));
-        let kib = line.and_then(|rest| rest.trim().strip_suffix(" kB")?.trim().parse().ok());
-        kib.map(|kib: f64| kib / 1024.0).expect("the kernel says it")
-    };
-    Memory { rss: mib(&rollup, "Rss:"), pss: mib(&rollup, "Pss:"), peak: mib(&status, "VmHWM:") }
-}
-
-pub(crate) struct NodeMemory {
-    supervisor: Memory,
-    worker: Memory,
-    /// The memory of the memfds, which no process has mapped.
-    memfds: f64,
-}
-
-impl NodeMemory {
-    pub(crate) fn all(&self) -> f64 {
-        self.supervisor.rss + self.worker.rss + self.memfds
-    }
-}
-
-pub(crate) fn node_memory(node: &mut Node) -> NodeMemory {
-    let supervisor = node.supervisor().pid();
-    let fds = fs::read_dir(format!("/proc/{supervisor}/fd")).expect("the supervisor lives");
-    let memfds = fds.flatten().map(|entry| entry.path()).filter(|path| {
-        fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with("/memfd:"))
-    });
-    let bytes: u64 = memfds
-        .filter_map(|path| fs::metadata(path).ok())
-        .map(|metadata| metadata.blocks() * 512)
-        .sum();
-    NodeMemory {
-        worker: memory(node.worker().expect("a node has a worker")),
-        supervisor: memory(supervisor),
-        memfds: bytes as f64 / f64::from(1 << 20),
     }
 }

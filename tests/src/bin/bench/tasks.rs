@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::figure::{Aim, Figure, median};
-use crate::scale::node_memory;
+use crate::resources::{node_memory, processor_time};
 
 const TASKS: usize = 4_000;
 /// How many tasks are removed and added again, to measure one event at a time.
@@ -25,8 +25,6 @@ const BURST: usize = 1_000;
 const DIRECTORIES: usize = 400;
 const ROTATIONS: usize = 20;
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(120);
-/// The kernel counts processor time in units of 10 ms.
-const TICK_MILLIS: f64 = 10.0;
 
 type Control = ControlClient<Channel>;
 
@@ -193,10 +191,3 @@ fn rotate(cluster: &Cluster) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
 }
 
-/// The processor time of a process, in milliseconds.
-pub(crate) fn processor_time(pid: i32) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives");
-    let after_name = stat.rsplit_once(')').expect("the kernel's format").1;
-    let times = after_name.split_whitespace().skip(11).take(2);
-    times.map(|ticks| ticks.parse::<f64>().expect("a number") * TICK_MILLIS).sum()
-}

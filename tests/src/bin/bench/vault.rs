@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use crate::create::{connect, create_all};
 use crate::figure::{Figure, median};
-use crate::scale::{memory, node_memory};
+use crate::resources::{memory, node_memory};
 use crate::swarm::answer;
 
 const CHANGES: u32 = 15;
