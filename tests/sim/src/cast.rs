@@ -14,7 +14,6 @@ use keyhole_state::{
 };
 
 use crate::machine;
-use crate::network::PORT;
 
 /// The number of managers that run. Only the first three are members of the cluster from the
 /// beginning.
@@ -22,6 +21,8 @@ pub(crate) const MANAGERS: u64 = 5;
 /// The number of managers that a cluster begins with.
 pub(crate) const FOUNDERS: u64 = 3;
 pub(crate) const NODES: u64 = 2;
+/// The port on which managers listen for each other.
+pub(crate) const PORT: u16 = 7000;
 
 pub(crate) fn cluster() -> ClusterId {
     ClusterId::from_entropy([200; 16])

@@ -32,6 +32,7 @@ mod manager;
 mod network;
 mod nodes;
 mod run;
+mod running;
 mod world;
 
 use std::process::ExitCode;

@@ -20,7 +20,8 @@ use crate::clients;
 use crate::dice::Dice;
 use crate::network::{self, SimDial, SimNetwork};
 use crate::nodes;
-use crate::world::{Order, Running, World};
+use crate::running::Running;
+use crate::world::{Order, World};
 use keyhole_memdisk::MemDisk;
 
 /// These limits are so small that managers make and install snapshots all the time. With the last,

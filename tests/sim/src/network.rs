@@ -36,7 +36,7 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status, Streaming};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::cast;
+use crate::cast::{self, PORT};
 use crate::world::World;
 
 /// This value and the next two are the same as in a real manager.
@@ -45,8 +45,6 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 const MAX_MESSAGE_BYTES: usize = 21 << 20;
 /// Under a wrong MTU, this is the largest write that arrives. Heartbeats are smaller, and many entries are larger.
 pub(crate) const SMALL_PACKET: usize = 450;
-/// The port on which managers listen for each other.
-pub(crate) const PORT: u16 = 7000;
 
 /// Connects to another manager over the simulated network. There are no certificates, so the
 /// address alone identifies the other manager.

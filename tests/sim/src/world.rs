@@ -8,19 +8,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use keyhole_domain::AssignmentDelta;
-use keyhole_manager::raft::RaftHandle;
-use keyhole_manager::store::Store;
 
 use crate::dice::Dice;
 use crate::invariants::Watch;
+use crate::running::Running;
 use keyhole_memdisk::MemDisk;
-
-/// A running manager.
-#[derive(Clone)]
-pub(crate) struct Running {
-    pub(crate) replica: RaftHandle,
-    pub(crate) store: Arc<Store>,
-}
 
 /// An order that an operator gives to a manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

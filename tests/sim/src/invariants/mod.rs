@@ -25,7 +25,7 @@ use keyhole_state::State;
 use openraft::async_runtime::watch::WatchReceiver;
 use prost::Message;
 
-use crate::world::Running;
+use crate::running::Running;
 
 /// States are compared only at multiples of this log index, because a comparison is slow. Some of
 /// these indexes are missed, because managers are observed only between two network steps.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::COMPARED;
-use crate::world::Running;
+use crate::running::Running;
 
 /// What is known about the states of all managers.
 #[derive(Debug, Default)]
