@@ -10,9 +10,9 @@ use keyhole_manager::raft::{ProposeError, RaftHandle};
 use keyhole_state::{Command, RotateItem, State};
 use tokio::time::sleep;
 
-use crate::cast;
-use crate::dice::Dice;
+use crate::fixtures;
 use crate::invariants::acknowledged::Kept;
+use crate::rng::Rng;
 use crate::world::World;
 
 /// When there are this many secrets, the clients create no more. They continue to change and read
@@ -20,9 +20,9 @@ use crate::world::World;
 const MAX_SECRETS: u64 = 12;
 
 /// Sends requests to this manager until it is killed.
-pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut dice: Dice) {
+pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut rng: Rng) {
     loop {
-        sleep(Duration::from_millis(dice.between(5, 120))).await;
+        sleep(Duration::from_millis(rng.between(5, 120))).await;
         let (quiet, created) = {
             let world = world.lock();
             (world.quiet, world.next_secret)
@@ -30,22 +30,22 @@ pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut dice
         if quiet || replica.read(|state| !state.voters().contains(&member)) {
             continue;
         }
-        match dice.below(10) {
+        match rng.below(10) {
             0..4 => read(&world, &replica).await,
             4 if created <= MAX_SECRETS => {
-                create(&world, member, &replica, &mut dice).await;
+                create(&world, member, &replica, &mut rng).await;
             }
-            5 => roll_back(&world, member, &replica, &mut dice).await,
-            _ => rotate(&world, member, &replica, &mut dice).await,
+            5 => roll_back(&world, member, &replica, &mut rng).await,
+            _ => rotate(&world, member, &replica, &mut rng).await,
         }
     }
 }
 
 /// Retries creating a secret until it succeeds, which proves that the manager accepts writes.
 pub(crate) async fn prove(world: &World, member: u64, replica: &RaftHandle) {
-    let mut dice = Dice::new(member);
+    let mut rng = Rng::new(member);
     while !world.lock().proven.contains_key(&member) {
-        if create(world, member, replica, &mut dice).await {
+        if create(world, member, replica, &mut rng).await {
             let applied = replica.read(State::index);
             world.lock().proven.insert(member, applied);
         } else {
@@ -54,9 +54,9 @@ pub(crate) async fn prove(world: &World, member: u64, replica: &RaftHandle) {
     }
 }
 
-fn any_secret(replica: &RaftHandle, dice: &mut Dice) -> Option<SecretId> {
+fn any_secret(replica: &RaftHandle, rng: &mut Rng) -> Option<SecretId> {
     let ids: Vec<SecretId> = replica.read(|state| state.secrets().keys().copied().collect());
-    dice.pick(&ids)
+    rng.pick(&ids)
 }
 
 /// A new mark, which makes a value different from all others.
@@ -66,29 +66,29 @@ fn next_mark(world: &World) -> u64 {
     world.next_mark
 }
 
-async fn create(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dice) -> bool {
+async fn create(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng) -> bool {
     let number = {
         let mut world = world.lock();
         world.next_secret += 1;
         world.next_secret
     };
-    let id = cast::secret(number);
+    let id = fixtures::secret(number);
     let mark = next_mark(world);
     let command = Command::CreateSecret {
         id,
         name: format!("secret-{number}").parse().expect("it is a name"),
         labels: Labels::default(),
-        value: cast::value(mark, dice.below(400) as usize),
+        value: fixtures::value(mark, rng.below(400) as usize),
     };
     write(world, member, replica, command, Some(Kept { id, version: Version::FIRST, mark })).await
 }
 
-async fn rotate(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dice) {
-    let Some(id) = any_secret(replica, dice) else { return };
+async fn rotate(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng) {
+    let Some(id) = any_secret(replica, rng) else { return };
     let Some(last) = replica.read(|state| Some(state.secrets().get(&id)?.last)) else { return };
     let version = last.next();
     let mark = next_mark(world);
-    let value = cast::value(mark, dice.below(400) as usize);
+    let value = fixtures::value(mark, rng.below(400) as usize);
     let command = Command::RotateSecrets {
         items: vec![RotateItem { id, version, value }],
         results: Vec::new(),
@@ -97,8 +97,8 @@ async fn rotate(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dic
     write(world, member, replica, command, Some(Kept { id, version, mark })).await;
 }
 
-async fn roll_back(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dice) {
-    let Some(id) = any_secret(replica, dice) else { return };
+async fn roll_back(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng) {
+    let Some(id) = any_secret(replica, rng) else { return };
     let command = Command::RollbackSecret { id, to: None, results: Vec::new() };
     write(world, member, replica, command, None).await;
 }
@@ -112,7 +112,7 @@ async fn write(
     command: Command,
     kept: Option<Kept>,
 ) -> bool {
-    let outcome = replica.propose(cast::envelope(member, command)).await;
+    let outcome = replica.propose(fixtures::envelope(member, command)).await;
     let mut world = world.lock();
     match outcome {
         Ok(committed) if committed.result.is_ok() => {

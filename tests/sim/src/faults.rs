@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use turmoil::Sim;
 
-use crate::cast::{self, MANAGERS, manager_host};
-use crate::dice::Dice;
+use crate::fixtures::{self, MANAGERS, manager_host};
 use crate::manager;
 use crate::network::SMALL_PACKET;
+use crate::rng::Rng;
 use crate::world::{Order, World};
 use mistakes::Mistakes;
 
 /// Chooses and causes the faults of one simulation.
 pub(crate) struct Faults {
     world: World,
-    dice: Dice,
+    rng: Rng,
     /// When the next event happens, in simulated milliseconds.
     next: u64,
     /// The managers that are down, with the time when each starts again.
@@ -36,13 +36,13 @@ pub(crate) struct Faults {
 
 impl Faults {
     pub(crate) fn new(world: World, begin: u64) -> Self {
-        let dice = Dice::for_number(world.seed, 7);
+        let rng = Rng::for_stream(world.seed, 7);
         Self {
             world,
-            dice,
+            rng,
             next: begin,
             down: BTreeMap::new(),
-            joining: cast::FOUNDERS,
+            joining: fixtures::FOUNDERS,
             leaving: None,
             mistakes: None,
         }
@@ -56,7 +56,7 @@ impl Faults {
             self.start(sim, member);
         }
         if now >= self.next {
-            self.next = now + self.dice.between(50, 900);
+            self.next = now + self.rng.between(50, 900);
             match self.mistakes {
                 None => self.inject_fault(sim, now),
                 Some(_) => self.mistake(sim, now),
@@ -65,16 +65,16 @@ impl Faults {
     }
 
     fn inject_fault(&mut self, sim: &mut Sim<'_>, now: u64) {
-        match self.dice.below(21) {
+        match self.rng.below(21) {
             0..4 => self.crash(sim, now),
             4..9 => self.cut(sim),
             9..11 => self.repair(sim),
             11 => {
-                let slowest = self.dice.between(4, 150);
+                let slowest = self.rng.between(4, 150);
                 sim.set_max_message_latency(Duration::from_millis(slowest));
             }
             12 => {
-                let percent = self.dice.below(3) as f64 / 100.0;
+                let percent = self.rng.below(3) as f64 / 100.0;
                 sim.set_fail_rate(percent);
             }
             13 => self.slow_down(),
@@ -87,7 +87,7 @@ impl Faults {
     /// Drops a manager's large packets, or lets nobody connect to it.
     fn limit_packets(&mut self) {
         let member = self.leader().unwrap_or_else(|| self.any());
-        let is_firewall = self.dice.once_in(2);
+        let is_firewall = self.rng.one_in(2);
         self.world.lock().packet_limits =
             (1..=MANAGERS)
                 .map(|other| {
@@ -99,19 +99,19 @@ impl Faults {
     /// Makes each disk slow or fast, at random.
     fn slow_down(&mut self) {
         for member in 1..=MANAGERS {
-            let slow = self.dice.once_in(2);
+            let slow = self.rng.one_in(2);
             self.world.lock().slow.insert(member, slow);
         }
     }
 
     fn any(&mut self) -> u64 {
-        self.dice.between(1, MANAGERS + 1)
+        self.rng.between(1, MANAGERS + 1)
     }
 
     /// The host names of two different managers.
     fn random_pair(&mut self) -> (String, String) {
         let one = self.any();
-        let other = (one + self.dice.between(0, MANAGERS - 1)) % MANAGERS + 1;
+        let other = (one + self.rng.between(0, MANAGERS - 1)) % MANAGERS + 1;
         (manager_host(one), manager_host(other))
     }
 
@@ -119,20 +119,20 @@ impl Faults {
     /// After a power failure, writes that were not synced may be lost.
     fn crash(&mut self, sim: &mut Sim<'_>, now: u64) {
         let running: Vec<u64> = self.world.lock().running.keys().copied().collect();
-        if self.dice.once_in(3) {
+        if self.rng.one_in(3) {
             for member in running {
                 self.end(sim, member, true, now);
             }
             return;
         }
-        if let Some(member) = self.dice.pick(&running) {
-            let power_lost = self.dice.once_in(2);
+        if let Some(member) = self.rng.pick(&running) {
+            let power_lost = self.rng.one_in(2);
             self.end(sim, member, power_lost, now);
         }
     }
 
     fn end(&mut self, sim: &mut Sim<'_>, member: u64, power_lost: bool, now: u64) {
-        let until = now + self.dice.between(10, 3000);
+        let until = now + self.rng.between(10, 3000);
         self.down.insert(member, until);
         let disk = {
             let world = &mut *self.world.lock();
@@ -140,7 +140,7 @@ impl Faults {
             world.counts.power_losses += u64::from(power_lost);
             world.counts.kills += u64::from(!power_lost);
             if power_lost {
-                world.disks[&member].after_power_loss(|| self.dice.once_in(2))
+                world.disks[&member].after_power_loss(|| self.rng.one_in(2))
             } else {
                 world.disks[&member].after_kill()
             }
@@ -156,7 +156,7 @@ impl Faults {
     /// Interrupts or delays some of the traffic between managers.
     fn cut(&mut self, sim: &mut Sim<'_>) {
         self.world.lock().counts.cuts += 1;
-        match self.dice.below(4) {
+        match self.rng.below(4) {
             0 => {
                 let (one, other) = self.random_pair();
                 sim.partition(one, other);
@@ -172,10 +172,10 @@ impl Faults {
             _ => {
                 // Isolate one manager, often the leader. Cut both directions or only one.
                 let isolated = match self.leader() {
-                    Some(leader) if self.dice.once_in(2) => leader,
+                    Some(leader) if self.rng.one_in(2) => leader,
                     _ => self.any(),
                 };
-                let direction = self.dice.below(3);
+                let direction = self.rng.below(3);
                 for other in (1..=MANAGERS).filter(|other| *other != isolated) {
                     let isolated = manager_host(isolated);
                     let other = manager_host(other);
@@ -192,7 +192,7 @@ impl Faults {
     fn repair(&mut self, sim: &mut Sim<'_>) {
         for one in 1..=MANAGERS {
             for other in one + 1..=MANAGERS {
-                if self.dice.once_in(2) {
+                if self.rng.one_in(2) {
                     sim.release(manager_host(one), manager_host(other));
                     sim.repair(manager_host(one), manager_host(other));
                 }
@@ -220,7 +220,7 @@ impl Faults {
     /// Gives an order to the leader. If there is no leader, any running manager gets the order.
     fn order(&mut self, order: Order) {
         let running: Vec<u64> = self.world.lock().running.keys().copied().collect();
-        let recipient = self.leader().or_else(|| self.dice.pick(&running));
+        let recipient = self.leader().or_else(|| self.rng.pick(&running));
         if let Some(member) = recipient {
             self.world.lock().orders.entry(member).or_default().push_back(order);
         }
@@ -230,16 +230,16 @@ impl Faults {
     /// removed. At most one manager is removed in a simulation.
     fn change_members(&mut self) {
         let id = self.any();
-        let order = match self.dice.below(8) {
+        let order = match self.rng.below(8) {
             0..4 if self.joining < MANAGERS => {
-                if self.joining == cast::FOUNDERS || self.has_joined(self.joining) {
+                if self.joining == fixtures::FOUNDERS || self.has_joined(self.joining) {
                     self.joining += 1;
                 }
                 Order::Join(self.joining)
             }
             4 => Order::Promote(id),
             5 | 6 => Order::Demote(id),
-            7 if self.leaving.is_none() && self.dice.once_in(3) => {
+            7 if self.leaving.is_none() && self.rng.one_in(3) => {
                 self.leaving = Some(id);
                 Order::Remove(id)
             }

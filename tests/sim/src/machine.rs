@@ -43,7 +43,7 @@ pub(crate) fn now() -> u64 {
 }
 
 /// Offsets a manager's clock from the simulated time.
-pub(crate) fn turn_clock(member: u64, seconds: i64) {
+pub(crate) fn skew_clock(member: u64, seconds: i64) {
     CLOCK_SKEW.lock().unwrap().insert(member, seconds);
 }
 
@@ -54,8 +54,8 @@ pub(crate) fn clock(member: u64) -> u64 {
 }
 
 fn random_byte() -> u8 {
-    let mut dice = crate::dice::Dice::new(RNG_STATE.get());
-    let byte = dice.next();
+    let mut rng = crate::rng::Rng::new(RNG_STATE.get());
+    let byte = rng.next();
     RNG_STATE.set(byte);
     (byte >> 32) as u8
 }

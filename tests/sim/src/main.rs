@@ -22,15 +22,15 @@
 //!
 //! Invariant: the same seed gives the same run.
 
-mod cast;
 mod clients;
-mod dice;
 mod faults;
+mod fixtures;
 mod invariants;
 mod machine;
 mod manager;
 mod network;
 mod nodes;
+mod rng;
 mod run;
 mod running;
 mod world;

@@ -15,11 +15,11 @@ use keyhole_state::{Command, State};
 use tokio::time::{sleep, timeout};
 use turmoil::Sim;
 
-use crate::cast;
 use crate::clients;
-use crate::dice::Dice;
-use crate::network::{self, SimDial, SimNetwork};
+use crate::fixtures;
+use crate::network::{self, SimDialer, SimNetwork};
 use crate::nodes;
+use crate::rng::Rng;
 use crate::running::Running;
 use crate::world::{Order, World};
 use keyhole_memdisk::MemDisk;
@@ -39,7 +39,8 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn create_store(world: &World, member: u64) {
     let mut world = world.lock();
     let disk = world.disks.entry(member).or_default().clone();
-    let created = Store::create_on(disk.shared(), &cast::identity(member), &cast::kek(member));
+    let created =
+        Store::create_on(disk.shared(), &fixtures::identity(member), &fixtures::kek(member));
     created.expect("a store can be made");
     world.slow.insert(member, false);
 }
@@ -53,7 +54,7 @@ pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, disk: MemDisk) 
         world.orders.remove(&member);
         world.running.remove(&member)
     };
-    sim.crash(cast::manager_host(member));
+    sim.crash(fixtures::manager_host(member));
     // The store closes when its last user is dropped, and may then still write something. These
     // writes are lost, because they go to the previous disk.
     drop(killed);
@@ -61,13 +62,13 @@ pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, disk: MemDisk) 
 
 /// Runs a manager until its host is stopped.
 pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
-    let mut dice = world.begin_life(member);
+    let mut rng = world.start_host(member);
     let disk = world.lock().disks[&member].clone();
-    let writer_rng = Dice::new(dice.next());
+    let writer_rng = Rng::new(rng.next());
     let failed = world.clone();
     let mut opened = None;
     let open = |on_fatal: OnFatal, load: RowLoader<'_>| {
-        let kek = cast::kek(member);
+        let kek = fixtures::kek(member);
         let (store, writer) = Store::open_by_turns(disk.shared(), &kek, on_fatal, load)?;
         let store = Arc::new(store);
         opened = Some(store.clone());
@@ -77,13 +78,13 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let on_stop = Arc::new(move |reason: String| failed.stopped(member, &reason));
     let peers = Peers::default();
     let network = SimNetwork::new(peers.clone(), world.clone());
-    let options = OPTIONS[dice.below(OPTIONS.len() as u64) as usize];
+    let options = OPTIONS[rng.below(OPTIONS.len() as u64) as usize];
     let replica = RaftHandle::start(open, network, options, Arc::new(|_| ()), on_stop).await;
     let replica = match replica {
         Ok(replica) => replica.with_peers(
             peers,
-            cast::cluster(),
-            SimDial { world: world.clone(), from: member },
+            fixtures::cluster(),
+            SimDialer { world: world.clone(), from: member },
         ),
         Err(error) => {
             world.broken(format!("m{member} does not start: {error}"));
@@ -98,7 +99,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     tokio::spawn(nodes::dispatch(world.clone(), replica.clone()));
     tokio::spawn(run_orders(world.clone(), member, replica.clone()));
     for _ in 0..CLIENTS {
-        tokio::spawn(clients::ask(world.clone(), member, replica.clone(), Dice::new(dice.next())));
+        tokio::spawn(clients::ask(world.clone(), member, replica.clone(), Rng::new(rng.next())));
     }
     if member == 1 {
         tokio::spawn(bootstrap_cluster(replica.clone()));
@@ -108,10 +109,10 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
 }
 
 /// Commits the store's queued changes, each time after a simulated disk latency.
-async fn run_writer(world: World, member: u64, mut writer: StoreWriter, mut dice: Dice) {
+async fn run_writer(world: World, member: u64, mut writer: StoreWriter, mut rng: Rng) {
     loop {
         let slow = world.lock().slow[&member];
-        let millis = if slow { dice.between(50, 400) } else { dice.between(1, 9) };
+        let millis = if slow { rng.between(50, 400) } else { rng.between(1, 9) };
         sleep(Duration::from_millis(millis)).await;
         if !writer.turn() {
             return;
@@ -131,19 +132,20 @@ async fn watch_quorum(replica: RaftHandle) {
 /// Creates the cluster with its first members, its nodes and a service. Does nothing if the cluster
 /// already exists.
 async fn bootstrap_cluster(replica: RaftHandle) {
-    replica.bootstrap(cast::peer(1)).await.expect("a cluster of one can be made");
+    replica.bootstrap(fixtures::peer(1)).await.expect("a cluster of one can be made");
     if replica.read(|state| state.cluster().is_some()) {
         return;
     }
-    let mut commands = vec![cast::init()];
-    for member in 2..=cast::FOUNDERS {
-        commands.push(Command::AddMember { member: cast::member(member), keys: cast::keys() });
+    let mut commands = vec![fixtures::init()];
+    for member in 2..=fixtures::FOUNDERS {
+        commands
+            .push(Command::AddMember { member: fixtures::member(member), keys: fixtures::keys() });
     }
-    commands.extend(nodes::beginning());
+    commands.extend(nodes::initial_commands());
     for command in commands {
         // Faults begin only later, so every command should succeed. If a command fails anyway, the
         // first phase of the simulation reports an error.
-        let _ = replica.propose(cast::envelope(1, command)).await;
+        let _ = replica.propose(fixtures::envelope(1, command)).await;
     }
 }
 
@@ -161,13 +163,14 @@ async fn execute(world: &World, member: u64, replica: &RaftHandle, order: Order)
     let propose = async |command| {
         // The answer is not needed. The list of members in the replicated state shows whether the
         // command was done.
-        let _ = replica.propose(cast::envelope(member, command)).await;
+        let _ = replica.propose(fixtures::envelope(member, command)).await;
     };
     match order {
         Order::Join(id) => {
-            propose(Command::AddMember { member: cast::member(id), keys: cast::keys() }).await;
+            propose(Command::AddMember { member: fixtures::member(id), keys: fixtures::keys() })
+                .await;
         }
-        Order::Promote(id) => propose(Command::PromoteMember { id, keys: cast::keys() }).await,
+        Order::Promote(id) => propose(Command::PromoteMember { id, keys: fixtures::keys() }).await,
         Order::Demote(id) => {
             if let Some(voters) = voters_if_removable(replica, id) {
                 propose(Command::DemoteMember { id, voters }).await;

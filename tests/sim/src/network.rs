@@ -36,7 +36,7 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status, Streaming};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::cast::{self, PORT};
+use crate::fixtures::{self, PORT};
 use crate::world::World;
 
 /// This value and the next two are the same as in a real manager.
@@ -48,13 +48,13 @@ pub(crate) const SMALL_PACKET: usize = 450;
 
 /// Connects to another manager over the simulated network. There are no certificates, so the
 /// address alone identifies the other manager.
-pub(crate) struct SimDial {
+pub(crate) struct SimDialer {
     pub(crate) world: World,
     pub(crate) from: u64,
 }
 
 #[tonic::async_trait]
-impl PeerDialer for SimDial {
+impl PeerDialer for SimDialer {
     fn identity(&self) -> Option<Arc<Identity>> {
         None
     }
@@ -66,10 +66,10 @@ impl PeerDialer for SimDial {
     }
 }
 
-async fn connect(dial: &SimDial, address: &str) -> Result<ManagerConnection, ConnectError> {
+async fn connect(dial: &SimDialer, address: &str) -> Result<ManagerConnection, ConnectError> {
     let network = |source| ConnectError::Network { addr: address.to_owned(), source };
-    let to = (1..=cast::MANAGERS)
-        .find(|member| cast::peer(*member).address == address)
+    let to = (1..=fixtures::MANAGERS)
+        .find(|member| fixtures::peer(*member).address == address)
         .expect("only managers are called");
     let link = (dial.from, to);
     if dial.world.lock().packet_limits.get(&link) == Some(&0) {
@@ -84,9 +84,9 @@ async fn connect(dial: &SimDial, address: &str) -> Result<ManagerConnection, Con
     let channel = http2::speak(endpoint, stream).await;
     let channel = channel.map_err(|error| network(io::Error::other(error.to_string())))?;
     let manager = PeerIdentity {
-        cluster: cast::cluster(),
+        cluster: fixtures::cluster(),
         role: Role::Manager,
-        id: cast::certificate(to).to_string(),
+        id: fixtures::certificate_id(to).to_string(),
         serial: String::new(),
         not_before: 0,
         not_after: u64::MAX,

@@ -18,7 +18,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::cast;
+use crate::fixtures;
 use crate::world::World;
 
 const PORT: u16 = 7001;
@@ -30,9 +30,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The commands that fill a new cluster. They create a secret, and a service with a grant for this
 /// secret. They also add the nodes, each with one task of the service.
-pub(crate) fn beginning() -> Vec<Command> {
+pub(crate) fn initial_commands() -> Vec<Command> {
     let grant = GrantRequest {
-        secret: cast::secret(0),
+        secret: fixtures::secret(0),
         target: "db/password".parse().expect("it is a target"),
         uid: 0,
         gid: 0,
@@ -42,13 +42,13 @@ pub(crate) fn beginning() -> Vec<Command> {
     };
     let mut commands = vec![
         Command::CreateSecret {
-            id: cast::secret(0),
+            id: fixtures::secret(0),
             name: "secret-0".parse().expect("it is a name"),
             labels: Labels::default(),
-            value: cast::value(0, 10),
+            value: fixtures::value(0, 10),
         },
         Command::CreateService {
-            id: cast::service(),
+            id: fixtures::service(),
             name: "web".parse().expect("it is a name"),
             spec: ServiceRequest {
                 labels: Labels::default(),
@@ -59,16 +59,16 @@ pub(crate) fn beginning() -> Vec<Command> {
             },
         },
     ];
-    for number in 1..=cast::NODES {
-        let node = cast::node(number);
+    for number in 1..=fixtures::NODES {
+        let node = fixtures::node(number);
         commands.push(Command::JoinNode {
             id: node,
-            hostname: cast::node_host(number),
+            hostname: fixtures::node_host(number),
             machine: String::new(),
         });
         commands.push(Command::ClaimTask {
-            id: cast::task(number),
-            service: cast::service(),
+            id: fixtures::task(number),
+            service: fixtures::service(),
             node,
             cgroup: "/task".to_owned(),
             pod: None,
@@ -94,7 +94,7 @@ async fn stream_assignments(
     replica: RaftHandle,
     mut stream: TcpStream,
 ) -> Option<()> {
-    let node = cast::node(stream.read_u64().await.ok()?);
+    let node = fixtures::node(stream.read_u64().await.ok()?);
     let mut changes = replica.subscribe();
     let mut sent: Option<Assignment> = None;
     loop {
@@ -135,17 +135,17 @@ fn store_delta(world: &World, delta: AssignmentDelta) -> u64 {
 /// Runs a node. The node follows a manager until the stream ends, but for at most 20 s. Then it
 /// chooses a manager again, at random.
 pub(crate) async fn live(world: World, number: u64) -> turmoil::Result {
-    let mut dice = world.begin_life(100 + number);
+    let mut rng = world.start_host(100 + number);
     let mut seen = Revision::default();
     loop {
-        let manager = dice.between(1, cast::MANAGERS + 1);
+        let manager = rng.between(1, fixtures::MANAGERS + 1);
         let _ = timeout(Duration::from_secs(20), follow(&world, number, manager, &mut seen)).await;
-        sleep(Duration::from_millis(dice.between(10, 200))).await;
+        sleep(Duration::from_millis(rng.between(10, 200))).await;
     }
 }
 
 async fn follow(world: &World, number: u64, manager: u64, seen: &mut Revision) -> Option<()> {
-    let connect = TcpStream::connect((cast::manager_host(manager), PORT));
+    let connect = TcpStream::connect((fixtures::manager_host(manager), PORT));
     let mut stream = timeout(IDLE_TIMEOUT, connect).await.ok()?.ok()?;
     stream.write_u64(number).await.ok()?;
     let mut shown: Option<Assignment> = None;

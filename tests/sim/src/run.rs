@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use turmoil::{Builder, Sim};
 
-use crate::cast::{self, FOUNDERS, MANAGERS, NODES, manager_host, node_host};
 use crate::faults::Faults;
+use crate::fixtures::{self, FOUNDERS, MANAGERS, NODES, manager_host, node_host};
 use crate::machine;
 use crate::world::{Counts, Order, World};
 use crate::{manager, nodes};
@@ -181,7 +181,7 @@ impl Watched<'_> {
         let votes = status.members.iter().filter(|(_, (_, votes))| *votes);
         votes.map(|(id, _)| *id).eq(1..=FOUNDERS)
             && running.replica.read(|state| {
-                (1..=NODES).all(|n| !state.assignment(cast::node(n)).tasks.is_empty())
+                (1..=NODES).all(|n| !state.assignment(fixtures::node(n)).tasks.is_empty())
             })
     }
 

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use keyhole_domain::AssignmentDelta;
 
-use crate::dice::Dice;
 use crate::invariants::Watch;
+use crate::rng::Rng;
 use crate::running::Running;
 use keyhole_memdisk::MemDisk;
 
@@ -159,11 +159,11 @@ impl World {
     }
 
     /// Counts a start of this host, and returns its random generator for this run.
-    pub(crate) fn begin_life(&self, host: u64) -> Dice {
+    pub(crate) fn start_host(&self, host: u64) -> Rng {
         let mut inner = self.lock();
         let starts = inner.starts.entry(host).or_default();
         *starts += 1;
-        Dice::for_number(self.seed, host * 1_000_000 + *starts)
+        Rng::for_stream(self.seed, host * 1_000_000 + *starts)
     }
 
     /// Only the first violation is kept.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use turmoil::Sim;
 
 use super::Faults;
-use crate::cast::MANAGERS;
+use crate::fixtures::MANAGERS;
 use crate::machine;
 use crate::manager;
 use crate::world::{Order, World};
@@ -40,14 +40,14 @@ impl Faults {
 
     /// Injects one mistake or fault. Membership changes only to replace a wiped manager.
     pub(super) fn mistake(&mut self, sim: &mut Sim<'_>, now: u64) {
-        match self.dice.below(20) {
+        match self.rng.below(20) {
             0..5 => self.back_up(),
             5 => self.restore_disks(sim, 1, now),
             6..10 => self.restore_disks(sim, 2, now),
             10 => self.restore_disks(sim, MANAGERS as usize, now),
             11..13 => self.wipe_disk(sim),
             13 => self.start_stopped(sim),
-            14 => self.turn_clock(),
+            14 => self.skew_clock(),
             15..17 => self.cut(sim),
             17 => self.repair(sim),
             18 => self.crash(sim, now),
@@ -69,22 +69,22 @@ impl Faults {
     /// Restores the disks of `count` managers from one backup. Often the other managers are down
     /// meanwhile, and start later.
     fn restore_disks(&mut self, sim: &mut Sim<'_>, count: usize, now: u64) {
-        let which = self.dice.next() as usize;
+        let which = self.rng.next() as usize;
         let backups = &self.mistakes().backups;
         let Some(backup) = backups.get(which % backups.len().max(1)).cloned() else { return };
         let mut members = self.members();
         for _ in 0..count.min(members.len()) {
-            let member = members.remove(self.dice.below(members.len() as u64) as usize);
+            let member = members.remove(self.rng.below(members.len() as u64) as usize);
             self.end(sim, member, false, now);
             let world = &mut *self.world.lock();
             world.disks.insert(member, backup[&member].after_kill());
             world.counts.mistakes.old_disks += 1;
             world.trace.note(("old disk", member));
         }
-        if self.dice.once_in(2) {
+        if self.rng.one_in(2) {
             for member in members {
                 self.end(sim, member, false, now);
-                self.down.insert(member, now + self.dice.between(2000, 5000));
+                self.down.insert(member, now + self.rng.between(2000, 5000));
             }
         }
     }
@@ -94,7 +94,7 @@ impl Faults {
         let mut stopped = self.members();
         let world = self.world.clone();
         stopped.retain(|id| !self.down.contains_key(id) && !world.lock().running.contains_key(id));
-        if let Some(member) = self.dice.pick(&stopped) {
+        if let Some(member) = self.rng.pick(&stopped) {
             self.start(sim, member);
         }
     }
@@ -107,12 +107,12 @@ impl Faults {
         }
         let mut members = self.members();
         if let Some(leader) = self.leader()
-            && !self.dice.once_in(3)
+            && !self.rng.one_in(3)
         {
             let others = self.world.lock().running[&leader].replica.status().others;
             members.retain(|id| others.get(id).is_some_and(|other| !other.is_reached()));
         }
-        if let Some(member) = self.dice.pick(&members) {
+        if let Some(member) = self.rng.pick(&members) {
             self.down.remove(&member);
             manager::end(&self.world, sim, member, MemDisk::default());
             self.mistakes().emptied = Some(member);
@@ -149,10 +149,10 @@ impl Faults {
         }
     }
 
-    fn turn_clock(&mut self) {
+    fn skew_clock(&mut self) {
         let member = self.any();
-        let seconds = self.dice.below(2 * MAX_SKEW_SECONDS) as i64 - MAX_SKEW_SECONDS as i64;
-        machine::turn_clock(member, seconds);
+        let seconds = self.rng.below(2 * MAX_SKEW_SECONDS) as i64 - MAX_SKEW_SECONDS as i64;
+        machine::skew_clock(member, seconds);
         let world = &mut *self.world.lock();
         world.counts.mistakes.clocks += 1;
         world.trace.note(("clock", member, seconds));

@@ -99,24 +99,24 @@ mod tests {
     use keyhole_state::Command;
 
     use super::*;
-    use crate::cast;
+    use crate::fixtures;
 
     fn state() -> State {
         let create = Command::CreateSecret {
-            id: cast::secret(1),
+            id: fixtures::secret(1),
             name: "a".parse().unwrap(),
             labels: Labels::default(),
-            value: cast::value(7, 10),
+            value: fixtures::value(7, 10),
         };
         let mut state = State::default();
-        for (index, command) in [cast::init(), create].into_iter().enumerate() {
-            state.apply(index as u64 + 1, &cast::envelope(1, command)).unwrap();
+        for (index, command) in [fixtures::init(), create].into_iter().enumerate() {
+            state.apply(index as u64 + 1, &fixtures::envelope(1, command)).unwrap();
         }
         state
     }
 
     fn kept(version: u64, mark: u64) -> Option<Kept> {
-        Some(Kept { id: cast::secret(1), version: Version::new(version).unwrap(), mark })
+        Some(Kept { id: fixtures::secret(1), version: Version::new(version).unwrap(), mark })
     }
 
     #[test]

@@ -51,19 +51,19 @@ mod tests {
     use keyhole_state::Command;
 
     use super::*;
-    use crate::cast;
+    use crate::fixtures;
 
     #[test]
     fn a_rejected_write_must_not_be_applied() {
         let mut state = State::default();
-        state.apply(1, &cast::envelope(1, cast::init())).unwrap();
+        state.apply(1, &fixtures::envelope(1, fixtures::init())).unwrap();
         let create = Command::CreateSecret {
-            id: cast::secret(1),
+            id: fixtures::secret(1),
             name: "a".parse().unwrap(),
             labels: Labels::default(),
-            value: cast::value(7, 10),
+            value: fixtures::value(7, 10),
         };
-        state.apply(2, &cast::envelope(1, create)).unwrap();
+        state.apply(2, &fixtures::envelope(1, create)).unwrap();
         let mut undone = Undone::default();
         undone.told(8);
         undone.holds(1, &state).unwrap();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::{Assignment, NodeId, Revision};
 
-use crate::cast;
+use crate::fixtures;
 
 /// The assignments that nodes have shown.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ impl Shown {
                 "node revisions: n{number} showed {before}, and then {revision}, of m{manager}"
             ));
         }
-        let known = self.assignments.entry((cast::node(number), revision));
+        let known = self.assignments.entry((fixtures::node(number), revision));
         if known.or_insert_with(|| assignment.clone()) == assignment {
             Ok(())
         } else {
@@ -62,7 +62,7 @@ mod tests {
         shown.shown(1, 2, &at(4, vec![])).unwrap();
         assert!(shown.shown(1, 2, &at(3, vec![])).is_err(), "it went back");
         let task = AssignedTask {
-            id: cast::task(1),
+            id: fixtures::task(1),
             service: "web".parse().unwrap(),
             grants: [].into(),
             rejected: None,

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::Watched;
-use crate::cast::{FOUNDERS, MANAGERS, manager_host};
+use crate::fixtures::{FOUNDERS, MANAGERS, manager_host};
 use crate::network::SMALL_PACKET;
 use crate::world::Order;
 

@@ -4,18 +4,18 @@
 
 /// Splitmix64, a small generator that is good enough for tests.
 #[derive(Debug, Clone)]
-pub(crate) struct Dice(u64);
+pub(crate) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
     /// Makes the generator for one part of the simulation. Its numbers do not depend on how often
     /// the generators of other parts are used.
-    pub(crate) fn for_number(seed: u64, number: u64) -> Self {
-        let mut dice = Self(seed ^ number.wrapping_mul(0xd605_bbb5_8c8a_bd35));
-        Self(dice.next())
+    pub(crate) fn for_stream(seed: u64, number: u64) -> Self {
+        let mut rng = Self(seed ^ number.wrapping_mul(0xd605_bbb5_8c8a_bd35));
+        Self(rng.next())
     }
 
     pub(crate) fn next(&mut self) -> u64 {
@@ -37,7 +37,7 @@ impl Dice {
     }
 
     /// Returns true in one of `times` calls, on average.
-    pub(crate) fn once_in(&mut self, times: u64) -> bool {
+    pub(crate) fn one_in(&mut self, times: u64) -> bool {
         self.below(times) == 0
     }
 

@@ -29,7 +29,7 @@ pub(crate) fn cluster() -> ClusterId {
 }
 
 /// The id in a manager's certificate.
-pub(crate) fn certificate(member: u64) -> NodeId {
+pub(crate) fn certificate_id(member: u64) -> NodeId {
     NodeId::from_entropy([100 + member as u8; 16])
 }
 
@@ -46,11 +46,11 @@ fn address(member: u64) -> String {
 }
 
 pub(crate) fn peer(member: u64) -> Peer {
-    Peer { address: address(member), name: certificate(member).to_string() }
+    Peer { address: address(member), name: certificate_id(member).to_string() }
 }
 
 pub(crate) fn identity(member: u64) -> StoreIdentity {
-    let manager = certificate(member).to_string();
+    let manager = certificate_id(member).to_string();
     StoreIdentity { cluster: cluster().to_string(), manager, member }
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn keys() -> MemberKeys {
 pub(crate) fn member(number: u64) -> Member {
     Member {
         id: number,
-        node: certificate(number),
+        node: certificate_id(number),
         hostname: manager_host(number),
         address: address(number),
         seal_key: [3; 32],
