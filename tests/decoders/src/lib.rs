@@ -55,7 +55,7 @@ pub fn panic_as_daemons_do() {
     keyhole_secmem::harden::install_panic_hook();
 }
 
-pub use root::{ROOT_KEY, signed_anew};
+pub use root::{ROOT_KEY, re_sign};
 
 /// Splits an input into pieces. Each piece begins with its length: two bytes, little-endian.
 pub fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -49,7 +49,7 @@ pub(crate) fn root(bytes: &[u8]) {
     let key = next();
     let leaf = next();
     let key = SecretBytes::copy_from(&mut key.to_vec()).expect("there is memory");
-    for root in [Some(certificate.to_vec()), signed_anew(certificate)].into_iter().flatten() {
+    for root in [Some(certificate.to_vec()), re_sign(certificate)].into_iter().flatten() {
         let _ = check_chain(leaf, &root, &root, NOW);
         if check_root(&root, NOW..=NOW).is_ok() {
             assert_subject_round_trips(&root);
@@ -75,7 +75,7 @@ fn subject(der: &[u8]) -> Option<&[u8]> {
 
 /// Signs the content of a certificate again, with [`ROOT_KEY`]. Returns `None` if the bytes are not
 /// a certificate.
-pub fn signed_anew(der: &[u8]) -> Option<Vec<u8>> {
+pub fn re_sign(der: &[u8]) -> Option<Vec<u8>> {
     let tbs = X509Certificate::from_der(der).ok()?.1.tbs_certificate.as_ref().to_vec();
     let signature = KEY.sign(&tbs).ok()?;
     let algorithm = der_element(0x30, b"\x06\x03\x2b\x65\x70");

@@ -11,7 +11,7 @@ use keyhole_state::{Command, RotateItem, State};
 use tokio::time::sleep;
 
 use crate::fixtures;
-use crate::invariants::acknowledged::Kept;
+use crate::invariants::acknowledged::WrittenVersion;
 use crate::rng::Rng;
 use crate::world::World;
 
@@ -20,14 +20,14 @@ use crate::world::World;
 const MAX_SECRETS: u64 = 12;
 
 /// Sends requests to this manager until it is killed.
-pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut rng: Rng) {
+pub(crate) async fn run(world: World, member: u64, replica: RaftHandle, mut rng: Rng) {
     loop {
         sleep(Duration::from_millis(rng.between(5, 120))).await;
-        let (quiet, created) = {
+        let (clients_paused, created) = {
             let world = world.lock();
-            (world.quiet, world.next_secret)
+            (world.clients_paused, world.next_secret)
         };
-        if quiet || replica.read(|state| !state.voters().contains(&member)) {
+        if clients_paused || replica.read(|state| !state.voters().contains(&member)) {
             continue;
         }
         match rng.below(10) {
@@ -42,7 +42,7 @@ pub(crate) async fn ask(world: World, member: u64, replica: RaftHandle, mut rng:
 }
 
 /// Retries creating a secret until it succeeds, which proves that the manager accepts writes.
-pub(crate) async fn prove(world: &World, member: u64, replica: &RaftHandle) {
+pub(crate) async fn prove_writable(world: &World, member: u64, replica: &RaftHandle) {
     let mut rng = Rng::new(member);
     while !world.lock().proven.contains_key(&member) {
         if create(world, member, replica, &mut rng).await {
@@ -80,7 +80,14 @@ async fn create(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng)
         labels: Labels::default(),
         value: fixtures::value(mark, rng.below(400) as usize),
     };
-    write(world, member, replica, command, Some(Kept { id, version: Version::FIRST, mark })).await
+    write(
+        world,
+        member,
+        replica,
+        command,
+        Some(WrittenVersion { id, version: Version::FIRST, mark }),
+    )
+    .await
 }
 
 async fn rotate(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng) {
@@ -94,7 +101,7 @@ async fn rotate(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng)
         results: Vec::new(),
         mismatches: Vec::new(),
     };
-    write(world, member, replica, command, Some(Kept { id, version, mark })).await;
+    write(world, member, replica, command, Some(WrittenVersion { id, version, mark })).await;
 }
 
 async fn roll_back(world: &World, member: u64, replica: &RaftHandle, rng: &mut Rng) {
@@ -103,53 +110,53 @@ async fn roll_back(world: &World, member: u64, replica: &RaftHandle, rng: &mut R
     write(world, member, replica, command, None).await;
 }
 
-/// Proposes a command and records the outcome. `kept` is the version that the command makes.
+/// Proposes a command and records the outcome. `written` is the version that the command makes.
 /// Returns whether the command was done.
 async fn write(
     world: &World,
     member: u64,
     replica: &RaftHandle,
     command: Command,
-    kept: Option<Kept>,
+    written: Option<WrittenVersion>,
 ) -> bool {
     let outcome = replica.propose(fixtures::envelope(member, command)).await;
     let mut world = world.lock();
     match outcome {
         Ok(committed) if committed.result.is_ok() => {
             world.counts.written += 1;
-            world.trace.note(("written", member, committed.index));
-            world.watch.acknowledged.written(committed.index, kept);
+            world.trace.record(("written", member, committed.index));
+            world.checker.acknowledged.written(committed.index, written);
             true
         }
         Ok(committed) => {
             world.counts.rejected += 1;
-            world.trace.note(("rejected", member, committed.index));
+            world.trace.record(("rejected", member, committed.index));
             // The refused command also has an entry in the log. Later reads must not be older than
             // this entry.
-            world.watch.acknowledged.written(committed.index, None);
-            if let Some(kept) = kept {
-                world.watch.undone.told(kept.mark);
+            world.checker.acknowledged.written(committed.index, None);
+            if let Some(written) = written {
+                world.checker.rejected.record(written.mark);
             }
             false
         }
         Err(ProposeError::NotLeader { .. } | ProposeError::Refused { .. }) => {
             world.counts.undone += 1;
-            world.trace.note(("undone", member));
-            if let Some(kept) = kept {
-                world.watch.undone.told(kept.mark);
+            world.trace.record(("undone", member));
+            if let Some(written) = written {
+                world.checker.rejected.record(written.mark);
             }
             false
         }
         Err(error) => {
             world.counts.unknown += 1;
-            world.trace.note(("unknown", member, error.to_string()));
+            world.trace.record(("unknown", member, error.to_string()));
             false
         }
     }
 }
 
 async fn read(world: &World, replica: &RaftHandle) {
-    let floor = world.lock().watch.acknowledged.floor();
+    let min_index = world.lock().checker.acknowledged.min_index();
     let member = replica.identity().member;
     if replica.catch_up().await.is_err() {
         world.lock().counts.unread += 1;
@@ -158,8 +165,8 @@ async fn read(world: &World, replica: &RaftHandle) {
     let mut world = world.lock();
     let checked = replica.read(|state| {
         world.counts.read += 1;
-        world.trace.note(("read", member, state.index()));
-        world.watch.acknowledged.read(member, state, floor)
+        world.trace.record(("read", member, state.index()));
+        world.checker.acknowledged.read(member, state, min_index)
     });
     world.check(checked);
 }

@@ -59,7 +59,7 @@ impl Faults {
             self.next = now + self.rng.between(50, 900);
             match self.mistakes {
                 None => self.inject_fault(sim, now),
-                Some(_) => self.mistake(sim, now),
+                Some(_) => self.inject_mistake(sim, now),
             }
         }
     }
@@ -67,7 +67,7 @@ impl Faults {
     fn inject_fault(&mut self, sim: &mut Sim<'_>, now: u64) {
         match self.rng.below(21) {
             0..4 => self.crash(sim, now),
-            4..9 => self.cut(sim),
+            4..9 => self.partition(sim),
             9..11 => self.repair(sim),
             11 => {
                 let slowest = self.rng.between(4, 150);
@@ -86,7 +86,7 @@ impl Faults {
 
     /// Drops a manager's large packets, or lets nobody connect to it.
     fn limit_packets(&mut self) {
-        let member = self.leader().unwrap_or_else(|| self.any());
+        let member = self.leader().unwrap_or_else(|| self.random_member());
         let is_firewall = self.rng.one_in(2);
         self.world.lock().packet_limits =
             (1..=MANAGERS)
@@ -104,13 +104,13 @@ impl Faults {
         }
     }
 
-    fn any(&mut self) -> u64 {
+    fn random_member(&mut self) -> u64 {
         self.rng.between(1, MANAGERS + 1)
     }
 
     /// The host names of two different managers.
     fn random_pair(&mut self) -> (String, String) {
-        let one = self.any();
+        let one = self.random_member();
         let other = (one + self.rng.between(0, MANAGERS - 1)) % MANAGERS + 1;
         (manager_host(one), manager_host(other))
     }
@@ -121,22 +121,22 @@ impl Faults {
         let running: Vec<u64> = self.world.lock().running.keys().copied().collect();
         if self.rng.one_in(3) {
             for member in running {
-                self.end(sim, member, true, now);
+                self.kill(sim, member, true, now);
             }
             return;
         }
         if let Some(member) = self.rng.pick(&running) {
             let power_lost = self.rng.one_in(2);
-            self.end(sim, member, power_lost, now);
+            self.kill(sim, member, power_lost, now);
         }
     }
 
-    fn end(&mut self, sim: &mut Sim<'_>, member: u64, power_lost: bool, now: u64) {
+    fn kill(&mut self, sim: &mut Sim<'_>, member: u64, power_lost: bool, now: u64) {
         let until = now + self.rng.between(10, 3000);
         self.down.insert(member, until);
         let disk = {
             let world = &mut *self.world.lock();
-            world.trace.note(("ended", member, power_lost));
+            world.trace.record(("ended", member, power_lost));
             world.counts.power_losses += u64::from(power_lost);
             world.counts.kills += u64::from(!power_lost);
             if power_lost {
@@ -145,7 +145,7 @@ impl Faults {
                 world.disks[&member].after_kill()
             }
         };
-        manager::end(&self.world, sim, member, disk);
+        manager::kill(&self.world, sim, member, disk);
     }
 
     fn start(&mut self, sim: &mut Sim<'_>, member: u64) {
@@ -154,7 +154,7 @@ impl Faults {
     }
 
     /// Interrupts or delays some of the traffic between managers.
-    fn cut(&mut self, sim: &mut Sim<'_>) {
+    fn partition(&mut self, sim: &mut Sim<'_>) {
         self.world.lock().counts.cuts += 1;
         match self.rng.below(4) {
             0 => {
@@ -173,7 +173,7 @@ impl Faults {
                 // Isolate one manager, often the leader. Cut both directions or only one.
                 let isolated = match self.leader() {
                     Some(leader) if self.rng.one_in(2) => leader,
-                    _ => self.any(),
+                    _ => self.random_member(),
                 };
                 let direction = self.rng.below(3);
                 for other in (1..=MANAGERS).filter(|other| *other != isolated) {
@@ -229,7 +229,7 @@ impl Faults {
     /// Orders one change of the cluster's members. A manager joins, is promoted, is demoted or is
     /// removed. At most one manager is removed in a simulation.
     fn change_members(&mut self) {
-        let id = self.any();
+        let id = self.random_member();
         let order = match self.rng.below(8) {
             0..4 if self.joining < MANAGERS => {
                 if self.joining == fixtures::FOUNDERS || self.has_joined(self.joining) {

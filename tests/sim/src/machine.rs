@@ -28,7 +28,7 @@ thread_local! {
 }
 
 /// From now on, all random numbers on this thread depend only on `seed`.
-pub(crate) fn begin(seed: u64) {
+pub(crate) fn seed_rng(seed: u64) {
     RNG_STATE.set(seed ^ 0x6a09_e667_f3bc_c908);
 }
 

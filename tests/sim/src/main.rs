@@ -62,16 +62,16 @@ fn main() -> ExitCode {
         .with_env_var("KEYHOLE_LOG")
         .from_env_lossy();
     tracing_subscriber::fmt().with_env_filter(log).with_writer(std::io::stderr).init();
-    machine::begin(seed);
+    machine::seed_rng(seed);
     let outcome = run::run(seed, scene);
     println!(
         "seed {seed}: trace {:016x}, {:?} simulated, {:?}",
         outcome.trace, outcome.after, outcome.counts
     );
-    match outcome.broken {
+    match outcome.violation {
         None => ExitCode::SUCCESS,
-        Some(broken) => {
-            eprintln!("seed {seed}, after {:?}: {broken}", outcome.after);
+        Some(violation) => {
+            eprintln!("seed {seed}, after {:?}: {violation}", outcome.after);
             ExitCode::FAILURE
         }
     }

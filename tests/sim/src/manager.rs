@@ -20,7 +20,7 @@ use crate::fixtures;
 use crate::network::{self, SimDialer, SimNetwork};
 use crate::nodes;
 use crate::rng::Rng;
-use crate::running::Running;
+use crate::running::RunningManager;
 use crate::world::{Order, World};
 use keyhole_memdisk::MemDisk;
 
@@ -46,11 +46,11 @@ pub(crate) fn create_store(world: &World, member: u64) {
 }
 
 /// Kills a manager. Its next start uses `disk`.
-pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, disk: MemDisk) {
+pub(crate) fn kill(world: &World, sim: &mut Sim<'_>, member: u64, disk: MemDisk) {
     let killed = {
         let world = &mut *world.lock();
         world.disks.insert(member, disk);
-        world.watch.ended(member);
+        world.checker.forget(member);
         world.orders.remove(&member);
         world.running.remove(&member)
     };
@@ -61,7 +61,7 @@ pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, disk: MemDisk) 
 }
 
 /// Runs a manager until its host is stopped.
-pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
+pub(crate) async fn run(world: World, member: u64) -> turmoil::Result {
     let mut rng = world.start_host(member);
     let disk = world.lock().disks[&member].clone();
     let writer_rng = Rng::new(rng.next());
@@ -87,19 +87,19 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
             SimDialer { world: world.clone(), from: member },
         ),
         Err(error) => {
-            world.broken(format!("m{member} does not start: {error}"));
+            world.report_violation(format!("m{member} does not start: {error}"));
             return Ok(());
         }
     };
     let store = opened.expect("it was opened");
-    world.lock().running.insert(member, Running { replica: replica.clone(), store });
+    world.lock().running.insert(member, RunningManager { replica: replica.clone(), store });
     tokio::spawn(keep_membership(replica.clone()));
     tokio::spawn(resign_when_stalled(replica.clone()));
     tokio::spawn(watch_quorum(replica.clone()));
     tokio::spawn(nodes::dispatch(world.clone(), replica.clone()));
     tokio::spawn(run_orders(world.clone(), member, replica.clone()));
     for _ in 0..CLIENTS {
-        tokio::spawn(clients::ask(world.clone(), member, replica.clone(), Rng::new(rng.next())));
+        tokio::spawn(clients::run(world.clone(), member, replica.clone(), Rng::new(rng.next())));
     }
     if member == 1 {
         tokio::spawn(bootstrap_cluster(replica.clone()));
@@ -188,7 +188,7 @@ async fn execute(world: &World, member: u64, replica: &RaftHandle, order: Order)
             }
         }
         Order::HandOver => drop(replica.hand_over(None).await),
-        Order::Prove => clients::prove(world, member, replica).await,
+        Order::ProveWritable => clients::prove_writable(world, member, replica).await,
     }
 }
 

@@ -126,15 +126,15 @@ async fn next_change(
 
 fn store_delta(world: &World, delta: AssignmentDelta) -> u64 {
     let mut world = world.lock();
-    let delta_id = world.next_letter;
-    world.next_letter += 1;
-    world.letters.insert(delta_id, delta);
+    let delta_id = world.next_delta_id;
+    world.next_delta_id += 1;
+    world.deltas.insert(delta_id, delta);
     delta_id
 }
 
 /// Runs a node. The node follows a manager until the stream ends, but for at most 20 s. Then it
 /// chooses a manager again, at random.
-pub(crate) async fn live(world: World, number: u64) -> turmoil::Result {
+pub(crate) async fn run(world: World, number: u64) -> turmoil::Result {
     let mut rng = world.start_host(100 + number);
     let mut seen = Revision::default();
     loop {
@@ -152,7 +152,7 @@ async fn follow(world: &World, number: u64, manager: u64, seen: &mut Revision) -
     loop {
         let delta_id = timeout(IDLE_TIMEOUT, stream.read_u64()).await.ok()?.ok()?;
         let mut world = world.lock();
-        let delta = world.letters.get(&delta_id).cloned()?;
+        let delta = world.deltas.get(&delta_id).cloned()?;
         if !delta.results_in.may_follow(*seen) {
             world.counts.refused += 1;
             return None;
@@ -161,8 +161,8 @@ async fn follow(world: &World, number: u64, manager: u64, seen: &mut Revision) -
             Ok(assignment) => {
                 *seen = assignment.revision;
                 world.counts.shown += 1;
-                world.trace.note(("shown", number, seen.index));
-                let checked = world.watch.revisions.shown(number, manager, &assignment);
+                world.trace.record(("shown", number, seen.index));
+                let checked = world.checker.revisions.shown(number, manager, &assignment);
                 world.check(checked);
                 shown = Some(assignment);
             }

@@ -29,21 +29,21 @@ const FAULT_DURATION: u64 = 12_000;
 ///
 /// An election takes at most 2 s. A call to a manager that is gone also takes at most 2 s. A call
 /// with a deadline of 10 s may have begun just before the repair.
-const RECOVERY: u64 = 25_000;
+const RECOVERY_TIMEOUT: u64 = 25_000;
 
 /// The result of a simulation.
-pub(crate) struct Ended {
+pub(crate) struct Outcome {
     /// A hash of everything that happened.
     pub(crate) trace: u64,
     pub(crate) counts: Counts,
     /// The simulated time that the run took.
     pub(crate) after: Duration,
     /// The first violation of an invariant, if there was one.
-    pub(crate) broken: Option<String>,
+    pub(crate) violation: Option<String>,
 }
 
 /// Runs one simulation. The seed decides everything that is left to chance.
-pub(crate) fn run(seed: u64, scene: Scene) -> Ended {
+pub(crate) fn run(seed: u64, scene: Scene) -> Outcome {
     let world = World::new(seed);
     let mut sim = Builder::new()
         .rng_seed(seed)
@@ -57,39 +57,39 @@ pub(crate) fn run(seed: u64, scene: Scene) -> Ended {
     for member in 1..=MANAGERS {
         manager::create_store(&world, member);
         let world = world.clone();
-        sim.host(manager_host(member), move || manager::live(world.clone(), member));
+        sim.host(manager_host(member), move || manager::run(world.clone(), member));
     }
     for number in 1..=NODES {
         let world = world.clone();
-        sim.host(node_host(number), move || nodes::live(world.clone(), number));
+        sim.host(node_host(number), move || nodes::run(world.clone(), number));
     }
-    let mut simulation = Watched { world, sim, now: 0 };
+    let mut simulation = Simulation { world, sim, now: 0 };
     let result = simulation.run_scene(scene);
     let inner = simulation.world.lock();
     let mut counts = inner.counts.clone();
-    counts.leaders = inner.watch.led_terms();
-    Ended {
+    counts.leaders = inner.checker.terms_with_leader();
+    Outcome {
         trace: inner.trace.hash(),
         counts,
         after: simulation.sim.elapsed(),
-        broken: result.err(),
+        violation: result.err(),
     }
 }
 
 /// A simulation that is checked after each step.
-struct Watched<'a> {
+struct Simulation<'a> {
     world: World,
     sim: Sim<'a>,
     now: u64,
 }
 
-impl Watched<'_> {
+impl Simulation<'_> {
     fn run_scene(&mut self, scene: Scene) -> Result<(), String> {
-        self.until(STARTUP_TIMEOUT, "no cluster of three with its nodes", Self::has_started)?;
+        self.run_until(STARTUP_TIMEOUT, "no cluster of three with its nodes", Self::has_started)?;
         match scene {
             Scene::Faults => self.faults(),
-            Scene::OneInReach => self.one_in_reach(),
-            Scene::Back => self.back(),
+            Scene::PartialPartition => self.partial_partition(),
+            Scene::Rejoin => self.rejoin(),
             Scene::LargePackets => self.large_packets(),
             Scene::Firewall => self.firewall(),
             Scene::NobodyIsBetter => self.nobody_is_better(),
@@ -108,22 +108,30 @@ impl Watched<'_> {
             self.step()?;
         }
         faults.heal(&mut self.sim);
-        self.until(RECOVERY, "not every member runs again", Self::all_running)?;
-        self.world.lock().quiet = true;
-        self.until(RECOVERY, "not every manager that votes takes a write", Self::all_proven)?;
-        self.until(RECOVERY, "the managers do not come to the same state", Self::settled)?;
+        self.run_until(RECOVERY_TIMEOUT, "not every member runs again", Self::all_running)?;
+        self.world.lock().clients_paused = true;
+        self.run_until(
+            RECOVERY_TIMEOUT,
+            "not every manager that votes takes a write",
+            Self::all_proven,
+        )?;
+        self.run_until(
+            RECOVERY_TIMEOUT,
+            "the managers do not come to the same state",
+            Self::settled,
+        )?;
         let members = self.members();
         let world = &mut *self.world.lock();
         for (member, running) in &world.running {
             if members.contains(member) {
-                running.replica.read(|state| world.watch.settled(*member, state))?;
+                running.replica.read(|state| world.checker.settled(*member, state))?;
             }
         }
         Ok(())
     }
 
     /// Steps until `condition` holds. Fails with `failure` after `within` simulated milliseconds.
-    fn until(
+    fn run_until(
         &mut self,
         within: u64,
         failure: &str,
@@ -132,7 +140,10 @@ impl Watched<'_> {
         let end = self.now + within;
         while !condition(self) {
             if self.now >= end {
-                return Err(format!("liveness: {failure} after {within} ms\n{}", self.picture()));
+                return Err(format!(
+                    "liveness: {failure} after {within} ms\n{}",
+                    self.describe_managers()
+                ));
             }
             self.step()?;
         }
@@ -148,13 +159,13 @@ impl Watched<'_> {
         }
         let world = &mut *self.world.lock();
         for (member, running) in &world.running {
-            let purged = world.watch.purged(*member);
-            if let Some(observation) = world.watch.look(*member, running)? {
-                world.trace.note((self.now, member, observation));
-                world.counts.snapshots += u64::from(world.watch.purged(*member) > purged);
+            let purged = world.checker.purged(*member);
+            if let Some(observation) = world.checker.observe(*member, running)? {
+                world.trace.record((self.now, member, observation));
+                world.counts.snapshots += u64::from(world.checker.purged(*member) > purged);
             }
         }
-        world.broken.take().map_or(Ok(()), Err)
+        world.violation.take().map_or(Ok(()), Err)
     }
 
     fn read<R>(&self, member: u64, read: impl FnOnce(&keyhole_state::State) -> R) -> Option<R> {
@@ -205,8 +216,8 @@ impl Watched<'_> {
         // A manager may have become a voter only now. So look for new voters at each call.
         for member in voters.iter().filter(|member| !world.proven.contains_key(member)) {
             let orders = world.orders.entry(*member).or_default();
-            if !orders.contains(&Order::Prove) {
-                orders.push_back(Order::Prove);
+            if !orders.contains(&Order::ProveWritable) {
+                orders.push_back(Order::ProveWritable);
             }
         }
         voters.iter().all(|member| world.proven.contains_key(member))
@@ -233,7 +244,7 @@ impl Watched<'_> {
     }
 
     /// Describes all running managers and their logs, to help find out why a run failed.
-    fn picture(&self) -> String {
+    fn describe_managers(&self) -> String {
         let world = self.world.lock();
         let mut text = String::new();
         for (member, running) in &world.running {

@@ -6,7 +6,7 @@ use keyhole_manager::raft::RaftHandle;
 use keyhole_manager::store::Store;
 
 #[derive(Clone)]
-pub(crate) struct Running {
+pub(crate) struct RunningManager {
     pub(crate) replica: RaftHandle,
     pub(crate) store: Arc<Store>,
 }

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use keyhole_domain::AssignmentDelta;
 
-use crate::invariants::Watch;
+use crate::invariants::Checker;
 use crate::rng::Rng;
-use crate::running::Running;
+use crate::running::RunningManager;
 use keyhole_memdisk::MemDisk;
 
 /// An order that an operator gives to a manager.
@@ -31,7 +31,7 @@ pub(crate) enum Order {
     /// Transfer leadership to another manager.
     HandOver,
     /// Write something, to prove that the manager accepts writes.
-    Prove,
+    ProveWritable,
 }
 
 /// How often each kind of event happened.
@@ -74,7 +74,7 @@ pub(crate) struct Mistaken {
 pub(crate) struct Trace(DefaultHasher);
 
 impl Trace {
-    pub(crate) fn note(&mut self, event: impl Hash) {
+    pub(crate) fn record(&mut self, event: impl Hash) {
         event.hash(&mut self.0);
     }
 
@@ -86,7 +86,7 @@ impl Trace {
 /// The data that all clones of a [`World`] share.
 pub(crate) struct Inner {
     pub(crate) disks: BTreeMap<u64, MemDisk>,
-    pub(crate) running: BTreeMap<u64, Running>,
+    pub(crate) running: BTreeMap<u64, RunningManager>,
     /// How often each manager and each node has started.
     starts: BTreeMap<u64, u64>,
     pub(crate) orders: BTreeMap<u64, VecDeque<Order>>,
@@ -96,16 +96,16 @@ pub(crate) struct Inner {
     pub(crate) packet_limits: BTreeMap<(u64, u64), usize>,
     /// The changes of assignments (deltas) that managers send to nodes, by number. Only the numbers
     /// go over the simulated network.
-    pub(crate) letters: BTreeMap<u64, AssignmentDelta>,
-    pub(crate) next_letter: u64,
+    pub(crate) deltas: BTreeMap<u64, AssignmentDelta>,
+    pub(crate) next_delta_id: u64,
     /// The number of the newest secret that a client has tried to create.
     pub(crate) next_secret: u64,
     /// The mark of the newest value. A mark is a number that makes a value different from all
     /// others.
     pub(crate) next_mark: u64,
     /// Whether the clients pause.
-    pub(crate) quiet: bool,
-    /// The managers that have carried out [`Order::Prove`]. Each has the last log index that it had
+    pub(crate) clients_paused: bool,
+    /// The managers that have carried out [`Order::ProveWritable`]. Each has the last log index that it had
     /// applied by then.
     pub(crate) proven: BTreeMap<u64, u64>,
     /// Whether stale disks are restored. Then acknowledged writes may be lost, so only the
@@ -113,11 +113,11 @@ pub(crate) struct Inner {
     pub(crate) lossy: bool,
     /// The managers that have stopped themselves since the last step.
     pub(crate) stopped: BTreeSet<u64>,
-    pub(crate) watch: Watch,
+    pub(crate) checker: Checker,
     pub(crate) trace: Trace,
     pub(crate) counts: Counts,
     /// The first violation of an invariant.
-    pub(crate) broken: Option<String>,
+    pub(crate) violation: Option<String>,
 }
 
 /// The data of one simulation. All clones share the same data.
@@ -138,18 +138,18 @@ impl World {
                 orders: BTreeMap::new(),
                 slow: BTreeMap::new(),
                 packet_limits: BTreeMap::new(),
-                letters: BTreeMap::new(),
-                next_letter: 1,
+                deltas: BTreeMap::new(),
+                next_delta_id: 1,
                 next_secret: 1,
                 next_mark: 1,
-                quiet: false,
+                clients_paused: false,
                 proven: BTreeMap::new(),
                 lossy: false,
                 stopped: BTreeSet::new(),
-                watch: Watch::default(),
+                checker: Checker::default(),
                 trace: Trace::default(),
                 counts: Counts::default(),
-                broken: None,
+                violation: None,
             })),
         }
     }
@@ -167,8 +167,8 @@ impl World {
     }
 
     /// Only the first violation is kept.
-    pub(crate) fn broken(&self, violation: String) {
-        self.lock().broken.get_or_insert(violation);
+    pub(crate) fn report_violation(&self, violation: String) {
+        self.lock().violation.get_or_insert(violation);
     }
 
     /// Records that a manager has stopped itself, which is a violation unless `lossy` is set.
@@ -177,7 +177,7 @@ impl World {
         if inner.lossy {
             inner.stopped.insert(member);
         } else {
-            inner.broken.get_or_insert(format!("m{member} stopped: {reason}"));
+            inner.violation.get_or_insert(format!("m{member} stopped: {reason}"));
         }
     }
 }
@@ -188,7 +188,7 @@ impl Inner {
         if let Err(violation) = checked
             && !self.lossy
         {
-            self.broken.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
     }
 }

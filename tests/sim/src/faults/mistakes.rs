@@ -39,7 +39,7 @@ impl Faults {
     }
 
     /// Injects one mistake or fault. Membership changes only to replace a wiped manager.
-    pub(super) fn mistake(&mut self, sim: &mut Sim<'_>, now: u64) {
+    pub(super) fn inject_mistake(&mut self, sim: &mut Sim<'_>, now: u64) {
         match self.rng.below(20) {
             0..5 => self.back_up(),
             5 => self.restore_disks(sim, 1, now),
@@ -48,7 +48,7 @@ impl Faults {
             11..13 => self.wipe_disk(sim),
             13 => self.start_stopped(sim),
             14 => self.skew_clock(),
-            15..17 => self.cut(sim),
+            15..17 => self.partition(sim),
             17 => self.repair(sim),
             18 => self.crash(sim, now),
             _ => self.order(Order::HandOver),
@@ -75,15 +75,15 @@ impl Faults {
         let mut members = self.members();
         for _ in 0..count.min(members.len()) {
             let member = members.remove(self.rng.below(members.len() as u64) as usize);
-            self.end(sim, member, false, now);
+            self.kill(sim, member, false, now);
             let world = &mut *self.world.lock();
             world.disks.insert(member, backup[&member].after_kill());
             world.counts.mistakes.old_disks += 1;
-            world.trace.note(("old disk", member));
+            world.trace.record(("old disk", member));
         }
         if self.rng.one_in(2) {
             for member in members {
-                self.end(sim, member, false, now);
+                self.kill(sim, member, false, now);
                 self.down.insert(member, now + self.rng.between(2000, 5000));
             }
         }
@@ -114,12 +114,12 @@ impl Faults {
         }
         if let Some(member) = self.rng.pick(&members) {
             self.down.remove(&member);
-            manager::end(&self.world, sim, member, MemDisk::default());
+            manager::kill(&self.world, sim, member, MemDisk::default());
             self.mistakes().emptied = Some(member);
             self.mistakes().gone.insert(member);
             let world = &mut *self.world.lock();
             world.counts.mistakes.emptied += 1;
-            world.trace.note(("emptied", member));
+            world.trace.record(("emptied", member));
         }
     }
 
@@ -141,7 +141,7 @@ impl Faults {
         if next <= MANAGERS {
             // With old disks, the cluster may give a number again. The new manager has an empty
             // folder, and the previous manager with this number is gone.
-            manager::end(&self.world, sim, next, MemDisk::default());
+            manager::kill(&self.world, sim, next, MemDisk::default());
             manager::create_store(&self.world, next);
             self.mistakes().gone.remove(&next);
             self.start(sim, next);
@@ -150,12 +150,12 @@ impl Faults {
     }
 
     fn skew_clock(&mut self) {
-        let member = self.any();
+        let member = self.random_member();
         let seconds = self.rng.below(2 * MAX_SKEW_SECONDS) as i64 - MAX_SKEW_SECONDS as i64;
         machine::skew_clock(member, seconds);
         let world = &mut *self.world.lock();
         world.counts.mistakes.clocks += 1;
-        world.trace.note(("clock", member, seconds));
+        world.trace.record(("clock", member, seconds));
     }
 
     /// The managers that belong to the cluster, as the manager with the most entries knows them.

@@ -13,7 +13,7 @@ use keyhole_state::State;
 /// A version that was acknowledged to a client. `mark` is a number in the version's value. No other
 /// value has this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct WrittenVersion {
     pub(crate) id: SecretId,
     pub(crate) version: Version,
     pub(crate) mark: u64,
@@ -23,34 +23,34 @@ pub(crate) struct Kept {
 #[derive(Debug, Default)]
 pub(crate) struct Acknowledged {
     /// The highest log index in an answer to any client.
-    floor: u64,
+    min_index: u64,
     /// For each secret and version: the mark of the value, and the log index of the command.
     versions: BTreeMap<SecretId, BTreeMap<Version, (u64, u64)>>,
 }
 
 impl Acknowledged {
-    /// Remembers that a client got an answer for the log entry at `index`. `kept` is the version
+    /// Remembers that a client got an answer for the log entry at `index`. `written` is the version
     /// that the entry made, if any.
-    pub(crate) fn written(&mut self, index: u64, kept: Option<Kept>) {
-        self.floor = self.floor.max(index);
-        if let Some(Kept { id, version, mark }) = kept {
+    pub(crate) fn written(&mut self, index: u64, written: Option<WrittenVersion>) {
+        self.min_index = self.min_index.max(index);
+        if let Some(WrittenVersion { id, version, mark }) = written {
             self.versions.entry(id).or_default().insert(version, (mark, index));
         }
     }
 
     /// A read that begins now must see at least the state at this log index.
-    pub(crate) fn floor(&self) -> u64 {
-        self.floor
+    pub(crate) fn min_index(&self) -> u64 {
+        self.min_index
     }
 
-    /// Checks a read that was answered from `state`. The argument `floor` must come from the method
-    /// `floor`, called before the read began.
-    pub(crate) fn read(&self, member: u64, state: &State, floor: u64) -> Result<(), String> {
-        if state.index() >= floor {
-            self.holds(member, state)
+    /// Checks a read that was answered from `state`. The argument `min_index` must come from the method
+    /// `min_index`, called before the read began.
+    pub(crate) fn read(&self, member: u64, state: &State, min_index: u64) -> Result<(), String> {
+        if state.index() >= min_index {
+            self.check_state(member, state)
         } else {
             Err(format!(
-                "stale read: m{member} answered as of {}, but {floor} was acknowledged before",
+                "stale read: m{member} answered as of {}, but {min_index} was acknowledged before",
                 state.index()
             ))
         }
@@ -58,7 +58,7 @@ impl Acknowledged {
 
     /// Checks that no acknowledged version is missing in a manager's state. Versions that were made
     /// after the state's log index do not count.
-    pub(crate) fn holds(&self, member: u64, state: &State) -> Result<(), String> {
+    pub(crate) fn check_state(&self, member: u64, state: &State) -> Result<(), String> {
         for (id, versions) in &self.versions {
             for (version, (mark, index)) in versions.iter().rev().take(KEPT_VERSIONS) {
                 if *index <= state.index() {
@@ -115,27 +115,31 @@ mod tests {
         state
     }
 
-    fn kept(version: u64, mark: u64) -> Option<Kept> {
-        Some(Kept { id: fixtures::secret(1), version: Version::new(version).unwrap(), mark })
+    fn written(version: u64, mark: u64) -> Option<WrittenVersion> {
+        Some(WrittenVersion {
+            id: fixtures::secret(1),
+            version: Version::new(version).unwrap(),
+            mark,
+        })
     }
 
     #[test]
     fn an_acknowledged_version_must_exist_from_its_index_on() {
         let mut acknowledged = Acknowledged::default();
-        acknowledged.written(2, kept(1, 7));
-        acknowledged.written(3, kept(2, 8));
-        acknowledged.holds(1, &state()).unwrap();
+        acknowledged.written(2, written(1, 7));
+        acknowledged.written(3, written(2, 8));
+        acknowledged.check_state(1, &state()).unwrap();
         let mut later = state();
         later.skip(3);
-        assert!(acknowledged.holds(1, &later).unwrap_err().contains("is gone"));
-        acknowledged.written(2, kept(1, 9));
-        assert!(acknowledged.holds(1, &state()).unwrap_err().contains("another value"));
+        assert!(acknowledged.check_state(1, &later).unwrap_err().contains("is gone"));
+        acknowledged.written(2, written(1, 9));
+        assert!(acknowledged.check_state(1, &state()).unwrap_err().contains("another value"));
     }
 
     #[test]
     fn a_stale_read_is_a_violation() {
         let mut acknowledged = Acknowledged::default();
-        acknowledged.written(2, kept(1, 7));
+        acknowledged.written(2, written(1, 7));
         acknowledged.read(1, &state(), 2).unwrap();
         assert!(acknowledged.read(1, &state(), 3).is_err());
     }

@@ -14,20 +14,20 @@ use keyhole_state::State;
 
 /// The commands whose clients got the answer "not done".
 #[derive(Debug, Default)]
-pub(crate) struct Undone {
+pub(crate) struct RejectedWrites {
     /// The marks of the values in these commands. A mark is a number that is in only one value.
     marks: BTreeSet<u64>,
 }
 
-impl Undone {
+impl RejectedWrites {
     /// Remembers that a client got the answer "not done". `mark` is the mark of the value in the
     /// client's command.
-    pub(crate) fn told(&mut self, mark: u64) {
+    pub(crate) fn record(&mut self, mark: u64) {
         self.marks.insert(mark);
     }
 
     /// Checks that a manager's state has no value from the commands in `marks`.
-    pub(crate) fn holds(&self, member: u64, state: &State) -> Result<(), String> {
+    pub(crate) fn check_state(&self, member: u64, state: &State) -> Result<(), String> {
         for (id, secret) in state.secrets() {
             for (version, stored) in secret.versions.iter() {
                 let salt = stored.value.salt.first_chunk().copied();
@@ -64,10 +64,10 @@ mod tests {
             value: fixtures::value(7, 10),
         };
         state.apply(2, &fixtures::envelope(1, create)).unwrap();
-        let mut undone = Undone::default();
-        undone.told(8);
-        undone.holds(1, &state).unwrap();
-        undone.told(7);
-        assert!(undone.holds(1, &state).unwrap_err().contains("was not made"));
+        let mut undone = RejectedWrites::default();
+        undone.record(8);
+        undone.check_state(1, &state).unwrap();
+        undone.record(7);
+        assert!(undone.check_state(1, &state).unwrap_err().contains("was not made"));
     }
 }

@@ -27,7 +27,7 @@ struct Vote {
 }
 
 impl Terms {
-    pub(crate) fn leads(&mut self, member: u64, term: u64) -> Result<(), String> {
+    pub(crate) fn check_leader(&mut self, member: u64, term: u64) -> Result<(), String> {
         match *self.leaders.entry(term).or_insert(member) {
             leader if leader == member => Ok(()),
             other => {
@@ -37,7 +37,7 @@ impl Terms {
     }
 
     /// Checks the vote that is now on a manager's disk.
-    pub(crate) fn voted(&mut self, member: u64, vote: &v1::Vote) -> Result<(), String> {
+    pub(crate) fn check_vote(&mut self, member: u64, vote: &v1::Vote) -> Result<(), String> {
         let (term, leader) = vote.leader.map_or((0, 0), |leader| (leader.term, leader.member));
         let vote = Vote { term, committed: vote.committed, leader };
         let before = self.votes.insert(member, vote).unwrap_or_default();
@@ -65,10 +65,10 @@ mod tests {
     #[test]
     fn a_term_has_one_leader() {
         let mut terms = Terms::default();
-        terms.leads(1, 4).unwrap();
-        terms.leads(2, 5).unwrap();
-        terms.leads(1, 4).unwrap();
-        assert!(terms.leads(2, 4).is_err());
+        terms.check_leader(1, 4).unwrap();
+        terms.check_leader(2, 5).unwrap();
+        terms.check_leader(1, 4).unwrap();
+        assert!(terms.check_leader(2, 4).is_err());
     }
 
     #[test]
@@ -78,16 +78,16 @@ mod tests {
             committed,
         };
         let mut terms = Terms::default();
-        terms.voted(1, &vote(4, 1, false)).unwrap();
-        terms.voted(1, &vote(4, 1, false)).unwrap();
-        terms.voted(1, &vote(4, 2, true)).unwrap();
-        assert!(terms.voted(1, &vote(4, 3, true)).is_err(), "another leader in the same term");
+        terms.check_vote(1, &vote(4, 1, false)).unwrap();
+        terms.check_vote(1, &vote(4, 1, false)).unwrap();
+        terms.check_vote(1, &vote(4, 2, true)).unwrap();
+        assert!(terms.check_vote(1, &vote(4, 3, true)).is_err(), "another leader in the same term");
         let mut terms = Terms::default();
-        terms.voted(1, &vote(4, 2, false)).unwrap();
-        assert!(terms.voted(1, &vote(4, 3, false)).is_err(), "another one in the same term");
+        terms.check_vote(1, &vote(4, 2, false)).unwrap();
+        assert!(terms.check_vote(1, &vote(4, 3, false)).is_err(), "another one in the same term");
         let mut terms = Terms::default();
-        terms.voted(1, &vote(4, 2, true)).unwrap();
-        assert!(terms.voted(1, &vote(4, 2, false)).is_err(), "it was forgotten who leads");
-        assert!(terms.voted(1, &v1::Vote::default()).is_err(), "it was lost");
+        terms.check_vote(1, &vote(4, 2, true)).unwrap();
+        assert!(terms.check_vote(1, &vote(4, 2, false)).is_err(), "it was forgotten who leads");
+        assert!(terms.check_vote(1, &v1::Vote::default()).is_err(), "it was lost");
     }
 }

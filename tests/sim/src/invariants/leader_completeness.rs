@@ -21,7 +21,7 @@ impl Committed {
         *seen = term.min(*seen);
     }
 
-    pub(crate) fn leads(&self, member: u64, term: u64, log: &Log) -> Result<(), String> {
+    pub(crate) fn check_leader(&self, member: u64, term: u64, log: &Log) -> Result<(), String> {
         let purged = log.purged.map_or(0, |purged| purged.index);
         for (index, (entry, seen)) in self.0.range(purged + 1..) {
             if *seen <= term && log.entries.get(index) != Some(entry) {
@@ -37,7 +37,7 @@ impl Committed {
 
 #[cfg(test)]
 mod tests {
-    use super::super::log_of;
+    use super::super::test_log;
     use super::*;
 
     #[test]
@@ -45,12 +45,17 @@ mod tests {
         let mut committed = Committed::default();
         committed.committed(1, Entry { term: 1, digest: 11 }, 1);
         committed.committed(2, Entry { term: 2, digest: 12 }, 3);
-        committed.leads(1, 3, &log_of(None, &[(1, 1, 11), (2, 2, 12), (3, 3, 13)])).unwrap();
-        committed.leads(1, 3, &log_of(Some((2, 2)), &[])).unwrap();
-        committed.leads(1, 2, &log_of(None, &[(1, 1, 11)])).unwrap();
-        assert!(committed.leads(1, 3, &log_of(None, &[(1, 1, 11)])).is_err(), "it lacks one");
+        committed
+            .check_leader(1, 3, &test_log(None, &[(1, 1, 11), (2, 2, 12), (3, 3, 13)]))
+            .unwrap();
+        committed.check_leader(1, 3, &test_log(Some((2, 2)), &[])).unwrap();
+        committed.check_leader(1, 2, &test_log(None, &[(1, 1, 11)])).unwrap();
         assert!(
-            committed.leads(1, 3, &log_of(Some((1, 1)), &[(3, 2, 12)])).is_err(),
+            committed.check_leader(1, 3, &test_log(None, &[(1, 1, 11)])).is_err(),
+            "it lacks one"
+        );
+        assert!(
+            committed.check_leader(1, 3, &test_log(Some((1, 1)), &[(3, 2, 12)])).is_err(),
             "another one"
         );
     }

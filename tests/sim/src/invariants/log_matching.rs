@@ -47,20 +47,23 @@ impl Entries {
 
 #[cfg(test)]
 mod tests {
-    use super::super::log_of;
+    use super::super::test_log;
     use super::*;
 
     #[test]
     fn equal_positions_have_equal_entries_and_predecessors() {
         let mut entries = Entries::default();
-        let log = log_of(None, &[(1, 1, 11), (1, 2, 12), (2, 3, 13)]);
+        let log = test_log(None, &[(1, 1, 11), (1, 2, 12), (2, 3, 13)]);
         (1..=3).for_each(|index| entries.entry(1, index, &log).unwrap());
-        entries.entry(2, 3, &log_of(Some((1, 2)), &[(2, 3, 13)])).unwrap();
-        entries.entry(2, 3, &log_of(None, &[(3, 3, 99)])).unwrap();
+        entries.entry(2, 3, &test_log(Some((1, 2)), &[(2, 3, 13)])).unwrap();
+        entries.entry(2, 3, &test_log(None, &[(3, 3, 99)])).unwrap();
         assert!(
-            entries.entry(2, 3, &log_of(Some((1, 2)), &[(2, 3, 14)])).is_err(),
+            entries.entry(2, 3, &test_log(Some((1, 2)), &[(2, 3, 14)])).is_err(),
             "another entry"
         );
-        assert!(entries.entry(2, 3, &log_of(Some((2, 2)), &[(2, 3, 13)])).is_err(), "another past");
+        assert!(
+            entries.entry(2, 3, &test_log(Some((2, 2)), &[(2, 3, 13)])).is_err(),
+            "another past"
+        );
     }
 }

@@ -25,11 +25,11 @@ use keyhole_state::State;
 use openraft::async_runtime::watch::WatchReceiver;
 use prost::Message;
 
-use crate::running::Running;
+use crate::running::RunningManager;
 
 /// States are compared only at multiples of this log index, because a comparison is slow. Some of
 /// these indexes are missed, because managers are observed only between two network steps.
-const COMPARED: u64 = 4;
+const COMPARE_INTERVAL: u64 = 4;
 
 /// A manager's log. `purged` is the last entry that was deleted at the beginning of the log.
 /// `entries` has all later entries.
@@ -77,7 +77,7 @@ struct LastObserved {
 /// One observation of a manager. It is hashed into the trace, which shows whether two runs were
 /// identical.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Look {
+pub(crate) struct Observation {
     pub(crate) term: u64,
     pub(crate) leads: bool,
     pub(crate) last: (u64, u64),
@@ -86,26 +86,30 @@ pub(crate) struct Look {
 
 /// All invariants, with what each of them remembers.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct Checker {
     seen: BTreeMap<u64, LastObserved>,
     election: election_safety::Terms,
     matching: log_matching::Entries,
     completeness: leader_completeness::Committed,
     machine: state_machine_safety::Applied,
     pub(crate) acknowledged: acknowledged::Acknowledged,
-    pub(crate) undone: done_once::Undone,
+    pub(crate) rejected: done_once::RejectedWrites,
     pub(crate) revisions: node_revisions::Shown,
     pub(crate) same_state: same_state::Compared,
 }
 
-impl Watch {
+impl Checker {
     /// Forgets the last observation of a manager that was killed.
-    pub(crate) fn ended(&mut self, member: u64) {
+    pub(crate) fn forget(&mut self, member: u64) {
         self.seen.remove(&member);
     }
 
     /// Checks a manager. Returns `None` if nothing has changed since the last observation.
-    pub(crate) fn look(&mut self, member: u64, running: &Running) -> Result<Option<Look>, String> {
+    pub(crate) fn observe(
+        &mut self,
+        member: u64,
+        running: &RunningManager,
+    ) -> Result<Option<Observation>, String> {
         let (term, leads) = {
             let metrics = running.replica.raft().metrics();
             let metrics = metrics.borrow_watched();
@@ -123,7 +127,7 @@ impl Watch {
         }
         if seen.vote != vote {
             let decoded = v1::Vote::decode(vote.as_deref().unwrap_or_default());
-            self.election.voted(member, &decoded.map_err(|e| e.to_string())?)?;
+            self.election.check_vote(member, &decoded.map_err(|e| e.to_string())?)?;
         }
         if seen.bounds != Some(bounds) {
             let fresh = sync_log(&running.store, &mut seen.log, bounds)?;
@@ -140,20 +144,20 @@ impl Watch {
                 self.machine.applied(member, index, *entry)?;
             }
         }
-        if applied != before && applied.is_multiple_of(COMPARED) {
+        if applied != before && applied.is_multiple_of(COMPARE_INTERVAL) {
             running.replica.read(|state| self.machine.state(member, applied, digest(state)))?;
             self.same_state.digest(member, running)?;
-            running.replica.read(|state| self.acknowledged.holds(member, state))?;
-            running.replica.read(|state| self.undone.holds(member, state))?;
+            running.replica.read(|state| self.acknowledged.check_state(member, state))?;
+            running.replica.read(|state| self.rejected.check_state(member, state))?;
         }
         if leads && (!seen.leads || seen.term != term) {
-            self.election.leads(member, term)?;
-            self.completeness.leads(member, term, &seen.log)?;
+            self.election.check_leader(member, term)?;
+            self.completeness.check_leader(member, term, &seen.log)?;
         }
         seen.term = term;
         seen.leads = leads;
         let last = seen.log.last().map_or((0, 0), |last| (last.term, last.index));
-        Ok(Some(Look { term, leads, last, applied }))
+        Ok(Some(Observation { term, leads, last, applied }))
     }
 
     /// Checks the state of a manager at the end of a run. It must be the same as on the other
@@ -161,12 +165,12 @@ impl Watch {
     pub(crate) fn settled(&mut self, member: u64, state: &State) -> Result<(), String> {
         self.machine.state(member, state.index(), digest(state))?;
         state.invariants().map_err(|reason| format!("state of m{member}: {reason}"))?;
-        self.acknowledged.holds(member, state)?;
-        self.undone.holds(member, state)
+        self.acknowledged.check_state(member, state)?;
+        self.rejected.check_state(member, state)
     }
 
     /// The number of terms that had a leader.
-    pub(crate) fn led_terms(&self) -> u64 {
+    pub(crate) fn terms_with_leader(&self) -> u64 {
         self.election.count()
     }
 
@@ -212,7 +216,7 @@ fn digest(state: &State) -> u64 {
 }
 
 #[cfg(test)]
-pub(crate) fn log_of(purged: Option<(u64, u64)>, entries: &[(u64, u64, u64)]) -> Log {
+pub(crate) fn test_log(purged: Option<(u64, u64)>, entries: &[(u64, u64, u64)]) -> Log {
     Log {
         purged: purged.map(|(term, index)| LogPosition { term, index }),
         entries: entries

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::COMPARED;
-use crate::running::Running;
+use super::COMPARE_INTERVAL;
+use crate::running::RunningManager;
 
 /// What is known about the states of all managers.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl Compared {
 
     /// Compares all managers that have applied the same index. Returns how many pairs have different
     /// states, which their digests show.
-    pub(crate) fn check(&mut self, running: &BTreeMap<u64, Running>) -> Result<u64, String> {
+    pub(crate) fn check(&mut self, running: &BTreeMap<u64, RunningManager>) -> Result<u64, String> {
         let mut differing = 0;
         for (one, index) in &self.indexes {
             for (other, _) in self.indexes.range(one + 1..).filter(|(_, at)| *at == index) {
@@ -50,7 +50,7 @@ impl Compared {
             }
         }
         for (member, running) in running {
-            if self.indexes[member].is_multiple_of(COMPARED) {
+            if self.indexes[member].is_multiple_of(COMPARE_INTERVAL) {
                 self.digest(*member, running)?;
             }
         }
@@ -58,7 +58,7 @@ impl Compared {
     }
 
     /// Checks that the same rows always have the same digest, and that other rows have another one.
-    pub(crate) fn digest(&mut self, member: u64, running: &Running) -> Result<(), String> {
+    pub(crate) fn digest(&mut self, member: u64, running: &RunningManager) -> Result<(), String> {
         let rows = running.replica.read(super::digest);
         let digest = running.replica.digest().digest;
         let same = *self.rows.entry(digest).or_insert(rows) == rows
@@ -72,6 +72,6 @@ impl Compared {
 }
 
 /// Whether two managers have the same state at the same log index.
-pub(crate) fn is_same(one: &Running, other: &Running) -> bool {
+pub(crate) fn is_same(one: &RunningManager, other: &RunningManager) -> bool {
     one.replica.read(|one| other.replica.read(|other| one == other))
 }

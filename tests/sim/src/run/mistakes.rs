@@ -4,7 +4,7 @@
 
 use keyhole_state::{Health, State};
 
-use super::{RECOVERY, TICK, Watched};
+use super::{RECOVERY_TIMEOUT, Simulation, TICK};
 use crate::faults::Faults;
 use crate::invariants::same_state;
 use crate::manager;
@@ -16,14 +16,14 @@ const ROUND_DURATION: u64 = 5_000;
 /// milliseconds. After this time, its health counts.
 const SETTLE_TIME: u64 = 5_000;
 
-impl Watched<'_> {
+impl Simulation<'_> {
     /// Old disks may lose acknowledged writes. But managers must not have different states without
     /// a report.
     pub(super) fn mistakes(&mut self) -> Result<(), String> {
         self.world.lock().lossy = true;
         let mut faults = Faults::with_mistakes(self.world.clone(), self.now + TICK);
         for _ in 0..ROUNDS {
-            self.world.lock().quiet = false;
+            self.world.lock().clients_paused = false;
             faults.resume(self.now + TICK);
             let end = self.now + ROUND_DURATION;
             while self.now < end {
@@ -31,7 +31,7 @@ impl Watched<'_> {
                 self.step()?;
             }
             faults.heal(&mut self.sim);
-            self.world.lock().quiet = true;
+            self.world.lock().clients_paused = true;
             self.settle()?;
         }
         Ok(())
@@ -53,11 +53,14 @@ impl Watched<'_> {
                 counts.reported += 1;
                 return Ok(());
             }
-            if self.now >= begin + RECOVERY {
+            if self.now >= begin + RECOVERY_TIMEOUT {
                 break;
             }
         }
-        Err(format!("same state: managers differ, and nothing reports it\n{}", self.picture()))
+        Err(format!(
+            "same state: managers differ, and nothing reports it\n{}",
+            self.describe_managers()
+        ))
     }
 
     /// Whether `keyhole cluster status` on the leader would say `ok`, and `keyhole manager ls` would
@@ -94,7 +97,7 @@ impl Watched<'_> {
     /// Whether all members that the leader knows have the same state. With old disks, the cluster
     /// may have forgotten a manager that joined. Such a manager finds no leader, and says so.
     fn have_same_state(&self) -> bool {
-        let Ok((leader, _)) = self.leads() else { return false };
+        let Ok((leader, _)) = self.leader() else { return false };
         let members = self.read(leader, |state| state.members().keys().copied().collect());
         let members: Vec<u64> = members.unwrap_or_default();
         let world = self.world.lock();
@@ -108,10 +111,10 @@ impl Watched<'_> {
         let stopped = std::mem::take(&mut self.world.lock().stopped);
         for member in stopped {
             let disk = self.world.lock().disks[&member].after_kill();
-            manager::end(&self.world, &mut self.sim, member, disk);
+            manager::kill(&self.world, &mut self.sim, member, disk);
             let world = &mut *self.world.lock();
             world.counts.mistakes.stopped += 1;
-            world.trace.note((self.now, "stopped", member));
+            world.trace.record((self.now, "stopped", member));
         }
         let world = &mut *self.world.lock();
         let indexes = world
@@ -119,10 +122,10 @@ impl Watched<'_> {
             .iter()
             .map(|(id, running)| (*id, running.replica.read(State::index)))
             .collect();
-        if world.watch.same_state.is_new(&indexes) {
-            world.trace.note((self.now, indexes));
-            world.counts.mistakes.differing += world.watch.same_state.check(&world.running)?;
+        if world.checker.same_state.is_new(&indexes) {
+            world.trace.record((self.now, indexes));
+            world.counts.mistakes.differing += world.checker.same_state.check(&world.running)?;
         }
-        world.broken.take().map_or(Ok(()), Err)
+        world.violation.take().map_or(Ok(()), Err)
     }
 }

@@ -5,7 +5,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::Watched;
+use super::Simulation;
 use crate::fixtures::{FOUNDERS, MANAGERS, manager_host};
 use crate::network::SMALL_PACKET;
 use crate::world::Order;
@@ -17,9 +17,9 @@ pub(crate) enum Scene {
     Faults,
     /// One of five managers is isolated. The leader reaches only one of the other three managers.
     /// These three managers reach each other.
-    OneInReach,
+    PartialPartition,
     /// A manager reaches the others again after it was isolated for a while.
-    Back,
+    Rejoin,
     /// The leader's large packets are lost.
     LargePackets,
     /// The leader can connect to the others, but they cannot connect to it.
@@ -38,8 +38,8 @@ impl FromStr for Scene {
     fn from_str(text: &str) -> Result<Self, ()> {
         match text {
             "faults" => Ok(Self::Faults),
-            "one-in-reach" => Ok(Self::OneInReach),
-            "back" => Ok(Self::Back),
+            "one-in-reach" => Ok(Self::PartialPartition),
+            "back" => Ok(Self::Rejoin),
             "large-packets" => Ok(Self::LargePackets),
             "firewall" => Ok(Self::Firewall),
             "nobody-is-better" => Ok(Self::NobodyIsBetter),
@@ -68,43 +68,43 @@ const INCURABLE_DURATION: u64 = 50_000;
 /// How long the cluster is slow, in simulated milliseconds. A stall would show after a third of this time.
 const SLOW_DURATION: u64 = 20_000;
 
-impl Watched<'_> {
+impl Simulation<'_> {
     /// A leader that has lost its majority must not prevent a connected majority from electing
     /// another leader.
-    pub(super) fn one_in_reach(&mut self) -> Result<(), String> {
+    pub(super) fn partial_partition(&mut self) -> Result<(), String> {
         for id in FOUNDERS + 1..=MANAGERS {
-            let (leader, _) = self.leads()?;
+            let (leader, _) = self.leader()?;
             self.world.lock().orders.entry(leader).or_default().push_back(Order::Join(id));
-            self.until(JOIN_TIMEOUT, "no one more that votes", |sim| sim.all_vote(id))?;
+            self.run_until(JOIN_TIMEOUT, "no one more that votes", |sim| sim.all_vote(id))?;
         }
-        let (leader, _) = self.leads()?;
+        let (leader, _) = self.leader()?;
         let others: Vec<u64> = (1..=MANAGERS).filter(|id| *id != leader).collect();
         let [isolated, far, other, _near] = others[..] else {
             return Err("five managers".to_owned());
         };
-        self.cut(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
-        self.cut(leader, [far, other]);
-        self.world.lock().orders.entry(far).or_default().push_back(Order::Prove);
-        self.until(ELECTION_TIMEOUT, "a majority that is connected takes no write", |sim| {
+        self.partition(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
+        self.partition(leader, [far, other]);
+        self.world.lock().orders.entry(far).or_default().push_back(Order::ProveWritable);
+        self.run_until(ELECTION_TIMEOUT, "a majority that is connected takes no write", |sim| {
             sim.world.lock().proven.contains_key(&far)
         })
     }
 
     /// A manager that comes back must not cause a change of leader.
-    pub(super) fn back(&mut self) -> Result<(), String> {
-        let (leader, term) = self.leads()?;
+    pub(super) fn rejoin(&mut self) -> Result<(), String> {
+        let (leader, term) = self.leader()?;
         let isolated = leader % FOUNDERS + 1;
-        self.cut(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
+        self.partition(isolated, (1..=MANAGERS).filter(|id| *id != isolated));
         self.run_for(ISOLATION_DURATION)?;
         self.repair();
         let leader_index = self.read(leader, |state| state.index());
-        self.until(CATCH_UP_TIMEOUT, "who was away does not catch up", |sim| {
+        self.run_until(CATCH_UP_TIMEOUT, "who was away does not catch up", |sim| {
             sim.read(isolated, |state| state.index()) >= leader_index
         })?;
-        if self.leads()? == (leader, term) {
+        if self.leader()? == (leader, term) {
             Ok(())
         } else {
-            Err(format!("m{isolated} came back, and the lead went\n{}", self.picture()))
+            Err(format!("m{isolated} came back, and the lead went\n{}", self.describe_managers()))
         }
     }
 
@@ -121,16 +121,20 @@ impl Watched<'_> {
         limit: fn(u64, u64) -> ((u64, u64), usize),
     ) -> Result<(), String> {
         // While the third manager is being promoted, the others cannot elect a leader without the first one.
-        self.until(JOIN_TIMEOUT, "the last promotion does not finish", Self::has_settled_voters)?;
-        let (leader, term) = self.leads()?;
+        self.run_until(
+            JOIN_TIMEOUT,
+            "the last promotion does not finish",
+            Self::has_settled_voters,
+        )?;
+        let (leader, term) = self.leader()?;
         self.world.lock().packet_limits =
             (1..=FOUNDERS).map(|other| limit(leader, other)).collect();
-        self.until(REPLACEMENT_TIMEOUT, "the stalled leader stays", |sim| {
+        self.run_until(REPLACEMENT_TIMEOUT, "the stalled leader stays", |sim| {
             sim.newest_term() > term
         })?;
         let other = leader % FOUNDERS + 1;
-        self.world.lock().orders.entry(other).or_default().push_back(Order::Prove);
-        self.until(ELECTION_TIMEOUT, "the others take no write", |sim| {
+        self.world.lock().orders.entry(other).or_default().push_back(Order::ProveWritable);
+        self.run_until(ELECTION_TIMEOUT, "the others take no write", |sim| {
             sim.world.lock().proven.contains_key(&other)
         })
     }
@@ -144,18 +148,18 @@ impl Watched<'_> {
     }
 
     pub(super) fn slow(&mut self) -> Result<(), String> {
-        let (leader, _) = self.leads()?;
+        let (leader, _) = self.leader()?;
         self.world.lock().slow.insert(leader, true);
         self.sim.set_max_message_latency(Duration::from_millis(50));
         self.allow_new_leaders(0, SLOW_DURATION)
     }
 
     fn allow_new_leaders(&mut self, limit: u64, time: u64) -> Result<(), String> {
-        let before = self.world.lock().watch.led_terms();
+        let before = self.world.lock().checker.terms_with_leader();
         self.run_for(time)?;
-        let new = self.world.lock().watch.led_terms() - before;
+        let new = self.world.lock().checker.terms_with_leader() - before;
         if new > limit {
-            return Err(format!("{new} new leaders in {time} ms\n{}", self.picture()));
+            return Err(format!("{new} new leaders in {time} ms\n{}", self.describe_managers()));
         }
         Ok(())
     }
@@ -174,12 +178,12 @@ impl Watched<'_> {
     }
 
     /// The leader and its term.
-    pub(super) fn leads(&self) -> Result<(u64, u64), String> {
+    pub(super) fn leader(&self) -> Result<(u64, u64), String> {
         let leads = self.world.lock().running.values().find_map(|running| {
             let status = running.replica.status();
             status.is_leader.then_some((status.member, status.term))
         });
-        leads.ok_or_else(|| format!("nobody leads\n{}", self.picture()))
+        leads.ok_or_else(|| format!("nobody leads\n{}", self.describe_managers()))
     }
 
     /// Whether the voters are exactly the managers 1 to `last`, as each of these managers sees it.
@@ -200,7 +204,7 @@ impl Watched<'_> {
         })
     }
 
-    fn cut(&self, one: u64, others: impl IntoIterator<Item = u64>) {
+    fn partition(&self, one: u64, others: impl IntoIterator<Item = u64>) {
         for other in others {
             self.sim.partition(manager_host(one), manager_host(other));
         }

@@ -11,10 +11,10 @@ use std::time::Instant;
 use keyhole_tests::{Cluster, Node};
 use tokio::runtime::Runtime;
 
-use crate::create::secret;
+use crate::create::secret_name;
 use crate::figure::{Aim, Figure, median};
 use crate::resources::timed;
-use crate::scale::{Size, Tasks, fill};
+use crate::scale::{Size, Tasks, populate};
 
 const SIZE: Size = Size { services: 40, grants: 250 };
 const ROUNDS: usize = 3;
@@ -23,7 +23,7 @@ const BYTES: usize = 64;
 
 pub(crate) fn measure() -> Vec<Figure> {
     let cluster = Cluster::start();
-    Runtime::new().expect("a runtime").block_on(fill(&cluster, SIZE));
+    Runtime::new().expect("a runtime").block_on(populate(&cluster, SIZE));
     let node = cluster.node();
     let tasks = Tasks::new(&node, SIZE);
     tasks.add_all(&node);
@@ -60,7 +60,7 @@ fn new_values(node: &Node, value: &str) -> Vec<String> {
     let mut args = Vec::new();
     for service in 0..SIZE.services {
         for number in 0..SIZE.grants {
-            let name = secret(service, number);
+            let name = secret_name(service, number);
             let file = folder.join(&name);
             fs::write(&file, value).expect("the folder is ours");
             args.push(format!("{name}={}", file.display()));

@@ -98,7 +98,7 @@ fn bytes_written(pid: i32) -> f64 {
     bytes.expect("the kernel says it")
 }
 
-pub(crate) fn secret(service: usize, number: usize) -> String {
+pub(crate) fn secret_name(service: usize, number: usize) -> String {
     format!("s{service}-{number}")
 }
 

@@ -80,7 +80,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn of_this_machine() -> Self {
+    pub(crate) fn for_this_machine() -> Self {
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let cpus = std::thread::available_parallelism().map_or(0, usize::from);
         Self { kernel: kernel.trim().to_owned(), cpus, figures: Vec::new() }
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn only_gated_figures_that_miss_their_aim_are_missed() {
         let figure = |value| Figure::new('a', "x", value, "x").aim(Aim::AtMost(15.0));
-        let mut report = Report::of_this_machine();
+        let mut report = Report::for_this_machine();
         report.figures = vec![figure(15.0).gated(), figure(15.1), Figure::new('b', "y", 1.0, "ms")];
         assert!(report.missed_gates().is_empty());
         report.figures.push(figure(15.1).gated());
@@ -166,7 +166,7 @@ mod tests {
     fn a_figure_is_one_row_with_its_aim_and_what_belongs_to_it() {
         let figure =
             Figure::new('a', "4 KiB", 13.84, "x").aim(Aim::AtMost(15.0)).with("tmpfs µs", 1.5);
-        let report = Report { figures: vec![figure], ..Report::of_this_machine() };
+        let report = Report { figures: vec![figure], ..Report::for_this_machine() };
         let table = report.table();
         assert!(table.contains("| a 4 KiB | 13.8 x   | ≤ 15 x | met | tmpfs µs 1.50 |"), "{table}");
         let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::create::{connect, secret};
+use crate::create::{connect, secret_name};
 use crate::figure::{Aim, Figure, median, quantile};
 use crate::resources::{memory, timed};
 
@@ -68,7 +68,7 @@ async fn longest_wait(operator: &Operator, is_over: impl Fn() -> bool) -> f64 {
     let mut longest = 0.0_f64;
     while !is_over() {
         let start = Instant::now();
-        operator.rotate(&secret(0, 0), &VALUE).await.expect("a version");
+        operator.rotate(&secret_name(0, 0), &VALUE).await.expect("a version");
         longest = longest.max(start.elapsed().as_secs_f64() * 1e3);
     }
     longest
@@ -80,7 +80,7 @@ async fn fill_log(operators: Vec<Operator>) {
     for (number, operator) in operators.into_iter().enumerate() {
         callers.spawn(async move {
             for _ in 0..ROTATIONS / CALLERS {
-                operator.rotate(&secret(1, number), &VALUE).await.expect("a version");
+                operator.rotate(&secret_name(1, number), &VALUE).await.expect("a version");
             }
         });
     }

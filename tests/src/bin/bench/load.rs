@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::figure::{Aim, Figure, median, quantile};
-use crate::resources::{memory, processor_time};
+use crate::resources::{cpu_time, memory};
 
 const NODES: usize = 10_000;
 /// How many nodes join or connect at the same time. A manager accepts only a limited number of
@@ -68,7 +68,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let serves = started.elapsed().as_secs_f64();
     let reconnected = runtime.block_on(reconnect(connected, operator.manager()));
     let back = started.elapsed().as_secs_f64();
-    let used = processor_time(cluster.manager().pid()) / 1e3;
+    let used = cpu_time(cluster.manager().pid()) / 1e3;
     let reconnected: Vec<f64> = reconnected.iter().map(|node| node.took).collect();
     let count = nodes as f64;
     let name = |what: &str| format!("{nodes} nodes: {what}");

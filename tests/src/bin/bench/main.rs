@@ -91,7 +91,7 @@ fn parse_args(args: &[&str]) -> Option<Options> {
 }
 
 fn measure(options: &Options) -> ExitCode {
-    let mut report = Report::of_this_machine();
+    let mut report = Report::for_this_machine();
     for part in &options.parts {
         eprintln!("bench: {part}");
         report.figures.extend(match part {

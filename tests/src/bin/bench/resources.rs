@@ -16,7 +16,7 @@ pub(crate) fn timed(work: impl FnOnce()) -> f64 {
 }
 
 /// The processor time of a process, in milliseconds.
-pub(crate) fn processor_time(pid: i32) -> f64 {
+pub(crate) fn cpu_time(pid: i32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives");
     let after_name = stat.rsplit_once(')').expect("the kernel's format").1;
     let times = after_name.split_whitespace().skip(11).take(2);
@@ -51,7 +51,7 @@ pub(crate) struct NodeMemory {
 }
 
 impl NodeMemory {
-    pub(crate) fn all(&self) -> f64 {
+    pub(crate) fn total(&self) -> f64 {
         self.supervisor.rss + self.worker.rss + self.memfds
     }
 }

@@ -12,7 +12,7 @@ use keyhole_tests::{Cluster, Node, Probe, wait};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
-use crate::create::{connect, create_all, secret};
+use crate::create::{connect, create_all, secret_name};
 use crate::figure::{Aim, Figure, median, quantile};
 use crate::resources::{memory, node_memory, timed};
 
@@ -34,7 +34,7 @@ pub(crate) struct Size {
 pub(crate) fn measure() -> Vec<Figure> {
     let mut cluster = Cluster::start();
     let runtime = Runtime::new().expect("a runtime");
-    runtime.block_on(fill(&cluster, SIZE));
+    runtime.block_on(populate(&cluster, SIZE));
     let filled = memory(cluster.manager().pid());
     let manager_start = timed(|| cluster.restart(Signal::TERM));
     let manager = memory(cluster.manager().pid());
@@ -67,12 +67,12 @@ pub(crate) fn measure() -> Vec<Figure> {
             .with("when just filled", filled.rss)
             .with("with a node connected", serving.rss),
         Figure::new('d', "manager's restart until it serves", manager_start, "s").aim(STARTUP_AIM),
-        mib("node's memory (RSS and kept state)", used.all())
+        mib("node's memory (RSS and kept state)", used.total())
             .with("worker", used.worker.rss)
             .with("its peak", used.worker.peak)
             .with("supervisor", used.supervisor.rss)
             .with("kept state", used.memfds)
-            .with("after a restart", after_restart.all()),
+            .with("after a restart", after_restart.total()),
         Figure::new(
             'd',
             "rotation of one of them until a task reads it, median",
@@ -90,10 +90,10 @@ pub(crate) fn measure() -> Vec<Figure> {
 }
 
 /// Creates all secrets, and the services that grant them.
-pub(crate) async fn fill(cluster: &Cluster, size: Size) {
+pub(crate) async fn populate(cluster: &Cluster, size: Size) {
     let operators = connect(cluster.socket(), CALLERS).await;
     for service in 0..size.services {
-        let names = (0..size.grants).map(|number| secret(service, number));
+        let names = (0..size.grants).map(|number| secret_name(service, number));
         create_all(&operators, names, TIMEOUT).await;
         grant(operators.first().expect("there is a caller"), service, size.grants).await;
     }
@@ -101,7 +101,7 @@ pub(crate) async fn fill(cluster: &Cluster, size: Size) {
 
 async fn grant(operator: &Operator, service: usize, grants: usize) {
     let grants: Vec<_> =
-        (0..grants).map(|number| (secret(service, number), format!("f{number}"), 0)).collect();
+        (0..grants).map(|number| (secret_name(service, number), format!("f{number}"), 0)).collect();
     operator.service(&format!("service{service}"), &grants).await.expect("a new service");
 }
 
@@ -141,7 +141,7 @@ impl Tasks {
         for number in 0..ROTATIONS {
             let value = format!("{number:01024}").into_bytes();
             let start = Instant::now();
-            operator.rotate(&secret(0, self.last), &value).await.expect("a version");
+            operator.rotate(&secret_name(0, self.last), &value).await.expect("a version");
             while task.slurp(&self.file).ok().as_ref() != Some(&value) {
                 assert!(start.elapsed() < TIMEOUT, "rotation {number} is not seen");
             }

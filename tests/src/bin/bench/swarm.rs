@@ -60,7 +60,7 @@ async fn caller(connection: UnixStream, prefix: String, deadline: Instant) -> u3
             body.len()
         );
         connection.write_all(request.as_bytes()).await.expect("the engine reads");
-        let status = answer(&mut connection).await;
+        let status = read_response(&mut connection).await;
         assert!(status.starts_with("HTTP/1.1 201"), "{status}");
         created += 1;
     }
@@ -68,7 +68,7 @@ async fn caller(connection: UnixStream, prefix: String, deadline: Instant) -> u3
 }
 
 /// Reads one answer, and returns its first line.
-pub(crate) async fn answer(connection: &mut BufReader<impl AsyncRead + Unpin>) -> String {
+pub(crate) async fn read_response(connection: &mut BufReader<impl AsyncRead + Unpin>) -> String {
     let mut status = String::new();
     let mut length = 0;
     connection.read_line(&mut status).await.expect("the engine answers");

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::figure::{Aim, Figure, median};
-use crate::resources::{node_memory, processor_time};
+use crate::resources::{cpu_time, node_memory};
 
 const TASKS: usize = 4_000;
 /// How many tasks are removed and added again, to measure one event at a time.
@@ -42,7 +42,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let filled = Instant::now();
     let (few, others) = tasks.split_at(FEW.min(count));
     let mut ids = runtime.block_on(add(&control, few));
-    let memory = node_memory(&mut node).all();
+    let memory = node_memory(&mut node).total();
     ids.extend(runtime.block_on(add(&control, others)));
     let filled = filled.elapsed().as_secs_f64();
     let worker = node.worker().expect("a node has a worker");
@@ -53,7 +53,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         let complete = texts.filter(|text| text.contains("service_id")).count();
         if complete == count { Ok(()) } else { Err(format!("{complete} are complete")) }
     });
-    let before = processor_time(worker);
+    let before = cpu_time(worker);
     runtime.block_on(async {
         for (task, id) in tasks.iter().zip(&ids).take(EVENTS) {
             let id = id.clone();
@@ -61,7 +61,7 @@ pub(crate) fn measure() -> Vec<Figure> {
             add(&control, std::slice::from_ref(task)).await;
         }
     });
-    let event = (processor_time(worker) - before) / (2 * EVENTS) as f64;
+    let event = (cpu_time(worker) - before) / (2 * EVENTS) as f64;
     let rotated: Vec<f64> = (0..ROTATIONS).map(|_| rotate(&cluster)).collect();
     drop(tasks);
     let renamed = in_task_directories(in_directories);
@@ -190,4 +190,3 @@ fn rotate(cluster: &Cluster) -> f64 {
     cluster.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"another");
     start.elapsed().as_secs_f64() * 1e3
 }
-

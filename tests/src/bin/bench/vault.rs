@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use crate::create::{connect, create_all};
 use crate::figure::{Figure, median};
 use crate::resources::{memory, node_memory};
-use crate::swarm::answer;
+use crate::swarm::read_response;
 
 const CHANGES: u32 = 15;
 const ROUNDS: usize = 7;
@@ -89,7 +89,7 @@ fn deliveries(machine: &mut Machine, vault: &Vault<'_>, runtime: &Runtime) -> Ve
         took[0].push(until(start, &|| task.text(machine.at("pw")).ok()));
     }
     let took = took.map(|all| median(&all));
-    let used = [node_memory(&mut machine.node).all(), memory(agent.pid()).rss];
+    let used = [node_memory(&mut machine.node).total(), memory(agent.pid()).rss];
     vec![
         ratio("sooner from a change to the new bytes (ms)", took[1] / took[0], took),
         ratio("less memory for one application (RSS, MiB)", used[1] / used[0], used),
@@ -173,7 +173,7 @@ async fn put(connection: &mut BufReader<TcpStream>, token: &str, name: &str, val
         body.len()
     );
     connection.write_all(request.as_bytes()).await.expect("Vault reads");
-    answer(connection).await.starts_with("HTTP/1.1 200")
+    read_response(connection).await.starts_with("HTTP/1.1 200")
 }
 
 impl<'a> Vault<'a> {
