@@ -5,9 +5,9 @@
 //! the manager's and the node's crates test that.
 
 mod fake;
+mod fake_node;
 mod golden;
 mod golden_more;
-mod machine;
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use crate::parse::args::Cli;
 use crate::terminal::console::Console;
 use fake::Fake;
-use machine::FakeNode;
+use fake_node::FakeNode;
 
 /// The time in all answers: 2023-11-14T22:13:20Z, in nanoseconds. The clock of these tests is two
 /// minutes ahead of this time.

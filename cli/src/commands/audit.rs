@@ -3,7 +3,7 @@
 //! [`keyhole_manager::audit`] defines what a valid log is. This module is only the command line.
 
 mod options;
-pub(crate) mod questions;
+pub(crate) mod query;
 mod tail;
 mod verify;
 
@@ -18,7 +18,7 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::help;
 pub(crate) use options::AuditOptions;
-use questions::{AuditExposedArgs, AuditSearchArgs};
+use query::{AuditExposedArgs, AuditSearchArgs};
 use tail::AuditTailArgs;
 use verify::AuditVerifyArgs;
 
@@ -30,22 +30,22 @@ pub(crate) enum AuditCommand {
     /// List who changed what
     #[command(after_help = help::list("Examples:\n  \
         keyhole audit changes --secret db_password\n  \
-        keyhole audit changes --actor ann --since 7d", &questions::CHANGES))]
+        keyhole audit changes --actor ann --since 7d", &query::CHANGES))]
     Changes(AuditSearchArgs),
     /// List which programs have read which versions
     #[command(after_help = help::list("Examples:\n  \
         keyhole audit reads --secret db_password --since 7d\n  \
-        keyhole audit reads --node alpha --format json", &questions::READS))]
+        keyhole audit reads --node alpha --format json", &query::READS))]
     Reads(AuditSearchArgs),
     /// List the values that a node, a service or an operator has got
     #[command(after_help = help::list("Examples:\n  \
         keyhole audit exposed --node alpha --since 30d\n  \
-        keyhole audit exposed --operator ann", &questions::EXPOSED))]
+        keyhole audit exposed --operator ann", &query::EXPOSED))]
     Exposed(AuditExposedArgs),
     /// List grants that no process holds, and that none has read for 30 days
     #[command(after_help = help::list("Examples:\n  \
         keyhole audit unused\n  \
-        keyhole audit unused --service web --since 90d", &questions::UNUSED))]
+        keyhole audit unused --service web --since 90d", &query::UNUSED))]
     Unused(AuditSearchArgs),
     /// Find lines that were changed, removed, added or cut off
     #[command(after_help = "Examples:\n  \

@@ -8,8 +8,8 @@
 //! `keyhole dev` removes what is left.
 
 mod environment;
-mod parts;
-mod terminal;
+mod hints;
+mod processes;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -33,8 +33,8 @@ use crate::terminal::child::{self, EndRequest, HandledSignals, exit_code};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use environment::DevEnvironment;
-pub(crate) use parts::DevPartArgs;
-use parts::{DevDaemons, keyhole};
+pub(crate) use processes::DevPartArgs;
+use processes::{DevDaemons, keyhole};
 
 /// The shell or the command is a task of this service.
 const SERVICE: &str = "dev";
@@ -142,12 +142,12 @@ impl DevArgs {
             return run_task(&self.command, env, daemons, signals).await;
         }
         if io::stdin().is_terminal() {
-            console.print(&format!("{}{}", terminal::SHELL, terminal::hint(env, terminal::OWN)))?;
+            console.print(&format!("{}{}", hints::SHELL, hints::hint(env, hints::OWN)))?;
             let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
             return run_task(&[shell.unwrap_or_else(|| "/bin/sh".into())], env, daemons, signals)
                 .await;
         }
-        console.print(&format!("{}{}", terminal::SERVING, terminal::hint(env, "")))?;
+        console.print(&format!("{}{}", hints::SERVING, hints::hint(env, "")))?;
         tokio::select! {
             failure = daemons.failed() => Err(failure),
             _ = signals.next() => Ok(()),
@@ -276,7 +276,7 @@ async fn run_task(
     daemons: &mut DevDaemons,
     signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
-    let mut task = parts::task(env, SERVICE, args)?;
+    let mut task = processes::task(env, SERVICE, args)?;
     let mut deadline = None;
     loop {
         let request = tokio::select! {

@@ -1,7 +1,7 @@
 //! `keyhole manager`: `run` runs this machine's manager in the foreground. The other commands
 //! manage the managers of the cluster.
 
-pub(crate) mod managed;
+pub(crate) mod admin;
 mod next_start;
 pub(crate) mod sandbox;
 mod unit;
@@ -24,7 +24,7 @@ use crate::options::metrics::MetricsOptions;
 use crate::options::unit_file::CommandLine;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use managed::{ManagerSelection, ManagerTransferLeaderArgs};
+use admin::{ManagerSelection, ManagerTransferLeaderArgs};
 use next_start::PackagedUnit;
 
 /// The commands below `keyhole manager`.
@@ -43,9 +43,9 @@ pub(crate) enum ManagerCommand {
         after_help = crate::terminal::help::list("Examples:\n  \
         keyhole manager ls\n  \
         keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n  \
-        keyhole manager ls --wait 3     # after a join or a restart", &managed::COLUMNS)
+        keyhole manager ls --wait 3     # after a join or a restart", &admin::COLUMNS)
     )]
-    Ls(managed::ManagerLsArgs),
+    Ls(admin::ManagerLsArgs),
     /// Let managers vote again
     #[command(after_help = "Examples:\n  keyhole manager promote manager-3")]
     Promote(ManagerSelection),
@@ -143,7 +143,7 @@ impl ManagerCommand {
         match self {
             // `daemon` has already handled this command.
             Self::Run(_) => Ok(()),
-            Self::Ls(options) => managed::list(&options, global, console).await,
+            Self::Ls(options) => admin::list(&options, global, console).await,
             Self::Promote(managers) => managers.promote(global, console).await,
             Self::Demote(managers) => managers.demote(global, console).await,
             Self::Rm(managers) => managers.remove(global, console).await,

@@ -1,7 +1,7 @@
 //! `keyhole node`: `run` runs this machine's node in the foreground. The other commands manage the
 //! nodes of the cluster.
 
-mod managed;
+mod admin;
 
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
@@ -58,29 +58,29 @@ pub(crate) enum NodeCommand {
         visible_alias = "list",
         after_help = crate::terminal::help::list("Examples:\n  \
         keyhole node ls\n  \
-        keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &managed::COLUMNS)
+        keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &admin::COLUMNS)
     )]
     Ls(ListOptions),
     /// Show everything about nodes
     #[command(after_help = crate::terminal::help::object("Examples:\n  \
         keyhole node inspect --pretty alpha\n  \
-        keyhole node inspect --format '{{json .Spec.Labels}}' alpha", managed::datum))]
-    Inspect(managed::NodeInspectArgs),
+        keyhole node inspect --format '{{json .Spec.Labels}}' alpha", admin::datum))]
+    Inspect(admin::NodeInspectArgs),
     /// Change the labels or the availability of a node
     #[command(after_help = "Examples:\n  \
         keyhole node update --label-add zone=eu alpha\n  \
         keyhole node update --availability pause alpha")]
-    Update(managed::NodeUpdateArgs),
+    Update(admin::NodeUpdateArgs),
     /// Give a node that has joined again its old labels, and remove its old entry
     #[command(after_help = "Examples:\n  keyhole node replace 6nypk45s3v3u 3tt5igle4uf3\n\n\
         Anybody with the join token can choose a host name. So compare the new id with what 'keyhole node status' \
         prints on the machine.")]
-    Replace(managed::NodeReplaceArgs),
+    Replace(admin::NodeReplaceArgs),
     /// List the tasks of nodes
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole node ps alpha\n  \
         keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta", &crate::terminal::task_table::COLUMNS))]
-    Ps(managed::NodePsArgs),
+    Ps(admin::NodePsArgs),
     /// Remove nodes from the cluster
     #[command(
         visible_alias = "remove",
@@ -88,7 +88,7 @@ pub(crate) enum NodeCommand {
         keyhole node rm alpha\n  \
         keyhole node rm --force alpha     # even if it is connected"
     )]
-    Rm(managed::NodeRmArgs),
+    Rm(admin::NodeRmArgs),
 }
 
 /// Arguments of `keyhole node run`.
@@ -202,7 +202,7 @@ impl NodeCommand {
             Self::Run(_) | Self::Worker(_) | Self::Mounter(_) => Ok(()),
             Self::Status(status) => status.run(global, console).await,
             Self::Reload => reload(global, console).await,
-            Self::Ls(options) => managed::list(&options, global, console).await,
+            Self::Ls(options) => admin::list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
             Self::Ps(ps) => ps.run(global, console).await,

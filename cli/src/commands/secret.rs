@@ -27,7 +27,7 @@ use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about};
 use crate::client::seal::SealPurpose;
-use crate::commands::audit::questions;
+use crate::commands::audit::query;
 use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
@@ -106,8 +106,8 @@ pub(crate) enum SecretCommand {
     /// List the services, nodes and operators that can get a secret
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole secret access db_password\n  \
-        keyhole secret access db_password --since 30d     # also services that have lost it", &questions::ACCESS))]
-    Access(questions::SecretAccessArgs),
+        keyhole secret access db_password --since 30d     # also services that have lost it", &query::ACCESS))]
+    Access(query::SecretAccessArgs),
     /// Show which task has which version of a secret
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole secret status db_password\n  \

@@ -2,11 +2,11 @@
 //!
 //! Invariant: the UI is read-only. It makes no decisions of its own, and never sees a secret value.
 
+mod components;
 mod history;
 mod lists;
 mod objects;
 mod overview;
-mod parts;
 mod route;
 mod secret;
 mod server;

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use crate::client::manager::ManagerClient;
 use crate::client::seal::SealPurpose;
-use crate::commands::manager::managed::warn_of_new_key_files;
+use crate::commands::manager::admin::warn_of_new_key_files;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;

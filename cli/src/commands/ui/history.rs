@@ -9,9 +9,9 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::parts::{Page, PageRequest, Tone, exact, link, node_link, state, table, text};
+use super::components::{Page, PageRequest, Tone, exact, link, node_link, state, table, text};
 use super::route::{ObjectKind, Query};
-use crate::commands::audit::questions::{Moment, note, ranges};
+use crate::commands::audit::query::{Moment, note, ranges};
 use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 

@@ -3,7 +3,7 @@
 use keyhole_proto::v1;
 use maud::{Markup, html};
 
-use super::parts::{
+use super::components::{
     Page, PageRequest, command, labels, link, links, node_link, node_state, table, text,
 };
 use super::route::{ObjectKind, Query};

@@ -4,7 +4,7 @@ use keyhole_domain::OnRotate;
 use keyhole_proto::v1;
 use maud::{Markup, html};
 
-use super::parts::{
+use super::components::{
     Page, PageRequest, Tone, command, heading, labels, link, node_link, node_state, state, table,
     text,
 };

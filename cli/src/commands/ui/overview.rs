@@ -4,8 +4,8 @@ use keyhole_manager::problems::ProblemKind;
 use keyhole_proto::v1;
 use maud::{Markup, html};
 
+use super::components::{MAX_ROWS, Page, PageRequest, Tone, command, counted, state, table, text};
 use super::lists::node_table;
-use super::parts::{MAX_ROWS, Page, PageRequest, Tone, command, counted, state, table, text};
 use super::route::{ObjectKind, Query};
 use crate::commands::status;
 use crate::terminal::failure::Failure;

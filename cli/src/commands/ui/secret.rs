@@ -4,7 +4,7 @@ use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
 use maud::{Markup, html};
 
-use super::parts::{
+use super::components::{
     Page, PageRequest, Tone, command, exact, heading, labels, link, links, node_link, state, table,
     text,
 };

@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-use super::parts::{Page, PageRequest, frame};
+use super::components::{Page, PageRequest, frame};
 use super::route::{ObjectKind, Query, Route};
 use super::{history, lists, objects, overview, secret};
 use crate::client::manager::ManagerClient;
