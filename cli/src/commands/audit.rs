@@ -91,7 +91,7 @@ impl AuditSource {
     /// The audit files and their numbers, oldest first. Returns an error if there are no files.
     fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
         let folder = self.data_dir.join("audit");
-        let files = files(&folder).map_err(|error| unreadable(&folder, &error))?;
+        let files = files(&folder).map_err(|error| read_failure(&folder, &error))?;
         if files.is_empty() {
             return Err(Failure::new(format!(
                 "there are no audit files in {}; give the manager's data folder with --data-dir",
@@ -102,7 +102,7 @@ impl AuditSource {
     }
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
+fn read_failure(path: &Path, error: &std::io::Error) -> Failure {
     let hint = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "; run this as root",
         std::io::ErrorKind::NotFound => "; give the manager's data folder with --data-dir",

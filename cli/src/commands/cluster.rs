@@ -251,7 +251,8 @@ impl ClusterRotateKeysArgs {
         let epoch = cluster.epoch;
         while self.wait && cluster.under_old_keys > 0 {
             console.progress(&format!("{} values to encrypt again", cluster.under_old_keys));
-            cluster = lock::again(&mut manager, &format!("key epoch {epoch} is made")).await?;
+            cluster =
+                lock::poll_status(&mut manager, &format!("key epoch {epoch} is made")).await?;
         }
         console.line(&format!("key epoch {epoch}"))
     }
@@ -282,7 +283,7 @@ impl ClusterCaArgs {
         // previous CA until the old certificate expires.
         if let Some(context) = ContextStore::chosen(global)? {
             let name = context.name.clone();
-            operator::renewed(global, context).await.map_err(|failure| {
+            operator::renew_context(global, context).await.map_err(|failure| {
                 Failure::new(format!(
                     "root CA {number} is made; the certificate of context {name} was not renewed ({failure}): run \
                      'keyhole operator renew'"
@@ -295,7 +296,7 @@ impl ClusterCaArgs {
             console.progress(&format!(
                 "{left} managers, nodes and operators have no new certificate yet"
             ));
-            cluster = lock::again(&mut manager, &format!("root CA {number} is made")).await?;
+            cluster = lock::poll_status(&mut manager, &format!("root CA {number} is made")).await?;
         }
         console.line(&format!("root CA {number}"))
     }

@@ -99,7 +99,7 @@ impl DevArgs {
     ) -> Result<(), Failure> {
         // Install the handlers first, so that no signal kills this process before it has cleaned up.
         let mut signals = HandledSignals::take()?;
-        let (env, sweep_failures) = DevEnvironment::make(self.mount.as_deref())?;
+        let (env, sweep_failures) = DevEnvironment::create(self.mount.as_deref())?;
         for failure in sweep_failures {
             console.warn(&failure.to_string());
         }
@@ -109,8 +109,8 @@ impl DevArgs {
         };
         let mut daemons = DevDaemons::default();
         let outcome = self.serve(&global, &env, &mut daemons, &mut signals, console).await;
-        env.end_tasks();
-        daemons.end().await;
+        env.kill_tasks();
+        daemons.stop().await;
         match (outcome, env.remove()) {
             (Ok(()), removed) => removed,
             (Err(failure), Ok(())) => Err(failure),
@@ -142,14 +142,18 @@ impl DevArgs {
             return run_task(&self.command, env, daemons, signals).await;
         }
         if io::stdin().is_terminal() {
-            console.print(&format!("{}{}", hints::SHELL, hints::hint(env, hints::OWN)))?;
+            console.print(&format!(
+                "{}{}",
+                hints::SHELL_BANNER,
+                hints::hint(env, hints::SHELL_HINT)
+            ))?;
             let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
             return run_task(&[shell.unwrap_or_else(|| "/bin/sh".into())], env, daemons, signals)
                 .await;
         }
-        console.print(&format!("{}{}", hints::SERVING, hints::hint(env, "")))?;
+        console.print(&format!("{}{}", hints::SERVING_BANNER, hints::hint(env, "")))?;
         tokio::select! {
-            failure = daemons.failed() => Err(failure),
+            failure = daemons.wait_for_exit() => Err(failure),
             _ = signals.next() => Ok(()),
         }
     }
@@ -160,7 +164,7 @@ impl DevArgs {
         env: &DevEnvironment,
         daemons: &mut DevDaemons,
     ) -> Result<(), Failure> {
-        let kek = env.private("kek");
+        let kek = env.private_path("kek");
         let mut manager = start_manager(global, env, &kek, daemons).await?;
         // Delete the file with the key that encrypts the manager's store. The manager has read this
         // file, so the key is now only in the manager's memory.
@@ -193,14 +197,14 @@ async fn start_manager(
     let mut args: Vec<OsString> =
         ["manager", "run", "--init", "--listen", "127.0.0.1:0"].map(Into::into).to_vec();
     for (option, path) in [
-        ("--data-dir", env.private("manager")),
+        ("--data-dir", env.private_path("manager")),
         ("--socket", env.manager_socket()),
         ("--kek-file", kek.to_owned()),
     ] {
         args.extend([option.into(), path.into()]);
     }
     daemons.start_manager(env, args)?;
-    daemons.until(async || ManagerClient::connect(global).await.ok()).await
+    daemons.wait_until(async || ManagerClient::connect(global).await.ok()).await
 }
 
 /// Starts the node and waits until its mount exists.
@@ -209,7 +213,7 @@ async fn start_node(
     daemons: &mut DevDaemons,
     join: &v1::JoinTokenReply,
 ) -> Result<(), Failure> {
-    let token = env.private("token");
+    let token = env.private_path("token");
     File::options()
         .write(true)
         .create_new(true)
@@ -231,7 +235,7 @@ async fn start_node(
     .map(Into::into)
     .to_vec();
     for (option, path) in [
-        ("--data-dir", env.private("node")),
+        ("--data-dir", env.private_path("node")),
         ("--control-socket", env.node_socket()),
         ("--mount", env.mount().to_owned()),
         ("--cgroup-parent", env.tasks_cgroup()),
@@ -243,7 +247,7 @@ async fn start_node(
     // Check the source of the mount too, because another node may be mounted at the same place.
     let source = format!("keyhole-{pid}-");
     daemons
-        .until(async || {
+        .wait_until(async || {
             mountinfo::read().ok()?.into_iter().find(|entry| {
                 entry.mount_point == env.mount()
                     && entry.source.to_string_lossy().starts_with(&source)
@@ -276,7 +280,7 @@ async fn run_task(
     daemons: &mut DevDaemons,
     signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
-    let mut task = processes::task(env, SERVICE, args)?;
+    let mut task = processes::spawn_task(env, SERVICE, args)?;
     let mut deadline = None;
     loop {
         let request = tokio::select! {
@@ -285,7 +289,7 @@ async fn run_task(
                 Ok(code) => Err(Failure::ended(code)),
                 Err(error) => Err(Failure::new(format!("cannot wait for the command: {error}"))),
             },
-            failure = daemons.failed() => return Err(failure),
+            failure = daemons.wait_for_exit() => return Err(failure),
             request = signals.next() => request,
             () = sleep_until(deadline) => EndRequest::Now,
         };

@@ -160,14 +160,14 @@ impl ManagerRunArgs {
         let logs = self.logs.clone();
         let mut config = self.config()?;
         logs.start()?;
-        if let Some(unit) = PackagedUnit::of_this_process(command_line) {
+        if let Some(unit) = PackagedUnit::detect(command_line) {
             config.unit = Some(Arc::new(unit));
         }
         start(config)
     }
 
     /// The options with which the packaged unit starts a manager, if it has these variables.
-    pub(crate) fn of_unit(variables: &UnitEnvironment) -> Result<ManagerConfig, Failure> {
+    pub(crate) fn unit_config(variables: &UnitEnvironment) -> Result<ManagerConfig, Failure> {
         let args = ["--existing", "--data-dir", UNIT_DATA_DIR];
         let file = variables.get("KEYHOLE_CONFIG").map(Path::new);
         LayeredCommand::foresee::<Self>(&["manager", "run"], &args, file, Some(variables))?.config()

@@ -215,7 +215,7 @@ async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Fail
     let context = ContextStore::chosen(global)?.ok_or_else(|| {
         Failure::usage("only a context has a certificate to renew; name one with --context")
     })?;
-    let (context, expires_at) = renewed(global, context).await?;
+    let (context, expires_at) = renew_context(global, context).await?;
     let expiry = time::expiry(expires_at, console.now());
     console.line(&format!("{}: {expiry}", context.name))
 }
@@ -226,7 +226,7 @@ async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Fail
 /// If the root CA has changed, the certificate is renewed twice. The second request uses a
 /// connection with the new certificate. So the cluster sees that this operator no longer needs the
 /// previous CA.
-pub(super) async fn renewed(
+pub(super) async fn renew_context(
     global: &GlobalOptions,
     context: Context,
 ) -> Result<(Context, u64), Failure> {

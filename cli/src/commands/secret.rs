@@ -191,7 +191,7 @@ impl SecretCreateArgs {
         let name: SecretName =
             self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
         let labels = labels::checked(&self.label)?;
-        let expires_at = self.expiry.checked(console)?;
+        let expires_at = self.expiry.expires_at(console)?;
         let file = match self.file {
             Some(file) => file,
             None if self.value.generate => PathBuf::new(),
@@ -215,7 +215,7 @@ impl SecretCreateArgs {
         let created = manager.api.create_secret(request).await;
         let created = created.map_err(about(name.as_str()))?.into_inner();
         console.line(&created.id)?;
-        self.expiry.confirm(console, &[created]);
+        self.expiry.print_warnings(console, &[created]);
         Ok(())
     }
 }

@@ -158,13 +158,13 @@ impl ServiceRmArgs {
         }
         services.sort_by(|a, b| a.id.cmp(&b.id));
         services.dedup_by(|a, b| a.id == b.id);
-        losing_files(&services).map_or(Ok(()), |loss| confirm(console, &loss))
+        file_loss_warning(&services).map_or(Ok(()), |loss| confirm(console, &loss))
     }
 }
 
 /// A warning about the running tasks that would lose their files without these services. `None` if
 /// no task has files.
-pub(super) fn losing_files(services: &[v1::ServiceInfo]) -> Option<String> {
+pub(super) fn file_loss_warning(services: &[v1::ServiceInfo]) -> Option<String> {
     let losing: Vec<_> = services
         .iter()
         .filter(|service| {

@@ -11,7 +11,7 @@ use keyhole_proto::v1;
 use tonic::Code;
 
 use crate::client::manager::ManagerClient;
-use crate::commands::cluster::status::{NOTHING_CHANGES, checked, exit_code};
+use crate::commands::cluster::status::{EXIT_UNUSABLE, exit_code, finish_check};
 use crate::commands::node;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::{Console, OutputFormat};
@@ -74,7 +74,7 @@ impl StatusArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let exit = self.show(global, console).await;
-        if self.check { checked(exit, console) } else { exit.map(drop) }
+        if self.check { finish_check(exit, console) } else { exit.map(drop) }
     }
 
     /// Returns the exit code for `--check`.
@@ -93,7 +93,7 @@ impl StatusArgs {
         let worst = report.0.problems.iter().map(|problem| problem.exit_code).max();
         let now = console.now();
         console.print(&inspection.show(&[report], Report::datum, |report| report.pretty(now))?)?;
-        Ok(u8::try_from(worst.unwrap_or(0)).unwrap_or(NOTHING_CHANGES))
+        Ok(u8::try_from(worst.unwrap_or(0)).unwrap_or(EXIT_UNUSABLE))
     }
 }
 

@@ -87,8 +87,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Debug, Args)]
 struct QueryOptions {
     /// Beginning of the period: 30d, 2027-01-02 or 2027-01-02T15:04:05Z
-    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
-    since: Option<Moment>,
+    #[arg(long, value_name = "TIME", value_parser = TimeArg::parse)]
+    since: Option<TimeArg>,
     /// Format with fields: 'json', 'table {{.Secret}}' or any text with {{.Secret}}
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
@@ -112,8 +112,8 @@ pub(crate) struct AuditSearchArgs {
     #[arg(long, value_name = "NAME", value_parser = non_empty_name)]
     actor: Option<String>,
     /// End of the period, as --since; a day counts to its end (not for unused)
-    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
-    until: Option<Moment>,
+    #[arg(long, value_name = "TIME", value_parser = TimeArg::parse)]
+    until: Option<TimeArg>,
     #[command(flatten)]
     options: QueryOptions,
 }
@@ -154,7 +154,7 @@ fn non_empty_name(text: &str) -> Result<String, &'static str> {
 
 /// A relative or absolute time from the command line.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::commands) enum Moment {
+pub(in crate::commands) enum TimeArg {
     Ago(Duration),
     /// Since 1970.
     At(Duration),
@@ -162,7 +162,7 @@ pub(in crate::commands) enum Moment {
     Day(Duration),
 }
 
-impl Moment {
+impl TimeArg {
     pub(in crate::commands) fn parse(text: &str) -> Result<Self, &'static str> {
         let exact =
             |text: &str| humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok();
@@ -212,7 +212,7 @@ impl AuditSearchArgs {
                 ));
             }
             _ => {
-                self.options.since.get_or_insert(Moment::Ago(UNUSED_AFTER));
+                self.options.since.get_or_insert(TimeArg::Ago(UNUSED_AFTER));
                 &UNUSED
             }
         };
@@ -329,9 +329,9 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
             secret,
             service,
             ("Node", cell(&row.node)),
-            ("Version", ranges(&row.versions).into()),
+            ("Version", version_ranges(&row.versions).into()),
             ("Program", cell(&row.program)),
-            ("Note", cell(&note(row))),
+            ("Note", cell(&read_note(row))),
             ("Outcome", cell(&row.outcome)),
             ("NodeID", cell(&row.node_id)),
             ("FirstAt", Datum::time(row.first)),
@@ -340,7 +340,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
         ],
         AuditKind::Exposed => vec![
             secret,
-            ("Versions", ranges(&row.versions).into()),
+            ("Versions", version_ranges(&row.versions).into()),
             service,
             ("Because", cell(&row.text)),
             ("StillInUse", if row.is_in_use { "yes" } else { "no" }.into()),
@@ -353,7 +353,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
     })
 }
 
-pub(in crate::commands) fn note(read: &v1::AuditRow) -> String {
+pub(in crate::commands) fn read_note(read: &v1::AuditRow) -> String {
     let mut notes = Vec::new();
     if read.is_of_earlier_secret {
         notes.push("an earlier secret with this name".to_owned());
@@ -371,7 +371,7 @@ pub(in crate::commands) fn note(read: &v1::AuditRow) -> String {
 }
 
 /// Such as `1, 2, 5-9`. Version 0 means unknown.
-pub(in crate::commands) fn ranges(versions: &[u64]) -> String {
+pub(in crate::commands) fn version_ranges(versions: &[u64]) -> String {
     if versions.is_empty() {
         return "earlier ones".to_owned();
     }

@@ -11,7 +11,7 @@ use clap::Args;
 use keyhole_manager::audit::{LONGEST_LINE, next_line, open};
 use keyhole_proto::v1;
 
-use super::{AuditSource, DATA_DIR, unreadable};
+use super::{AuditSource, DATA_DIR, read_failure};
 use crate::client::manager::ManagerClient;
 use crate::options::global::GlobalOptions;
 use crate::options::host::ManagerAddress;
@@ -135,14 +135,14 @@ impl AuditTailArgs {
 
 impl OpenAuditFile {
     fn open(number: u32, path: &Path) -> Result<Self, Failure> {
-        let reader = open(path).map_err(|error| unreadable(path, &error))?;
+        let reader = open(path).map_err(|error| read_failure(path, &error))?;
         Ok(Self { number, path: path.to_owned(), reader, partial_line: Vec::new() })
     }
 
     /// The next complete line, with its line break. `None` if there is none yet.
     fn read_line(&mut self) -> Result<Option<String>, Failure> {
         let mut more = Vec::new();
-        while next_line(&mut self.reader, &mut more).map_err(|e| unreadable(&self.path, &e))? {
+        while next_line(&mut self.reader, &mut more).map_err(|e| read_failure(&self.path, &e))? {
             self.partial_line.append(&mut more);
             if self.partial_line.ends_with(b"\n") || self.partial_line.len() >= LONGEST_LINE {
                 let line = std::mem::take(&mut self.partial_line);

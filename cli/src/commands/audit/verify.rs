@@ -11,7 +11,7 @@ use keyhole_manager::audit::{
 use keyhole_node_fs::serve::audit;
 use keyhole_proto::v1;
 
-use super::{AuditSource, unreadable};
+use super::{AuditSource, read_failure};
 use crate::client::manager::ManagerClient;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
@@ -87,7 +87,7 @@ impl AuditVerifyArgs {
             return Ok(files);
         }
         let folder = self.source.data_dir.join("audit");
-        let node_files = audit::files(&folder).map_err(|error| unreadable(&folder, &error))?;
+        let node_files = audit::files(&folder).map_err(|error| read_failure(&folder, &error))?;
         let is_managers = node_files.is_empty() || self.source.files().is_ok();
         Ok(if is_managers { Vec::new() } else { node_files })
     }
@@ -96,7 +96,8 @@ impl AuditVerifyArgs {
         let mut manager_files = Vec::new();
         for data_dir in &self.checkpoints {
             let folder = data_dir.join("audit");
-            let files = list_manager_files(&folder).map_err(|error| unreadable(&folder, &error))?;
+            let files =
+                list_manager_files(&folder).map_err(|error| read_failure(&folder, &error))?;
             if files.is_empty() {
                 return Err(Failure::new(format!(
                     "there are no audit files of a manager in {}; name a manager's data folder with --checkpoints",
@@ -188,7 +189,7 @@ fn read_all(verifier: &mut Verifier, files: &[PathBuf]) -> Result<(), Failure> {
         let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy();
         open(path)
             .and_then(|file| verifier.file(&name, file))
-            .map_err(|error| unreadable(path, &error))?;
+            .map_err(|error| read_failure(path, &error))?;
     }
     Ok(())
 }

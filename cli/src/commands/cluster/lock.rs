@@ -131,7 +131,7 @@ async fn acknowledge_key(manager: &mut ManagerClient, number: u64) -> Result<(),
 }
 
 /// Prints the unlock key and how to use it.
-pub(super) async fn show(
+pub(super) async fn show_unlock_key(
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
@@ -163,11 +163,11 @@ pub(super) async fn lock_new_cluster(
     acknowledge_key(manager, number).await?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        let cluster = again(manager, "autolock is on").await?;
+        let cluster = poll_status(manager, "autolock is on").await?;
         match cluster.managers.iter().find(|member| !member.store_locked) {
             None => return Ok(()),
             Some(pending) if Instant::now() >= deadline => {
-                return Err(Failure::new(named(pending)));
+                return Err(Failure::new(describe_rewrite(pending)));
             }
             Some(_) => {}
         }
@@ -187,7 +187,7 @@ async fn show_key_if_terminal(
 ) -> Result<(), Failure> {
     if cluster.unlock_key_unseen && io::stdout().is_terminal() {
         console.progress("");
-        show(manager, console).await?;
+        show_unlock_key(manager, console).await?;
     }
     Ok(())
 }
@@ -245,13 +245,13 @@ impl ClusterRotateStoreKeysArgs {
                 .managers
                 .iter()
                 .filter(|manager| manager.store_number < number)
-                .map(named)
+                .map(describe_rewrite)
                 .collect();
             if !self.wait || behind.is_empty() {
                 break;
             }
             console.progress(&format!("stores to rewrite: {}", behind.join(", ")));
-            cluster = again(&mut manager, "the rotation of store keys has begun").await?;
+            cluster = poll_status(&mut manager, "the rotation of store keys has begun").await?;
         }
         console.line(&format!("store keys {number}"))
     }
@@ -270,20 +270,20 @@ impl ClusterShredArgs {
             console.warn(UNSEEN_KEY_WARNING);
         }
         loop {
-            let Some(left) = shred_left(&cluster) else { return console.line("shredded") };
+            let Some(left) = shred_progress(&cluster) else { return console.line("shredded") };
             if !self.wait {
                 return console.line("shredding; 'keyhole cluster status' says how far it is");
             }
             console.progress(&left);
             show_key_if_terminal(&mut manager, console, &cluster).await?;
-            cluster = again(&mut manager, "shredding has begun").await?;
+            cluster = poll_status(&mut manager, "shredding has begun").await?;
         }
     }
 }
 
 /// Fetches the cluster's status after a short pause. `done` describes the change that has already
 /// been committed, for the error message.
-pub(super) async fn again(
+pub(super) async fn poll_status(
     manager: &mut ManagerClient,
     done: &str,
 ) -> Result<v1::ClusterInfo, Failure> {
@@ -295,7 +295,7 @@ pub(super) async fn again(
 }
 
 /// Describes a manager whose database still has old keys, and the progress of its rewrite.
-pub(super) fn named(manager: &v1::ManagerInfo) -> String {
+pub(super) fn describe_rewrite(manager: &v1::ManagerInfo) -> String {
     let work = match manager.store_work.as_str() {
         "" => String::new(),
         work => format!(" ({work})"),
@@ -305,7 +305,7 @@ pub(super) fn named(manager: &v1::ManagerInfo) -> String {
 
 /// What the last `cluster shred` still waits for. `None` if it is done, or if there was no
 /// `cluster shred` yet.
-pub(super) fn shred_left(cluster: &v1::ClusterInfo) -> Option<String> {
+pub(super) fn shred_progress(cluster: &v1::ClusterInfo) -> Option<String> {
     let shred = cluster.shred.as_ref().filter(|shred| !shred.done)?;
     if shred.values {
         return Some(format!("{} values to encrypt again", cluster.under_old_keys));
@@ -314,7 +314,7 @@ pub(super) fn shred_left(cluster: &v1::ClusterInfo) -> Option<String> {
         .managers
         .iter()
         .filter(|manager| shred.members.contains(&manager.member))
-        .map(named)
+        .map(describe_rewrite)
         .collect();
     Some(format!("waits for {}", left.join(", ")))
 }

@@ -39,7 +39,7 @@ impl ClusterStatusArgs {
     ) -> Result<(), Failure> {
         let check = self.check;
         let exit = self.show(global, console).await.map(|cluster| exit_code(&cluster));
-        if check { checked(exit, console) } else { exit.map(drop) }
+        if check { finish_check(exit, console) } else { exit.map(drop) }
     }
 
     async fn show(
@@ -67,16 +67,16 @@ impl ClusterStatusArgs {
 }
 
 /// The exit code of `--check` if the cluster accepts no changes, or if its state is unknown.
-pub(in crate::commands) const NOTHING_CHANGES: u8 = 2;
+pub(in crate::commands) const EXIT_UNUSABLE: u8 = 2;
 
 /// Converts the outcome of `--check` into the command's result, and reports a failure.
-pub(in crate::commands) fn checked(
+pub(in crate::commands) fn finish_check(
     exit: Result<u8, Failure>,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let exit = exit.unwrap_or_else(|failure| {
-        console.report(&failure, NOTHING_CHANGES);
-        NOTHING_CHANGES
+        console.report(&failure, EXIT_UNUSABLE);
+        EXIT_UNUSABLE
     });
     if exit == 0 { Ok(()) } else { Err(Failure::ended(exit)) }
 }
@@ -84,7 +84,7 @@ pub(in crate::commands) fn checked(
 /// The exit code of `--check`.
 pub(in crate::commands) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
     match cluster.health.as_str() {
-        _ if cluster.locked || !can_change(cluster) => NOTHING_CHANGES,
+        _ if cluster.locked || !can_change(cluster) => EXIT_UNUSABLE,
         "ok" => 0,
         _ => 1,
     }
@@ -189,7 +189,7 @@ fn optional_time(at: u64) -> Datum {
 
 /// The progress of the last `cluster shred` in words. Empty if there was no `cluster shred` yet.
 fn shredding(cluster: &v1::ClusterInfo) -> String {
-    match (&cluster.shred, lock::shred_left(cluster)) {
+    match (&cluster.shred, lock::shred_progress(cluster)) {
         (None, _) => String::new(),
         (Some(_), Some(left)) => left,
         (Some(shred), None) => {

@@ -7,7 +7,7 @@ use keyhole_proto::v1;
 
 use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
-use crate::commands::service::losing_files;
+use crate::commands::service::file_loss_warning;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
@@ -93,7 +93,7 @@ impl ClusterUpdateArgs {
         }
         console.line(&cluster.id)?;
         match self.autolock {
-            Some(true) => lock::show(&mut manager, console).await,
+            Some(true) => lock::show_unlock_key(&mut manager, console).await,
             Some(false) | None => Ok(()),
         }
     }
@@ -115,7 +115,7 @@ impl ClusterUpdateArgs {
                     .as_ref()
                     .is_some_and(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
             });
-            losses.extend(losing_files(&services));
+            losses.extend(file_loss_warning(&services));
         }
         if self.forget_former_ca {
             let mut manager = ManagerClient::connect(global).await?;

@@ -286,7 +286,7 @@ pub(super) struct DevEnvironment {
 impl DevEnvironment {
     /// Cleans up after killed instances, then creates this instance's directory and cgroup. Also
     /// returns the errors of the cleanup.
-    pub(super) fn make(mount: Option<&Path>) -> Result<(Self, Vec<Failure>), Failure> {
+    pub(super) fn create(mount: Option<&Path>) -> Result<(Self, Vec<Failure>), Failure> {
         let cgroups = CgroupRoot::find().map_err(Failure::new)?;
         let base = BaseDir::lock_default()?;
         let sweep_failures = base.sweep()?;
@@ -302,7 +302,7 @@ impl DevEnvironment {
     }
 
     fn populate(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
-        for cgroup in [self.parts_cgroup(), self.tasks_cgroup()] {
+        for cgroup in [self.daemons_cgroup(), self.tasks_cgroup()] {
             fs::create_dir(&cgroup).map_err(failed("make the cgroup", &cgroup))?;
         }
         let private = self.claim.folder.join("private");
@@ -348,7 +348,7 @@ impl DevEnvironment {
     }
 
     /// The path of a file that only root can reach.
-    pub(super) fn private(&self, name: &str) -> PathBuf {
+    pub(super) fn private_path(&self, name: &str) -> PathBuf {
         self.claim.folder.join("private").join(name)
     }
 
@@ -361,7 +361,7 @@ impl DevEnvironment {
     }
 
     /// The cgroup of the manager and the node.
-    pub(super) fn parts_cgroup(&self) -> PathBuf {
+    pub(super) fn daemons_cgroup(&self) -> PathBuf {
         self.cgroup.join("parts")
     }
 
@@ -372,7 +372,7 @@ impl DevEnvironment {
 
     /// The environment variables with which a command finds this manager, this node and the
     /// secrets.
-    pub(super) fn environment(&self) -> [(&'static str, String); 3] {
+    pub(super) fn variables(&self) -> [(&'static str, String); 3] {
         [
             ("KEYHOLE_HOST", format!("unix://{}", self.manager_socket().display())),
             ("KEYHOLE_NODE_SOCKET", self.node_socket().display().to_string()),
@@ -380,7 +380,7 @@ impl DevEnvironment {
         ]
     }
 
-    pub(super) fn end_tasks(&self) {
+    pub(super) fn kill_tasks(&self) {
         // An error means that the cgroup no longer exists.
         let _ = kill_processes(&self.tasks_cgroup());
     }

@@ -6,17 +6,17 @@ use super::environment::DevEnvironment;
 use crate::terminal::text::shell_word;
 
 /// Text above the hint when a shell runs.
-pub(super) const SHELL: &str = "This shell is a task of the service 'dev', with a manager and a node of its own; when it ends, they end.\n";
+pub(super) const SHELL_BANNER: &str = "This shell is a task of the service 'dev', with a manager and a node of its own; when it ends, they end.\n";
 /// Additional line in the hint when a shell runs.
-pub(super) const OWN: &str =
+pub(super) const SHELL_HINT: &str =
     "  keyhole service update dev --secret-add db_password        # now this shell finds it, too\n";
 /// Text above the hint when neither a shell nor a command runs.
-pub(super) const SERVING: &str =
+pub(super) const SERVING_BANNER: &str =
     "A manager and a node run until Ctrl-C; then all their data is removed.\n";
 
 /// The hint about what to type next. `more` has additional lines for the shell.
 pub(super) fn hint(env: &DevEnvironment, more: &str) -> String {
-    let exports = env.environment().map(|(name, value)| format!("{name}={}", quoted(&value)));
+    let exports = env.variables().map(|(name, value)| format!("{name}={}", quoted(&value)));
     let mount = env.mount();
     let exports = exports.join(" ");
     format!(

@@ -81,7 +81,7 @@ pub(super) fn keyhole(env: &DevEnvironment, args: impl IntoIterator<Item = OsStr
             command.env_remove(name);
         }
     }
-    command.args(args).envs(env.environment()).kill_on_drop(true);
+    command.args(args).envs(env.variables()).kill_on_drop(true);
     command
 }
 
@@ -92,7 +92,7 @@ fn dev_part(env: &DevEnvironment, options: &[&str]) -> Command {
 }
 
 /// Starts the command as a task of the service.
-pub(super) fn task(
+pub(super) fn spawn_task(
     env: &DevEnvironment,
     service: &str,
     args: &[OsString],
@@ -142,7 +142,7 @@ impl DevDaemons {
 
     /// Calls `poll` until it returns a value. Fails if the manager or the node exits first, or after
     /// [`START_TIMEOUT`].
-    pub(super) async fn until<T>(
+    pub(super) async fn wait_until<T>(
         &mut self,
         mut poll: impl AsyncFnMut() -> Option<T>,
     ) -> Result<T, Failure> {
@@ -155,7 +155,7 @@ impl DevDaemons {
             }
         };
         tokio::select! {
-            failure = self.failed() => Err(failure),
+            failure = self.wait_for_exit() => Err(failure),
             answer = timeout(START_TIMEOUT, polling) => answer.map_err(|_| {
                 Failure::new(format!(
                     "the manager or the node did not start within {} s: is this machine overloaded?",
@@ -166,7 +166,7 @@ impl DevDaemons {
     }
 
     /// Waits until the manager or the node exits unexpectedly, and returns the reason.
-    pub(super) async fn failed(&mut self) -> Failure {
+    pub(super) async fn wait_for_exit(&mut self) -> Failure {
         tokio::select! {
             failure = wait_if_started(self.manager.as_mut()) => failure,
             failure = wait_if_started(self.node.as_mut()) => failure,
@@ -174,7 +174,7 @@ impl DevDaemons {
     }
 
     /// Stops the node, which removes its mount, and then the manager.
-    pub(super) async fn end(&mut self) {
+    pub(super) async fn stop(&mut self) {
         for daemon in [self.node.as_mut(), self.manager.as_mut()].into_iter().flatten() {
             signal(&daemon.child, Signal::TERM);
             let _ = timeout(STOP_TIMEOUT, daemon.child.wait()).await;
@@ -203,10 +203,10 @@ impl Daemon {
         args: Vec<OsString>,
     ) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::new(format!("cannot start the {name}: {error}"));
-        let log = env.private(&format!("{name}.log"));
+        let log = env.private_path(&format!("{name}.log"));
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&log);
         let mut command = dev_part(env, &["--cgroup"]);
-        command.arg(env.parts_cgroup()).arg("--").args(args);
+        command.arg(env.daemons_cgroup()).arg("--").args(args);
         command.current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.map_err(failed)?);
         Ok(Self { name, child: command.spawn().map_err(failed)?, log })

@@ -22,19 +22,19 @@ pub(super) struct PackagedUnit {
 
 impl PackagedUnit {
     /// `None` if something else has started this process.
-    pub(super) fn of_this_process(command_line: CommandLine) -> Option<Self> {
+    pub(super) fn detect(command_line: CommandLine) -> Option<Self> {
         let cgroups = fs::read_to_string("/proc/self/cgroup").ok()?;
         if !cgroups.lines().any(|line| line.rsplit('/').next() == Some(UNIT)) {
             return None;
         }
         let variables = UnitFile::read().ok().map(|file| file.variables());
-        let at_start = variables.and_then(|variables| ManagerRunArgs::of_unit(&variables).ok());
+        let at_start = variables.and_then(|variables| ManagerRunArgs::unit_config(&variables).ok());
         Some(Self { command_line, at_start })
     }
 
     fn compare_settings(&self, at_start: &ManagerConfig, file: &UnitFile, report: &mut UnitReport) {
         let mut texts: Vec<String> = file.mistakes(self.command_line);
-        match ManagerRunArgs::of_unit(&file.variables()) {
+        match ManagerRunArgs::unit_config(&file.variables()) {
             Err(error) => texts.push(format!("would not start again: {error}")),
             Ok(next) => {
                 if next.kek() != at_start.kek() {

@@ -135,7 +135,7 @@ impl UnitSandbox {
                 && metadata.mode() & OTHERS_EXECUTE == 0
             {
                 let mode = fs::Permissions::from_mode(metadata.mode() | OTHERS_EXECUTE);
-                fs::set_permissions(folder, mode).map_err(refused(folder))?;
+                fs::set_permissions(folder, mode).map_err(io_obstacle(folder))?;
             }
         }
         // The unit file lists these two, so that a normal start needs no drop-in and no daemon-reload.
@@ -158,7 +158,7 @@ impl UnitSandbox {
     }
 
     /// Checks that the user can send to a socket, if it exists.
-    pub(crate) fn send_to(&self, socket: &Path) -> Result<(), Obstacle> {
+    pub(crate) fn check_writable(&self, socket: &Path) -> Result<(), Obstacle> {
         self.check_access(socket, OTHERS_WRITE)
     }
 
@@ -220,14 +220,14 @@ impl UnitSandbox {
 
     /// Chowns a directory and its files to the user, and makes it writable. A missing directory is
     /// skipped, because it may appear later.
-    pub(crate) fn take(&mut self, folder: &Path) -> Result<(), Obstacle> {
+    pub(crate) fn grant_dir(&mut self, folder: &Path) -> Result<(), Obstacle> {
         let configured = folder;
         let folder = follow_root_owned_links(configured);
         if !fs::symlink_metadata(&folder).is_ok_and(|metadata| metadata.is_dir()) {
             return Ok(());
         }
         self.check_access(configured, 0)?;
-        let real = folder.canonicalize().map_err(refused(&folder))?;
+        let real = folder.canonicalize().map_err(io_obstacle(&folder))?;
         let text = real.to_str().filter(|text| is_safe_in_unit_file(text)).ok_or_else(|| {
             self.obstacle_at(
                 configured,
@@ -235,16 +235,17 @@ impl UnitSandbox {
             )
         })?;
         let files = fs::read_dir(&real)
-            .map_err(refused(&real))?
+            .map_err(io_obstacle(&real))?
             .flatten()
             .filter(|file| file.file_type().is_ok_and(|kind| kind.is_file()));
         for path in files.map(|file| file.path()).chain([real.clone()]) {
             if !fs::symlink_metadata(&path).is_ok_and(|metadata| self.owns(&metadata)) {
                 let User { uid, gid, .. } = self.user;
-                lchown(&path, Some(uid.as_raw()), Some(gid.as_raw())).map_err(refused(&path))?;
+                lchown(&path, Some(uid.as_raw()), Some(gid.as_raw()))
+                    .map_err(io_obstacle(&path))?;
             }
         }
-        restore_owner_access(&real).map_err(refused(&real))?;
+        restore_owner_access(&real).map_err(io_obstacle(&real))?;
         if !self.writable.iter().any(|known| real.starts_with(known)) {
             self.set(&format!("ReadWritePaths=\"-{text}\""));
             self.writable.push(real);
@@ -252,7 +253,7 @@ impl UnitSandbox {
         Ok(())
     }
 
-    /// As [`Self::take`], for the folder of a file that the unit replaces by `FILE.next` or `FILE.new`.
+    /// Like [`Self::grant_dir`], for the folder of a file that the unit replaces by `FILE.next` or `FILE.new`.
     pub(crate) fn take_folder_of(&mut self, configured: &Path) -> Result<(), Obstacle> {
         let file = follow_root_owned_links(configured);
         let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
@@ -269,7 +270,7 @@ impl UnitSandbox {
             return Err(self.obstacle_at(configured, reason));
         }
         // The symlinks that lead to the directory matter too, and only `configured` includes them.
-        self.take(folder).map_err(|obstacle| match obstacle {
+        self.grant_dir(folder).map_err(|obstacle| match obstacle {
             Obstacle::ChosenByRoot(reason) => self.obstacle_at(configured, reason),
             untrusted @ Obstacle::Untrusted(_) => untrusted,
         })
@@ -280,8 +281,8 @@ impl UnitSandbox {
     pub(crate) fn divert(&mut self, path: &Path, target: &Path) -> Result<(), Obstacle> {
         let destination = path.parent().unwrap_or(path).join(target);
         let folder = destination.parent().unwrap_or(&destination);
-        move_and_symlink(path, target, &destination).map_err(refused(path))?;
-        self.take(folder)
+        move_and_symlink(path, target, &destination).map_err(io_obstacle(path))?;
+        self.grant_dir(folder)
     }
 }
 
@@ -356,7 +357,7 @@ fn follow_root_owned_links(path: &Path) -> PathBuf {
 }
 
 /// The user can cause such errors, for example by filling the disk.
-pub(super) fn refused(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Obstacle {
+pub(super) fn io_obstacle(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Obstacle {
     move |error| Obstacle::Untrusted(format!("cannot give it {}: {error}", path.as_ref().display()))
 }
 

@@ -12,7 +12,7 @@ use keyhole_manager::keys::USER;
 use nix::unistd::Group;
 use rustix::fs::{major, minor};
 
-use super::sandbox::{Obstacle, UnitSandbox, refused};
+use super::sandbox::{Obstacle, UnitSandbox, io_obstacle};
 use crate::terminal::failure::Failure;
 
 const TPM: &str = "/dev/tpmrm0";
@@ -26,7 +26,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
     UnitSandbox::prepare(USER, |sandbox| {
         if let Some(syslog) = &config.audit.syslog {
-            sandbox.send_to(syslog)?;
+            sandbox.check_writable(syslog)?;
         }
         let mut ports = config
             .metrics
@@ -38,8 +38,8 @@ pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
             sandbox.set("AmbientCapabilities=CAP_NET_BIND_SERVICE");
         }
         allow_unlock_program(sandbox, config)?;
-        sandbox.take(&config.data_dir)?;
-        sandbox.take(&config.data_dir.join("audit"))?;
+        sandbox.grant_dir(&config.data_dir)?;
+        sandbox.grant_dir(&config.data_dir.join("audit"))?;
         sandbox.take_folder_of(&config.kek())?;
         prepare_socket(sandbox, config)
     })
@@ -105,5 +105,5 @@ fn prepare_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(
     let folder = config.socket.with_file_name("manager");
     chown(&folder, None, operator_group())
         .and_then(|()| fs::set_permissions(&folder, fs::Permissions::from_mode(0o2755)))
-        .map_err(refused(&folder))
+        .map_err(io_obstacle(&folder))
 }

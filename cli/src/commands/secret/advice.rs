@@ -7,7 +7,7 @@ use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
 use keyhole_wire::records::hold_kind_in;
 
-use super::readers::{outdated, place};
+use super::readers::{outdated, task_location};
 use crate::terminal::text::shell_word;
 
 /// The advice for the first outdated task. Empty if there is none.
@@ -31,7 +31,8 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     let needs_restart =
         task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
     let now = immediate_action(task, reads, needs_restart);
-    let mut lines = vec![format!("To update {}:", place(task)), format!("  now:     {now}")];
+    let mut lines =
+        vec![format!("To update {}:", task_location(task)), format!("  now:     {now}")];
     if task.is_revoked {
         lines.push(format!(
             "The task no longer gets this secret; see 'keyhole service ps {service}'."

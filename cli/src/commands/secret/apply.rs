@@ -52,14 +52,14 @@ impl SecretApplyArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         value::protect_process()?;
-        let items = values::items(&self.what, self.value)?;
+        let items = values::parse_sources(&self.what, self.value)?;
         for item in &items {
             item.name
                 .parse::<SecretName>()
                 .map_err(|error| Failure::new(error).about(&item.name))?;
         }
         let labels = labels::checked(&self.label)?;
-        let expires_at = self.expiry.checked(console)?;
+        let expires_at = self.expiry.expires_at(console)?;
         if self.value.generate {
             let request = v1::CreateSecretRequest {
                 name: self.what[0].clone(),
@@ -72,7 +72,7 @@ impl SecretApplyArgs {
             return console.line(&applied.to_string());
         }
         let options = if self.template { self.value.for_templates() } else { self.value };
-        self.canary.warn_of_only_replicas(global, &items, console).await?;
+        self.canary.warn_if_only_replica(global, &items, console).await?;
         let names: Vec<String> = items.iter().map(|item| item.name.clone()).collect();
         let values = values::read(items, options, console)?;
         let mut manager = ManagerClient::connect(global).await?;
@@ -98,18 +98,18 @@ impl SecretApplyArgs {
             }
             return Ok(());
         }
-        let (canaries, applied): (Vec<_>, Vec<_>) = applied
-            .into_iter()
-            .partition(|outcome| self.canary.is_on() && outcome.change == SecretChange::Rotated);
+        let (canaries, applied): (Vec<_>, Vec<_>) = applied.into_iter().partition(|outcome| {
+            self.canary.is_enabled() && outcome.change == SecretChange::Rotated
+        });
         for secret in &applied {
             console.line(&secret.to_string())?;
         }
         let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
         console.print(&result_lines(&changed))?;
-        self.expiry.confirm(console, &changed);
+        self.expiry.print_warnings(console, &changed);
         if !canaries.is_empty() {
             let canaries: Vec<_> = canaries.into_iter().map(|outcome| outcome.secret).collect();
-            self.expiry.confirm(console, &canaries);
+            self.expiry.print_warnings(console, &canaries);
             return self.canary.run(global, manager, &canaries, &self.wait, console).await;
         }
         self.wait.run(&mut manager, console, &changed).await

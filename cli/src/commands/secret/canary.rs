@@ -15,7 +15,7 @@ use keyhole_proto::v1;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(in crate::commands) use self::judge::place;
+pub(in crate::commands) use self::judge::describe_task;
 use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
 use super::values;
@@ -52,7 +52,7 @@ pub(super) struct CanaryOptions {
 }
 
 /// The outcome of a canary, with the reason that is sent to the managers.
-enum Verdict {
+enum Decision {
     Promote(String),
     Abort(String),
 }
@@ -65,7 +65,7 @@ struct CanaryRun<'a> {
 }
 
 impl CanaryOptions {
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         self.canary.is_some() || !self.canary_task.is_empty()
     }
 
@@ -73,7 +73,7 @@ impl CanaryOptions {
         &self,
         manager: &mut ManagerClient,
     ) -> Result<Option<v1::TrialRequest>, Failure> {
-        if !self.is_on() {
+        if !self.is_enabled() {
             return Ok(None);
         }
         // An older manager would give the value to all tasks.
@@ -81,13 +81,13 @@ impl CanaryOptions {
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
     }
 
-    pub(super) async fn warn_of_only_replicas(
+    pub(super) async fn warn_if_only_replica(
         &self,
         global: &GlobalOptions,
         items: &[values::ValueSource],
         console: &mut Console,
     ) -> Result<(), Failure> {
-        if !self.is_on() {
+        if !self.is_enabled() {
             return Ok(());
         }
         let mut manager = ManagerClient::connect(global).await?;
@@ -133,13 +133,13 @@ impl CanaryOptions {
             console.note(&format!("To decide, run {}.", decision_commands(first, current)));
             return Ok(());
         }
-        let verdict = tokio::select! {
-            verdict = self.judge(&mut run, console) => verdict?,
-            Ok(()) = tokio::signal::ctrl_c() => Verdict::Abort("the trial was interrupted".to_owned()),
+        let decision = tokio::select! {
+            decision = self.judge(&mut run, console) => decision?,
+            Ok(()) = tokio::signal::ctrl_c() => Decision::Abort("the trial was interrupted".to_owned()),
         };
         console.progress("");
-        let ended = run.commit(&verdict).await?;
-        if let Verdict::Abort(reason) = verdict {
+        let ended = run.commit(&decision).await?;
+        if let Decision::Abort(reason) = decision {
             return Err(Failure::new(match secrets {
                 [_] => format!("{reason}; version {} stays", ended.version),
                 _ => format!("{reason}; the current versions stay"),
@@ -150,8 +150,8 @@ impl CanaryOptions {
             .iter()
             .map(|secret| v1::SecretChanged { revision: ended.revision, ..secret.clone() })
             .collect();
-        wait.at_least_shown().run(&mut run.manager, console, &changed).await?;
-        let state = if wait.is_off() { "current" } else { "on every node" };
+        wait.enabled_by_default().run(&mut run.manager, console, &changed).await?;
+        let state = if wait.is_disabled() { "current" } else { "on every node" };
         for secret in &changed {
             console.line(&format!("{}: version {} is {state}", secret.name, secret.version))?;
         }
@@ -162,7 +162,7 @@ impl CanaryOptions {
         &self,
         run: &mut CanaryRun<'_>,
         console: &mut Console,
-    ) -> Result<Verdict, Failure> {
+    ) -> Result<Decision, Failure> {
         let soak_time = self.canary.unwrap_or(DEFAULT_SOAK_TIME);
         let mut judge = Judge::new(soak_time, self.check.is_some());
         let started = Instant::now();
@@ -172,14 +172,14 @@ impl CanaryOptions {
             let secrets = run.secrets;
             let health = run.with_retry(async |manager| rollouts(manager, secrets).await).await?;
             match judge.assess(&statuses, &health.rollouts, started.elapsed()) {
-                Assessment::Failed(reason) => return Ok(Verdict::Abort(reason)),
+                Assessment::Failed(reason) => return Ok(Decision::Abort(reason)),
                 Assessment::Pending(awaited) => console.progress(&awaited),
                 Assessment::Passed(mut evidence) => {
                     if let Some(command) = check.take() {
                         console.progress("");
                         let limit = soak_time.max(CHECK_TIMEOUT);
                         if let Err(reason) = run_checks(command, &statuses, limit).await {
-                            return Ok(Verdict::Abort(reason));
+                            return Ok(Decision::Abort(reason));
                         }
                         // The programs must still be alive after the check.
                         continue;
@@ -188,7 +188,7 @@ impl CanaryOptions {
                         evidence.push("the check has passed".to_owned());
                     }
                     evidence.iter().try_for_each(|line| console.line(line))?;
-                    return Ok(Verdict::Promote(evidence.join("; ")));
+                    return Ok(Decision::Promote(evidence.join("; ")));
                 }
             }
             sleep(POLL_INTERVAL).await;
@@ -212,7 +212,10 @@ fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<()
             console.warn(&format!("service {service} has no canary, and would get {name} untried"));
         }
         for canary in canaries {
-            console.line(&format!("{name}: version {version} is on trial in {}", place(canary)))?;
+            console.line(&format!(
+                "{name}: version {version} is on trial in {}",
+                describe_task(canary)
+            ))?;
             if !canary.is_told {
                 console.warn(&format!("service {} has no --on-rotate, so its program may never read {name}; reload it now, because a restart would end the trial", canary.service));
             }
@@ -232,7 +235,7 @@ async fn run_checks(
     for canary in by_task.into_values() {
         run_check(command, canary, limit)
             .await
-            .map_err(|reason| format!("the check of {} {reason}", place(canary)))?;
+            .map_err(|reason| format!("the check of {} {reason}", describe_task(canary)))?;
     }
     Ok(())
 }
@@ -299,12 +302,12 @@ impl CanaryRun<'_> {
         Ok(statuses)
     }
 
-    async fn commit(&mut self, verdict: &Verdict) -> Result<v1::SecretChanged, Failure> {
+    async fn commit(&mut self, decision: &Decision) -> Result<v1::SecretChanged, Failure> {
         let v1::SecretChanged { id, version, .. } =
             self.secrets.first().cloned().unwrap_or_default();
-        let (to, reason) = match verdict {
-            Verdict::Promote(reason) => (version, reason.clone()),
-            Verdict::Abort(reason) => (0, reason.clone()),
+        let (to, reason) = match decision {
+            Decision::Promote(reason) => (version, reason.clone()),
+            Decision::Abort(reason) => (0, reason.clone()),
         };
         let request =
             v1::RollbackSecretRequest { secret: id, to, trial: version, reason, force: false };

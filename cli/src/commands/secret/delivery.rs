@@ -57,25 +57,25 @@ const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
 
 impl WaitOptions {
     /// Whether `--wait=false` was given.
-    pub(super) fn is_off(&self) -> bool {
+    pub(super) fn is_disabled(&self) -> bool {
         self.wait == Some(WaitFor::Nothing)
     }
 
-    pub(super) fn is_on(&self) -> bool {
-        self.wait.is_some() && !self.is_off()
+    pub(super) fn is_enabled(&self) -> bool {
+        self.wait.is_some() && !self.is_disabled()
     }
 
     /// These options with `--wait` as the default, and without the final report.
-    pub(super) fn at_least_shown(&self) -> Self {
+    pub(super) fn enabled_by_default(&self) -> Self {
         Self { wait: self.wait.or(Some(WaitFor::Delivery)), is_quiet: true, ..*self }
     }
 
-    pub(super) fn limit(&self) -> Option<Duration> {
+    pub(super) fn timeout(&self) -> Option<Duration> {
         self.wait_timeout
     }
 
     /// Refuses `--wait=read` for commands that are not about a secret.
-    pub(in crate::commands) fn without_read(&self) -> Result<(), Failure> {
+    pub(in crate::commands) fn reject_read(&self) -> Result<(), Failure> {
         match self.wait {
             Some(WaitFor::Read) => Err(Failure::usage(
                 "--wait=read is for secrets: 'keyhole secret rotate --wait=read'; here, use --wait",
@@ -138,7 +138,7 @@ impl WaitOptions {
         console: &mut Console,
         request: v1::WatchDeliveryRequest,
     ) -> Result<(), Failure> {
-        if !self.is_on() {
+        if !self.is_enabled() {
             return Ok(());
         }
         let mut stream =

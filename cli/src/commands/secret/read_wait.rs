@@ -132,7 +132,9 @@ impl PollResult {
             result.add_secret(secret, &status)?;
         }
         for rollout in halves {
-            result.warnings.push(format!("{}; the file is only delivered", describe(rollout)));
+            result
+                .warnings
+                .push(format!("{}; the file is only delivered", describe_rollout(rollout)));
         }
         for rollout in others {
             result.add_rollout(rollout);
@@ -161,7 +163,7 @@ impl PollResult {
         self.evidence.extend(prefixed(readers::idle_holders(status)));
         self.unproven.extend(prefixed(survival::unproven(status)));
         self.missing.extend(prefixed(survival::without_successor(status)));
-        self.failures.extend(prefixed(survival::deaths(status)));
+        self.failures.extend(prefixed(survival::crashes(status)));
         if status.previous != 0 {
             self.previous.push((name.clone(), status.previous));
         }
@@ -176,9 +178,9 @@ impl PollResult {
             .extend(rollout.notes.iter().map(|note| format!("{}: {note}", rollout.service)));
         match rollout.phase() {
             Phase::Healthy if rollout.summary.is_none() => {}
-            Phase::Healthy => self.evidence.push(describe(rollout)),
-            Phase::Waiting => self.pending.push(describe(rollout)),
-            Phase::Failed | Phase::Held => self.failures.push(describe(rollout)),
+            Phase::Healthy => self.evidence.push(describe_rollout(rollout)),
+            Phase::Waiting => self.pending.push(describe_rollout(rollout)),
+            Phase::Failed | Phase::Held => self.failures.push(describe_rollout(rollout)),
         }
         for line in &rollout.advice {
             if !self.rollout_advice.contains(line) {
@@ -236,7 +238,7 @@ impl PollResult {
     }
 }
 
-pub(super) fn describe(rollout: &v1::RolloutInfo) -> String {
+pub(super) fn describe_rollout(rollout: &v1::RolloutInfo) -> String {
     match &rollout.summary {
         Some(summary) => format!("{}: {summary}", rollout.service),
         None => "a service outside your scope is not known to be healthy".to_owned(),

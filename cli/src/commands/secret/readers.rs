@@ -144,7 +144,7 @@ pub(super) fn by_task(secret: &v1::SecretDelivery) -> Vec<Vec<&v1::TaskDelivery>
 }
 
 /// Where a task runs, such as `web on db1 (nginx.service)`.
-pub(super) fn place(task: &v1::TaskDelivery) -> String {
+pub(super) fn task_location(task: &v1::TaskDelivery) -> String {
     let v1::TaskDelivery { service, hostname, pod, .. } = task;
     match workload(task) {
         _ if !pod.is_empty() => format!("{service} in pod {pod} on {hostname}"),
@@ -180,9 +180,9 @@ fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
         1 => ", and 1 more process is outdated".to_owned(),
         more => format!(", and {more} more processes are outdated"),
     };
-    let place = place(files.iter().find(|file| file.reads.is_some()).unwrap_or(file));
+    let location = task_location(files.iter().find(|file| file.reads.is_some()).unwrap_or(file));
     Some(format!(
-        "{place}: {} has version {}{}{more}",
+        "{location}: {} has version {}{}{more}",
         process_name(first),
         first.version,
         hold_suffix(first)
@@ -204,7 +204,7 @@ fn blocking_reason(file: &v1::TaskDelivery, current: u64) -> Option<String> {
         (_, Verdict::NotKnown) => format!("where it is not known: {}", unknown_reason(file)),
         _ => return None,
     };
-    Some(format!("{}, {reason}", place(file)))
+    Some(format!("{}, {reason}", task_location(file)))
 }
 
 /// The services that may use an old version later, although no running task of theirs has it.

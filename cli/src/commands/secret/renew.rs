@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::delivery::WaitOptions;
-use super::read_wait::describe;
+use super::read_wait::describe_rollout;
 use super::readers;
 use crate::client::manager::{ManagerClient, object};
 use crate::client::secrets::rollouts;
@@ -60,10 +60,10 @@ pub(super) async fn run(
     for name in with_canary {
         console.warn(&format!("the new credential ends the trial of {name}"));
     }
-    if wait.is_off() {
+    if wait.is_disabled() {
         return Ok(());
     }
-    watch_rotations(requested, now, wait.limit(), manager, console).await
+    watch_rotations(requested, now, wait.timeout(), manager, console).await
 }
 
 async fn watch_rotations(
@@ -269,7 +269,7 @@ impl RotationWatch {
                     rotation.current
                 );
                 return Err(Failure::new(reason)
-                    .with_details([describe(&failed)])
+                    .with_details([describe_rollout(&failed)])
                     .with_details(failed.advice));
             }
         }

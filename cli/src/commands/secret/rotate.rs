@@ -42,8 +42,8 @@ impl SecretRotateArgs {
     pub(super) fn is_brief(&self) -> bool {
         matches!(self.what.as_slice(), [name, _] if !name.contains('='))
             && !self.now
-            && !self.canary.is_on()
-            && !self.wait.is_on()
+            && !self.canary.is_enabled()
+            && !self.wait.is_enabled()
     }
 
     pub(super) async fn run(
@@ -54,7 +54,7 @@ impl SecretRotateArgs {
         value::protect_process()?;
         let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));
         if self.now || has_source && !self.value.generate {
-            if self.canary.is_on() {
+            if self.canary.is_enabled() {
                 return Err(Failure::usage(
                     "--canary needs a file with the new value; a rotator tests its credentials itself",
                 ));
@@ -62,9 +62,9 @@ impl SecretRotateArgs {
             let mut manager = ManagerClient::connect(global).await?;
             return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
         }
-        let expires_at = self.expiry.checked(console)?;
-        let items = values::items(&self.what, self.value)?;
-        self.canary.warn_of_only_replicas(global, &items, console).await?;
+        let expires_at = self.expiry.expires_at(console)?;
+        let items = values::parse_sources(&self.what, self.value)?;
+        self.canary.warn_if_only_replica(global, &items, console).await?;
         let values = values::read(items, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         if self.value.generate {
@@ -81,15 +81,15 @@ impl SecretRotateArgs {
             allow_empty: self.value.allow_empty,
         };
         let changed = manager.api.rotate_secrets(request).await.map_err(refused)?.into_inner();
-        if self.canary.is_on() {
-            self.expiry.confirm(console, &changed.secrets);
+        if self.canary.is_enabled() {
+            self.expiry.print_warnings(console, &changed.secrets);
             return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;
         }
         for secret in &changed.secrets {
             console.line(&format!("{}: version {}", secret.name, secret.version))?;
         }
         console.print(&secrets::result_lines(&changed.secrets))?;
-        self.expiry.confirm(console, &changed.secrets);
+        self.expiry.print_warnings(console, &changed.secrets);
         self.wait.run(&mut manager, console, &changed.secrets).await
     }
 }

@@ -65,7 +65,7 @@ impl SecretStatusArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let mut delivery = self.fetch(&mut manager).await?;
         let mut outcome = Ok(());
-        if self.wait.is_on() {
+        if self.wait.is_enabled() {
             outcome = self
                 .wait
                 .run_for_secrets(&mut manager, console, &[last_change(&delivery)?], true)
@@ -127,7 +127,7 @@ fn print_summary(delivery: &v1::SecretDelivery, console: &mut Console) {
             console.note(&format!(
                 "{}: version {version} is on trial in {}{ended}",
                 delivery.name,
-                super::canary::place(canary)
+                super::canary::describe_task(canary)
             ));
         }
     }

@@ -17,7 +17,7 @@ const OVERLAP_NANOS: u64 = 2_000_000_000;
 
 /// The programs that crashed with the current version. A restart counts only if the successor has
 /// exited too.
-pub(super) fn deaths(secret: &v1::SecretDelivery) -> Vec<String> {
+pub(super) fn crashes(secret: &v1::SecretDelivery) -> Vec<String> {
     exits(secret)
         .filter(|exit| !exit.restart)
         .filter(|exit| {

@@ -42,7 +42,7 @@ impl FromStr for Date {
 
 impl ExpiryOption {
     /// The request's `expires_at` field, which is 0 without `--expires`.
-    pub(super) fn checked(self, console: &Console) -> Result<u64, Failure> {
+    pub(super) fn expires_at(self, console: &Console) -> Result<u64, Failure> {
         match self.expires {
             None => Ok(0),
             Some(Date(at)) if at > console.now() => Ok(at),
@@ -54,7 +54,7 @@ impl ExpiryOption {
     }
 
     /// Prints the manager's warnings, and warns if the manager has ignored `--expires`.
-    pub(super) fn confirm(self, console: &mut Console, changed: &[v1::SecretChanged]) {
+    pub(super) fn print_warnings(self, console: &mut Console, changed: &[v1::SecretChanged]) {
         changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
         for secret in changed.iter().filter(|secret| secret.expires_at == 0) {
             if self.expires.is_some() {
@@ -76,7 +76,10 @@ pub(super) struct ValueSource {
 }
 
 /// Parses `NAME FILE` or `NAME=FILE …`. A name has no `=`, so the first argument decides the form.
-pub(super) fn items(args: &[String], options: ValueOptions) -> Result<Vec<ValueSource>, Failure> {
+pub(super) fn parse_sources(
+    args: &[String],
+    options: ValueOptions,
+) -> Result<Vec<ValueSource>, Failure> {
     match args {
         [name] if options.generate && !name.contains('=') => {
             Ok(vec![ValueSource { name: name.clone(), source: PathBuf::new() }])

@@ -7,7 +7,7 @@ use clap::Args;
 use keyhole_proto::v1;
 
 use super::file::{self, ServiceFile};
-use super::losing_files;
+use super::file_loss_warning;
 use crate::client::manager::{ManagerClient, about, object};
 use crate::commands::secret::WaitOptions;
 use crate::options::global::GlobalOptions;
@@ -51,7 +51,7 @@ impl ServiceApplyArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        self.wait.without_read()?;
+        self.wait.reject_read()?;
         let ServiceFile { name, services, lines } = self.read()?;
         let owner = name.unwrap_or_default();
         let mut manager = ManagerClient::connect(global).await?;
@@ -119,7 +119,7 @@ async fn confirm_removals(
             removed.push(manager.api.inspect_service(object(&item.name)).await?.into_inner());
         }
     }
-    losing_files(&removed).map_or(Ok(()), |loss| confirm(console, &loss))
+    file_loss_warning(&removed).map_or(Ok(()), |loss| confirm(console, &loss))
 }
 
 impl ServiceExportArgs {

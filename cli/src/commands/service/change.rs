@@ -192,7 +192,7 @@ impl ServiceUpdateArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        self.wait.without_read()?;
+        self.wait.reject_read()?;
         let mut request = self.request()?;
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
@@ -247,7 +247,7 @@ impl ServiceRollbackArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        self.wait.without_read()?;
+        self.wait.reject_read()?;
         let mut manager = ManagerClient::connect(global).await?;
         let changed = manager.api.rollback_service(object(&self.service)).await;
         let changed = changed.map_err(about(&self.service))?.into_inner();

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::components::{Page, PageRequest, Tone, exact, link, node_link, state, table, text};
 use super::route::{ObjectKind, Query};
-use crate::commands::audit::query::{Moment, note, ranges};
+use crate::commands::audit::query::{TimeArg, read_note, version_ranges};
 use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 
@@ -56,7 +56,8 @@ impl Event {
         let (action, by, details) = if kind == AuditKind::Changes {
             (row.action, row.actor, row.text)
         } else {
-            let mut details = vec![format!("version {}", ranges(&row.versions)), note(&row)];
+            let mut details =
+                vec![format!("version {}", version_ranges(&row.versions)), read_note(&row)];
             if row.last != row.first {
                 details.push(format!("again until {}", time::day(row.last, now)));
             }
@@ -70,7 +71,7 @@ impl Event {
 
 async fn fetch_timeline(ctx: &mut PageRequest<'_>) -> Result<Timeline, Failure> {
     let query = ctx.query;
-    let moment = |text: &str| Moment::parse(text).map_err(Status::invalid_argument);
+    let parse_time = |text: &str| TimeArg::parse(text).map_err(Status::invalid_argument);
     let since = match query.get("since") {
         "" => DEFAULT_SINCE,
         since => since,
@@ -80,10 +81,10 @@ async fn fetch_timeline(ctx: &mut PageRequest<'_>) -> Result<Timeline, Failure> 
         service: query.get("service").to_owned(),
         node: query.get("node").to_owned(),
         actor: query.get("operator").to_owned(),
-        since: moment(since)?.nanos(ctx.now),
+        since: parse_time(since)?.nanos(ctx.now),
         until: match query.get("until") {
             "" | "now" => 0,
-            until => moment(until)?.last_nanos(ctx.now),
+            until => parse_time(until)?.last_nanos(ctx.now),
         },
         ..Default::default()
     };

@@ -110,7 +110,7 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
             }
             @if let Some(trial) = &status.trial {
                 @for canary in &trial.canaries {
-                    p { "Version " (trial.version) " is on trial in " (canary::place(canary)) @if !canary.is_running { ", which has ended" } "." }
+                    p { "Version " (trial.version) " is on trial in " (canary::describe_task(canary)) @if !canary.is_running { ", which has ended" } "." }
                 }
                 p { "To end the trial: " (command(&rollback_command(&[(name, status.current)]))) }
             }

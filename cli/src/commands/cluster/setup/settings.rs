@@ -50,7 +50,7 @@ impl UnitVariables {
     /// a unit does not get.
     pub(super) fn manager(&self, file: Option<&Path>) -> Result<ManagerConfig, Failure> {
         let config = match &self.existing {
-            Some(variables) => ManagerRunArgs::of_unit(variables)?,
+            Some(variables) => ManagerRunArgs::unit_config(variables)?,
             None => LayeredCommand::foresee::<ManagerRunArgs>(
                 &["manager", "run"],
                 &["--existing"],

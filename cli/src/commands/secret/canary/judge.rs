@@ -66,7 +66,7 @@ pub(super) struct Judge {
 }
 
 /// Such as `task 6nypk45s3v3u of web on node-2`.
-pub(in crate::commands) fn place(canary: &v1::CanaryInfo) -> String {
+pub(in crate::commands) fn describe_task(canary: &v1::CanaryInfo) -> String {
     let v1::CanaryInfo { task, service, hostname, pod, .. } = canary;
     let service = if service.is_empty() { "a service that you do not see" } else { service };
     let pod = if pod.is_empty() { String::new() } else { format!(" in pod {pod}") };
@@ -110,7 +110,7 @@ impl Judge {
             .collect();
         for rollout in &rollouts {
             if matches!(rollout.phase(), Phase::Failed | Phase::Held) {
-                return Assessment::Failed(read_wait::describe(rollout));
+                return Assessment::Failed(read_wait::describe_rollout(rollout));
             }
         }
 
@@ -267,7 +267,7 @@ impl<'a> TaskReport<'a> {
     /// Assesses a task in which no process has started its soak.
     fn assess_before_soak(&self, read_timeout: Duration, now: Duration) -> Assessment {
         let Self { name, version, canary, .. } = *self;
-        let location = place(canary);
+        let location = describe_task(canary);
         if let Some(v1::ProgramEnd { program, pid, .. }) = &canary.end {
             return Assessment::Failed(format!(
                 "{program}, pid {pid}, ended just after it got version {version} of {name}"
@@ -297,7 +297,7 @@ impl<'a> TaskReport<'a> {
     /// Why the task cannot pass although it has survived the soak.
     fn inconclusive_reason(&self, has_check: bool) -> Option<String> {
         let Self { name, version, canary, .. } = *self;
-        let location = place(canary);
+        let location = describe_task(canary);
         for old in self.files.iter().flat_map(|file| readers::outdated(file)) {
             if hold_kind_in(old) == HoldKind::Variable {
                 return Some(format!(
@@ -321,7 +321,7 @@ impl<'a> TaskReport<'a> {
     }
 
     fn unresponsive_message(&self) -> String {
-        let location = place(self.canary);
+        let location = describe_task(self.canary);
         format!("nothing is known of {location}, because its node does not answer")
     }
 }
