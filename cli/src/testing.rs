@@ -19,20 +19,20 @@ use tokio_stream::wrappers::UnixListenerStream;
 
 use crate::parse::args::Cli;
 use crate::terminal::console::Console;
-use fake::Fake;
+use fake::FakeManager;
 use fake_node::FakeNode;
 
 /// The time in all answers: 2023-11-14T22:13:20Z, in nanoseconds. The clock of these tests is two
 /// minutes ahead of this time.
-const THEN: u64 = 1_700_000_000_000_000_000;
+const BASE_TIME: u64 = 1_700_000_000_000_000_000;
 
 fn now() -> u64 {
-    THEN + 120_000_000_000
+    BASE_TIME + 120_000_000_000
 }
 
 /// The output of one command, and its exit code.
 #[derive(Debug)]
-struct Ran {
+struct CliOutput {
     out: String,
     err: String,
     code: u8,
@@ -59,7 +59,7 @@ impl Buffer {
 }
 
 /// Runs one command line against `fake`.
-fn keyhole_at(fake: &Fake, args: &[&str]) -> Ran {
+fn keyhole_with(fake: &FakeManager, args: &[&str]) -> CliOutput {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("manager.sock");
     let host = format!("unix://{}", socket.display());
@@ -99,9 +99,9 @@ fn keyhole_at(fake: &Fake, args: &[&str]) -> Ran {
             exit
         }
     };
-    Ran { out: out.text(), err: err.text(), code }
+    CliOutput { out: out.text(), err: err.text(), code }
 }
 
-fn keyhole(args: &[&str]) -> Ran {
-    keyhole_at(&Fake::new(), args)
+fn keyhole(args: &[&str]) -> CliOutput {
+    keyhole_with(&FakeManager::new(), args)
 }

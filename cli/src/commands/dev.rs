@@ -135,7 +135,7 @@ impl DevArgs {
         }
         if self.ui {
             let server = UiServer::bind(global, 0).await?;
-            console.note(&format!("Open {}", server.address("/")));
+            console.note(&format!("Open {}", server.url("/")));
             tokio::spawn(server.serve());
         }
         if !self.command.is_empty() {

@@ -42,7 +42,7 @@ impl UiArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        let Some(path) = route::typed_path(&self.path) else {
+        let Some(path) = route::path_from_arg(&self.path) else {
             return Err(Failure::usage(
                 "there is no such page: give a path such as /secrets/NAME, /services/NAME, /nodes/NAME or /history",
             ));
@@ -51,7 +51,7 @@ impl UiArgs {
         let server = UiServer::bind(global, self.port.unwrap_or(0)).await?;
         console.line(&format!(
             "Open {}   (it shows what your context may see; Ctrl-C ends it)",
-            server.address(&path)
+            server.url(&path)
         ))?;
         tokio::select! {
             failure = server.serve() => Err(failure),

@@ -24,25 +24,25 @@ use keyhole_secmem::SecretBytes;
 use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealInfo, seal_one};
 use tonic::{Request, Response, Status};
 
-use crate::testing::THEN;
+use crate::testing::BASE_TIME;
 
 const MINUTE: u64 = 60_000_000_000;
 
 #[derive(Clone)]
-pub(super) struct Fake {
+pub(super) struct FakeManager {
     key: Arc<EdgeKeyPair>,
     cluster: ClusterId,
-    seen: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     /// The messages that `WatchDelivery` sends, in this order.
     pub(super) progress: Vec<DeliveryProgress>,
 }
 
-impl Fake {
+impl FakeManager {
     pub(super) fn new() -> Self {
         Self {
             key: Arc::new(EdgeKeyPair::generate().unwrap()),
             cluster: ClusterId::from_entropy([9; 16]),
-            seen: Arc::default(),
+            requests: Arc::default(),
             progress: Vec::new(),
         }
     }
@@ -52,12 +52,12 @@ impl Fake {
     }
 
     /// The changes that were requested.
-    pub(super) fn seen(&self) -> Vec<String> {
-        self.seen.lock().unwrap().clone()
+    pub(super) fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 
     fn record(&self, request: String) {
-        self.seen.lock().unwrap().push(request);
+        self.requests.lock().unwrap().push(request);
     }
 
     fn open(
@@ -92,8 +92,8 @@ fn operator(letter: char, name: &str) -> OperatorInfo {
         role: OperatorRole::Writer.into(),
         secrets: vec!["web-*".to_owned(), "db".to_owned()],
         services: vec!["web".to_owned()],
-        created_at: THEN,
-        expires_at: THEN + 86_400_000_000_000,
+        created_at: BASE_TIME,
+        expires_at: BASE_TIME + 86_400_000_000_000,
         seconds: 86_400,
         recipients: Vec::new(),
         pods: None,
@@ -103,11 +103,11 @@ fn operator(letter: char, name: &str) -> OperatorInfo {
 fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
     let versions = (1..=current).map(|version| VersionInfo {
         version,
-        created_at: THEN + (version - 1) * MINUTE,
+        created_at: BASE_TIME + (version - 1) * MINUTE,
         size: 32,
         current: version == current,
         pinned: version == 1 && current > 1,
-        expires_at: if version == 3 { THEN + 9 * 24 * 60 * MINUTE } else { 0 },
+        expires_at: if version == 3 { BASE_TIME + 9 * 24 * 60 * MINUTE } else { 0 },
         inputs: Vec::new(),
         author: Default::default(),
         trial: String::new(),
@@ -116,8 +116,8 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         id: id(letter),
         name: name.to_owned(),
         labels: labels(&[("env", "prod")]),
-        created_at: THEN,
-        updated_at: THEN + (current - 1) * MINUTE,
+        created_at: BASE_TIME,
+        updated_at: BASE_TIME + (current - 1) * MINUTE,
         index: 12,
         current,
         versions: versions.collect(),
@@ -145,8 +145,8 @@ fn service(constraints: &[&str]) -> ServiceInfo {
     ServiceInfo {
         id: id('s'),
         name: "web".to_owned(),
-        created_at: THEN,
-        updated_at: THEN,
+        created_at: BASE_TIME,
+        updated_at: BASE_TIME,
         index: 14,
         spec: Some(SpecInfo {
             labels: labels(&[("tier", "front")]),
@@ -167,14 +167,14 @@ fn node(letter: char, hostname: &str, connected: bool) -> NodeInfo {
         hostname: hostname.to_owned(),
         labels: labels(&[("zone", "eu")]),
         availability: Availability::Active.into(),
-        joined_at: THEN,
+        joined_at: BASE_TIME,
         index: 3,
         connected,
         address: "10.0.0.7:51000".to_owned(),
         revision: connected.then_some(RevisionRef { incarnation: 1, index: 57 }),
         tasks: 1,
         version: if connected { "0.1.0".to_owned() } else { String::new() },
-        away_since: if connected { 0 } else { THEN },
+        away_since: if connected { 0 } else { BASE_TIME },
         spared_tasks: 0,
     }
 }
@@ -194,7 +194,7 @@ fn manager(letter: char, member: u64) -> ManagerInfo {
         trouble: if leader { String::new() } else { "it is catching up".to_owned() },
         store_number: if leader { 3 } else { 2 },
         store_locked: true,
-        store_written_at: if leader { THEN } else { 0 },
+        store_written_at: if leader { BASE_TIME } else { 0 },
         store_behind: !leader,
         store_work: String::new(),
         version: if leader { "0.2.0" } else { "0.1.0" }.to_owned(),
@@ -211,10 +211,10 @@ fn task(letter: char, state: &str, reason: &str, ended: bool) -> TaskInfo {
         node_id: id('n'),
         node_hostname: "alpha".to_owned(),
         cgroup: "/sys/fs/cgroup/keyhole/x".to_owned(),
-        claimed_at: THEN,
+        claimed_at: BASE_TIME,
         state: state.to_owned(),
         reason: reason.to_owned(),
-        ended_at: if ended { THEN + MINUTE } else { 0 },
+        ended_at: if ended { BASE_TIME + MINUTE } else { 0 },
         pod: String::new(),
     }
 }
@@ -242,7 +242,7 @@ fn removed(letter: char, reference: &str) -> Response<Removed> {
 }
 
 #[tonic::async_trait]
-impl Operator for Fake {
+impl Operator for FakeManager {
     async fn get_seal_key(&self, _: Request<GetSealKeyRequest>) -> RpcResult<SealKey> {
         Ok(Response::new(SealKey {
             cluster: self.cluster.to_string(),
@@ -409,7 +409,7 @@ impl Operator for Fake {
             ..Default::default()
         };
         // A program chooses its own name, and must not control the operator's terminal with it.
-        let at = THEN;
+        let at = BASE_TIME;
         let program = "ja\x1bva".to_owned();
         let holder = Holder { version: 1, at, program, pid: 7, ..Default::default() };
         let reads = Some(SecretReads { version: 1, holders: vec![holder], ..Default::default() });
@@ -648,7 +648,7 @@ impl Operator for Fake {
         Ok(Response::new(ClusterInfo {
             id: id('c'),
             incarnation: 1,
-            created_at: THEN,
+            created_at: BASE_TIME,
             managers: vec![manager('m', 1), manager('p', 2)],
             health: "ok".to_owned(),
             level: 1,
@@ -660,8 +660,8 @@ impl Operator for Fake {
             quota_bytes: 1 << 30,
             value_bytes: 96,
             certificate_seconds: 86_400,
-            ca_expires_at: THEN + 20 * 365 * 24 * 60 * MINUTE,
-            certificate_expires_at: THEN + 24 * 60 * MINUTE,
+            ca_expires_at: BASE_TIME + 20 * 365 * 24 * 60 * MINUTE,
+            certificate_expires_at: BASE_TIME + 24 * 60 * MINUTE,
             secrets: 2,
             services: 1,
             nodes: 2,
@@ -671,17 +671,17 @@ impl Operator for Fake {
             locked: false,
             autolock: true,
             store_number: 3,
-            shred: Some(ShredInfo { at: THEN, done: false, values: false, members: vec![2] }),
+            shred: Some(ShredInfo { at: BASE_TIME, done: false, values: false, members: vec![2] }),
             refused: 3,
             audits: vec![ManagerAudit {
                 member: 1,
                 id: id('m'),
-                heads: vec![AuditHead { seq: 44, hash: Default::default(), at: THEN }],
+                heads: vec![AuditHead { seq: 44, hash: Default::default(), at: BASE_TIME }],
             }],
-            last_backup_at: THEN,
+            last_backup_at: BASE_TIME,
             ca_number: 1,
-            ca_since: THEN,
-            keys_since: THEN,
+            ca_since: BASE_TIME,
+            keys_since: BASE_TIME,
             former_certificates: 0,
             ca_certificate: vec![7; 50].into(),
             unlock_key_unseen: false,
@@ -715,7 +715,7 @@ impl Operator for Fake {
     }
 
     async fn shred(&self, _: Request<ShredRequest>) -> RpcResult<ClusterInfo> {
-        let shred = Some(ShredInfo { at: THEN, values: true, ..Default::default() });
+        let shred = Some(ShredInfo { at: BASE_TIME, values: true, ..Default::default() });
         Ok(Response::new(ClusterInfo { shred, ..Default::default() }))
     }
 

@@ -4,7 +4,7 @@ use keyhole_proto::v1::control_server::Control;
 use keyhole_proto::v1::*;
 use tonic::{Request, Response, Status};
 
-use crate::testing::THEN;
+use crate::testing::BASE_TIME;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -18,7 +18,7 @@ fn task(letter: char, service: &str, state: &str, reason: &str) -> NodeTask {
         cgroup: "/sys/fs/cgroup/keyhole/x".to_owned(),
         state: state.to_owned(),
         reason: reason.to_owned(),
-        since: THEN,
+        since: BASE_TIME,
         files: vec!["db/password".to_owned(), "key".to_owned()],
         mount: "/run/secrets".to_owned(),
         view: "caller".to_owned(),
@@ -69,7 +69,7 @@ impl Control for FakeNode {
             mount: "/run/secrets".to_owned(),
             tasks: 2,
             worker_starts: 1,
-            certificate_expires_at: THEN + 3_600_000_000_000,
+            certificate_expires_at: BASE_TIME + 3_600_000_000_000,
             trouble: "10.0.0.1:7070: Connection refused".to_owned(),
             version: "1.2.3".to_owned(),
             warning: String::new(),

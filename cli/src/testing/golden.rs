@@ -2,7 +2,7 @@
 
 use keyhole_proto::v1::DeliveryProgress;
 
-use crate::testing::{Fake, keyhole, keyhole_at};
+use crate::testing::{FakeManager, keyhole, keyhole_with};
 
 fn file_with(contents: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -98,13 +98,13 @@ fn inspect_matches_dockers_shape_and_continues_after_a_missing_secret() {
 
 #[test]
 fn create_prints_the_id_and_seals_for_its_request() {
-    let fake = Fake::new();
+    let fake = FakeManager::new();
     let file = file_with("hunter2");
     let path = file.path().to_str().unwrap();
-    let ran = keyhole_at(&fake, &["secret", "create", "-l", "env=prod", "-l", "x", "db", path]);
+    let ran = keyhole_with(&fake, &["secret", "create", "-l", "env=prod", "-l", "x", "db", path]);
     assert_eq!(ran.out, format!("{}\n", "a".repeat(25)));
     assert_eq!((ran.err.as_str(), ran.code), ("", 0));
-    assert_eq!(fake.seen(), [r#"create db [("env", "prod"), ("x", "")] hunter2"#]);
+    assert_eq!(fake.requests(), [r#"create db [("env", "prod"), ("x", "")] hunter2"#]);
 }
 
 #[test]
@@ -127,16 +127,16 @@ fn an_invalid_create_sends_no_request() {
             1,
         ),
     ] {
-        let fake = Fake::new();
-        let ran = keyhole_at(&fake, args);
+        let fake = FakeManager::new();
+        let ran = keyhole_with(&fake, args);
         assert_eq!((ran.err.as_str(), ran.code), (message, code));
-        assert_eq!((ran.out.as_str(), fake.seen().len()), ("", 0));
+        assert_eq!((ran.out.as_str(), fake.requests().len()), ("", 0));
     }
 }
 
 #[test]
 fn several_secrets_are_rotated_together_and_awaited() {
-    let mut fake = Fake::new();
+    let mut fake = FakeManager::new();
     let progress = |delivered, waiting: &[&str]| DeliveryProgress {
         nodes: 3,
         delivered,
@@ -149,37 +149,39 @@ fn several_secrets_are_rotated_together_and_awaited() {
     let argument =
         |name: &str, file: &tempfile::NamedTempFile| format!("{name}={}", file.path().display());
     let args = ["secret", "rotate", "--wait", &argument("a", &one), &argument("b", &two)];
-    let ran = keyhole_at(&fake, &args);
+    let ran = keyhole_with(&fake, &args);
     assert_eq!(ran.out, "a: version 2\nb: version 2\n");
     assert_eq!(
         ran.err,
         "keyhole: the change is made, but not delivered to gamma: no connection; they get it when they connect again\n"
     );
     assert_eq!(ran.code, 1);
-    assert_eq!(fake.seen()[..2], ["rotate a first", "rotate b second"]);
-    assert!(fake.seen()[2].starts_with("watch Some(RevisionRef { incarnation: 1, index: 60 }) 2"));
+    assert_eq!(fake.requests()[..2], ["rotate a first", "rotate b second"]);
+    assert!(
+        fake.requests()[2].starts_with("watch Some(RevisionRef { incarnation: 1, index: 60 }) 2")
+    );
 }
 
 #[test]
 fn a_watch_that_ends_early_is_a_failure() {
-    let mut fake = Fake::new();
+    let mut fake = FakeManager::new();
     fake.progress = vec![DeliveryProgress {
         nodes: 2,
         delivered: 1,
         waiting: vec!["beta".to_owned()],
         unreachable: vec![],
     }];
-    let ran = keyhole_at(&fake, &["secret", "rollback", "db", "--to", "1", "--wait"]);
+    let ran = keyhole_with(&fake, &["secret", "rollback", "db", "--to", "1", "--wait"]);
     assert_eq!(ran.out, "db: version 1\n");
     assert!(ran.err.contains("beta"), "{}", ran.err);
     assert_eq!(ran.code, 1);
-    assert_eq!(fake.seen()[0], "rollback db 1");
+    assert_eq!(fake.requests()[0], "rollback db 1");
 }
 
 #[test]
 fn rm_continues_after_an_error_and_then_fails() {
-    let fake = Fake::new();
-    let ran = keyhole_at(&fake, &["secret", "rm", "a", "db10", "b"]);
+    let fake = FakeManager::new();
+    let ran = keyhole_with(&fake, &["secret", "rm", "a", "db10", "b"]);
     assert_eq!(ran.out, "a\nb\n");
     assert_eq!(
         ran.err,
@@ -206,22 +208,22 @@ fn rm_says_which_services_can_no_longer_be_rolled_back() {
 
 #[test]
 fn apply_says_what_was_done_to_each_secret() {
-    let fake = Fake::new();
+    let fake = FakeManager::new();
     let file = file_with("hunter2");
     let items = ["new", "db", "same"].map(|name| format!("{name}={}", file.path().display()));
     let args = ["secret", "apply", &items[0], &items[1], &items[2]];
-    let ran = keyhole_at(&fake, &args);
+    let ran = keyhole_with(&fake, &args);
     assert_eq!(
         ran.out,
         "new: created, version 1\ndb: rotated, version 2\nsame: unchanged, version 2\n"
     );
     assert_eq!((ran.err.as_str(), ran.code), ("", 0));
     assert_eq!(
-        fake.seen(),
+        fake.requests(),
         ["apply new {} hunter2", "apply db {} hunter2", "apply same {} hunter2"]
     );
     let path = file.path().to_str().unwrap();
-    let ran = keyhole_at(&fake, &["secret", "apply", "-l", "env=prod", "same", path]);
+    let ran = keyhole_with(&fake, &["secret", "apply", "-l", "env=prod", "same", path]);
     assert_eq!(ran.out, "same: new labels, version 2\n");
     let ran = keyhole(&["secret", "apply", "a b", path]);
     assert!(
@@ -258,16 +260,16 @@ fn history_and_status_show_versions() {
 
 #[test]
 fn services_are_created_listed_and_updated() {
-    let fake = Fake::new();
+    let fake = FakeManager::new();
     let spec = "source=db,target=x/y,uid=1,gid=2,mode=440";
-    let ran = keyhole_at(&fake, &["service", "create", "--name", "web", "--secret", spec]);
+    let ran = keyhole_with(&fake, &["service", "create", "--name", "web", "--secret", spec]);
     assert_eq!(ran.out, format!("{}\n", "s".repeat(25)));
     assert_eq!(ran.err, "keyhole: warning: no constraint: any node may run it\n");
-    assert!(fake.seen()[0].contains("target: \"x/y\", uid: 1, gid: 2, mode: 288, pinned: 0"));
+    assert!(fake.requests()[0].contains("target: \"x/y\", uid: 1, gid: 2, mode: 288, pinned: 0"));
     let update =
         ["service", "update", "--secret-rm", "db", "--constraint-add", "node.id == x", "web"];
-    assert_eq!(keyhole_at(&fake, &update).out, "web\n");
-    assert_eq!(fake.seen()[1], r#"update ["db"] ["node.id==x"]"#);
+    assert_eq!(keyhole_with(&fake, &update).out, "web\n");
+    assert_eq!(fake.requests()[1], r#"update ["db"] ["node.id==x"]"#);
     assert_eq!(
         keyhole(&["service", "ls"]).out,
         "ID             NAME      TASKS     SECRETS   CONSTRAINTS\n\

@@ -1,7 +1,7 @@
 //! More tests that compare whole outputs: each table also as JSON, and each `inspect` in its three
 //! formats.
 
-use crate::testing::{Fake, keyhole, keyhole_at};
+use crate::testing::{FakeManager, keyhole, keyhole_with};
 
 fn out(args: &[&str]) -> String {
     let ran = keyhole(args);
@@ -381,9 +381,9 @@ fn removal_by_id_prints_the_name() {
 
 #[test]
 fn changes_print_the_name() {
-    let fake = Fake::new();
+    let fake = FakeManager::new();
     let ran = |args: &[&str]| {
-        let ran = keyhole_at(&fake, args);
+        let ran = keyhole_with(&fake, args);
         (ran.out, ran.err, ran.code)
     };
     let done = |name: &str| (format!("{name}\n"), String::new(), 0);
@@ -402,7 +402,7 @@ fn changes_print_the_name() {
     assert_eq!(ran(&args), done(&"c".repeat(25)));
     let drain = keyhole_proto::v1::Availability::Drain as i32;
     assert_eq!(
-        fake.seen(),
+        fake.requests(),
         [
             "label db {\"env\": \"test\"} [\"old\"]".to_owned(),
             "rm web".to_owned(),
@@ -419,14 +419,14 @@ fn a_backup_file_is_written_atomically() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("b.age");
     let path = file.to_str().unwrap();
-    let fake = Fake::new();
-    let ran = keyhole_at(&fake, &["cluster", "backup", "--recipient", "age1broken", path]);
+    let fake = FakeManager::new();
+    let ran = keyhole_with(&fake, &["cluster", "backup", "--recipient", "age1broken", path]);
     assert!(ran.err.contains("cannot make the backup"), "{}", ran.err);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-    let ran = keyhole_at(&fake, &["cluster", "backup", "-r", "age1a", "-r", "age1b", path]);
+    let ran = keyhole_with(&fake, &["cluster", "backup", "-r", "age1a", "-r", "age1b", path]);
     assert_eq!(ran.out, format!("{path}: cluster {} at revision 1.60\n", "c".repeat(25)));
     assert_eq!(std::fs::read(&file).unwrap(), b"one two");
-    let ran = keyhole_at(&fake, &["cluster", "backup", "-r", "age1a", path]);
+    let ran = keyhole_with(&fake, &["cluster", "backup", "-r", "age1a", path]);
     assert!(ran.err.contains("--overwrite"), "{}", ran.err);
 }
 
@@ -460,10 +460,10 @@ fn operators_are_listed_shown_and_removed() {
              Newest:        expires in 24 hours\n"
         )
     );
-    let fake = Fake::new();
-    let ran = keyhole_at(&fake, &["operator", "rm", "ann", "bob"]);
+    let fake = FakeManager::new();
+    let ran = keyhole_with(&fake, &["operator", "rm", "ann", "bob"]);
     assert_eq!((ran.out.as_str(), ran.code), ("ann\nbob\n", 0));
-    assert_eq!(fake.seen(), ["remove operator ann", "remove operator bob"]);
+    assert_eq!(fake.requests(), ["remove operator ann", "remove operator bob"]);
     assert!(keyhole(&["operator", "renew"]).err.contains("only a context"));
 }
 
@@ -472,17 +472,17 @@ fn a_new_operators_file_is_written_once_and_not_left_behind() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ann.toml");
     let file = path.to_str().unwrap();
-    let fake = Fake::new();
+    let fake = FakeManager::new();
     let create = |name| {
         let args = ["operator", "create", name, "--role", "writer", "--secrets", "web-*", "--out"];
-        keyhole_at(&fake, &[&args[..], &[file]].concat())
+        keyhole_with(&fake, &[&args[..], &[file]].concat())
     };
     let refused = create("taken");
     assert_eq!(refused.code, 1);
     assert!(!path.exists(), "{}", refused.err);
     assert_eq!(create("ann").out, format!("{O}\n"));
-    assert_eq!(fake.seen(), ["create operator ann Writer [\"web-*\"] [] for 7776000 s"]);
+    assert_eq!(fake.requests(), ["create operator ann Writer [\"web-*\"] [] for 7776000 s"]);
     let again = create("bob");
     assert!(again.err.contains("not overwritten"), "{}", again.err);
-    assert_eq!(fake.seen().len(), 1, "nobody was asked");
+    assert_eq!(fake.requests().len(), 1, "nobody was asked");
 }

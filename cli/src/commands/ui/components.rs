@@ -16,7 +16,7 @@ use crate::terminal::text::time;
 pub(super) const MAX_ROWS: usize = 200;
 
 /// What a page needs to fetch its data.
-pub(super) struct PageRequest<'a> {
+pub(super) struct PageContext<'a> {
     pub(super) manager: ManagerClient,
     pub(super) query: &'a Query,
     pub(super) now: u64,
@@ -34,11 +34,11 @@ pub(super) struct Page {
 pub(super) enum Tone {
     Good,
     Plain,
-    Doubt,
+    Uncertain,
     Bad,
 }
 
-impl PageRequest<'_> {
+impl PageContext<'_> {
     /// `None` if the role may not query the audit log. A denial is cached, because each one is audited.
     pub(super) async fn audit(
         &mut self,
@@ -57,12 +57,12 @@ impl PageRequest<'_> {
     }
 
     pub(super) fn ago(&self, at: u64) -> Markup {
-        html! { time datetime=(exact(at)) title=(exact(at)) { (time::ago(at, self.now).to_lowercase()) } }
+        html! { time datetime=(timestamp(at)) title=(timestamp(at)) { (time::ago(at, self.now).to_lowercase()) } }
     }
 }
 
 /// Such as `2027-01-02T15:04:05Z`.
-pub(super) fn exact(at: u64) -> String {
+pub(super) fn timestamp(at: u64) -> String {
     humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + std::time::Duration::from_nanos(at))
         .to_string()
 }
@@ -108,7 +108,7 @@ pub(super) fn state(tone: Tone, word: &str) -> Markup {
     let (class, sign) = match tone {
         Tone::Good => ("good", "✓"),
         Tone::Plain => ("plain", "○"),
-        Tone::Doubt => ("doubt", "?"),
+        Tone::Uncertain => ("doubt", "?"),
         Tone::Bad => ("bad", "!"),
     };
     html! { span.state.(class) { span.sign aria-hidden="true" { (sign) } (word) } }
@@ -142,7 +142,7 @@ pub(super) fn command(text: &str) -> Markup {
     html! { span.command { code { (text) } button type="button" data-copy=(text) aria-label={ "Copy " (text) } { "Copy" } } }
 }
 
-pub(super) fn counted(count: usize, noun: &str) -> String {
+pub(super) fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -183,7 +183,7 @@ pub(super) fn text(text: impl std::fmt::Display) -> Markup {
     html! { (text.to_string()) }
 }
 
-pub(super) fn node_state(node: &v1::NodeInfo, ctx: &PageRequest<'_>) -> Markup {
+pub(super) fn node_state(node: &v1::NodeInfo, ctx: &PageContext<'_>) -> Markup {
     html! {
         @match (node.connected, node.availability()) {
             (false, _) => { (state(Tone::Bad, "away")) @if node.away_since != 0 { span.quiet { ", left " (ctx.ago(node.away_since)) } } },

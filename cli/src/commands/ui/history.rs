@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::components::{Page, PageRequest, Tone, exact, link, node_link, state, table, text};
+use super::components::{Page, PageContext, Tone, link, node_link, state, table, text, timestamp};
 use super::route::{ObjectKind, Query};
 use crate::commands::audit::query::{TimeArg, read_note, version_ranges};
 use crate::terminal::failure::Failure;
@@ -65,11 +65,22 @@ impl Event {
             ("read".to_owned(), row.program, details.join(", "))
         };
         let v1::AuditRow { first: at, secret, service, node, node_id, outcome, .. } = row;
-        Self { at, time: exact(at), action, by, secret, service, node, node_id, outcome, details }
+        Self {
+            at,
+            time: timestamp(at),
+            action,
+            by,
+            secret,
+            service,
+            node,
+            node_id,
+            outcome,
+            details,
+        }
     }
 }
 
-async fn fetch_timeline(ctx: &mut PageRequest<'_>) -> Result<Timeline, Failure> {
+async fn fetch_timeline(ctx: &mut PageContext<'_>) -> Result<Timeline, Failure> {
     let query = ctx.query;
     let parse_time = |text: &str| TimeArg::parse(text).map_err(Status::invalid_argument);
     let since = match query.get("since") {
@@ -110,14 +121,14 @@ async fn fetch_timeline(ctx: &mut PageRequest<'_>) -> Result<Timeline, Failure> 
             .extend(answer.rows.into_iter().map(|row| Event::from_row(kind, row, ctx.now)));
         timeline.gaps.extend(answer.gaps.into_iter().map(|gap| match gap.until {
             u64::MAX => gap.why,
-            until => format!("until {}: {}", exact(until), gap.why),
+            until => format!("until {}: {}", timestamp(until), gap.why),
         }));
     }
     timeline.events.sort_by_key(|event| std::cmp::Reverse(event.at));
     Ok(timeline)
 }
 
-pub(super) async fn page(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let query = ctx.query;
     let form = html! {
         h1 { "History" }
@@ -166,7 +177,7 @@ fn events(timeline: &Timeline, query: &Query, now: u64) -> Markup {
         .take(PAGE_ROWS)
         .map(|event| event_row(event, now));
     html! {
-        @for gap in &timeline.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap) } }
+        @for gap in &timeline.gaps { p { (state(Tone::Uncertain, "May be incomplete:")) " " (gap) } }
         (table(["Time (UTC)", "Action", "By", "What"], rows, &text("The audit has nothing for these filters.")))
         nav.pages aria-label="More rows, and export" {
             @if page > 0 { a.button href=(query.link("/history", "page", &(page - 1).to_string())) { "Newer" } }
@@ -178,7 +189,7 @@ fn events(timeline: &Timeline, query: &Query, now: u64) -> Markup {
     }
 }
 
-pub(super) async fn export(ctx: &mut PageRequest<'_>) -> Result<String, Failure> {
+pub(super) async fn export(ctx: &mut PageContext<'_>) -> Result<String, Failure> {
     let timeline = fetch_timeline(ctx).await?;
     if ctx.query.get("format") == "json" {
         return serde_json::to_string_pretty(&timeline).map_err(Failure::new);

@@ -4,7 +4,7 @@ use keyhole_proto::v1;
 use maud::{Markup, html};
 
 use super::components::{
-    Page, PageRequest, command, labels, link, links, node_link, node_state, table, text,
+    Page, PageContext, command, labels, link, links, node_link, node_state, table, text,
 };
 use super::route::{ObjectKind, Query};
 use crate::terminal::failure::Failure;
@@ -13,7 +13,7 @@ use crate::terminal::render::listing::short;
 const PAGE_ROWS: u32 = 50;
 const SEARCH_ROWS: u32 = 10;
 
-pub(super) async fn page(kind: ObjectKind, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(kind: ObjectKind, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let query = ctx.query;
     let (table, next) = rows(kind, PAGE_ROWS, ctx).await?;
     let section = html! {
@@ -27,7 +27,7 @@ pub(super) async fn page(kind: ObjectKind, ctx: &mut PageRequest<'_>) -> Result<
     Ok(Page { title: kind.title().to_owned(), sections: vec![section] })
 }
 
-pub(super) async fn search(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn search(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let term = ctx.query.get("q");
     let mut sections =
         vec![html! { h1 { "Search" @if !term.is_empty() { span.quiet { " for “" (term) "”" } } } }];
@@ -46,7 +46,7 @@ pub(super) async fn search(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
 async fn rows(
     kind: ObjectKind,
     limit: u32,
-    ctx: &mut PageRequest<'_>,
+    ctx: &mut PageContext<'_>,
 ) -> Result<(Markup, String), Failure> {
     let of = match kind {
         ObjectKind::Secret => v1::search_request::Of::Secrets,
@@ -77,7 +77,7 @@ fn empty_hint(noun: &str, create: &str) -> Markup {
     html! { "You see no " (noun) " yet. " (command(create)) }
 }
 
-fn secret_table(secrets: &[v1::SecretInfo], ctx: &PageRequest<'_>) -> Markup {
+fn secret_table(secrets: &[v1::SecretInfo], ctx: &PageContext<'_>) -> Markup {
     let rows = secrets.iter().map(|secret| {
         [
             link(ObjectKind::Secret, &secret.name),
@@ -94,7 +94,7 @@ fn secret_table(secrets: &[v1::SecretInfo], ctx: &PageRequest<'_>) -> Markup {
     )
 }
 
-fn service_table(services: &[v1::ServiceInfo], ctx: &PageRequest<'_>) -> Markup {
+fn service_table(services: &[v1::ServiceInfo], ctx: &PageContext<'_>) -> Markup {
     let rows = services.iter().map(|service| {
         let spec = service.spec.clone().unwrap_or_default();
         let secrets: Vec<_> = spec
@@ -118,7 +118,7 @@ fn service_table(services: &[v1::ServiceInfo], ctx: &PageRequest<'_>) -> Markup 
     )
 }
 
-pub(super) fn node_table(nodes: &[v1::NodeInfo], ctx: &PageRequest<'_>) -> Markup {
+pub(super) fn node_table(nodes: &[v1::NodeInfo], ctx: &PageContext<'_>) -> Markup {
     let rows = nodes.iter().map(|node| {
         [
             html! {

@@ -5,7 +5,7 @@ use keyhole_proto::v1;
 use maud::{Markup, html};
 
 use super::components::{
-    Page, PageRequest, Tone, command, heading, labels, link, node_link, node_state, state, table,
+    Page, PageContext, Tone, command, heading, labels, link, node_link, node_state, state, table,
     text,
 };
 use super::route::ObjectKind;
@@ -13,7 +13,7 @@ use crate::client::manager::object;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::short;
 
-pub(super) async fn service(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let service = ctx.manager.api.inspect_service(object(name)).await?.into_inner();
     let tasks = ctx.manager.api.service_tasks(object(&service.id)).await?.into_inner().tasks;
     let mut spec = service.spec.unwrap_or_default();
@@ -62,7 +62,7 @@ fn grant_row(grant: &v1::GrantInfo) -> [Markup; 5] {
     ]
 }
 
-pub(super) async fn node(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn node(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let node = ctx.manager.api.inspect_node(object(name)).await?.into_inner();
     let tasks = ctx.manager.api.node_tasks(object(&node.id)).await?.into_inner().tasks;
     let facts = html! {
@@ -78,7 +78,7 @@ pub(super) async fn node(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, 
     Ok(Page { title: node.hostname, sections })
 }
 
-fn task_table(mut tasks: Vec<v1::TaskInfo>, ctx: &PageRequest<'_>) -> Markup {
+fn task_table(mut tasks: Vec<v1::TaskInfo>, ctx: &PageContext<'_>) -> Markup {
     tasks.sort_by_key(|task| {
         (task.ended_at != 0, task.state == "Running", std::cmp::Reverse(task.claimed_at))
     });
@@ -87,7 +87,7 @@ fn task_table(mut tasks: Vec<v1::TaskInfo>, ctx: &PageRequest<'_>) -> Markup {
             "Running" => Tone::Good,
             "Complete" => Tone::Plain,
             "Rejected" => Tone::Bad,
-            _ => Tone::Doubt,
+            _ => Tone::Uncertain,
         };
         [
             html! { (state(tone, &task.state.to_lowercase())) " " bdi.quiet { (task.reason) } },

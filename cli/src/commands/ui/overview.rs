@@ -4,7 +4,9 @@ use keyhole_manager::problems::ProblemKind;
 use keyhole_proto::v1;
 use maud::{Markup, html};
 
-use super::components::{MAX_ROWS, Page, PageRequest, Tone, command, counted, state, table, text};
+use super::components::{
+    MAX_ROWS, Page, PageContext, Tone, command, pluralize, state, table, text,
+};
 use super::lists::node_table;
 use super::route::{ObjectKind, Query};
 use crate::commands::status;
@@ -14,7 +16,7 @@ use crate::terminal::text::natural;
 /// The other nodes are in their list.
 const SHOWN_NODES: usize = 12;
 
-pub(super) async fn page(ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let v1::ProblemList { problems, cluster, .. } =
         status::fetch_problems(&mut ctx.manager).await?;
     // Without a quorum, the managers still list their problems, but no nodes.
@@ -59,9 +61,9 @@ fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Marku
         @if is_limited { p.quiet { "There is more that your role or scope does not show." } }
         @if let Some(cluster) = cluster {
             p.quiet {
-                a href="/secrets" { (counted(cluster.secrets as usize, "secret")) } " · "
-                a href="/services" { (counted(cluster.services as usize, "service")) } " · "
-                a href="/nodes" { (counted(cluster.nodes as usize, "node")) }
+                a href="/secrets" { (pluralize(cluster.secrets as usize, "secret")) } " · "
+                a href="/services" { (pluralize(cluster.services as usize, "service")) } " · "
+                a href="/nodes" { (pluralize(cluster.nodes as usize, "node")) }
             }
         }
     }
@@ -120,7 +122,7 @@ fn object_path(problem: &v1::Problem) -> Option<String> {
     Some(kind.path(name))
 }
 
-fn managers(cluster: &v1::ClusterInfo, ctx: &PageRequest<'_>) -> Markup {
+fn managers(cluster: &v1::ClusterInfo, ctx: &PageContext<'_>) -> Markup {
     let rows = cluster.managers.iter().map(|manager| {
         let status = html! {
             @match (manager.leader, manager.reached) {

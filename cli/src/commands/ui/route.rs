@@ -113,7 +113,7 @@ impl Query {
 }
 
 /// Extracts the path and query from a path or a full URL. `None` if there is no such page.
-pub(super) fn typed_path(text: &str) -> Option<String> {
+pub(super) fn path_from_arg(text: &str) -> Option<String> {
     let text = text.split('#').next()?;
     let text = text
         .strip_prefix("http://")
@@ -140,10 +140,10 @@ mod tests {
     #[test]
     fn a_pasted_url_loses_its_port_and_its_token() {
         assert_eq!(
-            typed_path("http://127.0.0.1:1/history?secret=db#token").as_deref(),
+            path_from_arg("http://127.0.0.1:1/history?secret=db#token").as_deref(),
             Some("/history?secret=db")
         );
-        assert_eq!(typed_path("secrets/db").as_deref(), Some("/secrets/db"));
-        assert_eq!(typed_path("/secretsdb"), None);
+        assert_eq!(path_from_arg("secrets/db").as_deref(), Some("/secrets/db"));
+        assert_eq!(path_from_arg("/secretsdb"), None);
     }
 }

@@ -5,8 +5,8 @@ use keyhole_proto::v1;
 use maud::{Markup, html};
 
 use super::components::{
-    Page, PageRequest, Tone, command, exact, heading, labels, link, links, node_link, state, table,
-    text,
+    Page, PageContext, Tone, command, heading, labels, link, links, node_link, state, table, text,
+    timestamp,
 };
 use super::route::ObjectKind;
 use crate::client::manager::object;
@@ -30,14 +30,14 @@ const SEGMENTS: [(Segment, &str, Tone); 7] = [
     (Segment::Progress(TaskProgress::Delivered), "delivered", Tone::Plain),
     (Segment::Pinned, "pinned", Tone::Plain),
     (Segment::Canary, "canary", Tone::Plain),
-    (Segment::Progress(TaskProgress::Waiting), "waiting", Tone::Doubt),
-    (Segment::Progress(TaskProgress::Unknown), "unknown", Tone::Doubt),
+    (Segment::Progress(TaskProgress::Waiting), "waiting", Tone::Uncertain),
+    (Segment::Progress(TaskProgress::Unknown), "unknown", Tone::Uncertain),
     (Segment::Progress(TaskProgress::Outdated), "outdated", Tone::Bad),
 ];
 /// The access table lists at most this many nodes.
 const SHOWN_NODES: usize = 8;
 
-pub(super) async fn page(name: &str, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let secret = ctx.manager.api.inspect_secret(object(name)).await?.into_inner();
     let query = v1::AuditQuestion {
         kind: v1::AuditKind::Access.into(),
@@ -120,7 +120,7 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
     }
 }
 
-fn tasks(status: &v1::SecretDelivery, ctx: &PageRequest<'_>) -> Markup {
+fn tasks(status: &v1::SecretDelivery, ctx: &PageContext<'_>) -> Markup {
     let rows = status.tasks.iter().map(|task| {
         let progress = status::progress(task);
         let segment = SEGMENTS.iter().find(|(segment, ..)| *segment == task_segment(task, status));
@@ -144,7 +144,7 @@ fn tasks(status: &v1::SecretDelivery, ctx: &PageRequest<'_>) -> Markup {
     }
 }
 
-fn versions(secret: &v1::SecretInfo, ctx: &PageRequest<'_>) -> Markup {
+fn versions(secret: &v1::SecretInfo, ctx: &PageContext<'_>) -> Markup {
     let rows = secret.versions.iter().rev().map(|version| {
         let marks = html! {
             (version.version) " "
@@ -154,7 +154,7 @@ fn versions(secret: &v1::SecretInfo, ctx: &PageRequest<'_>) -> Markup {
         let expiry = html! {
             @match version.expires_at {
                 0 => span.quiet { "not known" },
-                at => time title=(exact(at)) { (time::expiry(at, ctx.now)) },
+                at => time title=(timestamp(at)) { (time::expiry(at, ctx.now)) },
             }
         };
         [
@@ -194,7 +194,7 @@ fn access_section(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> 
     let hidden = nodes.saturating_sub(SHOWN_NODES);
     html! {
         h2 { "Who can get it" }
-        @for gap in &access.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap.why) } }
+        @for gap in &access.gaps { p { (state(Tone::Uncertain, "May be incomplete:")) " " (gap.why) } }
         (table(["Kind", "Name", "How"], rows.into_iter(), &text("Nobody in your scope.")))
         @if hidden > 0 { p.quiet { (hidden) " more rows about nodes: " (command(&format!("keyhole secret access {}", secret.name))) } }
     }

@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-use super::components::{Page, PageRequest, frame};
+use super::components::{Page, PageContext, frame};
 use super::route::{ObjectKind, Query, Route};
 use super::{history, lists, objects, overview, secret};
 use crate::client::manager::ManagerClient;
@@ -85,7 +85,7 @@ impl UiServer {
         Ok(Self { listener, site: Arc::new(site) })
     }
 
-    pub(in crate::commands) fn address(&self, path: &str) -> String {
+    pub(in crate::commands) fn url(&self, path: &str) -> String {
         format!("http://127.0.0.1:{}{path}#{}", self.site.port, self.site.token)
     }
 
@@ -162,14 +162,14 @@ impl Site {
         &self,
         manager: &mut Option<ManagerClient>,
         query: &Query,
-        action: impl AsyncFnOnce(&mut PageRequest<'_>) -> Result<T, Failure>,
+        action: impl AsyncFnOnce(&mut PageContext<'_>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let work = async {
             let client = match manager.take() {
                 Some(client) => client,
                 None => ManagerClient::connect(&self.global).await?,
             };
-            let mut request = PageRequest {
+            let mut request = PageContext {
                 manager: client,
                 query,
                 now: time::now(),
@@ -229,7 +229,7 @@ impl LivePage {
     }
 }
 
-async fn render(route: &Route, ctx: &mut PageRequest<'_>) -> Result<Page, Failure> {
+async fn render(route: &Route, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     match route {
         Route::Overview => overview::page(ctx).await,
         Route::Search => lists::search(ctx).await,
