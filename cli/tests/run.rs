@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status};
 
-/// A cgroup for one test. It is removed at the end of the test, when its processes have ended.
+/// A cgroup for one test. It is removed at the end of the test, when its processes have exited.
 struct Cgroup(PathBuf);
 
 impl Cgroup {

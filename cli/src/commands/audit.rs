@@ -88,7 +88,7 @@ impl AuditCommand {
 }
 
 impl AuditSource {
-    /// The audit files and their numbers, oldest first. Returns an error if there are no files.
+    /// The audit log files and their numbers, oldest first. Returns an error if there are no files.
     fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
         let folder = self.data_dir.join("audit");
         let files = files(&folder).map_err(|error| read_failure(&folder, &error))?;

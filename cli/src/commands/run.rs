@@ -92,7 +92,7 @@ impl RunArgs {
         };
         // The command could not be started, so remove its task. The node still accepts this
         // connection, because it was opened before the user changed. If the removal fails, the task
-        // ends when this process ends.
+        // is removed when this process exits.
         remove_task(&runtime, &mut node, &task);
         Err(failure)
     }

@@ -12,7 +12,7 @@
 //! each step of 2 ms. At the end, all faults are repaired. Then all members have to run, each voter has
 //! to accept a write, and all have to reach the same state, each within 25 simulated seconds.
 //!
-//! Three parts of the manager make this possible: the store's writer can run by turns
+//! Three parts of the manager make this possible: the store's writer can be stepped manually
 //! (`Store::open_by_turns`), connections come from the trait `PeerDialer`, and `raft/peer_calls.rs`
 //! leaves the check of the caller to `authz`.
 //!

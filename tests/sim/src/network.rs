@@ -97,7 +97,7 @@ async fn connect(dial: &SimDialer, address: &str) -> Result<ManagerConnection, C
     Ok(ManagerConnection { channel, exporter: [0; 32], manager })
 }
 
-/// Makes the clients for calls to other managers. These clients differ from the real clients in two
+/// Creates the clients for calls to other managers. These clients differ from the real clients in two
 /// points. They read a snapshot completely before they send it. A real manager reads the snapshot on
 /// another thread while it sends, and the simulation could not control that thread. They also hide
 /// from openraft that a disk [has regressed](SimClient::hide_old_disk).

@@ -1,7 +1,7 @@
 //! Simulated nodes, and the part of a manager that sends them their tasks. A node follows one
 //! manager at a time, and often changes to another manager.
 //!
-//! The real code makes the assignments, and the deltas from one assignment to the next. Only the
+//! The real code computes the assignments, and the deltas from one assignment to the next. Only the
 //! number of a delta goes over the simulated network. The node then finds the delta in [`World`] by
 //! its number. The values of secrets are not sent.
 //!

@@ -11,7 +11,7 @@ impl Rng {
         Self(seed)
     }
 
-    /// Makes the generator for one part of the simulation. Its numbers do not depend on how often
+    /// Derives the generator for one part of the simulation. Its numbers do not depend on how often
     /// the generators of other parts are used.
     pub(crate) fn for_stream(seed: u64, number: u64) -> Self {
         let mut rng = Self(seed ^ number.wrapping_mul(0xd605_bbb5_8c8a_bd35));

@@ -1,5 +1,5 @@
 //! `keyhole cluster backup` writes the cluster's data to one encrypted file.
-//! `keyhole cluster restore` makes a new cluster from such a file.
+//! `keyhole cluster restore` creates a new cluster from such a file.
 //!
 //! Invariant: a passphrase is only in locked memory, or sealed (encrypted) for the manager. A
 //! backup file gets its name only when it is complete.

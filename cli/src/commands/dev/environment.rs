@@ -184,7 +184,7 @@ impl Claim {
     }
 
     /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the folders that were
-    /// made for the mount point. The locked folder itself stays.
+    /// created for the mount point. The locked folder itself stays.
     fn release_resources(&self) -> Result<(), Failure> {
         if let Some((path, id)) = &self.record.cgroup {
             let root = CgroupRoot::find().map_err(Failure::new)?;

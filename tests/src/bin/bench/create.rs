@@ -127,7 +127,7 @@ pub(crate) async fn create_all(
 /// callers of that manager share the requests.
 pub(crate) type Sealed = Arc<Mutex<Vec<v1::CreateSecretRequest>>>;
 
-/// Makes requests for new secrets, with values encrypted for the manager of this operator.
+/// Builds requests for new secrets, with values encrypted for the manager of this operator.
 pub(crate) fn seal(operator: &Operator, names: impl Iterator<Item = String>) -> Sealed {
     Arc::new(Mutex::new(names.map(|name| operator.new_secret(&name, &VALUE)).collect()))
 }
@@ -164,7 +164,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// Makes a file whose blocks are allocated already, so that later only data is written.
+    /// Preallocates a file, so that later only data is written.
     fn new(path: &Path) -> Self {
         let file = File::create(path).expect("the folder is ours");
         file.write_all_at(&[0; 1 << 20], 0).expect("there is room");

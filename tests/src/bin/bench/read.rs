@@ -160,7 +160,7 @@ fn pin_worker(machine: &Machine, cpu: Option<usize>, all: &CpuSet) {
     };
     let worker = machine.node.worker().expect("a node has a worker");
     for thread in thread_ids(Path::new(&format!("/proc/{worker}/task"))) {
-        // Ignore errors: the thread may have just ended.
+        // Ignore errors: the thread may have just exited.
         let _ = sched_setaffinity(Pid::from_raw(thread), &set);
     }
 }
