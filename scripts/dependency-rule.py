@@ -27,7 +27,8 @@ ALLOWED = {
     "manager": {"domain", "proto", "secmem", "state", "store", "evidence", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem", "wire"},
-    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher"},
+    "terminal": {"domain", "proto", "secmem", "state", "wire"},
+    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
                  "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
@@ -64,10 +65,11 @@ LAYERS["node-fs"] = [
     {"memory"},
     {"kernel"},
 ]
-LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"client"}, {"options"}, {"terminal"}]
+LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"client"}, {"options"}]
 # The folders whose modules must not import each other in a circle.
 ACYCLIC = {
-    "cli": ["parse", "commands", "client", "options", "terminal"],
+    "cli": ["parse", "commands", "client", "options"],
+    "terminal": [""],
     "manager": ["", "raft"],
     "node-fs": [""],
 }

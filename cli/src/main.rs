@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, ValueEnum};
 use keyhole_secmem::ZeroingAllocator;
+use keyhole_terminal as terminal;
 use tokio::runtime::Builder;
 
 use crate::commands::docker;
@@ -26,7 +27,6 @@ mod client;
 mod commands;
 mod options;
 mod parse;
-mod terminal;
 #[cfg(test)]
 mod testing;
 

@@ -4,30 +4,30 @@ use super::datum::Datum;
 use super::filter::Filter;
 use super::table;
 use super::template::Template;
-use crate::terminal::console::OutputFormat;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::printable;
+use crate::console::OutputFormat;
+use crate::failure::Failure;
+use crate::text::printable;
 
 /// The options of all lists.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct ListOptions {
+pub struct ListOptions {
     /// Print ids only
     #[arg(short, long)]
-    pub(crate) quiet: bool,
+    pub quiet: bool,
     /// Show only matches: name=PREFIX, name=*-key, or another of the filters below
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
-    pub(crate) filters: Vec<Filter>,
+    pub filters: Vec<Filter>,
     /// Format with fields: 'json', 'table {{.ID}}\t{{.Name}}' or any text with {{.Name}}
     #[arg(long, value_name = "FORMAT")]
-    pub(crate) format: Option<String>,
+    pub format: Option<String>,
     /// `--output`, which every command has. With `json`, a list is JSON without `--format`, too.
     #[arg(from_global)]
-    pub(crate) output: OutputFormat,
+    pub output: OutputFormat,
 }
 
 impl ListOptions {
     /// The format for programs, or `None` for the table for people.
-    pub(crate) fn format(&self) -> Option<&str> {
+    pub fn format(&self) -> Option<&str> {
         match self.format.as_deref() {
             None | Some("") if self.quiet => Some("{{.ID}}"),
             None | Some("") => (self.output == OutputFormat::Json).then_some("json"),
@@ -41,17 +41,17 @@ impl ListOptions {
 const RARE_FIELDS: [&str; 7] = ["Pod", "Pods", "Template", "Author", "Note", "Because", "Workload"];
 
 /// The columns and filters of one kind of list.
-pub(crate) struct Columns {
+pub struct Columns {
     /// All fields that `--format` can use, each with its heading.
-    pub(crate) headings: &'static [(&'static str, &'static str)],
+    pub headings: &'static [(&'static str, &'static str)],
     /// The fields of the default table, in order.
-    pub(crate) table: &'static [&'static str],
+    pub table: &'static [&'static str],
     /// The keys of `--filter`.
-    pub(crate) filters: &'static [&'static str],
+    pub filters: &'static [&'static str],
 }
 
 /// A list whose options are already checked.
-pub(crate) struct Listing {
+pub struct Listing {
     columns: &'static Columns,
     style: Style,
 }
@@ -65,7 +65,7 @@ enum Style {
 
 impl Listing {
     /// Checks the options, before any request is sent.
-    pub(crate) fn new(columns: &'static Columns, options: &ListOptions) -> Result<Self, Failure> {
+    pub fn new(columns: &'static Columns, options: &ListOptions) -> Result<Self, Failure> {
         Filter::check(&options.filters, columns.filters).map_err(Failure::usage)?;
         let parse = |format: &str| Template::parse(format).map_err(Failure::usage);
         let style = match options.format() {
@@ -88,7 +88,7 @@ impl Listing {
     }
 
     /// Formats the rows.
-    pub(crate) fn show(&self, rows: &[Datum]) -> Result<String, Failure> {
+    pub fn show(&self, rows: &[Datum]) -> Result<String, Failure> {
         let each = |template: &Template| -> Result<Vec<String>, Failure> {
             let texts = rows.iter().map(|row| template.apply(row));
             texts.collect::<Result<_, _>>().map_err(Failure::usage)
@@ -133,12 +133,12 @@ impl Listing {
 }
 
 /// Makes a table cell. Control characters are replaced, because they could move the cursor.
-pub(crate) fn cell(text: &str) -> Datum {
+pub fn cell(text: &str) -> Datum {
     Datum::Text(printable(text))
 }
 
 /// Shortens an id to its first twelve characters, as Docker does, unless `whole` is set.
-pub(crate) fn short(id: &str, whole: bool) -> &str {
+pub fn short(id: &str, whole: bool) -> &str {
     if whole { id } else { id.get(..12).unwrap_or(id) }
 }
 

@@ -13,12 +13,12 @@ use keyhole_wire::http2;
 use keyhole_wire::status::code_name;
 use tonic::{Code, Status};
 
-use crate::terminal::text::printable;
-use crate::terminal::text::redact::without_keys;
+use crate::text::printable;
+use crate::text::redact::without_keys;
 
 /// Why a command failed.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     kind: Kind,
     message: String,
     /// Whether the request may have been carried out although no answer came.
@@ -51,32 +51,32 @@ enum Kind {
 
 impl Failure {
     /// The command line is wrong.
-    pub(crate) fn usage(message: impl fmt::Display) -> Self {
+    pub fn usage(message: impl fmt::Display) -> Self {
         Self::of(Kind::Usage, message)
     }
 
     /// A request was refused, or something did not work.
-    pub(crate) fn new(message: impl fmt::Display) -> Self {
+    pub fn new(message: impl fmt::Display) -> Self {
         Self::of(Kind::Failed, message)
     }
 
     /// At least one of several operations failed, and each error was already printed.
-    pub(crate) fn reported() -> Self {
+    pub fn reported() -> Self {
         Self::of(Kind::Reported, "")
     }
 
     /// The command of `run` exists but cannot be executed.
-    pub(crate) fn cannot_execute(message: impl fmt::Display) -> Self {
+    pub fn cannot_execute(message: impl fmt::Display) -> Self {
         Self::of(Kind::CannotExecute, message)
     }
 
     /// The command of `run` was not found.
-    pub(crate) fn command_not_found(message: impl fmt::Display) -> Self {
+    pub fn command_not_found(message: impl fmt::Display) -> Self {
         Self::of(Kind::CommandNotFound, message)
     }
 
     /// The command of `dev` ended with this exit code.
-    pub(crate) fn ended(code: u8) -> Self {
+    pub fn ended(code: u8) -> Self {
         Self::of(Kind::Ended(code), "")
     }
 
@@ -92,23 +92,23 @@ impl Failure {
     }
 
     /// Adds lines that are printed below the message.
-    pub(crate) fn with_details(mut self, lines: impl IntoIterator<Item = String>) -> Self {
+    pub fn with_details(mut self, lines: impl IntoIterator<Item = String>) -> Self {
         self.details.extend(lines.into_iter().map(|line| without_keys(&printable(&line))));
         self
     }
 
     /// What went wrong, without the advice for a change whose outcome is unknown.
-    pub(crate) fn cause(&self) -> &str {
+    pub fn cause(&self) -> &str {
         &self.message
     }
 
-    pub(crate) fn details(&self) -> &[String] {
+    pub fn details(&self) -> &[String] {
         &self.details
     }
 
     /// Adds the name of the object that the failure is about. The name is part of the JSON output, unless it
     /// could be a value that the message has left out.
-    pub(crate) fn about(mut self, name: &str) -> Self {
+    pub fn about(mut self, name: &str) -> Self {
         if name.parse::<SecretName>().is_ok() || self.message.contains(name) {
             self.name.get_or_insert_with(|| name.to_owned());
         }
@@ -116,7 +116,7 @@ impl Failure {
     }
 
     /// The failure as JSON: message, code, exit code, and the object's name if there is one.
-    pub(crate) fn json(&self, exit: u8) -> serde_json::Value {
+    pub fn json(&self, exit: u8) -> serde_json::Value {
         let details = self.details.iter().map(|line| line.trim());
         let message = self.to_string();
         let error = Vec::from_iter([message.as_str()].into_iter().chain(details)).join("; ");
@@ -130,7 +130,7 @@ impl Failure {
     /// The exit code of all commands except `run` and `dev`: 1 for a failure, 2 for a wrong command
     /// line. It is 0 if the reader of the output has closed the pipe. `cluster status --check` has its
     /// own codes.
-    pub(crate) fn exit_code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self.kind {
             Kind::BrokenPipe => 0,
             Kind::Usage => 2,
@@ -141,7 +141,7 @@ impl Failure {
 
     /// The exit code of `run` and `dev`. As with `docker run`, Keyhole's own failures give 125 to
     /// 127, and all other codes come from the command.
-    pub(crate) fn exit_code_of_run(&self) -> u8 {
+    pub fn exit_code_of_run(&self) -> u8 {
         match self.kind {
             Kind::CannotExecute => 126,
             Kind::CommandNotFound => 127,
@@ -151,12 +151,12 @@ impl Failure {
     }
 
     /// Whether there is a message to print.
-    pub(crate) fn has_message(&self) -> bool {
+    pub fn has_message(&self) -> bool {
         !matches!(self.kind, Kind::Reported | Kind::BrokenPipe | Kind::Ended(_))
     }
 
     /// The status code, if a manager or the node refused the request.
-    pub(crate) fn grpc_code(&self) -> Option<Code> {
+    pub fn grpc_code(&self) -> Option<Code> {
         match self.kind {
             Kind::Status(code) => Some(code),
             _ => None,
@@ -188,7 +188,7 @@ impl fmt::Display for Failure {
 impl Failure {
     /// The failure of a request that only waits. The change itself was already made. So the message
     /// must not make the operator repeat the change.
-    pub(crate) fn while_waiting(done: &str, look: &str, status: &Status) -> Self {
+    pub fn while_waiting(done: &str, look: &str, status: &Status) -> Self {
         let message = format!(
             "{done}; waiting for it failed ({}): see how far it is with 'keyhole {look}'",
             why(status)
@@ -197,7 +197,7 @@ impl Failure {
     }
 
     /// The failure to tell the managers that the operator has seen the unlock key.
-    pub(crate) fn unseen_unlock_key(status: &Status) -> Self {
+    pub fn unseen_unlock_key(status: &Status) -> Self {
         let message = format!(
             "the key was shown, but the managers could not be told ({}), so their stores keep the old keys: run \
              'keyhole cluster unlock-key' again",

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::function::{Function, call, kind};
 use super::printf::printf;
 use super::{Branch, Command, Node, Operand, Pipeline, TemplateError, fail};
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::moment::{self, TemplateTime};
+use crate::render::datum::Datum;
+use crate::render::moment::{self, TemplateTime};
 
 /// What a template is applied to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

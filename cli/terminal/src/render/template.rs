@@ -15,7 +15,7 @@ use function::Function;
 
 /// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Template {
+pub struct Template {
     nodes: Vec<Node>,
 }
 
@@ -76,7 +76,7 @@ enum Operand {
 
 /// Why a template cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TemplateError(String);
+pub struct TemplateError(String);
 
 impl std::fmt::Display for TemplateError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -99,7 +99,7 @@ const WORDS: [&str; 24] = [
 impl Template {
     /// Parses the text of `--format`. `formats` names the words that the command knows, for an
     /// error.
-    pub(crate) fn typed(format: &str, formats: &str) -> Result<Self, TemplateError> {
+    pub fn typed(format: &str, formats: &str) -> Result<Self, TemplateError> {
         match WORDS.iter().find(|word| word.eq_ignore_ascii_case(format.trim())) {
             Some(word) => fail(format!(
                 "{word} is no format here; write {formats} or a text with fields, such as {{{{.ID}}}}"
@@ -109,18 +109,18 @@ impl Template {
     }
 
     /// Parses a template. As in Docker, `\t` and `\n` may be written as two characters.
-    pub(crate) fn parse(format: &str) -> Result<Self, TemplateError> {
+    pub fn parse(format: &str) -> Result<Self, TemplateError> {
         let format = format.replace("\\t", "\t").replace("\\n", "\n");
         parse::template(&format).map(|nodes| Self { nodes })
     }
 
     /// Formats `value`.
-    pub(crate) fn apply(&self, value: &Datum) -> Result<String, TemplateError> {
+    pub fn apply(&self, value: &Datum) -> Result<String, TemplateError> {
         eval::apply(&self.nodes, value, eval::TemplateMode::Values)
     }
 
     /// Formats the headings of a table. Functions leave headings unchanged.
-    pub(crate) fn apply_to_headings(&self, headings: &Datum) -> Result<String, TemplateError> {
+    pub fn apply_to_headings(&self, headings: &Datum) -> Result<String, TemplateError> {
         eval::apply(&self.nodes, headings, eval::TemplateMode::Headings)
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! These modules know nothing about managers or nodes. They turn a [`datum::Datum`] into text.
 
-pub(crate) mod datum;
-pub(crate) mod filter;
-pub(crate) mod inspect;
-pub(crate) mod listing;
-pub(crate) mod moment;
-pub(crate) mod table;
-pub(crate) mod template;
+pub mod datum;
+pub mod filter;
+pub mod inspect;
+pub mod listing;
+pub mod moment;
+pub mod table;
+pub mod template;

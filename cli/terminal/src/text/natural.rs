@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 /// Compares numbers in the texts by their value, and everything else by bytes. Only identical texts
 /// are equal.
-pub(crate) fn compare(a: &str, b: &str) -> Ordering {
+pub fn compare(a: &str, b: &str) -> Ordering {
     let mut left = a.as_bytes();
     let mut right = b.as_bytes();
     while let (Some(&l), Some(&r)) = (left.first(), right.first()) {

@@ -7,11 +7,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::signal::unix::{self, SignalKind};
 
-use crate::terminal::failure::Failure;
+use crate::failure::Failure;
 
 /// Why a command should end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EndRequest {
+pub enum EndRequest {
     /// Ctrl-C or Ctrl-\ was typed.
     Interrupt(Signal),
     /// SIGTERM was sent, or the terminal was closed.
@@ -22,7 +22,7 @@ pub(crate) enum EndRequest {
 
 impl EndRequest {
     /// The exit code for a command that a signal has ended, as in a shell.
-    pub(crate) fn exit_code(self) -> u8 {
+    pub fn exit_code(self) -> u8 {
         let signal = match self {
             Self::Interrupt(signal) | Self::End(signal) => signal,
             Self::Now => Signal::KILL,
@@ -33,7 +33,7 @@ impl EndRequest {
 
 /// The signals that this process handles itself. Without such handling, each of them would end the
 /// process at once.
-pub(crate) struct HandledSignals {
+pub struct HandledSignals {
     interrupt: unix::Signal,
     quit: unix::Signal,
     terminate: unix::Signal,
@@ -41,7 +41,7 @@ pub(crate) struct HandledSignals {
 }
 
 impl HandledSignals {
-    pub(crate) fn take() -> Result<Self, Failure> {
+    pub fn take() -> Result<Self, Failure> {
         let take = |kind| {
             unix::signal(kind)
                 .map_err(|error| Failure::new(format!("cannot wait for signals: {error}")))
@@ -54,7 +54,7 @@ impl HandledSignals {
         })
     }
 
-    pub(crate) async fn next(&mut self) -> EndRequest {
+    pub async fn next(&mut self) -> EndRequest {
         tokio::select! {
             _ = self.interrupt.recv() => EndRequest::Interrupt(Signal::INT),
             _ = self.quit.recv() => EndRequest::Interrupt(Signal::QUIT),
@@ -66,18 +66,18 @@ impl HandledSignals {
 
 /// Whether this is one of the signals in [`HandledSignals`]. A terminal or a supervisor may send these
 /// signals to a whole process group.
-pub(crate) fn ends_a_group(signal: i32) -> bool {
+pub fn ends_a_group(signal: i32) -> bool {
     [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].map(Signal::as_raw).contains(&signal)
 }
 
 /// The exit code as shells give it: 128 plus the signal's number if a signal ended the process.
-pub(crate) fn exit_code(status: ExitStatus) -> u8 {
+pub fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
     u8::try_from(code).unwrap_or(u8::MAX)
 }
 
 /// Sends a signal to a child. Does nothing if the child was already waited for.
-pub(crate) fn signal(child: &Child, signal: Signal) {
+pub fn signal(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
         // An error means that the process is already dead.

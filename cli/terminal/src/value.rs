@@ -12,38 +12,38 @@ use clap::Args;
 use keyhole_domain::{MAX_SECRET_BYTES, SecretName, ValueLenError};
 use keyhole_secmem::{ReadError, SecretBytes, harden};
 
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::prompt::{EndKey, hidden};
+use crate::console::Console;
+use crate::failure::Failure;
+use crate::prompt::{EndKey, hidden};
 
 const GENERATED_BYTES: usize = 32;
 
 /// Forbids core dumps of this process. Also, other processes without privileges can no longer read
 /// its memory.
-pub(crate) fn protect_process() -> Result<(), Failure> {
+pub fn protect_process() -> Result<(), Failure> {
     harden::forbid_dumps().map_err(Failure::new)?;
     harden::forbid_cores().map_err(Failure::new)
 }
 
 /// Options for reading a value from a file or a pipe.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct ValueOptions {
+pub struct ValueOptions {
     /// Remove one newline from the end of the value
     #[arg(long)]
     trim_newline: bool,
     /// Accept an empty value
     #[arg(long)]
-    pub(crate) allow_empty: bool,
+    pub allow_empty: bool,
     /// Generate 32 random letters and digits, in place of a file
     #[arg(long, conflicts_with_all = ["trim_newline", "allow_empty"])]
-    pub(crate) generate: bool,
+    pub generate: bool,
     #[arg(skip)]
     is_template: bool,
 }
 
 impl ValueOptions {
     /// The same options for templates, which usually should end with a newline.
-    pub(crate) fn for_templates(self) -> Self {
+    pub fn for_templates(self) -> Self {
         Self { is_template: true, ..self }
     }
 
@@ -51,7 +51,7 @@ impl ValueOptions {
     ///
     /// All bytes of a file or a pipe are kept, unless the options say otherwise. At a terminal, the
     /// last newline is removed, because a person ends the last line with Enter.
-    pub(crate) fn read(
+    pub fn read(
         self,
         console: &mut Console,
         name: &str,
@@ -126,7 +126,7 @@ impl ValueOptions {
 }
 
 /// A random value with 190 bits, which needs no quotes in a URL, a shell or SQL.
-pub(crate) fn generate() -> Result<SecretBytes, Failure> {
+pub fn generate() -> Result<SecretBytes, Failure> {
     let mut value = SecretBytes::zeroed(GENERATED_BYTES).map_err(Failure::new)?;
     for byte in value.as_mut_slice() {
         while !byte.is_ascii_alphanumeric() {
@@ -139,7 +139,7 @@ pub(crate) fn generate() -> Result<SecretBytes, Failure> {
 }
 
 /// Reads a value, which may be empty.
-pub(crate) fn read_value(fd: BorrowedFd<'_>) -> Result<SecretBytes, ReadError> {
+pub fn read_value(fd: BorrowedFd<'_>) -> Result<SecretBytes, ReadError> {
     match SecretBytes::read_from(fd, MAX_SECRET_BYTES) {
         Err(ReadError::Empty) => Ok(SecretBytes::zeroed(0)?),
         read => read,
@@ -160,7 +160,7 @@ fn trim_newline(value: &mut SecretBytes) {
 
 /// Reads a key or a token from the terminal, without showing it, or from standard input. `what` is its
 /// name in questions and errors.
-pub(crate) fn typed_secret(
+pub fn typed_secret(
     console: &mut Console,
     what: &str,
     limit: usize,

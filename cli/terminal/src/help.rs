@@ -2,11 +2,11 @@
 //!
 //! Invariant: fields and filters come from the code that prints them, so the help has all of them.
 
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::listing::Columns;
+use crate::render::datum::Datum;
+use crate::render::listing::Columns;
 
 /// The end of the help of a list.
-pub(crate) fn list(examples: &str, columns: &Columns) -> String {
+pub fn list(examples: &str, columns: &Columns) -> String {
     let field = |(name, _): &(&str, &str)| match *name {
         "Label" => ".Label \"KEY\"".to_owned(),
         name => format!(".{name}"),
@@ -16,7 +16,7 @@ pub(crate) fn list(examples: &str, columns: &Columns) -> String {
 }
 
 /// The end of the help of a command that shows objects with `datum`.
-pub(crate) fn object<T: Default>(examples: &str, datum: fn(&T) -> Datum) -> String {
+pub fn object<T: Default>(examples: &str, datum: fn(&T) -> Datum) -> String {
     format!("{examples}\n\nFields: {}", fields("", &datum(&T::default())).join(" "))
 }
 

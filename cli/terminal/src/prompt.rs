@@ -15,14 +15,14 @@ use rustix::termios::{
     tcsetattr,
 };
 
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
+use crate::console::Console;
+use crate::failure::Failure;
 
 /// Says what a command is about to take away, and asks whether to continue. Enter alone means no.
 ///
 /// The caller checks [`Console::can_ask`] first, because a script cannot answer.
-pub(crate) fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
-    console.ask(&format!("{} Continue? [y/N] ", crate::terminal::text::printable(loss)));
+pub fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
+    console.ask(&format!("{} Continue? [y/N] ", crate::text::printable(loss)));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
     if !answer.ends_with('\n') {
@@ -36,7 +36,7 @@ pub(crate) fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> 
 
 /// The key that ends an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EndKey {
+pub enum EndKey {
     /// Enter, for a passphrase or a key. Ctrl-D ends the answer too.
     Enter,
     /// Ctrl-D, for a value, which may have several lines.
@@ -59,7 +59,7 @@ enum Key {
 
 /// Asks a question and reads at most `limit` bytes, until the key `until` is pressed. The terminal
 /// does not show the answer.
-pub(crate) fn hidden(
+pub fn hidden(
     console: &mut Console,
     question: &str,
     limit: usize,

@@ -3,7 +3,7 @@
 use super::eval::TemplateMode;
 use super::function::kind;
 use super::{TemplateError, fail};
-use crate::terminal::render::datum::Datum;
+use crate::render::datum::Datum;
 
 /// The greatest width. A larger one is a mistake, and could use up the memory.
 const MAX_WIDTH: usize = 1_000;

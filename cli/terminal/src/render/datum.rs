@@ -10,7 +10,7 @@ use super::moment::TemplateTime;
 
 /// A value in an answer.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Datum {
+pub enum Datum {
     /// No value.
     Null,
     /// True or false.
@@ -36,22 +36,22 @@ pub(crate) enum Datum {
 
 impl Datum {
     /// Makes a map of labels.
-    pub(crate) fn labels(labels: &BTreeMap<String, String>) -> Self {
+    pub fn labels(labels: &BTreeMap<String, String>) -> Self {
         Self::Map(labels.iter().map(|(key, value)| (key.clone(), Self::from(value))).collect())
     }
 
     /// Makes a list of texts.
-    pub(crate) fn texts(texts: &[String]) -> Self {
+    pub fn texts(texts: &[String]) -> Self {
         Self::List(texts.iter().map(Self::from).collect())
     }
 
     /// Makes a time from nanoseconds since 1970-01-01 UTC.
-    pub(crate) fn time(nanos: u64) -> Self {
+    pub fn time(nanos: u64) -> Self {
         Self::Time(TemplateTime(nanos))
     }
 
     /// Whether a Go template treats the value as true.
-    pub(crate) fn is_true(&self) -> bool {
+    pub fn is_true(&self) -> bool {
         match self {
             Self::Null | Self::Unused => false,
             Self::Bool(value) => *value,
@@ -64,7 +64,7 @@ impl Datum {
     }
 
     /// The value as JSON on one line.
-    pub(crate) fn json(&self) -> String {
+    pub fn json(&self) -> String {
         // This cannot fail, because the keys of all maps are texts.
         serde_json::to_string(self).unwrap_or_default()
     }

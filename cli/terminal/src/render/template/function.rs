@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use super::eval::TemplateMode;
 use super::printf::printf;
 use super::{TemplateError, fail};
-use crate::terminal::render::datum::Datum;
+use crate::render::datum::Datum;
 
 /// A function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,20 +3,20 @@
 //! Invariant: a control character from outside is printed as a space, so that no name can control
 //! the terminal.
 
-pub(crate) mod natural;
-pub(crate) mod redact;
-pub(crate) mod size;
-pub(crate) mod time;
+pub mod natural;
+pub mod redact;
+pub mod size;
+pub mod time;
 
 use keyhole_proto::v1;
 
 /// Replaces each control character by a space.
-pub(crate) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// A manager's status in Docker's words.
-pub(crate) fn manager_status(manager: &v1::ManagerInfo) -> &'static str {
+pub fn manager_status(manager: &v1::ManagerInfo) -> &'static str {
     match (manager.leader, manager.reached) {
         (true, _) => "Leader",
         (false, true) => "Reachable",
@@ -24,12 +24,12 @@ pub(crate) fn manager_status(manager: &v1::ManagerInfo) -> &'static str {
     }
 }
 
-pub(crate) fn manager_role(manager: &v1::ManagerInfo) -> &'static str {
+pub fn manager_role(manager: &v1::ManagerInfo) -> &'static str {
     if manager.voter { "Voter" } else { "Learner" }
 }
 
 /// Quotes a text, if a shell would not read it as one word.
-pub(crate) fn shell_word(text: &str) -> String {
+pub fn shell_word(text: &str) -> String {
     if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "@_-.,=/:".contains(letter)) {
         text.to_owned()
     } else {

@@ -4,12 +4,12 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Formats a time in nanoseconds since 1970-01-01 UTC as RFC 3339, with nanoseconds.
-pub(crate) fn rfc3339(nanos: u64) -> String {
+pub fn rfc3339(nanos: u64) -> String {
     humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string()
 }
 
 /// The day in UTC, such as `Dec 19`, and with its year if that is not the present one.
-pub(crate) fn day(nanos: u64, now: u64) -> String {
+pub fn day(nanos: u64, now: u64) -> String {
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
     let exact = rfc3339(nanos);
     let month = exact[5..7].parse().unwrap_or(1_usize);
@@ -18,24 +18,24 @@ pub(crate) fn day(nanos: u64, now: u64) -> String {
 }
 
 /// As [`day`], with the time: `Dec 19 08:15`.
-pub(crate) fn day_and_minute(nanos: u64, now: u64) -> String {
+pub fn day_and_minute(nanos: u64, now: u64) -> String {
     format!("{} {}", day(nanos, now), &rfc3339(nanos)[11..16])
 }
 
 /// The current time in nanoseconds since 1970-01-01 UTC.
-pub(crate) fn now() -> u64 {
+pub fn now() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
 }
 
 /// The time from `then` to `now` in words: "2 minutes ago". A time in the future counts as now.
-pub(crate) fn ago(then: u64, now: u64) -> String {
+pub fn ago(then: u64, now: u64) -> String {
     format!("{} ago", duration(now.saturating_sub(then) / 1_000_000_000))
 }
 
 /// The time from `now` to `then` in words: "in 3 hours", or "3 hours ago" if it has passed.
-pub(crate) fn until(then: u64, now: u64) -> String {
+pub fn until(then: u64, now: u64) -> String {
     match then.checked_sub(now) {
         Some(left) => format!("in {}", duration(left / 1_000_000_000)),
         None => format!("{} ago", duration((now - then) / 1_000_000_000)),
@@ -43,12 +43,12 @@ pub(crate) fn until(then: u64, now: u64) -> String {
 }
 
 /// When a certificate expires or has expired: "expires in 3 hours", "expired 3 hours ago".
-pub(crate) fn expiry(at: u64, now: u64) -> String {
+pub fn expiry(at: u64, now: u64) -> String {
     format!("{} {}", if at < now { "expired" } else { "expires" }, until(at, now))
 }
 
 /// A number of seconds in Docker's words, for example "5 minutes".
-pub(crate) fn duration(seconds: u64) -> String {
+pub fn duration(seconds: u64) -> String {
     let minutes = seconds / 60;
     // Round to the nearest hour, as Docker does.
     let hours = (seconds + 1_800) / 3_600;

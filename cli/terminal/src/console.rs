@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
+use crate::failure::Failure;
+use crate::text::time;
 
 /// The format of error messages and of lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub(crate) enum OutputFormat {
+pub enum OutputFormat {
     // For people: `keyhole: what went wrong`
     #[default]
     Text,
@@ -26,7 +26,7 @@ const FIRST_WAIT_REPORT: Duration = Duration::from_secs(10);
 const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A command's standard output, standard error and clock.
-pub(crate) struct Console {
+pub struct Console {
     out: Box<dyn Write>,
     err: Box<dyn Write>,
     terminal: bool,
@@ -34,12 +34,12 @@ pub(crate) struct Console {
     now: fn() -> u64,
     next_wait_report: Duration,
     /// The format of error messages and of lists.
-    pub(crate) output: OutputFormat,
+    pub output: OutputFormat,
 }
 
 impl Console {
     /// The streams and the clock of this process.
-    pub(crate) fn process() -> Self {
+    pub fn process() -> Self {
         Self {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
@@ -52,8 +52,7 @@ impl Console {
     }
 
     /// Streams and a clock for a test.
-    #[cfg(test)]
-    pub(crate) fn of(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
+    pub fn of(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
         Self {
             out,
             err,
@@ -66,24 +65,24 @@ impl Console {
     }
 
     /// The current time in nanoseconds since 1970-01-01 UTC.
-    pub(crate) fn now(&self) -> u64 {
+    pub fn now(&self) -> u64 {
         (self.now)()
     }
 
     /// Writes text to standard output, without adding a newline.
-    pub(crate) fn print(&mut self, text: &str) -> Result<(), Failure> {
+    pub fn print(&mut self, text: &str) -> Result<(), Failure> {
         self.out.write_all(text.as_bytes())?;
         Ok(self.out.flush()?)
     }
 
     /// Writes a line to standard output.
-    pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
+    pub fn line(&mut self, text: &str) -> Result<(), Failure> {
         self.print(&format!("{text}\n"))
     }
 
     /// Writes a warning to standard error.
-    pub(crate) fn warn(&mut self, text: &str) {
-        let text = crate::terminal::text::printable(text);
+    pub fn warn(&mut self, text: &str) {
+        let text = crate::text::printable(text);
         let line = match self.output {
             OutputFormat::Text => {
                 format!("{}: {}: {text}", self.bold("keyhole"), self.painted(YELLOW, "warning"))
@@ -95,9 +94,9 @@ impl Console {
     }
 
     /// Shows on a terminal what the command is waiting for. The next call overwrites the text.
-    pub(crate) fn progress(&mut self, text: &str) {
+    pub fn progress(&mut self, text: &str) {
         if self.terminal {
-            let text = crate::terminal::text::printable(text);
+            let text = crate::text::printable(text);
             let _ = write!(self.err, "\r\x1b[K{text}");
             let _ = self.err.flush();
         }
@@ -105,7 +104,7 @@ impl Console {
 
     /// As [`Self::progress`], for a wait that has lasted for `waited`. Without a terminal, this writes a line
     /// from time to time, so that the log of a script shows what it waits for.
-    pub(crate) fn waiting(&mut self, text: &str, waited: Duration) {
+    pub fn waiting(&mut self, text: &str, waited: Duration) {
         self.progress(text);
         if !self.terminal && waited >= self.next_wait_report {
             self.next_wait_report = waited + WAIT_REPORT_INTERVAL;
@@ -115,32 +114,32 @@ impl Console {
 
     /// Writes a question to standard error, without a newline. So the answer is typed on the same
     /// line.
-    pub(crate) fn ask(&mut self, text: &str) {
+    pub fn ask(&mut self, text: &str) {
         let _ = self.err.write_all(text.as_bytes());
         let _ = self.err.flush();
     }
 
     /// Whether a person can answer a question: standard input and standard error are terminals, and
     /// the output is not meant for a program.
-    pub(crate) fn can_ask(&self) -> bool {
+    pub fn can_ask(&self) -> bool {
         self.terminal && self.output == OutputFormat::Text && io::stdin().is_terminal()
     }
 
     /// Writes a line about the answer to standard error, so that programs do not read it. Programs that
     /// expect JSON there get nothing.
-    pub(crate) fn note(&mut self, text: &str) {
+    pub fn note(&mut self, text: &str) {
         if self.output == OutputFormat::Text {
-            let _ = writeln!(self.err, "{}", crate::terminal::text::printable(text));
+            let _ = writeln!(self.err, "{}", crate::text::printable(text));
         }
     }
 
     /// Shows the error output of another program beside a failure, as a [note](Self::note).
-    pub(crate) fn quote(&mut self, lines: &[String]) {
+    pub fn quote(&mut self, lines: &[String]) {
         lines.iter().for_each(|line| self.note(&format!("  | {line}")));
     }
 
     /// Writes a hint to standard error, if it is a terminal.
-    pub(crate) fn hint(&mut self, text: &str) {
+    pub fn hint(&mut self, text: &str) {
         if self.terminal {
             let _ = writeln!(self.err, "{text}");
         }
@@ -148,11 +147,7 @@ impl Console {
 
     /// Awaits `work`. If `work` takes longer than 500 ms, a terminal shows what the command waits
     /// for. It also shows for how many seconds the command has waited.
-    pub(crate) async fn while_waiting<T>(
-        &mut self,
-        what: &str,
-        work: impl Future<Output = T>,
-    ) -> T {
+    pub async fn while_waiting<T>(&mut self, what: &str, work: impl Future<Output = T>) -> T {
         if !self.terminal {
             return work.await;
         }
@@ -176,7 +171,7 @@ impl Console {
     }
 
     /// Writes a failure to standard error. `exit` is the exit code for this failure.
-    pub(crate) fn report(&mut self, failure: &Failure, exit: u8) {
+    pub fn report(&mut self, failure: &Failure, exit: u8) {
         if !failure.has_message() {
             return;
         }
@@ -206,14 +201,14 @@ const MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether to write colours: the stream is a terminal, and neither `NO_COLOR` nor `TERM=dumb` is
 /// set.
-pub(crate) fn colours(stream: &impl IsTerminal) -> bool {
+pub fn colours(stream: &impl IsTerminal) -> bool {
     let said = |name: &str| std::env::var_os(name).unwrap_or_default();
     stream.is_terminal() && said("NO_COLOR").is_empty() && said("TERM") != "dumb"
 }
 
 /// Calls `work` for each name, and returns the results. If a call fails, its error is printed, and
 /// the next call follows. After such an error, the second returned value is an error too.
-pub(crate) async fn for_each<T>(
+pub async fn for_each<T>(
     console: &mut Console,
     names: &[String],
     mut work: impl AsyncFnMut(&mut Console, &str) -> Result<T, Failure>,

@@ -7,7 +7,7 @@
 use super::function::Function;
 use super::tokens::{Token, tokens};
 use super::{Branch, Command, Node, Operand, Pipeline, TemplateError, fail};
-use crate::terminal::render::datum::Datum;
+use crate::render::datum::Datum;
 
 /// How deep blocks and parentheses may be nested.
 const MAX_DEPTH: usize = 64;

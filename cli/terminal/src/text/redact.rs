@@ -8,7 +8,7 @@ const PREFIXES: [&str; 5] = ["AGE-SECRET-KEY-", "KHKEY-1-", "KH-KEK-1-", "KH-1-"
 const SHORTEST: usize = 12;
 
 /// Replaces all keys and join tokens in `text`.
-pub(crate) fn without_keys(text: &str) -> String {
+pub fn without_keys(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((at, length)) = first_key(rest) {

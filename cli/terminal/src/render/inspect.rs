@@ -6,23 +6,23 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 
 use super::datum::Datum;
 use super::template::Template;
-use crate::terminal::console::OutputFormat;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::printable;
+use crate::console::OutputFormat;
+use crate::failure::Failure;
+use crate::text::printable;
 
 /// The options of every `inspect`.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(crate) struct InspectOptions {
+pub struct InspectOptions {
     /// Format with fields: 'json', 'pretty' or any text with {{.Spec.Name}}
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "pretty")]
-    pub(crate) format: Option<String>,
+    pub format: Option<String>,
     /// Print it for people to read
     #[arg(long)]
-    pub(crate) pretty: bool,
+    pub pretty: bool,
 }
 
 /// The output format of `inspect`. The options for it are already checked.
-pub(crate) enum InspectFormat {
+pub enum InspectFormat {
     /// A JSON array of all objects.
     Array,
     /// The same array on one line.
@@ -35,7 +35,7 @@ pub(crate) enum InspectFormat {
 
 impl InspectFormat {
     /// Checks the options, before any request is sent.
-    pub(crate) fn new(options: &InspectOptions) -> Result<Self, Failure> {
+    pub fn new(options: &InspectOptions) -> Result<Self, Failure> {
         match options.format.as_deref() {
             None | Some("") if options.pretty => Ok(Self::Pretty),
             None | Some("") => Ok(Self::Array),
@@ -46,7 +46,7 @@ impl InspectFormat {
     }
 
     /// Checks the format of a command that shows one object. Without a format, it is for people.
-    pub(crate) fn of_one(format: Option<&str>, output: OutputFormat) -> Result<Self, Failure> {
+    pub fn of_one(format: Option<&str>, output: OutputFormat) -> Result<Self, Failure> {
         match format {
             None | Some("") if output == OutputFormat::Json => Self::lines("{{json .}}", ""),
             None | Some("" | "pretty") => Ok(Self::Pretty),
@@ -60,7 +60,7 @@ impl InspectFormat {
     }
 
     /// Formats the objects. `pretty` formats one object for people.
-    pub(crate) fn show<T>(
+    pub fn show<T>(
         &self,
         objects: &[T],
         datum: impl Fn(&T) -> Datum,
@@ -92,7 +92,7 @@ fn array(objects: Vec<Datum>) -> String {
 }
 
 /// Formats lines of `Name:   value` with all values in one column.
-pub(crate) fn pretty_lines(lines: &[(&str, String)]) -> String {
+pub fn pretty_lines(lines: &[(&str, String)]) -> String {
     let width = lines.iter().map(|(name, _)| name.len() + 1).max().unwrap_or(0) + 2;
     let mut text = String::new();
     for (name, value) in lines {
@@ -105,7 +105,7 @@ pub(crate) fn pretty_lines(lines: &[(&str, String)]) -> String {
 }
 
 /// Formats a heading and a line ` - item` for each item. Empty if there are no items.
-pub(crate) fn pretty_list(name: &str, items: &[String]) -> String {
+pub fn pretty_list(name: &str, items: &[String]) -> String {
     if items.is_empty() {
         return String::new();
     }

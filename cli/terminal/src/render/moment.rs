@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use crate::terminal::text::time;
+use crate::text::time;
 
 /// A time in nanoseconds since 1970-01-01 UTC. It is printed as RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TemplateTime(pub(crate) u64);
+pub struct TemplateTime(pub u64);
 
 /// The names that a template can put after a time, such as `.CreatedAt.Year`.
-pub(crate) const PARTS: &str =
+pub const PARTS: &str =
     "Year, Month, Day, Hour, Minute, Second, Weekday, Unix, UnixMilli, UnixNano, UTC, Format";
 
 /// The elements of a layout. If one element begins with another element, the longer one comes
@@ -41,7 +41,7 @@ const WEEKDAYS: [&str; 7] =
 
 impl TemplateTime {
     /// A part of the time that is a number, such as `Year`.
-    pub(crate) fn number(self, part: &str) -> Option<u64> {
+    pub fn number(self, part: &str) -> Option<u64> {
         let layout = match part {
             "Year" => "2006",
             "Day" => "2",
@@ -57,7 +57,7 @@ impl TemplateTime {
     }
 
     /// Formats the time as Go does. The layout shows how 2006-01-02 15:04:05 would look.
-    pub(crate) fn format(self, layout: &str) -> String {
+    pub fn format(self, layout: &str) -> String {
         let exact = self.to_string();
         let mut text = String::new();
         let mut rest = layout;

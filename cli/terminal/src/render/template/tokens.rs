@@ -1,7 +1,7 @@
 //! Splits an action, the text between `{{` and `}}`, into tokens.
 
 use super::{TemplateError, fail};
-use crate::terminal::render::datum::Datum;
+use crate::render::datum::Datum;
 
 /// The smallest parts of an action.
 #[derive(Debug, Clone, PartialEq)]

@@ -2,15 +2,15 @@
 
 use keyhole_proto::v1;
 
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
-use crate::terminal::text::{natural, time};
+use crate::failure::Failure;
+use crate::render::datum::Datum;
+use crate::render::filter::{Filter, FilterSubject};
+use crate::render::listing::{Columns, ListOptions, Listing, cell, short};
+use crate::text::{natural, time};
 
 /// Options of `service ps` and `node ps`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct PsOptions {
+pub struct PsOptions {
     #[command(flatten)]
     list: ListOptions,
     /// Print whole ids
@@ -18,7 +18,7 @@ pub(crate) struct PsOptions {
     no_trunc: bool,
 }
 
-pub(crate) static COLUMNS: Columns = Columns {
+pub static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Name", "NAME"),
@@ -35,21 +35,21 @@ pub(crate) static COLUMNS: Columns = Columns {
 };
 
 /// A table of tasks. Its options are already checked.
-pub(crate) struct TaskTable<'a> {
+pub struct TaskTable<'a> {
     options: &'a PsOptions,
     listing: Listing,
 }
 
 impl<'a> TaskTable<'a> {
     /// Checks the options.
-    pub(crate) fn new(options: &'a PsOptions) -> Result<Self, Failure> {
+    pub fn new(options: &'a PsOptions) -> Result<Self, Failure> {
         let listing = Listing::new(&COLUMNS, &options.list)?;
         Ok(Self { options, listing })
     }
 
     /// Formats the tasks, sorted by service. Running tasks come before ended tasks, and newer tasks
     /// before older tasks.
-    pub(crate) fn show(&self, mut tasks: Vec<v1::TaskInfo>, now: u64) -> Result<String, Failure> {
+    pub fn show(&self, mut tasks: Vec<v1::TaskInfo>, now: u64) -> Result<String, Failure> {
         tasks.sort_by(|a, b| {
             natural::compare(&a.service_name, &b.service_name)
                 .then_with(|| (a.ended_at != 0).cmp(&(b.ended_at != 0)))

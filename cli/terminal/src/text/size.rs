@@ -1,7 +1,7 @@
 //! Sizes in bytes: printed like Docker's sizes, and parsed like Docker's `--memory`.
 
 /// Formats a size with at most four digits and a decimal unit: `512kB`, `1.074GB`.
-pub(crate) fn human(bytes: u64) -> String {
+pub fn human(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     let mut unit = 0;
     // A float is exact enough for four digits.
@@ -21,7 +21,7 @@ pub(crate) fn human(bytes: u64) -> String {
 }
 
 /// Parses `1073741824`, `512m`, `1GiB` (1024-based) or `1GB` (1000-based).
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
+pub fn parse(text: &str) -> Result<u64, String> {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(end);
     let error = || format!("{text:?} is not a size; write for example 1073741824, 512MiB or 1GiB");

@@ -12,11 +12,11 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use keyhole_manager::Pattern;
+use keyhole_state::Pattern;
 
 /// One filter, written `key=value`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Filter {
+pub struct Filter {
     key: String,
     value: String,
     pattern: Option<Pattern>,
@@ -43,18 +43,18 @@ impl FromStr for Filter {
 }
 
 /// The properties of an object that filters compare.
-pub(crate) struct FilterSubject<'a> {
-    pub(crate) id: &'a str,
-    pub(crate) name: &'a str,
+pub struct FilterSubject<'a> {
+    pub id: &'a str,
+    pub name: &'a str,
     /// The object's labels, if this kind of object has labels.
-    pub(crate) labels: Option<&'a BTreeMap<String, String>>,
+    pub labels: Option<&'a BTreeMap<String, String>>,
     /// Other properties. A filter compares the whole value, and ignores upper and lower case.
-    pub(crate) others: &'a [(&'static str, &'a str)],
+    pub others: &'a [(&'static str, &'a str)],
 }
 
 impl Filter {
     /// Refuses a filter whose key the listed objects do not have.
-    pub(crate) fn check(filters: &[Self], known: &[&str]) -> Result<(), String> {
+    pub fn check(filters: &[Self], known: &[&str]) -> Result<(), String> {
         match filters.iter().find(|f| !known.contains(&f.key.as_str())) {
             None => Ok(()),
             Some(filter) => {
@@ -64,11 +64,7 @@ impl Filter {
     }
 
     /// Refuses a filter with this key that matches none of the values that the key can have.
-    pub(crate) fn check_values(
-        filters: &[Self],
-        key: &'static str,
-        known: &[&str],
-    ) -> Result<(), String> {
+    pub fn check_values(filters: &[Self], key: &'static str, known: &[&str]) -> Result<(), String> {
         for filter in filters.iter().filter(|filter| filter.key == key) {
             let matches = |value: &&str| {
                 let subject =
@@ -87,7 +83,7 @@ impl Filter {
     }
 
     /// Whether `subject` passes the filters.
-    pub(crate) fn admit(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
+    pub fn admit(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
         let mut naming = filters.iter().filter(|f| f.is_naming()).peekable();
         let named = naming.peek().is_none() || naming.any(|f| f.names(subject));
         named && filters.iter().filter(|f| !f.is_naming()).all(|f| f.narrows_to(subject, filters))
