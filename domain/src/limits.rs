@@ -2,6 +2,8 @@
 
 /// Largest value of a secret, in bytes (500 KiB).
 pub const MAX_SECRET_BYTES: usize = 512_000;
+/// Largest request of an operator, in bytes. It has room for sixteen values of the largest size.
+pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// How many of the newest versions of a secret are kept. An older version is kept only while it is
 /// current, or while a service has pinned it with `version=N`.
 pub const KEPT_VERSIONS: usize = 10;

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::fmt;
 
-use keyhole_manager::api::listen::MAX_REQUEST;
+use keyhole_domain::MAX_REQUEST_BYTES;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
@@ -145,11 +145,11 @@ pub(crate) fn seal<V: Borrow<SecretBytes>>(
         let (secret, value) = value?;
         let value = sequence.seal(&secret, value.borrow())?;
         bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
-        if bytes > MAX_REQUEST {
+        if bytes > MAX_REQUEST_BYTES {
             return Err(Failure::new(format!(
                 "cannot {operation} {count} secrets in one command, which takes at most {} MiB: {operation} the first \
                  {}, then the others",
-                MAX_REQUEST >> 20,
+                MAX_REQUEST_BYTES >> 20,
                 sealed.len()
             )));
         }

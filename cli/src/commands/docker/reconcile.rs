@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use keyhole_domain::MAX_REQUEST_BYTES;
 use keyhole_domain::TakenVersions;
-use keyhole_manager::api::listen::MAX_REQUEST;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use serde_json::json;
@@ -355,7 +355,7 @@ impl<'a> Reconciler<'a> {
         for (value, id) in secrets {
             let value = value_of(values, &value)?;
             bytes += value.len();
-            batches.entry(bytes / (MAX_REQUEST / 2)).or_default().push(Ok((id, value)));
+            batches.entry(bytes / (MAX_REQUEST_BYTES / 2)).or_default().push(Ok((id, value)));
         }
         for batch in batches.into_values() {
             let request = self.taking();
