@@ -28,7 +28,8 @@ ALLOWED = {
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem", "wire"},
     "terminal": {"domain", "proto", "secmem", "state", "wire"},
-    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal"},
+    "client": {"domain", "proto", "rotator", "secmem", "terminal", "wire"},
+    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal", "client"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
                  "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
@@ -65,10 +66,11 @@ LAYERS["node-fs"] = [
     {"memory"},
     {"kernel"},
 ]
-LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"client"}, {"options"}]
+LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"options"}]
 # The folders whose modules must not import each other in a circle.
 ACYCLIC = {
-    "cli": ["parse", "commands", "client", "options"],
+    "cli": ["parse", "commands", "options"],
+    "client": [""],
     "terminal": [""],
     "manager": ["", "raft"],
     "node-fs": [""],
@@ -167,9 +169,10 @@ for member in members:
     if name == "cli":
         docker = [{module} for module in DOCKER.split()]
         breaches += climbs(root / "src/commands/docker", docker, "crate::commands::docker::")
-        for source in (root / "src/client").rglob("*.rs"):
-            if re.search(r"\bterminal::(console|prompt|value)\b|\be?println!", product_code(source)):
-                breaches.append(f"{source}: client/ must not print or ask; return what a command can show")
+    if name == "client":
+        for source in (root / "src").rglob("*.rs"):
+            if re.search(r"\bkeyhole_terminal::(console(?!::OutputFormat)|prompt|value)\b|\be?println!", product_code(source)):
+                breaches.append(f"{source}: the client must not print or ask; return what a command can show")
     for folder in ACYCLIC.get(name, []):
         breaches += circles(root / "src", folder)
     if name in PURE:

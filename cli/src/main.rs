@@ -23,12 +23,21 @@ use crate::parse::{complete, usage};
 use crate::terminal::console::{Console, OutputFormat};
 use crate::terminal::failure::Failure;
 
-mod client;
 mod commands;
 mod options;
 mod parse;
 #[cfg(test)]
 mod testing;
+
+mod client {
+    pub(crate) use keyhole_client::*;
+
+    #[cfg(test)]
+    pub(crate) mod bundle {
+        pub(crate) use keyhole_client::bundle::*;
+        pub(crate) use keyhole_client::testing as tests;
+    }
+}
 
 /// Wipes all memory when it is freed, in the daemons and in the CLI.
 #[global_allocator]

@@ -6,8 +6,6 @@
 mod add;
 mod cluster;
 mod list;
-pub(super) mod registration;
-pub(super) mod sections;
 mod stores;
 mod unit;
 
@@ -19,6 +17,7 @@ use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use futures::future::join_all;
+use keyhole_client::rotator::SETTINGS;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
 use keyhole_rotator::check::check;
@@ -37,10 +36,6 @@ use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::ListOptions;
 use crate::terminal::value;
 use cluster::{REPORT_INTERVAL, RotatorClient};
-
-pub(super) use cluster::OPERATOR;
-
-pub(super) const SETTINGS: &str = "/etc/keyhole/rotator.toml";
 
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]

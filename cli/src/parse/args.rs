@@ -112,3 +112,25 @@ pub(crate) enum Command {
     #[command(after_help = man::EXAMPLES)]
     Man(man::ManArgs),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_address_of_a_manager_needs_a_port() {
+        let at = "10.0.0.1";
+        let file = ["--data-dir", "d", "--token-file", "t"];
+        for args in [
+            &[&["node", "run", "--join", at][..], &file].concat()[..],
+            &[&["manager", "run", "--listen", "a:1", "--join", at][..], &file].concat(),
+            &["manager", "run", "--data-dir", "d", "--listen", "a:1", "--advertise", at],
+            &["context", "create", "x", "--from", "f", "--managers", "10.0.0.2:7070,10.0.0.1"],
+            &["secret", "ls", "--host", "tcp://10.0.0.1"],
+        ] {
+            let args = [&["keyhole"], args].concat();
+            let error = Cli::try_parse_from(&args).unwrap_err().to_string();
+            assert!(error.contains("a host and a port"), "{args:?}: {error}");
+        }
+    }
+}

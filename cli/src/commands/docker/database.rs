@@ -8,6 +8,8 @@ mod rotator;
 
 use std::time::Duration;
 
+use keyhole_client::rotator::registration::{LABEL, Registration, SERVICE};
+use keyhole_client::rotator::{OPERATOR, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config;
@@ -20,8 +22,6 @@ use super::engine::DockerEngine;
 use super::http::refused;
 use super::reconcile::Reconciler;
 use super::session::DockerSession;
-use crate::commands::rotator::registration::{LABEL, Registration, SERVICE};
-use crate::commands::rotator::{OPERATOR, sections};
 use crate::terminal::failure::Failure;
 
 /// The label of the rotator's login that says whose the rotation is, as `PROJECT@HOSTNAME`.

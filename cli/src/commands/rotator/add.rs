@@ -7,15 +7,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use keyhole_client::rotator::registration::{LABEL, Registration};
+use keyhole_client::rotator::{OPERATOR, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::sources::setup::{self, Dialect, Setup, SetupMode};
 
-use super::cluster::OPERATOR;
-use super::registration::{LABEL, Registration};
-use super::{RotatorFiles, sections};
+use super::RotatorFiles;
 use crate::client::manager::ManagerClient;
 use crate::options::global::GlobalOptions;
 use crate::options::host::ManagerAddress;

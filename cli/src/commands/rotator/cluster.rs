@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use keyhole_client::rotator::OPERATOR;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Deliver, Step};
@@ -19,8 +20,6 @@ use crate::client::seal::SealPurpose;
 use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 
-/// The credentials file of a rotator, if no other one was named.
-pub(in crate::commands) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// A pod logs in again well before its certificate expires.

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use keyhole_client::rotator::OPERATOR;
 use keyhole_rotator::config::RotatorConfig;
 use keyhole_rotator::source::SourcePaths;
 
 use super::RotatorFiles;
-use super::cluster::OPERATOR;
 use crate::commands::manager::sandbox::{Obstacle, UnitSandbox};
 use crate::terminal::failure::Failure;
 

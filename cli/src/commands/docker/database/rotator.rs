@@ -5,6 +5,8 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use keyhole_client::rotator::registration::Registration;
+use keyhole_client::rotator::{SETTINGS, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config::{self, Section};
@@ -15,8 +17,6 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use crate::client::manager::ManagerClient;
-use crate::commands::rotator::registration::Registration;
-use crate::commands::rotator::{SETTINGS, sections};
 use crate::terminal::failure::Failure;
 
 const UNIT: &str = "keyhole-rotator";

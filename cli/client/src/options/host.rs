@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 /// Default path of the manager's socket.
-pub(crate) const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
+pub const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
 /// [`MANAGER_SOCKET`] in the form that `--host` takes.
-pub(crate) const MANAGER_HOST: &str = "unix:///run/keyhole/manager.sock";
+pub const MANAGER_HOST: &str = "unix:///run/keyhole/manager.sock";
 /// Default path of the node's socket.
-pub(crate) const NODE_SOCKET: &str = "/run/keyhole/node.sock";
+pub const NODE_SOCKET: &str = "/run/keyhole/node.sock";
 
 /// The address of a manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ManagerAddress {
+pub enum ManagerAddress {
     /// The manager's socket on this machine.
     Unix(PathBuf),
     /// The manager's port; it requires an operator's certificate.
@@ -44,7 +44,7 @@ impl FromStr for ManagerAddress {
 
 /// Reads `HOST:PORT`, the address of a manager. An address without a port can never be reached, but the
 /// attempts look like those to a manager that is down. An IPv6 address may have no brackets.
-pub(crate) fn host_and_port(text: &str) -> Result<String, String> {
+pub fn host_and_port(text: &str) -> Result<String, String> {
     match text.rsplit_once(':') {
         Some((host, port))
             if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0) =>
@@ -67,17 +67,15 @@ impl fmt::Display for ManagerAddress {
 }
 
 /// The data directory of the packaged manager.
-pub(crate) const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
+pub const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
 
 /// Whether this machine has a manager in the default places, even a stopped one.
-pub(crate) fn has_manager() -> bool {
+pub fn has_manager() -> bool {
     [MANAGER_SOCKET, UNIT_DATA_DIR].iter().any(|path| std::path::Path::new(path).exists())
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
     #[test]
@@ -99,23 +97,6 @@ mod tests {
             "http://h:1",
         ] {
             assert!(text.parse::<ManagerAddress>().is_err(), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn every_address_of_a_manager_needs_a_port() {
-        let at = "10.0.0.1";
-        let file = ["--data-dir", "d", "--token-file", "t"];
-        for args in [
-            &[&["node", "run", "--join", at][..], &file].concat()[..],
-            &[&["manager", "run", "--listen", "a:1", "--join", at][..], &file].concat(),
-            &["manager", "run", "--data-dir", "d", "--listen", "a:1", "--advertise", at],
-            &["context", "create", "x", "--from", "f", "--managers", "10.0.0.2:7070,10.0.0.1"],
-            &["secret", "ls", "--host", "tcp://10.0.0.1"],
-        ] {
-            let args = [&["keyhole"], args].concat();
-            let error = crate::parse::args::Cli::try_parse_from(&args).unwrap_err().to_string();
-            assert!(error.contains("a host and a port"), "{args:?}: {error}");
         }
     }
 }

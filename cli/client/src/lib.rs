@@ -2,10 +2,13 @@
 //!
 //! Invariant: nothing here prints or asks, so that a caller without a terminal can use it.
 
-pub(crate) mod bundle;
-pub(crate) mod connection;
-pub(crate) mod contexts;
-pub(crate) mod credentials;
-pub(crate) mod manager;
-pub(crate) mod seal;
-pub(crate) mod secrets;
+pub mod bundle;
+pub mod connection;
+pub mod contexts;
+pub mod credentials;
+pub mod manager;
+pub mod options;
+pub mod rotator;
+pub mod seal;
+pub mod secrets;
+pub mod testing;

@@ -6,11 +6,11 @@ use clap::Args;
 use keyhole_proto::v1;
 
 /// How errors call these options.
-pub(crate) const UPDATE_OPTIONS: &str = "--update-parallelism or --update-monitor";
+pub const UPDATE_OPTIONS: &str = "--update-parallelism or --update-monitor";
 
 /// Options for the rollouts of a service.
 #[derive(Debug, Args)]
-pub(crate) struct UpdateOptions {
+pub struct UpdateOptions {
     /// Restart this many tasks at once after a rotation; 0 means all [default: 1]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
@@ -21,7 +21,7 @@ pub(crate) struct UpdateOptions {
 
 impl UpdateOptions {
     /// The settings after these options. `None` if neither option was given.
-    pub(crate) fn applied_to(&self, before: Option<v1::UpdateConfig>) -> Option<v1::UpdateConfig> {
+    pub fn applied_to(&self, before: Option<v1::UpdateConfig>) -> Option<v1::UpdateConfig> {
         let before = before.unwrap_or_default();
         let is_given = self.update_parallelism.is_some() || self.update_monitor.is_some();
         is_given.then_some(v1::UpdateConfig {
@@ -32,11 +32,11 @@ impl UpdateOptions {
 }
 
 /// Reads a monitor period such as `1m30s`, and returns its milliseconds.
-pub(crate) fn parse_monitor(text: &str) -> Result<u64, String> {
+pub fn parse_monitor(text: &str) -> Result<u64, String> {
     let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     time.as_millis().try_into().map_err(|_| "the time is too long".to_owned())
 }
 
-pub(crate) fn format_monitor(millis: u64) -> String {
+pub fn format_monitor(millis: u64) -> String {
     humantime::format_duration(Duration::from_millis(millis)).to_string()
 }

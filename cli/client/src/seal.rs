@@ -5,14 +5,13 @@ use std::fmt;
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
 use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealError, SealInfo, StreamSealer};
-
-use crate::terminal::failure::Failure;
 
 /// The kind of request for which a value is sealed. The manager refuses the value in any other kind
 /// of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SealPurpose {
+pub enum SealPurpose {
     /// `secret create`
     Create,
     /// `secret rotate`
@@ -48,20 +47,20 @@ impl fmt::Display for SealPurpose {
 
 /// The manager process that can open the sealed values. If the connection uses TLS, the values are
 /// valid only on this connection.
-pub(crate) struct SealRecipient {
+pub struct SealRecipient {
     key: EdgePublicKey,
     info: SealInfo,
     sequences: bool,
     /// Whether the manager remembers from where a value was taken.
-    pub(crate) knows_origins: bool,
+    pub knows_origins: bool,
     /// The cluster level, or 0 if the manager does not tell it.
-    pub(crate) level: u32,
+    pub level: u32,
 }
 
 impl SealRecipient {
     /// Makes a receiver from a manager's key. `exporter` has bytes that only the two ends of the
     /// TLS connection know. It is `None` on a unix socket.
-    pub(crate) fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
+    pub fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
         let odd =
             |what: String| Failure::new(format!("the manager's seal key is unusable: {what}"));
         let cluster: ClusterId = key.cluster.parse().map_err(|e| odd(format!("{e}")))?;
@@ -82,7 +81,7 @@ impl SealRecipient {
 
     /// Seals a value for one kind of request. `name` is the typed name of the secret, or says what
     /// the value is.
-    pub(crate) fn seal(
+    pub fn seal(
         &self,
         operation: SealPurpose,
         name: &str,
@@ -92,13 +91,13 @@ impl SealRecipient {
     }
 
     /// Seals the values of one request, which has them in this order.
-    pub(crate) fn sequence(&self, operation: SealPurpose) -> SealSequence<'_> {
+    pub fn sequence(&self, operation: SealPurpose) -> SealSequence<'_> {
         SealSequence { receiver: self, operation, context: None }
     }
 }
 
 /// Seals several values with one key agreement, if the manager's version can open them.
-pub(crate) struct SealSequence<'a> {
+pub struct SealSequence<'a> {
     receiver: &'a SealRecipient,
     operation: SealPurpose,
     context: Option<StreamSealer>,
@@ -106,11 +105,7 @@ pub(crate) struct SealSequence<'a> {
 
 impl SealSequence<'_> {
     /// Seals the next value. `name` is as for [`SealRecipient::seal`].
-    pub(crate) fn seal(
-        &mut self,
-        name: &str,
-        value: &SecretBytes,
-    ) -> Result<v1::SealedInput, Failure> {
+    pub fn seal(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, Failure> {
         self.seal_next(name, value).map_err(|error| {
             let operation = self.operation;
             let what = match operation {

@@ -14,17 +14,16 @@ use std::path::{Path, PathBuf};
 use ::pem::{EncodeConfig, LineEnding, Pem, encode_config};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
 use keyhole_wire::pem;
 use keyhole_wire::tls::{Identity, LiveTls};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-use crate::terminal::failure::Failure;
-
 const FORMAT: u32 = 1;
 
 /// A role as the command line shows and accepts it.
-pub(crate) fn role_word(role: v1::OperatorRole) -> &'static str {
+pub fn role_word(role: v1::OperatorRole) -> &'static str {
     match role {
         v1::OperatorRole::Admin => "admin",
         v1::OperatorRole::Writer => "writer",
@@ -37,28 +36,28 @@ pub(crate) fn role_word(role: v1::OperatorRole) -> &'static str {
 
 /// The content of the credentials file.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct CredentialBundle {
+pub struct CredentialBundle {
     format: u32,
     /// A description for people.
     #[serde(default)]
-    pub(crate) description: String,
+    pub description: String,
     /// The operator's name.
-    pub(crate) operator: String,
-    pub(crate) id: String,
+    pub operator: String,
+    pub id: String,
     /// The operator's role when the file was written. It is only for display, because the cluster
     /// decides what the operator may do.
-    pub(crate) role: String,
+    pub role: String,
     /// Names and patterns of the secrets that the operator may use. They are only for display.
-    pub(crate) secrets: Vec<String>,
+    pub secrets: Vec<String>,
     /// Names and patterns of the services that the operator may use. They are only for display.
-    pub(crate) services: Vec<String>,
+    pub services: Vec<String>,
     /// The cluster's id.
-    pub(crate) cluster: String,
+    pub cluster: String,
     /// `HOST:PORT` of each manager.
-    pub(crate) managers: Vec<String>,
+    pub managers: Vec<String>,
     /// Whether the operator gave the addresses with `--managers`. A renewal keeps given addresses.
     #[serde(default)]
-    pub(crate) managers_given: bool,
+    pub managers_given: bool,
     certificate: String,
     ca: String,
     key: String,
@@ -72,7 +71,7 @@ impl Drop for CredentialBundle {
 
 impl CredentialBundle {
     /// Combines a manager's answer with the operator's private key, which never left this machine.
-    pub(crate) fn new(answer: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
+    pub fn new(answer: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
         let operator = answer.operator.clone().unwrap_or_default();
         Self {
             format: FORMAT,
@@ -92,13 +91,13 @@ impl CredentialBundle {
     }
 
     /// Whether both files trust the same root CAs.
-    pub(crate) fn is_of_ca_of(&self, other: &Self) -> bool {
+    pub fn is_of_ca_of(&self, other: &Self) -> bool {
         self.ca == other.ca
     }
 
     /// Copies what the operator set in the previous file: the description, and the managers'
     /// addresses if the operator gave them.
-    pub(crate) fn follow(&mut self, before: &Self) {
+    pub fn follow(&mut self, before: &Self) {
         self.description.clone_from(&before.description);
         if before.managers_given {
             self.managers.clone_from(&before.managers);
@@ -107,12 +106,12 @@ impl CredentialBundle {
     }
 
     /// The content of a credentials file.
-    pub(crate) fn to_text(&self) -> Result<zeroize::Zeroizing<String>, Failure> {
+    pub fn to_text(&self) -> Result<zeroize::Zeroizing<String>, Failure> {
         Ok(toml::to_string_pretty(self).map_err(Failure::new)?.into())
     }
 
     /// Reads a credentials file. Returns an error if users other than the file's owner can read it.
-    pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
+    pub fn read(path: &Path) -> Result<Self, Failure> {
         let shown = path.display();
         let failed = |error: io::Error| Failure::new(format!("cannot read {shown}: {error}"));
         let mode = fs::metadata(path).map_err(failed)?.mode();
@@ -141,7 +140,7 @@ impl CredentialBundle {
     }
 
     /// Replaces the file at `path` in one step. If `path` is a link, it stays one.
-    pub(crate) fn replace(&self, path: &Path) -> Result<(), Failure> {
+    pub fn replace(&self, path: &Path) -> Result<(), Failure> {
         // Only one link is followed, because another user may own the folder to which it leads.
         let target = fs::read_link(path).map(|target| path.with_file_name(target));
         let path = target.as_deref().unwrap_or(path);
@@ -163,18 +162,18 @@ impl CredentialBundle {
     }
 
     /// The certificate and its private key.
-    pub(crate) fn identity(&self) -> Result<Identity, String> {
+    pub fn identity(&self) -> Result<Identity, String> {
         let chain = certificates("certificate", &self.certificate)?;
         Identity::new(chain, self.key()?).map_err(|error| error.to_string())
     }
 
     /// The private key: PKCS #8 in DER.
-    pub(crate) fn key(&self) -> Result<SecretBytes, String> {
+    pub fn key(&self) -> Result<SecretBytes, String> {
         pem::private_key(self.key.as_bytes()).map_err(|error| format!("key: {error}"))
     }
 
     /// TLS settings with this operator's certificate.
-    pub(crate) fn live(&self) -> Result<LiveTls, String> {
+    pub fn live(&self) -> Result<LiveTls, String> {
         let roots = certificates("ca", &self.ca)?;
         LiveTls::new(Some(self.identity()?), roots).map_err(|error| error.to_string())
     }
@@ -192,7 +191,7 @@ fn certificates(field: &str, text: &str) -> Result<Vec<Vec<u8>>, String> {
 /// A new credentials file. The file is created before the cluster is asked for anything, so that a
 /// wrong path fails early. When this value is dropped, the file is deleted, unless `keep` was
 /// called.
-pub(crate) struct NewFile {
+pub struct NewFile {
     path: PathBuf,
     file: File,
     kept: bool,
@@ -200,7 +199,7 @@ pub(crate) struct NewFile {
 
 impl NewFile {
     /// Creates the file with mode 0600. Returns an error if there is already a file at `path`.
-    pub(crate) fn create(path: &Path) -> Result<Self, Failure> {
+    pub fn create(path: &Path) -> Result<Self, Failure> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
             let mend = match error.kind() {
@@ -215,7 +214,7 @@ impl NewFile {
     }
 
     /// Writes the credentials and syncs them to the disk.
-    pub(crate) fn write(&mut self, bundle: &CredentialBundle) -> Result<(), Failure> {
+    pub fn write(&mut self, bundle: &CredentialBundle) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let text = bundle.to_text()?;
         let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
@@ -223,7 +222,7 @@ impl NewFile {
     }
 
     /// Prevents the deletion of the file. Call this when the file is complete.
-    pub(crate) fn keep(mut self) {
+    pub fn keep(mut self) {
         self.kept = true;
     }
 }
@@ -238,43 +237,11 @@ impl Drop for NewFile {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use keyhole_domain::ClusterId;
-    use keyhole_wire::tls::Role;
-    use keyhole_wire::tls::certificate::{csr_public_key, key_and_csr, leaf_params};
-    use rcgen::Issuer;
-
     use super::*;
-
-    /// An operator's credentials. The certificate expires at the given Unix time in seconds.
-    pub(crate) fn bundle(name: &str, not_after: u64) -> CredentialBundle {
-        let cluster = ClusterId::from_entropy([7; 16]);
-        let ca_key = rcgen::KeyPair::generate().unwrap();
-        let ca = keyhole_wire::tls::certificate::ca_params(&cluster, 0, not_after).unwrap();
-        let root = ca.self_signed(&ca_key).unwrap();
-        let (key, csr) = key_and_csr().unwrap();
-        let id = "o".repeat(25);
-        let leaf = leaf_params(&cluster, Role::Operator, &id, 0, not_after).unwrap();
-        let issuer = Issuer::new(ca, ca_key);
-        let leaf = leaf.signed_by(&csr_public_key(&csr).unwrap(), &issuer).unwrap();
-        let operator = v1::OperatorInfo {
-            id,
-            name: name.to_owned(),
-            role: v1::OperatorRole::Writer.into(),
-            secrets: vec!["web-*".to_owned()],
-            ..Default::default()
-        };
-        let answer = v1::OperatorCertificate {
-            operator: Some(operator),
-            cluster: cluster.to_string(),
-            chain: vec![leaf.der().to_vec().into()],
-            roots: vec![root.der().to_vec().into()],
-            managers: vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()],
-        };
-        CredentialBundle::new(&answer, &key)
-    }
+    use crate::testing::bundle;
 
     #[test]
     fn a_bundle_is_the_same_after_it_was_written_and_read() {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_terminal::failure::Failure;
 use keyhole_wire::http2::{self, SpeakError};
 use keyhole_wire::tls::{self, ConnectError, Exporter, LiveTls};
 use tokio::net::UnixStream;
@@ -21,19 +22,18 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::options::host::MANAGER_SOCKET;
-use crate::terminal::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an answer. A manager that cannot reach a majority of the managers answers
 /// earlier, with an error.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connects to the manager at a unix socket.
-pub(crate) async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
+pub async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
     manager_over_unix_for(path, Duration::ZERO).await
 }
 
 /// As [`manager_over_unix`], but an answer may take longer than usual, by the time `wait`.
-pub(crate) async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channel, Failure> {
+pub async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channel, Failure> {
     unix(path, ANSWER_TIMEOUT.saturating_add(wait)).await.map_err(|error| {
         let mend = match error.kind() {
             io::ErrorKind::PermissionDenied => {
@@ -54,7 +54,7 @@ pub(crate) async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result
 
 /// Why a manager cannot be used.
 #[derive(Debug)]
-pub(crate) enum UnusableManager {
+pub enum UnusableManager {
     /// The connection failed.
     Connect(ConnectError),
     /// The manager refuses all requests at the moment; the text is its message.
@@ -71,20 +71,20 @@ impl fmt::Display for UnusableManager {
 }
 
 /// A connection to a manager that accepts requests.
-pub(crate) struct ManagerConnection {
+pub struct ManagerConnection {
     /// The gRPC channel.
-    pub(crate) channel: Channel,
+    pub channel: Channel,
     /// The TLS exporter: bytes that only the two ends of this connection know.
-    pub(crate) exporter: Exporter,
+    pub exporter: Exporter,
     /// The addresses of all managers that this manager knows. Empty if this manager did not send
     /// them.
-    pub(crate) managers: Vec<String>,
+    pub managers: Vec<String>,
 }
 
 /// Connects to the first manager that accepts requests. The next address is tried when the previous
 /// address fails, or gives no answer within 300 ms. If no manager accepts requests, the error has
 /// the reason for each manager.
-pub(crate) async fn manager_over_tls(
+pub async fn manager_over_tls(
     addresses: &[String],
     live: &LiveTls,
 ) -> Result<ManagerConnection, Vec<UnusableManager>> {
@@ -129,15 +129,12 @@ async fn serving(address: String, live: LiveTls) -> Result<ManagerConnection, Un
 }
 
 /// Connects to the node at a unix socket.
-pub(crate) async fn node(path: &Path) -> Result<ControlClient<Channel>, Failure> {
+pub async fn node(path: &Path) -> Result<ControlClient<Channel>, Failure> {
     node_for(path, Duration::ZERO).await
 }
 
 /// Connects to the node. An answer may take longer than usual, by the time `wait`.
-pub(crate) async fn node_for(
-    path: &Path,
-    wait: Duration,
-) -> Result<ControlClient<Channel>, Failure> {
+pub async fn node_for(path: &Path, wait: Duration) -> Result<ControlClient<Channel>, Failure> {
     let patience = ANSWER_TIMEOUT.saturating_add(wait);
     let channel = unix(path, patience).await.map_err(|error| {
         let mend = match error.kind() {

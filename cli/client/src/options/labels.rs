@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use keyhole_domain::Labels;
-
-use crate::terminal::failure::Failure;
+use keyhole_terminal::failure::Failure;
 
 /// One label.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Label {
+pub struct Label {
     key: String,
     value: String,
 }
@@ -24,23 +23,23 @@ impl FromStr for Label {
 }
 
 /// Checks labels by the same rules as the manager. If a key is given twice, the last value counts.
-pub(crate) fn checked(labels: &[Label]) -> Result<BTreeMap<String, String>, Failure> {
+pub fn checked(labels: &[Label]) -> Result<BTreeMap<String, String>, Failure> {
     valid(labels.iter().map(|l| (l.key.clone(), l.value.clone())).collect())
 }
 
 /// Returns the labels if the manager accepts them.
-pub(crate) fn valid(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
+pub fn valid(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
     Labels::new(labels.clone()).map_err(Failure::new)?;
     Ok(labels)
 }
 
 /// All labels for a table, sorted by key: `a=1,b=2`.
-pub(crate) fn joined(labels: &BTreeMap<String, String>) -> String {
+pub fn joined(labels: &BTreeMap<String, String>) -> String {
     pairs(labels).join(",")
 }
 
 /// Each label as `KEY=VALUE`, sorted by key.
-pub(crate) fn pairs(labels: &BTreeMap<String, String>) -> Vec<String> {
+pub fn pairs(labels: &BTreeMap<String, String>) -> Vec<String> {
     let mut pairs: Vec<_> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
     pairs.sort();
     pairs

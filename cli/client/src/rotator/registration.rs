@@ -8,38 +8,38 @@ use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::sources::setup::Setup;
 use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
 use keyhole_wire::tls::certificate::key_and_csr;
 use tokio::process::Command;
 use tonic::Code;
 
-use crate::client::bundle::{CredentialBundle, NewFile};
-use crate::client::connection;
-use crate::client::manager::{ManagerClient, about, object};
-use crate::client::secrets::{apply, remove};
+use crate::bundle::{CredentialBundle, NewFile};
+use crate::connection;
+use crate::manager::{ManagerClient, about, object};
 use crate::options::global::GlobalOptions;
-use crate::terminal::failure::Failure;
+use crate::secrets::{apply, remove};
 
 /// The service whose secrets the unit `keyhole-rotator` gets.
-pub(in crate::commands) const SERVICE: &str = "rotator";
+pub const SERVICE: &str = "rotator";
 /// The label of the rotator's own login, with the name of the secret that it is for.
-pub(in crate::commands) const LABEL: &str = "keyhole.rotator";
+pub const LABEL: &str = "keyhole.rotator";
 /// The lifetime of the rotator's certificates, which it renews by itself.
 const CERTIFICATE_SECONDS: u64 = 90 * 24 * 60 * 60;
 
 /// One secret that the rotator of this machine rotates.
-pub(in crate::commands) struct Registration {
-    pub(in crate::commands) secret: SecretName,
+pub struct Registration {
+    pub secret: SecretName,
     node_socket: PathBuf,
     /// The name of the secret with the rotator's own login.
-    pub(in crate::commands) login: String,
+    pub login: String,
     /// Where the rotator reads that secret.
-    pub(in crate::commands) login_path: PathBuf,
-    pub(in crate::commands) hostname: String,
+    pub login_path: PathBuf,
+    pub hostname: String,
 }
 
 impl Registration {
     /// Changes nothing.
-    pub(in crate::commands) async fn new(
+    pub async fn new(
         global: &GlobalOptions,
         manager: &mut ManagerClient,
         secret: &SecretName,
@@ -59,14 +59,14 @@ impl Registration {
     }
 
     /// The words before a program that runs with the rotator's secrets.
-    pub(in crate::commands) fn as_task(&self) -> Vec<OsString> {
+    pub fn as_task(&self) -> Vec<OsString> {
         let own =
             ["/proc/self/exe".into(), "--node-socket".into(), self.node_socket.clone().into()];
         own.into_iter().chain(["run", "--service", SERVICE, "--"].map(OsString::from)).collect()
     }
 
     /// The login for the SQL of `setup`. If the rotator has one for the same user, the SQL gets its password.
-    pub(in crate::commands) async fn login_for(
+    pub async fn login_for(
         &self,
         manager: &mut ManagerClient,
         setup: &mut Setup,
@@ -96,7 +96,7 @@ impl Registration {
     }
 
     /// Stores the login with these labels, and gives the rotator its rights. It can be repeated.
-    pub(in crate::commands) async fn store(
+    pub async fn store(
         &self,
         manager: &mut ManagerClient,
         operator: &Path,
@@ -110,7 +110,7 @@ impl Registration {
         grant(manager, &self.login, &self.hostname).await
     }
 
-    pub(in crate::commands) async fn remove_login(
+    pub async fn remove_login(
         &self,
         manager: &mut ManagerClient,
         login: &v1::SecretInfo,

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
+use keyhole_terminal::console::OutputFormat;
+use keyhole_terminal::failure::Failure;
 
 use crate::options::host::{ManagerAddress, NODE_SOCKET};
-use crate::terminal::console::OutputFormat;
-use crate::terminal::failure::Failure;
 
 /// The global options.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct GlobalOptions {
+pub struct GlobalOptions {
     /// Address of the manager: unix:///PATH or tcp://HOST:PORT
     #[arg(
         short = 'H',
@@ -21,7 +21,7 @@ pub(crate) struct GlobalOptions {
         env = "KEYHOLE_HOST",
         value_name = "URL"
     )]
-    pub(crate) host: Option<ManagerAddress>,
+    pub host: Option<ManagerAddress>,
     /// Context to use ('keyhole context ls')
     #[arg(
         short = 'c',
@@ -31,7 +31,7 @@ pub(crate) struct GlobalOptions {
         env = "KEYHOLE_CONTEXT",
         value_name = "CONTEXT"
     )]
-    pub(crate) context: Option<String>,
+    pub context: Option<String>,
     /// Folder of contexts [default: ~/.keyhole/contexts]
     #[arg(
         long,
@@ -40,25 +40,25 @@ pub(crate) struct GlobalOptions {
         env = "KEYHOLE_CONTEXT_DIR",
         value_name = "FOLDER"
     )]
-    pub(crate) context_dir: Option<PathBuf>,
+    pub context_dir: Option<PathBuf>,
     /// Certificate of the operator, for tcp:// (PEM)
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) cert: Option<PathBuf>,
+    pub cert: Option<PathBuf>,
     /// Private key of the certificate (PEM, PKCS #8)
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) key: Option<PathBuf>,
+    pub key: Option<PathBuf>,
     /// CA certificate of the cluster (PEM)
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// Token of a pod in Kubernetes, instead of --cert and --key
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) pod_token: Option<PathBuf>,
+    pub pod_token: Option<PathBuf>,
     /// Socket of this machine's node
     #[arg(long, global = true, hide_env = true, env = "KEYHOLE_NODE_SOCKET", value_name = "PATH", default_value = NODE_SOCKET)]
-    pub(crate) node_socket: PathBuf,
+    pub node_socket: PathBuf,
     /// TOML file with options
     #[arg(long, global = true, hide_env = true, env = "KEYHOLE_CONFIG", value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Format of errors and lists: text or json
     #[arg(
         long,
@@ -68,7 +68,7 @@ pub(crate) struct GlobalOptions {
         value_name = "FORMAT",
         default_value = "text"
     )]
-    pub(crate) output: OutputFormat,
+    pub output: OutputFormat,
 }
 
 /// Last line in the help of every command.
@@ -76,7 +76,7 @@ const ELSEWHERE: &str = "Options of every command, such as --host and --output: 
 
 /// Shows the global options only in the help of `keyhole` itself, and not in the help of its
 /// commands.
-pub(crate) fn listed_once(command: Command) -> Command {
+pub fn listed_once(command: Command) -> Command {
     let global = command.get_arguments().filter(|arg| arg.is_global_set());
     let hidden: Vec<Arg> = global.map(|arg| arg.clone().hide(true)).collect();
     command.mut_subcommands(|noun| named(noun.args(&hidden)))
@@ -94,7 +94,7 @@ impl GlobalOptions {
     /// Decides between `--host` and `--context`, which both say where the manager is. If only one
     /// of the two options was typed, the typed option wins. If both come from variables or the
     /// options file, `--host` wins. Typing both options is an error.
-    pub(crate) fn choose_manager(&mut self, matches: &ArgMatches) -> Result<(), Failure> {
+    pub fn choose_manager(&mut self, matches: &ArgMatches) -> Result<(), Failure> {
         let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         match (typed("host"), typed("context")) {
             (true, true) => Err(Failure::usage(

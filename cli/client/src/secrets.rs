@@ -8,15 +8,15 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
 use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
 use tonic::Status;
 
-use crate::client::manager::ManagerClient;
-use crate::client::seal::{SealPurpose, SealRecipient};
-use crate::terminal::failure::Failure;
+use crate::manager::ManagerClient;
+use crate::seal::{SealPurpose, SealRecipient};
 
 /// What [`apply`] did to a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SecretChange {
+pub enum SecretChange {
     /// The secret is new.
     Created,
     /// The secret has a new value. Its labels may have changed, too.
@@ -31,12 +31,12 @@ pub(crate) enum SecretChange {
 
 /// A secret that has the wanted value and labels now.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct AppliedSecret {
+pub struct AppliedSecret {
     /// The name, the id, the version with the value, and the revision to wait for.
-    pub(crate) secret: v1::SecretChanged,
-    pub(crate) change: SecretChange,
+    pub secret: v1::SecretChanged,
+    pub change: SecretChange,
     /// The secrets that its template names.
-    pub(crate) inputs: Vec<String>,
+    pub inputs: Vec<String>,
 }
 
 impl From<v1::secrets_applied::Item> for AppliedSecret {
@@ -54,7 +54,7 @@ impl From<v1::secrets_applied::Item> for AppliedSecret {
 
 impl AppliedSecret {
     /// The lines of a dry run. A manager of 0.3 does not send the name.
-    pub(crate) fn preview(&self, name: &str) -> String {
+    pub fn preview(&self, name: &str) -> String {
         let change = match self.change {
             SecretChange::Created => "would be created",
             SecretChange::Rotated => "would be rotated",
@@ -91,13 +91,13 @@ impl fmt::Display for AppliedSecret {
 }
 
 /// A line for each new version that templates have made from these secrets.
-pub(crate) fn result_lines(changed: &[v1::SecretChanged]) -> String {
+pub fn result_lines(changed: &[v1::SecretChanged]) -> String {
     let results = changed.iter().flat_map(|secret| &secret.results);
     results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
 }
 
 /// The health of the services that have got these secrets. Managers before 0.4 have no rollouts.
-pub(crate) async fn rollouts(
+pub async fn rollouts(
     manager: &mut ManagerClient,
     changed: &[v1::SecretChanged],
 ) -> Result<tonic::Response<v1::RolloutList>, tonic::Status> {
@@ -113,7 +113,7 @@ pub(crate) async fn rollouts(
 /// Creates each secret that does not exist, and rotates each one that has another value. `items` are
 /// names and values, and `request` has everything else. The result has the order of `items`. Each value
 /// is sealed before the next one is taken.
-pub(crate) async fn apply<V: Borrow<SecretBytes>>(
+pub async fn apply<V: Borrow<SecretBytes>>(
     manager: &mut ManagerClient,
     items: impl IntoIterator<Item = Result<(String, V), Failure>>,
     request: v1::ApplySecretsRequest,
@@ -129,7 +129,7 @@ pub(crate) async fn apply<V: Borrow<SecretBytes>>(
 
 /// Seals the values for one request. Each value is sealed before the next one is read, and none is read
 /// after the request is full.
-pub(crate) fn seal<V: Borrow<SecretBytes>>(
+pub fn seal<V: Borrow<SecretBytes>>(
     receiver: &SealRecipient,
     operation: SealPurpose,
     values: impl IntoIterator<Item = Result<(String, V), Failure>>,
@@ -159,16 +159,14 @@ pub(crate) fn seal<V: Borrow<SecretBytes>>(
 }
 
 /// The fields of an item of a store, for [`seal`].
-pub(crate) fn values_of(
-    item: &NamedItem,
-) -> impl Iterator<Item = Result<(String, SecretBytes), Failure>> {
+pub fn values_of(item: &NamedItem) -> impl Iterator<Item = Result<(String, SecretBytes), Failure>> {
     item.secrets.iter().map(|(name, value)| {
         Ok((name.to_string(), SecretBytes::joined(&[value.as_slice()]).map_err(Failure::new)?))
     })
 }
 
 /// Turns a refusal of these items into a failure. If there is only one item, it has the item's name.
-pub(crate) fn refused(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
+pub fn refused(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
     let only = match items {
         [item] => Some(item.secret.clone()),
         _ => None,
@@ -181,10 +179,7 @@ pub(crate) fn refused(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<
 
 /// Removes a secret, also if previous specs of services have it. These services can no longer be
 /// rolled back, and the result has their names.
-pub(crate) async fn remove(
-    manager: &mut ManagerClient,
-    secret: &str,
-) -> Result<v1::Removed, Failure> {
+pub async fn remove(manager: &mut ManagerClient, secret: &str) -> Result<v1::Removed, Failure> {
     let request = v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true };
     let mut removed = manager.api.remove_secret(request).await?.into_inner();
     // Managers of older versions do not send the name.
@@ -195,7 +190,7 @@ pub(crate) async fn remove(
 }
 
 /// Says which services can no longer be rolled back after [`remove`]. `None` if all can.
-pub(crate) fn lost_rollbacks(removed: &v1::Removed) -> Option<String> {
+pub fn lost_rollbacks(removed: &v1::Removed) -> Option<String> {
     let services = match removed.services.as_slice() {
         [] => return None,
         [service] => format!("service {service}"),

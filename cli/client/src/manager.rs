@@ -6,27 +6,27 @@ use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_terminal::failure::Failure;
 use keyhole_wire::tls;
 use keyhole_wire::tls::certificate::csr_of;
 use tonic::transport::Channel;
 
-use crate::client::bundle::CredentialBundle;
-use crate::client::connection;
-use crate::client::contexts::{Context, ContextStore};
-use crate::client::credentials;
-use crate::client::seal::SealRecipient;
+use crate::bundle::CredentialBundle;
+use crate::connection;
+use crate::contexts::{Context, ContextStore};
+use crate::credentials;
 use crate::options::global::GlobalOptions;
 use crate::options::host::{self, ManagerAddress};
-use crate::terminal::failure::Failure;
+use crate::seal::SealRecipient;
 
 /// Largest accepted answer, in bytes. Answers grow with the number of objects in the cluster.
 const MAX_ANSWER: usize = 1 << 30;
 
 /// A connection to a manager. Clones share it.
 #[derive(Clone)]
-pub(crate) struct ManagerClient {
+pub struct ManagerClient {
     /// The gRPC client.
-    pub(crate) api: OperatorClient<Channel>,
+    pub api: OperatorClient<Channel>,
     exporter: Option<[u8; 32]>,
     /// The options that chose the manager.
     origin: Option<Arc<GlobalOptions>>,
@@ -34,13 +34,13 @@ pub(crate) struct ManagerClient {
 
 impl ManagerClient {
     /// Connects to the manager of the current context or of `--host`.
-    pub(crate) async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
+    pub async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
         let client = Self::connect_for(global, Duration::ZERO).await?;
         Ok(Self { origin: Some(Arc::new(global.clone())), ..client })
     }
 
     /// Replaces a broken connection. If no manager answers, the next request fails as the last one did.
-    pub(crate) async fn reconnect(&mut self) {
+    pub async fn reconnect(&mut self) {
         if let Some(global) = &self.origin
             && let Ok(client) = Self::connect(global).await
         {
@@ -49,10 +49,7 @@ impl ManagerClient {
     }
 
     /// As [`Self::connect`], but an answer may take longer than usual, by the time `wait`.
-    pub(crate) async fn connect_for(
-        global: &GlobalOptions,
-        wait: Duration,
-    ) -> Result<Self, Failure> {
+    pub async fn connect_for(global: &GlobalOptions, wait: Duration) -> Result<Self, Failure> {
         let over_unix = |path| connection::manager_over_unix_for(path, wait);
         if let Some(context) = ContextStore::chosen(global)? {
             return Self::of_context(&context).await;
@@ -76,7 +73,7 @@ impl ManagerClient {
     }
 
     /// Connects to a manager of the context.
-    pub(crate) async fn of_context(context: &Context) -> Result<Self, Failure> {
+    pub async fn of_context(context: &Context) -> Result<Self, Failure> {
         let (channel, exporter) = context.connect().await?;
         Ok(Self::on(channel, Some(exporter)))
     }
@@ -87,7 +84,7 @@ impl ManagerClient {
     }
 
     /// Refuses `what` below a cluster level. An older manager would silently drop it from the request.
-    pub(crate) async fn require_level(&mut self, level: u32, what: &str) -> Result<(), Failure> {
+    pub async fn require_level(&mut self, level: u32, what: &str) -> Result<(), Failure> {
         if self.receiver().await?.level >= level {
             return Ok(());
         }
@@ -98,30 +95,30 @@ impl ManagerClient {
     }
 
     /// Gets the public key with which values are sealed (encrypted) for this manager.
-    pub(crate) async fn receiver(&mut self) -> Result<SealRecipient, Failure> {
+    pub async fn receiver(&mut self) -> Result<SealRecipient, Failure> {
         let key = self.api.get_seal_key(v1::GetSealKeyRequest {}).await?;
         SealRecipient::new(key.get_ref(), self.exporter.as_ref())
     }
 }
 
 /// A request about one object.
-pub(crate) fn object(text: &str) -> v1::ObjectRequest {
+pub fn object(text: &str) -> v1::ObjectRequest {
     v1::ObjectRequest { object: text.to_owned() }
 }
 
 /// The name of a removed object. Managers of older versions do not send the name. In that case, the
 /// result is the typed text. It may be an id.
-pub(crate) fn removed_name(removed: v1::Removed, typed: &str) -> String {
+pub fn removed_name(removed: v1::Removed, typed: &str) -> String {
     if removed.name.is_empty() { typed.to_owned() } else { removed.name }
 }
 
 /// Turns an error into a failure about the object with this name.
-pub(crate) fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
+pub fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
     move |error| error.into().about(name)
 }
 
 /// Gets a new certificate for a context, and does not save it.
-pub(crate) async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure> {
+pub async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure> {
     let mut manager = ManagerClient::of_context(context).await?;
     let unusable =
         |why: String| Failure::new(format!("context {} is unusable: {why}", context.name));

@@ -7,14 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use keyhole_domain::SecretName;
-
-use crate::terminal::failure::Failure;
+use keyhole_terminal::failure::Failure;
 
 /// The text of a section with those settings that have a value.
-pub(in crate::commands) fn text(
-    secret: &SecretName,
-    settings: &[(&str, Option<toml::Value>)],
-) -> String {
+pub fn text(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> String {
     let lines =
         settings.iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value.as_ref()?)));
     let lines: String = lines.collect();
@@ -26,7 +22,7 @@ pub(in crate::commands) fn text(
 }
 
 /// The library would write 30 days as `30days`, and 60 as months, days, hours and minutes.
-pub(in crate::commands) fn interval(time: Duration) -> String {
+pub fn interval(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [(24 * 60 * 60, 'd'), (60 * 60, 'h'), (60, 'm')];
     let (length, unit) =
@@ -34,11 +30,11 @@ pub(in crate::commands) fn interval(time: Duration) -> String {
     format!("{}{unit}", seconds / length)
 }
 
-pub(super) fn create_parent(file: &Path) -> Result<(), Failure> {
+pub fn create_parent(file: &Path) -> Result<(), Failure> {
     file.parent().map_or(Ok(()), create_directory)
 }
 
-pub(in crate::commands) fn create_directory(path: &Path) -> Result<(), Failure> {
+pub fn create_directory(path: &Path) -> Result<(), Failure> {
     if path.as_os_str().is_empty() || path.exists() {
         return Ok(());
     }
@@ -48,7 +44,7 @@ pub(in crate::commands) fn create_directory(path: &Path) -> Result<(), Failure> 
         .map_err(|error| unwritten(path, &error))
 }
 
-pub(super) fn append(path: &Path, text: &str) -> Result<(), Failure> {
+pub fn append(path: &Path, text: &str) -> Result<(), Failure> {
     if !path.exists() {
         return replace(path, text);
     }
@@ -57,7 +53,7 @@ pub(super) fn append(path: &Path, text: &str) -> Result<(), Failure> {
         .map_err(|error| unwritten(path, &error))
 }
 
-pub(in crate::commands) fn replace(path: &Path, text: &str) -> Result<(), Failure> {
+pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
     let new = path.with_added_extension("new");
     let written = fs::File::create(&new).and_then(|mut file| {
         file.set_permissions(Permissions::from_mode(0o644))?;
@@ -68,6 +64,6 @@ pub(in crate::commands) fn replace(path: &Path, text: &str) -> Result<(), Failur
     written.map_err(|error| unwritten(path, &error))
 }
 
-pub(in crate::commands) fn unwritten(path: &Path, error: &io::Error) -> Failure {
+pub fn unwritten(path: &Path, error: &io::Error) -> Failure {
     Failure::new(format!("cannot write {}: {error}", path.display()))
 }

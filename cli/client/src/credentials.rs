@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use keyhole_proto::v1::LogInRequest;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
 use keyhole_wire::pem;
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, IdentityError, LiveTls, connect};
 use zeroize::Zeroizing;
 
 use crate::options::global::GlobalOptions;
-use crate::terminal::failure::Failure;
 
 /// Reads the files of `--cert`, `--key` and `--ca`. All three are required.
-pub(crate) fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
+pub fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
     let cert_file = needed("cert", &global.cert)?;
     let chain = certificates(cert_file)?;
     let roots = certificates(needed("ca", &global.ca)?)?;
@@ -28,7 +28,7 @@ pub(crate) fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
 }
 
 /// Exchanges the token of a pod for a certificate. Its key is never written anywhere.
-pub(crate) async fn log_in(
+pub async fn log_in(
     global: &GlobalOptions,
     address: &str,
     token_file: &Path,
@@ -59,7 +59,7 @@ fn needed<'a>(option: &str, path: &'a Option<PathBuf>) -> Result<&'a Path, Failu
 
 /// Refuses a path that is neither `-` nor an existing file. The message does not repeat the path.
 /// Somebody may have typed a key or a passphrase where a path should be.
-pub(crate) fn expect_file(option: &str, path: &Path) -> Result<(), Failure> {
+pub fn expect_file(option: &str, path: &Path) -> Result<(), Failure> {
     if path.as_os_str() == "-" || path.exists() {
         Ok(())
     } else {

@@ -11,19 +11,19 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 use keyhole_wire::tls::{ConnectError, Exporter};
 use tonic::transport::Channel;
 
-use crate::client::bundle::{CredentialBundle, NewFile};
-use crate::client::connection;
-use crate::client::connection::UnusableManager;
+use crate::bundle::{CredentialBundle, NewFile};
+use crate::connection;
+use crate::connection::UnusableManager;
 use crate::options::global::GlobalOptions;
 use crate::options::host::has_manager;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
 
 /// The context that always exists. It uses the manager's socket on this machine.
-pub(crate) const DEFAULT: &str = "default";
+pub const DEFAULT: &str = "default";
 /// The operator's credentials, in a context's folder.
 const FILE: &str = "operator.toml";
 /// The managers' current addresses, one on each line. This file is created in the context's folder
@@ -33,7 +33,7 @@ const MANAGERS: &str = "managers";
 const CURRENT: &str = ".current";
 
 /// The folder of contexts, and the context that this command was told to use.
-pub(crate) struct ContextStore {
+pub struct ContextStore {
     folder: PathBuf,
     /// The context that this command was told to use. `None` if this command uses the current
     /// context.
@@ -42,7 +42,7 @@ pub(crate) struct ContextStore {
 
 impl ContextStore {
     /// Finds the folder of contexts: `--context-dir`, or `.keyhole/contexts` in the home folder.
-    pub(crate) fn of(global: &GlobalOptions) -> Result<Self, Failure> {
+    pub fn of(global: &GlobalOptions) -> Result<Self, Failure> {
         let meant = match &global.host {
             Some(_) => Some(DEFAULT.to_owned()),
             None => global.context.clone(),
@@ -59,7 +59,7 @@ impl ContextStore {
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
     /// or if `--host` is given.
-    pub(crate) fn chosen(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
+    pub fn chosen(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
         if global.host.is_some() {
             return Ok(None);
         }
@@ -87,12 +87,12 @@ impl ContextStore {
     }
 
     /// The name of the context that this command uses.
-    pub(crate) fn meant(&self) -> Result<String, Failure> {
+    pub fn meant(&self) -> Result<String, Failure> {
         self.meant.clone().map_or_else(|| self.current(), Ok)
     }
 
     /// The name of the current context, which `context use` has set.
-    pub(crate) fn current(&self) -> Result<String, Failure> {
+    pub fn current(&self) -> Result<String, Failure> {
         match fs::read_to_string(self.folder.join(CURRENT)) {
             Ok(name) => Ok(name.trim().to_owned()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DEFAULT.to_owned()),
@@ -101,7 +101,7 @@ impl ContextStore {
     }
 
     /// Makes a context the current one.
-    pub(crate) fn choose(&self, name: &str) -> Result<(), Failure> {
+    pub fn choose(&self, name: &str) -> Result<(), Failure> {
         let file = self.folder.join(CURRENT);
         if name == DEFAULT {
             return match fs::remove_file(file) {
@@ -118,7 +118,7 @@ impl ContextStore {
     }
 
     /// The names of all contexts except `default`, sorted.
-    pub(crate) fn names(&self) -> Result<Vec<String>, Failure> {
+    pub fn names(&self) -> Result<Vec<String>, Failure> {
         let entries = match fs::read_dir(&self.folder) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -133,7 +133,7 @@ impl ContextStore {
 
     /// Reads a context, with the newest addresses of its managers. Returns an error if there is no
     /// context with this name.
-    pub(crate) fn read(&self, name: &str) -> Result<Context, Failure> {
+    pub fn read(&self, name: &str) -> Result<Context, Failure> {
         check(name)?;
         let folder = self.folder.join(name);
         let path = folder.join(FILE);
@@ -154,7 +154,7 @@ impl ContextStore {
     }
 
     /// Stores a new context. Returns an error if the name is taken or not allowed.
-    pub(crate) fn create(&self, name: &str, bundle: &CredentialBundle) -> Result<(), Failure> {
+    pub fn create(&self, name: &str, bundle: &CredentialBundle) -> Result<(), Failure> {
         check(name)?;
         let folder = self.folder.join(name);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
@@ -175,13 +175,13 @@ impl ContextStore {
     }
 
     /// Replaces the credentials file of a context.
-    pub(crate) fn replace(&self, context: &Context) -> Result<(), Failure> {
+    pub fn replace(&self, context: &Context) -> Result<(), Failure> {
         context.bundle.replace(&self.folder.join(&context.name).join(FILE))
     }
 
     /// Deletes a context with its credentials. Returns an error if there is no context with this
     /// name.
-    pub(crate) fn remove(&self, name: &str) -> Result<(), Failure> {
+    pub fn remove(&self, name: &str) -> Result<(), Failure> {
         check(name)?;
         // Do not delete a folder that is not a context.
         if !self.folder.join(name).join(FILE).exists() {
@@ -217,18 +217,18 @@ fn check(name: &str) -> Result<(), Failure> {
 }
 
 /// An operator's access to one cluster.
-pub(crate) struct Context {
+pub struct Context {
     /// The context's name on this machine.
-    pub(crate) name: String,
+    pub name: String,
     /// The folder that has the context's files.
-    pub(crate) folder: PathBuf,
+    pub folder: PathBuf,
     /// The operator's credentials.
-    pub(crate) bundle: CredentialBundle,
+    pub bundle: CredentialBundle,
 }
 
 impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
-    pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
+    pub async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
         let unusable =
             |why: String| Failure::new(format!("context {} is unusable: {why}", self.name));
         let live = self.bundle.live().map_err(unusable)?;

@@ -1,0 +1,6 @@
+//! Command-line options that select a manager or become part of a request.
+
+pub mod global;
+pub mod host;
+pub mod labels;
+pub mod update;
