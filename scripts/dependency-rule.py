@@ -29,7 +29,9 @@ ALLOWED = {
     "rotator": {"domain", "proto", "secmem", "wire"},
     "terminal": {"domain", "proto", "secmem", "state", "wire"},
     "client": {"domain", "proto", "rotator", "secmem", "terminal", "wire"},
-    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal", "client"},
+    "docker": {"client", "domain", "launcher", "manager", "node-fs", "proto", "rotator", "secmem", "terminal", "wire"},
+    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal", "client",
+            "docker"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
                  "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
@@ -79,6 +81,7 @@ ACYCLIC = {
 # The modules of `keyhole docker`, the highest first.
 DOCKER = """client proxy compose database run launcher services secrets templates spec retire reconcile session
 stack_templates replay rehearsal plan record layout engine http program words"""
+LAYERS["docker"] = [{module} for module in DOCKER.split()]
 
 
 def imported(source: str) -> set[str]:
@@ -166,9 +169,6 @@ for member in members:
         for source in (root / "src").rglob("*.rs"):
             if '"/proc' in product_code(source) and "kernel" not in source.relative_to(root).parts:
                 breaches.append(f"{source}: only kernel/ may read /proc; add a function to kernel/processes.rs")
-    if name == "cli":
-        docker = [{module} for module in DOCKER.split()]
-        breaches += climbs(root / "src/commands/docker", docker, "crate::commands::docker::")
     if name == "client":
         for source in (root / "src").rglob("*.rs"):
             if re.search(r"\bkeyhole_terminal::(console(?!::OutputFormat)|prompt|value)\b|\be?println!", product_code(source)):

@@ -1,8 +1,8 @@
 //! The `keyhole` program: the commands of operators, the manager, the node, and `run`. No other
 //! crate of the product uses the code of both the manager and the node.
 //!
-//! Its modules are floors, and each uses only those below it: [`parse`], [`commands`], [`client`],
-//! [`options`], [`terminal`].
+//! Its modules are layers, and each uses only those below it: [`parse`], [`commands`], [`options`].
+//! Below them are the crates [`keyhole_docker`], [`keyhole_client`] and [`keyhole_terminal`].
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -1,49 +1,4 @@
-//! `keyhole docker`: Docker's own client, with Keyhole's secrets.
-//!
-//! The client gets a private socket. Behind this socket, secrets are Keyhole's, and everything else is
-//! the engine's. So each option and each format is Docker's own, and the engine never gets a value.
-//!
-//! Reading order of the modules. Each uses only those above it:
-//!
-//! - `words`, `program`, `http` and `engine`: Docker's command line, its program and its engine
-//! - `layout`: names, and the volumes that put each secret at its path
-//! - `record`: what Docker has asked of a service the last time
-//! - `plan`: the rules, as one function without I/O
-//! - `rehearsal` and `replay`: a first run of `stack deploy`, which changes nothing
-//! - `stack_templates` and `session`: what the requests of one command share
-//! - `reconcile`: makes the changes of a plan
-//! - `retire`: removes what no container uses any more
-//! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
-//! - `launcher`: gives containers their variables
-//! - `run`: single containers with `--secret`
-//! - `database`: sets up the rotator for a project's database
-//! - `compose`: projects, and the requests about their containers
-//! - `proxy`: the socket, and the module that answers each request
-//! - `client`: runs the client with a private socket
-
-mod client;
-mod compose;
-mod database;
-mod engine;
-mod http;
-mod launcher;
-mod layout;
-mod plan;
-mod program;
-mod proxy;
-mod reconcile;
-mod record;
-mod rehearsal;
-mod replay;
-mod retire;
-mod run;
-mod secrets;
-mod services;
-mod session;
-mod spec;
-mod stack_templates;
-mod templates;
-mod words;
+//! The arguments of `keyhole docker`, which [`keyhole_docker`] implements.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -97,8 +52,8 @@ impl DockerArgs {
     pub(crate) async fn run(self, global: &GlobalOptions) -> Result<(), Failure> {
         value::protect_process()?;
         match self.serve {
-            Some(DockerCommand::Serve(serve)) => client::serve(&serve.socket, global).await,
-            None => client::run(self.arguments, global).await,
+            Some(DockerCommand::Serve(serve)) => keyhole_docker::serve(&serve.socket, global).await,
+            None => keyhole_docker::run(self.arguments, global).await,
         }
     }
 }

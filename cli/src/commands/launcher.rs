@@ -6,14 +6,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use keyhole_docker::LAUNCHER_EXECUTABLE;
 use keyhole_launcher::PROGRAM;
 use tempfile::NamedTempFile;
 
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-
-/// The launcher, as `build.rs` has linked it.
-pub(super) static EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/keyhole-launch"));
 
 /// Examples at the end of `keyhole launcher --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
@@ -44,7 +42,7 @@ impl LauncherArgs {
     fn write(&self, path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(&self.directory)?;
         let mut file = NamedTempFile::new_in(&self.directory)?;
-        file.write_all(EXECUTABLE)?;
+        file.write_all(LAUNCHER_EXECUTABLE)?;
         file.as_file().set_permissions(Permissions::from_mode(0o755))?;
         Ok(file.into_temp_path().persist(path)?)
     }

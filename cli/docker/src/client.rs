@@ -1,0 +1,234 @@
+//! Runs Docker's client with a private socket.
+
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_terminal::child::HandledSignals;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use tempfile::TempDir;
+use tokio::process::Command;
+use tokio::task::JoinHandle;
+
+use crate::compose::extension;
+use crate::compose::line::ComposeLine;
+use crate::compose::project::{self, ComposeProject};
+use crate::compose::resolver::ComposeResolver;
+use crate::engine::DockerEngine;
+use crate::program::{self, exec_docker, run_to_end};
+use crate::proxy::Proxy;
+use crate::rehearsal::Rehearsal;
+use crate::replay::ReplayedFiles;
+use crate::run::{self, RunSecrets};
+use crate::session::DockerSession;
+use crate::words::DockerArguments;
+
+/// Variables that say where the engine is, or how to connect to it.
+const ENGINE_VARIABLES: [&str; 4] =
+    ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
+
+const NO_EXTENSION: &str = "a stack cannot use x-keyhole, whose variables would need the launcher on every machine \
+    of the Swarm: let the application read /run/secrets, and use the label keyhole.on-rotate and template_driver";
+
+/// Runs a docker command with Keyhole's secrets.
+pub async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(), Failure> {
+    if program::is_nested() {
+        // The process above has done Keyhole's part.
+        return Err(exec_docker(arguments));
+    }
+    let words = DockerArguments::new(arguments);
+    match words.verb() {
+        "compose" => run_compose(words, global).await,
+        // These commands do not ask an engine, or say which one is used.
+        "" | "context" | "completion" => Err(exec_docker(words.all())),
+        _ => run_docker(words, global).await,
+    }
+}
+
+/// Runs `keyhole docker serve` until a signal ends it.
+pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure> {
+    let mut signals = HandledSignals::take()?;
+    let proxy = Proxy::new(DockerSession::new(
+        DockerEngine::find(&DockerArguments::default()).await?,
+        global,
+    ));
+    let server = proxy.listen(socket)?;
+    signals.next().await;
+    server.abort();
+    let removed = std::fs::remove_file(socket);
+    wait_for_cleanups(&proxy.session, &mut signals).await;
+    removed.map_err(|error| {
+        Failure::new(format!("cannot remove the socket {}: {error}", socket.display()))
+    })
+}
+
+async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
+    let run_secrets = RunSecrets::take_from(&mut words.rest)?.map(Arc::new);
+    let is_deploy =
+        words.verb() == "stack" && words.rest.iter().any(|it| it == "deploy" || it == "up");
+    let replayed = if is_deploy {
+        ReplayedFiles::replace_pipes(&mut words.rest)?
+    } else {
+        ReplayedFiles::default()
+    };
+    // Docker's client would drop the key without a word.
+    if is_deploy
+        && replayed.compose_files(&words.rest).iter().any(|file| extension::is_used_in(file))
+    {
+        return Err(not_deployed(NO_EXTENSION));
+    }
+    let command = |socket: &PrivateSocket, stdin: Stdio| {
+        let mut command = program::docker();
+        for variable in ENGINE_VARIABLES {
+            command.env_remove(variable);
+        }
+        command.args(&words.options).args(&words.rest).env("DOCKER_HOST", socket.address());
+        command.stdin(replayed.stdin()?.unwrap_or(stdin));
+        Ok::<_, Failure>(command)
+    };
+    // Handle signals first, so that the folder of the socket is removed in the end.
+    let mut signals = HandledSignals::take()?;
+    let engine = DockerEngine::find(&words).await?;
+    if replayed.can_repeat {
+        let mut session = DockerSession::new(engine.clone(), global);
+        session.rehearsal = Some(Rehearsal::default());
+        let proxy = Proxy::new(session);
+        let socket = PrivateSocket::open(&proxy)?;
+        rehearse(command(&socket, Stdio::null())?, &proxy.session, &mut signals).await?;
+    }
+    let mut session = DockerSession::new(engine, global);
+    session.takes_short_ids = ["secret", "inspect"].contains(&words.verb());
+    session.removes_stack = words.verb() == "stack";
+    let proxy = Proxy { run_secrets, ..Proxy::new(session) };
+    let socket = PrivateSocket::open(&proxy)?;
+    let outcome = run_to_end(&mut command(&socket, Stdio::inherit())?, &mut signals).await;
+    if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&words.verb())
+    {
+        let session = Arc::clone(&proxy.session);
+        proxy.session.cleanups.add(async move { run::clean_up(&session).await });
+    }
+    wait_for_cleanups(&proxy.session, &mut signals).await;
+    outcome
+}
+
+/// Fails if Keyhole would refuse a part of the command. Docker's own errors come in the real run.
+async fn rehearse(
+    mut command: Command,
+    session: &DockerSession,
+    signals: &mut HandledSignals,
+) -> Result<(), Failure> {
+    command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    tokio::select! {
+        status = command.status() => status.map_err(|error| program::not_started(&error))?,
+        asked = signals.next() => return Err(Failure::ended(asked.exit_code())),
+    };
+    let Some(refusal) = session.rehearsal.as_ref().and_then(Rehearsal::refusal) else {
+        return Ok(());
+    };
+    Err(not_deployed(refusal))
+}
+
+fn not_deployed(refusal: impl Display) -> Failure {
+    // Docker's client would have ended with 1.
+    Console::process().report(&Failure::new(format!("nothing was deployed: {refusal}")), 1);
+    Failure::ended(1)
+}
+
+async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
+    let line = ComposeLine::parse(words.rest.get(1..).unwrap_or_default());
+    let starts = ["start", "restart", "exec"].contains(&line.verb.as_str());
+    if line.asks_for_help() || !(line.makes_containers() || starts || line.verb == "down") {
+        return Err(exec_docker(words.all()));
+    }
+    let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&words).await?, global));
+    let resolver = ComposeResolver::new(words.to_engine(), line)?;
+    if starts {
+        return run_through(&proxy, &words, |command| resolver.add_arguments(command, None)).await;
+    }
+    if resolver.line.verb == "down" {
+        run_to_end(&mut resolver.typed(), &mut HandledSignals::take()?).await?;
+        // The containers are gone, which is what the command is for.
+        proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
+        return Ok(());
+    }
+    let project = Arc::new(ComposeProject::open(&proxy.session, resolver).await?);
+    if !project.needs_keyhole(&proxy.session).await {
+        return Err(program::not_started(&project.resolver.typed().as_std_mut().exec()));
+    }
+    project.prepare_selected(&proxy.session).await?;
+    proxy.project = Some(Arc::clone(&project));
+    let outcome = run_through(&proxy, &words, |command| project.add_arguments(command)).await;
+    proxy.session.warn_if_failed(project.restore_all(&proxy.session).await);
+    outcome
+}
+
+/// Runs Docker Compose with the proxy as its engine.
+async fn run_through(
+    proxy: &Proxy,
+    words: &DockerArguments,
+    add_arguments: impl FnOnce(&mut Command),
+) -> Result<(), Failure> {
+    let mut signals = HandledSignals::take()?;
+    let socket = PrivateSocket::open(proxy)?;
+    let mut command = program::docker();
+    // A compose file may pass DOCKER_HOST on to a container, so this variable stays as it is.
+    command.env_remove("DOCKER_CONTEXT").env_remove("DOCKER_TLS_VERIFY").env_remove("DOCKER_TLS");
+    add_arguments(command.args(&words.options).arg("--host").arg(socket.address()));
+    let outcome = run_to_end(&mut command, &mut signals).await;
+    wait_for_cleanups(&proxy.session, &mut signals).await;
+    outcome
+}
+
+/// Waits until the last containers of removed services have stopped, because they may still need their
+/// files. A signal ends this.
+async fn wait_for_cleanups(session: &DockerSession, signals: &mut HandledSignals) {
+    tokio::select! {
+        () = session.cleanups.finished() => {}
+        _ = signals.next() => session.warn(
+            "Keyhole's services stay, because their containers have not stopped; remove them with 'keyhole service rm'",
+        ),
+    }
+}
+
+/// A socket in a folder that only this user can enter. Both go when the value is dropped.
+struct PrivateSocket {
+    folder: TempDir,
+    server: JoinHandle<()>,
+}
+
+impl PrivateSocket {
+    const NAME: &str = "docker.sock";
+
+    fn open(proxy: &Proxy) -> Result<Self, Failure> {
+        let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+        let parent = own.unwrap_or_else(std::env::temp_dir);
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("keyhole-docker-").permissions(Permissions::from_mode(0o700));
+        let folder = builder.tempdir_in(&parent).map_err(|error| {
+            Failure::new(format!(
+                "cannot make a folder for a socket in {}: {error}",
+                parent.display()
+            ))
+        })?;
+        Ok(Self { server: proxy.listen(&folder.path().join(Self::NAME))?, folder })
+    }
+
+    fn address(&self) -> OsString {
+        let mut address = OsString::from("unix://");
+        address.push(self.folder.path().join(Self::NAME));
+        address
+    }
+}
+
+impl Drop for PrivateSocket {
+    fn drop(&mut self) {
+        self.server.abort();
+    }
+}

@@ -1,0 +1,19 @@
+//! `keyhole docker compose`: Docker Compose with Keyhole's secrets.
+//!
+//! Docker Compose gets the user's own files, and one more that puts Keyhole's volumes in place of the
+//! secrets. It talks to the engine through the proxy, so Keyhole sees each container before it starts.
+//!
+//! Invariant: no file is written, and the value of a secret goes only to the manager.
+
+mod added;
+pub(crate) mod containers;
+mod database_settings;
+mod databases;
+pub(crate) mod extension;
+pub(crate) mod line;
+mod model;
+pub(crate) mod project;
+pub(crate) mod resolver;
+mod source;
+mod values;
+mod variables;

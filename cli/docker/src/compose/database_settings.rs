@@ -1,0 +1,84 @@
+//! `database`, `every` and `at` under the `x-keyhole` of a secret.
+
+use std::time::Duration;
+
+use keyhole_domain::SecretName;
+use keyhole_rotator::schedule::Schedule;
+use keyhole_rotator::sources::setup::Dialect;
+use serde_json::{Map, Value};
+
+use super::extension::{KEY, Settings};
+use crate::database::Database;
+use crate::http::{items, text};
+
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+pub(super) fn parse(
+    config: &Value,
+    secret: &str,
+    settings: &Settings<'_>,
+) -> Result<Database, String> {
+    let service = settings
+        .text("database")?
+        .ok_or_else(|| settings.error("database", "every and at need it"))?;
+    let dialect = check_server(config, service).map_err(|why| settings.error("database", why))?;
+    let every =
+        settings.parsed::<humantime::Duration>("every")?.map_or(DEFAULT_INTERVAL, Duration::from);
+    let at = settings.text("at")?;
+    Schedule::new(Duration::from_secs(every.as_secs()), at)
+        .map_err(|why| format!("{KEY}: {why}"))?;
+    Ok(Database {
+        project: text(&config["name"]).to_owned(),
+        secret: secret.parse::<SecretName>().map_err(|error| error.to_string())?,
+        service: service.to_owned(),
+        dialect,
+        every,
+        at: at.map(str::to_owned),
+    })
+}
+
+fn check_server(config: &Value, name: &str) -> Result<Dialect, &'static str> {
+    let server = config["services"].get(name).ok_or("it must name a service of this project")?;
+    let is_login = |secret: &Value| secret[KEY]["database"] == name;
+    if config["secrets"]
+        .as_object()
+        .into_iter()
+        .flat_map(Map::values)
+        .filter(|secret| is_login(secret))
+        .count()
+        > 1
+    {
+        return Err("another secret has the same database: let the services share one");
+    }
+    if items(&server["secrets"])
+        .iter()
+        .any(|used| is_login(&config["secrets"][text(&used["source"])]))
+    {
+        return Err(
+            "the database must start before this secret exists: remove it from the database's 'secrets'",
+        );
+    }
+    if !server["network_mode"].is_null() {
+        return Err(
+            "the rotator cannot reach a service with network_mode: remove that, or use 'keyhole rotator add'",
+        );
+    }
+    if server["environment"]["POSTGRES_HOST_AUTH_METHOD"] == "trust" {
+        return Err("with POSTGRES_HOST_AUTH_METHOD=trust, any password passes: remove that");
+    }
+    let variables = [&server["environment"], &server[KEY]["env"]]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(Map::keys);
+    let mut hints = variables.map(String::as_str).chain([text(&server["image"])]);
+    hints.find_map(dialect).ok_or("the service has neither POSTGRES_ nor MARIADB_ variables; for other servers, see 'keyhole rotator add'")
+}
+
+/// `hint` is the name of a variable or of an image.
+fn dialect(hint: &str) -> Option<Dialect> {
+    match hint.rsplit('/').next()?.split(['_', ':', '@']).next()?.to_ascii_lowercase().as_str() {
+        "postgres" => Some(Dialect::Postgres),
+        "mariadb" | "mysql" => Some(Dialect::Mysql),
+        _ => None,
+    }
+}

@@ -1,0 +1,92 @@
+//! When a command sets up the databases of its project.
+//!
+//! Docker Compose creates all containers first, and then starts them in the order of `depends_on`. So a database is
+//! set up before its start is answered, and a service gets its grants as late as its own start if need be.
+
+use std::collections::BTreeMap;
+
+use keyhole_terminal::failure::Failure;
+use serde_json::{Value, json};
+
+use super::model::ComposeService;
+use super::project::{ComposeProject, SERVICE_LABEL, is_one_off};
+use crate::database::Database;
+use crate::http::{items, refused, text};
+use crate::plan::PROJECT_LABEL;
+use crate::reconcile::Reconciler;
+use crate::session::DockerSession;
+
+impl ComposeProject {
+    /// The database whose server runs in the container with these labels.
+    pub(super) fn database_in(&self, labels: &Value) -> Option<&Database> {
+        if labels[PROJECT_LABEL] != self.model.name || is_one_off(labels) {
+            return None;
+        }
+        let mut all = self.model.services.values().flatten().flat_map(ComposeService::databases);
+        all.find(|database| labels[SERVICE_LABEL] == database.service)
+    }
+
+    /// Checks the databases that these services are or use, and sets up those that run already.
+    /// A failure then comes before Docker Compose has replaced any container.
+    pub(super) async fn prepare_databases(
+        &self,
+        session: &DockerSession,
+        names: &[&String],
+    ) -> Result<(), Failure> {
+        let mut databases = BTreeMap::new();
+        for (name, service) in &self.model.services {
+            let is_selected = names.contains(&name);
+            let service = if is_selected { self.service(name)? } else { service.as_ref().ok() };
+            for database in service.into_iter().flat_map(ComposeService::databases) {
+                if is_selected || names.contains(&&database.service) {
+                    databases.insert(&database.service, database);
+                }
+            }
+        }
+        for database in databases.values() {
+            database.check(session).await?;
+        }
+        let line = &self.resolver.line;
+        for (server, database) in databases {
+            let labels = [
+                format!("{PROJECT_LABEL}={}", self.model.name),
+                format!("{SERVICE_LABEL}={server}"),
+            ];
+            let running = session
+                .engine
+                .list("/containers/json", &json!({"label": labels, "status": ["running"]}))
+                .await?;
+            let stays_down = line.verb == "create"
+                || line.has_flag(&["--no-start"])
+                || line.has_flag(&["--no-deps"]) && !names.contains(&server);
+            match items(&running).iter().find(|container| !is_one_off(&container["Labels"])) {
+                Some(container) => database.set_up(session, text(&container["Id"])).await?,
+                None if stays_down && !has_credential(session, database).await? => {
+                    return Err(refused(&format!(
+                        "secret {} needs its database: run 'keyhole docker compose up -d {server}' first",
+                        database.secret
+                    )));
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the service has a secret that cannot be granted until its database has started.
+pub(super) async fn awaits_database(
+    session: &DockerSession,
+    service: &ComposeService,
+) -> Result<bool, Failure> {
+    for database in service.databases() {
+        if !has_credential(session, database).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn has_credential(session: &DockerSession, database: &Database) -> Result<bool, Failure> {
+    Ok(Reconciler::connect(session).await?.secret(database.secret.as_str()).await?.is_some())
+}

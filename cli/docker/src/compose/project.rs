@@ -1,0 +1,299 @@
+//! Gives Keyhole the secrets and services of a project before its containers come, and removes them afterwards.
+
+use std::collections::BTreeMap;
+
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
+use serde_json::{Value, json};
+use tokio::process::Command;
+use tokio::sync::Mutex;
+
+use super::added::added_targets;
+use super::databases::awaits_database;
+use super::line::PROJECT;
+use super::model::{ComposeService, FILES_LABEL, ProjectModel};
+use super::resolver::{ComposeResolver, parse};
+use super::source::{ValueSource, is_external};
+use super::values;
+use crate::database;
+use crate::http::{items, refused};
+use crate::layout::is_volume_of;
+use crate::plan::{
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
+    WantedSecret, WantedService,
+};
+use crate::program::MemoryFile;
+use crate::reconcile::{Reconciler, SecretValues, ServicesBefore};
+use crate::retire::{remove_volumes, retire, retire_unused, volumes};
+use crate::session::DockerSession;
+
+/// The label of a container with the name of its service in the compose file.
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
+
+/// Whether `compose run` has made the container with these labels.
+pub(super) fn is_one_off(labels: &Value) -> bool {
+    labels["com.docker.compose.oneoff"] == "True"
+}
+
+/// A project for which a command makes containers.
+#[derive(Debug)]
+pub(crate) struct ComposeProject {
+    pub(crate) resolver: ComposeResolver,
+    pub(super) model: ProjectModel,
+    /// `None` if the project has no secrets.
+    pub(super) override_file: Option<MemoryFile>,
+    /// How far this command has brought each service.
+    stages: Mutex<BTreeMap<String, ContainerStage>>,
+    /// The services that have other grants only until their one-off container has started.
+    pub(super) borrowed: Mutex<BTreeMap<String, ServicesBefore>>,
+}
+
+impl ComposeProject {
+    /// Reads the project. If Docker Compose cannot print it, the command ends, because it may have secrets.
+    pub(crate) async fn open(
+        session: &DockerSession,
+        mut resolver: ComposeResolver,
+    ) -> Result<Self, Failure> {
+        let whole = resolver.whole().await??;
+        let config = parse(&whole)?;
+        let model = ProjectModel::with_added(&config, &added_targets(session, &config).await?);
+        let mut override_file = None;
+        if !model.services.is_empty() {
+            resolver.find_files(&whole).await?;
+            override_file = Some(MemoryFile::new(model.override_file().as_bytes())?);
+        }
+        Ok(Self {
+            resolver,
+            model,
+            override_file,
+            stages: Mutex::default(),
+            borrowed: Mutex::default(),
+        })
+    }
+
+    /// Whether the project has secrets, or its containers still have some.
+    pub(crate) async fn needs_keyhole(&self, session: &DockerSession) -> bool {
+        // Docker Compose says itself that it cannot reach the engine.
+        self.override_file.is_some()
+            || volumes(session, &self.model.name).await.is_ok_and(|it| !it.is_empty())
+    }
+
+    /// Adds all words from `compose` on to a command.
+    pub(crate) fn add_arguments(&self, command: &mut Command) {
+        self.resolver.add_arguments(command, self.override_file.as_ref());
+    }
+
+    /// The service with this name, if it has secrets. It is an error if Keyhole refuses it.
+    pub(super) fn service(&self, name: &str) -> Result<Option<&ComposeService>, Failure> {
+        let service = self.model.services.get(name).map(Result::as_ref);
+        service.transpose().map_err(|why| refused(why))
+    }
+
+    /// Prepares the services that the command starts.
+    pub(crate) async fn prepare_selected(&self, session: &DockerSession) -> Result<(), Failure> {
+        let line = &self.resolver.line;
+        if line.has_flag(&["--dry-run"]) {
+            return Ok(());
+        }
+        let selected = parse(&self.resolver.selected().await??)?;
+        let mut names: Vec<&String> =
+            selected["services"].as_object().into_iter().flat_map(|it| it.keys()).collect();
+        if line.has_flag(&["--no-deps"]) && !line.services.is_empty() {
+            names.retain(|name| line.services.contains(name));
+        }
+        self.prepare_databases(session, &names).await?;
+        self.prepare(session, &names).await?;
+        session.warn_if_failed(self.retire_others(session).await);
+        Ok(())
+    }
+
+    /// Gives Keyhole the values of these services. A service gets other grants now only if no container has
+    /// the present ones, because Docker Compose may leave such a container as it is.
+    async fn prepare(&self, session: &DockerSession, names: &[&String]) -> Result<(), Failure> {
+        let is_run = self.resolver.line.verb == "run";
+        let filters =
+            json!({"label": [format!("{PROJECT_LABEL}={}", self.model.name), FILES_LABEL]});
+        let containers = session.engine.list("/containers/json", &filters).await?;
+        let mut stages = BTreeMap::new();
+        let mut services = Vec::new();
+        let mut values = SecretValues::new();
+        for name in names {
+            let Some(service) = self.service(name)? else { continue };
+            if awaits_database(session, service).await? {
+                continue;
+            }
+            let is_outdated = |labels: &Value| {
+                labels[SERVICE_LABEL] == **name
+                    && !is_one_off(labels)
+                    && labels[FILES_LABEL] != service.files_label()
+            };
+            let stage = match items(&containers).iter().any(|it| is_outdated(&it["Labels"])) {
+                true => ContainerStage::Undecided,
+                false if is_run => ContainerStage::Replacing,
+                false => ContainerStage::Replaced,
+            };
+            for (secret, source) in &service.sources {
+                if !values.contains_key(secret)
+                    && let Some(value) = values::read(&self.resolver, secret, source).await?
+                {
+                    values.insert(secret.clone(), value);
+                }
+            }
+            for volume in service.volumes.iter().filter(|volume| volume.file.is_some()) {
+                session.hint(&format!(
+                    "In {name}, {} gets a new value only when the container starts.",
+                    volume.path
+                ));
+            }
+            stages.insert((*name).clone(), stage);
+            services.push((service, stage));
+        }
+        if !services.is_empty() {
+            let occasion = if is_run { ValueOccasion::OneOff } else { ValueOccasion::Deploy };
+            let request = self.request(&services, &values, occasion)?;
+            Reconciler::for_project(session).await?.reconcile(&request, &values).await?;
+        }
+        self.stages.lock().await.extend(stages);
+        Ok(())
+    }
+
+    /// Prepares a service, unless this command has done so.
+    pub(super) async fn prepare_once(
+        &self,
+        session: &DockerSession,
+        name: &String,
+    ) -> Result<(), Failure> {
+        if !self.stages.lock().await.contains_key(name) {
+            self.prepare(session, &[name]).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives a service the grants for its new containers. Returns what it had, if that is something else.
+    pub(super) async fn before_create(
+        &self,
+        keyhole: &mut Reconciler<'_>,
+        session: &DockerSession,
+        name: &String,
+    ) -> Result<Option<ServicesBefore>, Failure> {
+        let Some(service) = self.service(name)? else { return Ok(None) };
+        self.prepare_once(session, name).await?;
+        if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
+            return Ok(None);
+        }
+        let values = SecretValues::new();
+        let request =
+            self.request(&[(service, ContainerStage::Replacing)], &values, ValueOccasion::Taken)?;
+        keyhole.reconcile(&request, &values).await.map(Some)
+    }
+
+    fn request(
+        &self,
+        services: &[(&ComposeService, ContainerStage)],
+        values: &SecretValues,
+        occasion: ValueOccasion,
+    ) -> Result<DockerRequest, Failure> {
+        let sources: BTreeMap<_, _> =
+            services.iter().flat_map(|(service, _)| &service.sources).collect();
+        let secret = |(name, source): (&String, &ValueSource)| {
+            let path = source.path().unwrap_or_default().to_owned();
+            let kind = match source {
+                ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value {
+                    is_empty: values.get(name).is_some_and(SecretBytes::is_empty),
+                },
+                ValueSource::Template { inputs, .. } => {
+                    SecretKind::Template { inputs: inputs.clone() }
+                }
+                ValueSource::Generated => SecretKind::Generated,
+                ValueSource::External | ValueSource::Database(_) => SecretKind::External,
+            };
+            Ok(WantedSecret {
+                name: name.clone(),
+                labels: [(FILE_LABEL.to_owned(), path)].into(),
+                access: values::access(name, source)?,
+                kind,
+                occasion,
+            })
+        };
+        let service = |(service, stage): &(&ComposeService, ContainerStage)| WantedService {
+            name: service.keyhole.clone(),
+            wanted: service.record.clone(),
+            before: None,
+            stage: *stage,
+        };
+        Ok(DockerRequest {
+            owner: Owner::Project(self.model.name.clone()),
+            secrets: sources.into_iter().map(secret).collect::<Result<_, Failure>>()?,
+            services: services.iter().map(service).collect(),
+        })
+    }
+
+    /// Gives the services that a one-off container has borrowed their own grants back.
+    pub(crate) async fn restore_all(&self, session: &DockerSession) -> Result<(), Failure> {
+        let borrowed = std::mem::take(&mut *self.borrowed.lock().await);
+        for before in borrowed.into_values() {
+            Reconciler::for_project(session).await?.undo(before).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the services that have no secrets in the files any more, and no container that has some.
+    pub(super) async fn retire_others(&self, session: &DockerSession) -> Result<(), Failure> {
+        let project = &self.model.name;
+        let kept: Vec<String> = self
+            .model
+            .services
+            .keys()
+            .map(|name| super::model::keyhole_name(project, name))
+            .collect();
+        retire_unused(session, project, &kept).await
+    }
+}
+
+/// Removes the project's services from Keyhole after `down`, and with `-v` also its secrets.
+pub(crate) async fn after_down(
+    session: &DockerSession,
+    resolver: &ComposeResolver,
+) -> Result<(), Failure> {
+    let line = &resolver.line;
+    let config = resolver.whole().await?.ok().map(|text| parse(&text)).transpose()?;
+    let model = config.as_ref().map(ProjectModel::of);
+    // Without files, Docker Compose only needs the name.
+    let name =
+        model.as_ref().map(|it| it.name.clone()).or_else(|| line.value(PROJECT).map(str::to_owned));
+    let name = name.or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok());
+    let Some(project) = name.filter(|_| !line.has_flag(&["--dry-run"])) else { return Ok(()) };
+    let volumes = volumes(session, &project).await?;
+    let removes_secrets = line.has_flag(&["--volumes", "-v"]);
+    let has_secrets =
+        !volumes.is_empty() || model.as_ref().is_some_and(|model| !model.services.is_empty());
+    // With `-v`, the volumes are gone already. Then only Keyhole knows whether the project had secrets.
+    if !has_secrets && (!removes_secrets || session.manager().await.is_err()) {
+        return Ok(());
+    }
+    // The engine keeps a volume that a container has, for example after `down SERVICE`.
+    let used = remove_volumes(session, &volumes).await?;
+    let mut keyhole = Reconciler::for_project(session).await.map_err(|failure| {
+        Failure::new(format!(
+            "the project stays in Keyhole until you repeat this command: {failure}"
+        ))
+    })?;
+    retire(&mut keyhole, &project, |service| !used.iter().any(|it| is_volume_of(it, service)))
+        .await?;
+    if removes_secrets {
+        let all = keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+        let mut secrets = Vec::from_iter(&all);
+        secrets.retain(|secret| {
+            secret.labels.get(PROJECT_LABEL) == Some(&project)
+                && !config.as_ref().is_some_and(|config| is_external(config, &secret.name))
+        });
+        // A template has to go before its inputs.
+        secrets.sort_by_key(|secret| !secret.templates.is_empty());
+        for secret in secrets {
+            session.warn_if_failed(keyhole.remove_secret(&secret.id).await);
+        }
+        database::remove_unused(session, &project, &all).await?;
+    }
+    Ok(())
+}

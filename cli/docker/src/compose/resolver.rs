@@ -1,0 +1,257 @@
+//! Asks Docker Compose about a project. Only it knows how to read its files and variables.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use keyhole_terminal::child::exit_code;
+use keyhole_terminal::failure::Failure;
+use serde_json::{Value, json};
+use tokio::process::Command;
+use yaml_rust2::{Yaml, YamlLoader};
+
+use super::line::{ComposeLine, FILE, FOLDER, PROJECT};
+use crate::program::{self, MemoryFile};
+
+/// The names under which Docker Compose looks for a project's file, and for the one that adds to it.
+const MAIN_FILES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_FILES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// Docker Compose has refused a project.
+#[derive(Debug)]
+pub(super) struct ComposeError {
+    stderr: Vec<u8>,
+    code: u8,
+}
+
+impl From<ComposeError> for Failure {
+    /// Prints what Docker Compose has said.
+    fn from(error: ComposeError) -> Self {
+        let _ = io::stderr().write_all(&error.stderr);
+        Self::ended(error.code)
+    }
+}
+
+/// A command line of Docker Compose, whose files can be read several times.
+#[derive(Debug)]
+pub(crate) struct ComposeResolver {
+    /// The options of docker before the word `compose`.
+    engine: Vec<OsString>,
+    pub(crate) line: ComposeLine,
+    /// The files that Docker Compose finds by itself. Empty if the line names files.
+    found: Vec<String>,
+    /// Keeps the copies open that `line` has in place of pipes.
+    _copies: Vec<MemoryFile>,
+}
+
+impl ComposeResolver {
+    pub(crate) fn new(engine: Vec<OsString>, mut line: ComposeLine) -> Result<Self, Failure> {
+        let mut copies = Vec::new();
+        let first = line.value(FILE).map(str::to_owned);
+        let files = line.options.iter_mut().filter(|option| option.0 == FILE);
+        for file in files.filter_map(|option| option.1.as_mut()) {
+            let is_pipe = std::fs::metadata(&*file).is_ok_and(|it| !it.is_file() && !it.is_dir());
+            let copy = match file.as_str() {
+                "-" => MemoryFile::new(io::stdin())?,
+                path if is_pipe => MemoryFile::new(File::open(path).map_err(Failure::new)?)?,
+                _ => continue,
+            };
+            *file = copy.path();
+            copies.push(copy);
+        }
+        if let Some(first) =
+            first.filter(|it| line.value(FILE) != Some(it) && line.value(FOLDER).is_none())
+        {
+            let folder = Path::new(&first).with_file_name(".");
+            line.options.push((FOLDER.to_owned(), Some(folder.display().to_string())));
+        }
+        Ok(Self { engine, line, found: Vec::new(), _copies: copies })
+    }
+
+    /// The command as it was typed.
+    pub(crate) fn typed(&self) -> Command {
+        let mut command = program::docker();
+        self.add_arguments(command.args(&self.engine), None);
+        command
+    }
+
+    /// Adds all words from `compose` on to a command. `more` is a file that comes after those of the project.
+    pub(crate) fn add_arguments(&self, command: &mut Command, more: Option<&MemoryFile>) {
+        self.add_options(command, more);
+        command.arg(&self.line.verb).args(&self.line.rest);
+    }
+
+    fn add_options(&self, command: &mut Command, more: Option<&MemoryFile>) {
+        command.arg("compose").args(self.line.options_without(&[]));
+        if self.found.is_empty() {
+            command.args(more.map(|file| format!("{FILE}={}", file.path())));
+            return;
+        }
+        // With an option, Docker Compose would no longer read the file `.env` of the current folder.
+        let files: Vec<String> =
+            self.found.iter().cloned().chain(more.map(MemoryFile::path)).collect();
+        command.env("COMPOSE_FILE", files.join("\n")).env("COMPOSE_PATH_SEPARATOR", "\n");
+    }
+
+    /// What `docker compose WORDS` prints.
+    async fn print(
+        &self,
+        more: Option<&MemoryFile>,
+        words: &[&str],
+    ) -> Result<Result<String, ComposeError>, Failure> {
+        let mut command = program::docker();
+        self.add_options(command.args(&self.engine), more);
+        output(command.args(words)).await
+    }
+
+    /// The project with the services of all profiles, because the command may name any of them.
+    pub(super) async fn whole(&self) -> Result<Result<String, ComposeError>, Failure> {
+        match self.print(None, &["--profile=*", "config"]).await? {
+            Ok(project) => Ok(Ok(project)),
+            // A profile that is not used may lack a file.
+            Err(_) => self.selected().await,
+        }
+    }
+
+    /// The project with the services that the command names, and those that they need.
+    pub(super) async fn selected(&self) -> Result<Result<String, ComposeError>, Failure> {
+        let services = self.line.services.iter().map(String::as_str);
+        self.print(None, &["config"].into_iter().chain(services).collect::<Vec<_>>()).await
+    }
+
+    /// Finds the project's files, so that one can be added. `whole` is what [`Self::whole`] has said.
+    pub(super) async fn find_files(&mut self, whole: &str) -> Result<(), Failure> {
+        if self.line.value(FILE).is_some() {
+            return Ok(());
+        }
+        self.found = self.listed_files().await?.unwrap_or_else(|| self.default_files());
+        if !self.found.is_empty()
+            && self.whole().await?.is_ok_and(|it| sorted_lines(&it) == sorted_lines(whole))
+        {
+            return Ok(());
+        }
+        Err(Failure::new(
+            "cannot tell which files Docker Compose reads for this project: name them with -f",
+        ))
+    }
+
+    fn folder(&self) -> PathBuf {
+        std::path::absolute(self.line.value(FOLDER).unwrap_or(".")).unwrap_or_default()
+    }
+
+    /// The files in the variable `COMPOSE_FILE`, which may be set in `.env`.
+    async fn listed_files(&self) -> Result<Option<Vec<String>>, Failure> {
+        let names = ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
+        let has_variables =
+            ["COMPOSE_FILE", "COMPOSE_ENV_FILES"].iter().any(|it| std::env::var_os(it).is_some())
+                || self.line.value("--env-file").is_some()
+                || self.folder().join(".env").exists();
+        if !has_variables {
+            return Ok(None);
+        }
+        let mut project = question(&names);
+        project["services"] = json!({"ask": {"image": "none"}});
+        let project = MemoryFile::new(project.to_string().as_bytes())?;
+        let mut command = program::docker();
+        command
+            .args(&self.engine)
+            .arg("compose")
+            .args(self.line.options_without(&[FOLDER, PROJECT]));
+        command.arg(FOLDER).arg(self.folder()).args([
+            PROJECT,
+            "keyhole",
+            FILE,
+            &project.path(),
+            "config",
+        ]);
+        let answer = parse(&output(&mut command).await??)?;
+        let [files, separator] =
+            names.map(|name| answered(&answer, name).filter(|it| !it.is_empty()));
+        Ok(files.map(|files| {
+            files.split(separator.as_deref().unwrap_or(":")).map(str::to_owned).collect()
+        }))
+    }
+
+    fn default_files(&self) -> Vec<String> {
+        let first = |folder: &Path, names: [&str; 4]| {
+            names
+                .iter()
+                .map(|name| folder.join(name))
+                .find(|it| it.exists())
+                .map(|it| it.display().to_string())
+        };
+        let start = self.folder();
+        let Some(folder) = start.ancestors().find(|folder| first(folder, MAIN_FILES).is_some())
+        else {
+            return Vec::new();
+        };
+        [MAIN_FILES, OVERRIDE_FILES].into_iter().filter_map(|names| first(folder, names)).collect()
+    }
+
+    /// The value of a variable that may be in the file `.env` or in one of `--env-file`. `None` if it is not set.
+    pub(super) async fn variable(&self, name: &str) -> Result<Option<String>, Failure> {
+        let question = MemoryFile::new(question(&[name]).to_string().as_bytes())?;
+        Ok(answered(&parse(&self.print(Some(&question), &["config"]).await??)?, name))
+    }
+}
+
+/// Some versions of Docker Compose print lists in a random order.
+fn sorted_lines(text: &str) -> Vec<&str> {
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.sort_unstable();
+    lines
+}
+
+/// A compose file in which Docker Compose fills in these variables.
+fn question(names: &[&str]) -> Value {
+    let asked = names.iter().map(|name| ((*name).to_owned(), format!("${{{name}+=}}${{{name}-}}")));
+    json!({"x-keyhole": asked.collect::<Value>()})
+}
+
+fn answered(answer: &Value, name: &str) -> Option<String> {
+    Some(answer["x-keyhole"][name].as_str()?.strip_prefix('=')?.to_owned())
+}
+
+async fn output(command: &mut Command) -> Result<Result<String, ComposeError>, Failure> {
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .await
+        .map_err(|error| program::not_started(&error))?;
+    Ok(match exit_code(output.status) {
+        0 => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        code => Err(ComposeError { stderr: output.stderr, code }),
+    })
+}
+
+/// Reads what `docker compose config` prints. It cannot print every project as JSON.
+pub(super) fn parse(text: &str) -> Result<Value, Failure> {
+    // The library's error may quote the text, which has the containers' variables.
+    let documents = YamlLoader::load_from_str(text).map_err(|error| {
+        let line = error.marker().line();
+        Failure::new(format!("cannot read line {line} of what 'docker compose config' prints"))
+    })?;
+    Ok(documents.into_iter().next().map_or(Value::Null, json_of))
+}
+
+fn json_of(yaml: Yaml) -> Value {
+    let entry = |(key, value): (Yaml, Yaml)| Some((key.into_string()?, json_of(value)));
+    match yaml {
+        // Docker Compose prints each `$` twice, so that it can read its own output.
+        Yaml::String(text) => text.replace("$$", "$").into(),
+        Yaml::Integer(number) => number.into(),
+        Yaml::Boolean(flag) => flag.into(),
+        Yaml::Array(items) => items.into_iter().map(json_of).collect(),
+        Yaml::Hash(entries) => entries.into_iter().filter_map(entry).collect(),
+        Yaml::Real(text) => text.into(),
+        Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
+    }
+}

@@ -1,0 +1,72 @@
+//! The values of a project's secrets, from files and variables.
+
+use std::fs::{File, Metadata};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+
+use keyhole_domain::check_value_len;
+use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::{generate, read_value};
+
+use super::resolver::ComposeResolver;
+use super::source::ValueSource;
+use crate::record::FileAccess;
+
+/// Reads the value of the secret `name`. `None` if only Keyhole has it.
+pub(super) async fn read(
+    resolver: &ComposeResolver,
+    name: &str,
+    source: &ValueSource,
+) -> Result<Option<SecretBytes>, Failure> {
+    Ok(Some(match source {
+        ValueSource::File(path) => read_file(name, path)?,
+        ValueSource::Variable(variable) => read_variable(resolver, name, variable).await?,
+        ValueSource::Template { text, .. } => {
+            SecretBytes::joined(&[text.as_bytes()]).map_err(Failure::new)?
+        }
+        ValueSource::Generated => generate()?,
+        ValueSource::External | ValueSource::Database(_) => return Ok(None),
+    }))
+}
+
+async fn read_variable(
+    resolver: &ComposeResolver,
+    name: &str,
+    variable: &str,
+) -> Result<SecretBytes, Failure> {
+    let failed =
+        |why: &dyn std::fmt::Display| unread(name, &format!("the variable {variable}"), why);
+    let value = match std::env::var_os(variable) {
+        Some(value) => Some(value.into_vec()),
+        None => resolver.variable(variable).await?.map(String::into_bytes),
+    };
+    let mut value = value.ok_or_else(|| {
+        failed(&"it is not set: set it, or add it to the file .env of the main project")
+    })?;
+    check_value_len(value.len().max(1) as u64).map_err(|error| failed(&error))?;
+    SecretBytes::copy_from(&mut value).map_err(|error| failed(&error))
+}
+
+pub(super) fn read_file(name: &str, path: &str) -> Result<SecretBytes, Failure> {
+    let file = File::open(path).map_err(|error| unread(name, path, &error))?;
+    if file.metadata().is_ok_and(|it| it.is_dir()) {
+        return Err(unread(name, path, &"it is a folder: make a secret of each file in it"));
+    }
+    read_value(file.as_fd()).map_err(|error| unread(name, path, &error))
+}
+
+/// Owner and mode with which Docker Compose would show the value.
+pub(super) fn access(name: &str, source: &ValueSource) -> Result<FileAccess, Failure> {
+    let ValueSource::File(path) = source else { return Ok(FileAccess::DEFAULT) };
+    std::fs::metadata(path).map(|file| access_of(&file)).map_err(|error| unread(name, path, &error))
+}
+
+pub(super) fn access_of(file: &Metadata) -> FileAccess {
+    FileAccess { uid: file.uid(), gid: file.gid(), mode: file.mode() & 0o777 }
+}
+
+fn unread(name: &str, what: &str, why: &dyn std::fmt::Display) -> Failure {
+    Failure::new(format!("secret {name}: cannot read {what}: {why}")).about(name)
+}

@@ -1,0 +1,201 @@
+//! Rotates the login of a database that runs in a Compose project (ADR 28).
+//!
+//! Invariant: every step can be repeated, so each `up` also repairs what is missing.
+
+mod container;
+mod network;
+mod rotator;
+
+use std::time::Duration;
+
+use keyhole_client::rotator::registration::{LABEL, Registration, SERVICE};
+use keyhole_client::rotator::{OPERATOR, sections};
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+use keyhole_rotator::config;
+use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode, roles_like};
+use keyhole_terminal::failure::Failure;
+
+use self::container::{DatabaseContainer, ServerNames};
+use self::network::PrivateNetwork;
+use self::rotator::LocalRotator;
+use crate::engine::DockerEngine;
+use crate::http::refused;
+use crate::reconcile::Reconciler;
+use crate::session::DockerSession;
+
+/// The label of the rotator's login that says whose the rotation is, as `PROJECT@HOSTNAME`.
+const OWNER_LABEL: &str = "keyhole.rotator.project";
+
+/// A secret with `x-keyhole: {database: …}`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Database {
+    pub(crate) project: String,
+    pub(crate) secret: SecretName,
+    /// The Compose service of the server, which is also its host name.
+    pub(crate) service: String,
+    pub(crate) dialect: Dialect,
+    pub(crate) every: Duration,
+    pub(crate) at: Option<String>,
+}
+
+impl Database {
+    /// Checks that this machine can rotate the secret. It changes nothing.
+    pub(crate) async fn check(&self, session: &DockerSession) -> Result<(), Failure> {
+        self.registration(session).await.map(drop).map_err(|failure| self.refusal(&failure))
+    }
+
+    /// Creates the roles in the running server, and returns when the secret has a credential that it accepts.
+    pub(crate) async fn set_up(
+        &self,
+        session: &DockerSession,
+        container: &str,
+    ) -> Result<(), Failure> {
+        self.try_set_up(session, container).await.map_err(|failure| self.refusal(&failure))
+    }
+
+    fn refusal(&self, failure: &Failure) -> Failure {
+        refused(&format!("secret {}: {failure}", self.secret))
+    }
+
+    async fn try_set_up(&self, session: &DockerSession, container: &str) -> Result<(), Failure> {
+        let registration = self.registration(session).await?;
+        let network = PrivateNetwork::attach(&session.engine, &self.secret, container).await?;
+        let container = DatabaseContainer { session, database: self, id: container };
+        let mut names = container.names().await?;
+        container.wait_for_server((network.address, names.port).into()).await?;
+
+        let rotator = LocalRotator::lock().await?;
+        // With other roles, nobody would revoke the passwords of the present ones.
+        if let Some(user) = rotator.role_stem(&self.secret) {
+            names.user = user;
+        }
+        let text = self.section(&names, &network, &registration);
+        let mut parsed = config::parse(&text).map_err(Failure::new)?;
+        let section = parsed
+            .secrets
+            .remove(&self.secret)
+            .ok_or_else(|| Failure::new("its section is missing"))?;
+        let setup =
+            Setup::new(self.dialect, SetupMode::Unattended, section.settings.clone(), &names.user);
+        let mut setup = setup.map_err(Failure::new)?;
+        let mut manager = session.manager().await?;
+        let login = registration.login_for(&mut manager, &mut setup).await?;
+        container.run_sql(&setup.sql().map_err(Failure::new)?).await?;
+        let labels = [(OWNER_LABEL.to_owned(), owner(&self.project, &registration))].into();
+        registration.store(&mut manager, OPERATOR.as_ref(), &login, labels).await?;
+        rotator.start(&mut manager, &registration, &section, &text).await
+    }
+
+    async fn registration(&self, session: &DockerSession) -> Result<Registration, Failure> {
+        if !rustix::process::geteuid().is_root()
+            || matches!(session.engine, DockerEngine::Remote(_))
+        {
+            return Err(Failure::new(
+                "'database' sets up this machine's rotator: run the command as root on the engine's machine",
+            ));
+        }
+        self.dialect.require_client().map_err(Failure::new)?;
+        LocalRotator::check(&self.secret).await?;
+        let mut keyhole = Reconciler::connect(session).await?;
+        keyhole.manager.require_level(3, "'database'").await?;
+        let registration =
+            Registration::new(&session.global, &mut keyhole.manager, &self.secret).await?;
+        let login = keyhole.secret(&registration.login).await?;
+        match login.as_ref().map(|login| login.labels.get(OWNER_LABEL)) {
+            Some(Some(found)) if *found == owner(&self.project, &registration) => {}
+            Some(Some(other)) => {
+                return Err(Failure::new(format!(
+                    "it belongs to project {other}: choose another project name with -p"
+                )));
+            }
+            None if keyhole.secret(self.secret.as_str()).await?.is_none() => {}
+            _ => {
+                return Err(Failure::new(
+                    "it exists, and this project has not created it: give it another key in the compose file",
+                ));
+            }
+        }
+        check_machine(keyhole.service(SERVICE).await?, &registration.hostname)?;
+        Ok(registration)
+    }
+
+    fn section(
+        &self,
+        names: &ServerNames,
+        network: &PrivateNetwork,
+        registration: &Registration,
+    ) -> String {
+        let settings = [
+            ("source", Some(self.dialect.source().into())),
+            ("host", Some(self.service.as_str().into())),
+            ("rotator-host", Some(network.address.to_string().into())),
+            ("bridge", Some(network.bridge.as_str().into())),
+            ("port", Some(i64::from(names.port).into())),
+            ("dbname", Some(names.dbname.as_str().into())),
+            ("roles", Some(roles_like(&names.user).to_vec().into())),
+            ("admin", Some(registration.login_path.display().to_string().into())),
+            ("format", Some("json".into())),
+            ("every", Some(sections::interval(self.every).into())),
+            ("at", self.at.as_deref().map(toml::Value::from)),
+        ];
+        let section = sections::text(&self.secret, &settings);
+        format!(
+            "# Each 'keyhole docker compose up' of project {} replaces this file.\n{section}",
+            self.project
+        )
+    }
+}
+
+fn owner(project: &str, registration: &Registration) -> String {
+    format!("{project}@{}", registration.hostname)
+}
+
+/// All rotators share one service, so only an operator may let a second machine read their logins.
+fn check_machine(rotator: Option<v1::ServiceInfo>, hostname: &str) -> Result<(), Failure> {
+    for constraint in rotator.and_then(|service| service.spec).unwrap_or_default().constraints {
+        if let Some(other) = constraint.strip_prefix("node.hostname==")
+            && !other.eq_ignore_ascii_case(hostname)
+        {
+            return Err(Failure::new(format!(
+                "only {other} may run the rotator; to let this machine read all its logins too, run: keyhole service update \
+                 {SERVICE} --constraint-rm '{constraint}' --constraint-add 'node.hostname in {other},{hostname}'"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the rotations of a project whose databases have no containers any more. `secrets` are all of Keyhole's.
+pub(crate) async fn remove_unused(
+    session: &DockerSession,
+    project: &str,
+    secrets: &[v1::SecretInfo],
+) -> Result<(), Failure> {
+    for login in secrets {
+        let Some(found) =
+            login.labels.get(OWNER_LABEL).filter(|found| found.split('@').next() == Some(project))
+        else {
+            continue;
+        };
+        let Some(Ok(secret)) = login.labels.get(LABEL).map(|name| name.parse::<SecretName>())
+        else {
+            continue;
+        };
+        let mut keyhole = Reconciler::connect(session).await?;
+        let registration =
+            Registration::new(&session.global, &mut keyhole.manager, &secret).await?;
+        if *found != owner(project, &registration)
+            || !PrivateNetwork::remove(&session.engine, &secret).await?
+        {
+            continue;
+        }
+        // Without its network the rotation is paused, so the rotator does not create the secret again.
+        if keyhole.secret(secret.as_str()).await?.is_some() {
+            keyhole.remove_secret(secret.as_str()).await?;
+        }
+        LocalRotator::lock().await?.remove(&secret).await?;
+        registration.remove_login(&mut keyhole.manager, login).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! The network that only a database's container and its machine are in.
+//!
+//! It has one address for containers, so the server keeps that address when it is recreated.
+
+use std::net::Ipv4Addr;
+
+use axum::http::Method;
+use keyhole_domain::SecretName;
+use keyhole_terminal::failure::Failure;
+use serde_json::{Value, json};
+
+use crate::engine::DockerEngine;
+use crate::http::{items, text};
+use crate::layout::digest;
+
+/// Link-local addresses collide with no routed network. Clouds have their own services outside this /18.
+const FIRST_SUBNET: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
+const SUBNETS: u32 = 4096;
+
+pub(super) struct PrivateNetwork {
+    /// The interface on the machine.
+    pub(super) bridge: String,
+    pub(super) address: Ipv4Addr,
+}
+
+impl PrivateNetwork {
+    /// Creates the network if it is missing, and connects the container.
+    pub(super) async fn attach(
+        engine: &DockerEngine,
+        secret: &SecretName,
+        container: &str,
+    ) -> Result<Self, Failure> {
+        let name = network_name(secret);
+        let bridge = format!("kh-{}", digest(secret.as_str()));
+        let subnet = match engine.get(&format!("/networks/{name}")).await? {
+            Some(network) => subnet(&network).ok_or_else(|| {
+                Failure::new(format!("Keyhole has not created the network {name}: remove it"))
+            })?,
+            None => create(engine, &name, &bridge).await?,
+        };
+        let address = Ipv4Addr::from_bits(subnet.to_bits() + 2);
+        let found = engine.get(&format!("/containers/{container}/json")).await?.unwrap_or_default();
+        if found["NetworkSettings"]["Networks"][&name].is_null() {
+            let request = json!({"Container": container, "EndpointConfig": {"IPAMConfig": {"IPv4Address": address}}});
+            engine
+                .change(Method::POST, &format!("/networks/{name}/connect"), request.to_string())
+                .await?;
+        }
+        Ok(Self { bridge, address })
+    }
+
+    /// Removes the network, unless a container has it. Returns whether it is gone.
+    pub(super) async fn remove(
+        engine: &DockerEngine,
+        secret: &SecretName,
+    ) -> Result<bool, Failure> {
+        let name = network_name(secret);
+        if !items(&engine.list("/containers/json", &json!({"network": [name]})).await?).is_empty() {
+            return Ok(false);
+        }
+        let path = format!("/networks/{name}");
+        if engine.get(&path).await?.is_some() {
+            engine.change(Method::DELETE, &path, ()).await?;
+        }
+        Ok(true)
+    }
+}
+
+fn network_name(secret: &SecretName) -> String {
+    format!("keyhole_rotator_{secret}")
+}
+
+fn subnet(network: &Value) -> Option<Ipv4Addr> {
+    text(&network["IPAM"]["Config"][0]["Subnet"]).strip_suffix("/30")?.parse().ok()
+}
+
+async fn create(engine: &DockerEngine, name: &str, bridge: &str) -> Result<Ipv4Addr, Failure> {
+    let all = engine.get("/networks").await?.unwrap_or_default();
+    let taken: Vec<Ipv4Addr> = items(&all).iter().filter_map(subnet).collect();
+    // Two projects that start together should not try the same one.
+    let start = u32::from_str_radix(&digest(name), 16).map_err(Failure::new)? % SUBNETS;
+    let mut subnets = (start..start + SUBNETS)
+        .map(|number| Ipv4Addr::from_bits(FIRST_SUBNET.to_bits() + 4 * (number % SUBNETS)));
+    let free = subnets.find(|subnet| !taken.contains(subnet));
+    let free = free.ok_or_else(|| {
+        Failure::new("no address is free for its network: run 'docker network prune'")
+    })?;
+    let request = json!({
+        "Name": name,
+        "CheckDuplicate": true,
+        "Driver": "bridge",
+        "Internal": true,
+        "IPAM": {"Config": [{"Subnet": format!("{free}/30")}]},
+        "Options": {"com.docker.network.bridge.name": bridge},
+    });
+    engine.change(Method::POST, "/networks/create", request.to_string()).await?;
+    Ok(free)
+}

@@ -1,0 +1,167 @@
+//! The sections that Compose projects have in `/etc/keyhole/rotator.d`, and the unit that reads them.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::rotator::registration::Registration;
+use keyhole_client::rotator::{SETTINGS, sections};
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+use keyhole_rotator::config::{self, Section};
+use keyhole_rotator::contract::ListRequest;
+use keyhole_rotator::rules::{Difference, differences};
+use keyhole_rotator::source::{self, SourcePaths};
+use keyhole_terminal::failure::Failure;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+
+const UNIT: &str = "keyhole-rotator";
+const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The right to change the rotator. Two projects would otherwise replace each other's operator.
+pub(super) struct LocalRotator {
+    _lock: File,
+}
+
+impl LocalRotator {
+    /// Checks that the unit exists, and would start with a section for this secret.
+    pub(super) async fn check(secret: &SecretName) -> Result<(), Failure> {
+        if !systemctl(&["show", "--value", "--property=LoadState"])
+            .await
+            .is_ok_and(|state| state == "loaded\n")
+        {
+            return Err(Failure::new(format!(
+                "'database' needs systemd and the unit {UNIT}: install Keyhole's package"
+            )));
+        }
+        let has_files = fs::exists(SETTINGS).unwrap_or(true) || directory().exists();
+        if has_files && read_all()?.secrets.contains_key(secret) && !path(secret).exists() {
+            return Err(Failure::new(format!(
+                "{SETTINGS} has a section for it: remove the section, or choose another name"
+            )));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn lock() -> Result<Self, Failure> {
+        sections::create_directory(&directory())?;
+        let lock = || File::open(directory()).and_then(|file| file.lock().map(|()| file));
+        let locked = tokio::task::spawn_blocking(lock).await.map_err(Failure::new)?;
+        Ok(Self { _lock: locked.map_err(|error| sections::unwritten(&directory(), &error))? })
+    }
+
+    /// `shop`, if the secret's section has the roles `shop_a` and `shop_b`.
+    pub(super) fn role_stem(&self, secret: &SecretName) -> Option<String> {
+        let section = read_all().ok()?.secrets.remove(secret)?;
+        Some(section.settings.get("roles")?[0].as_str()?.strip_suffix("_a")?.to_owned())
+    }
+
+    /// Makes the rotator run with this section, and waits until the server accepts the current version.
+    pub(super) async fn start(
+        &self,
+        manager: &mut ManagerClient,
+        registration: &Registration,
+        section: &Section,
+        text: &str,
+    ) -> Result<(), Failure> {
+        let secret = &registration.secret;
+        let before = rotation(manager, secret).await?;
+        let works = accepts_current(registration, section, &before).await?;
+        let is_written = fs::read_to_string(path(secret)).is_ok_and(|written| written == text);
+        if works
+            && is_written
+            && before.problem.is_empty()
+            && systemctl(&["is-active"]).await.is_ok()
+        {
+            return Ok(());
+        }
+        sections::replace(&path(secret), text)?;
+        systemctl(&["enable"]).await?;
+        // At its start, the rotator compares each server with what Keyhole knows.
+        systemctl(&["restart"]).await?;
+        if works { Ok(()) } else { wait_for_version(manager, secret, before.current).await }
+    }
+
+    pub(super) async fn remove(&self, secret: &SecretName) -> Result<(), Failure> {
+        if let Err(error) = fs::remove_file(path(secret))
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(sections::unwritten(&path(secret), &error));
+        }
+        let action: &[&str] =
+            if read_all()?.names().is_empty() { &["disable", "--now"] } else { &["try-restart"] };
+        systemctl(action).await.map(drop)
+    }
+}
+
+fn directory() -> PathBuf {
+    config::directory(SETTINGS.as_ref())
+}
+
+fn path(secret: &SecretName) -> PathBuf {
+    directory().join(format!("{secret}.toml"))
+}
+
+fn read_all() -> Result<config::RotatorConfig, Failure> {
+    config::read(SETTINGS.as_ref()).map_err(Failure::new)
+}
+
+async fn rotation(
+    manager: &mut ManagerClient,
+    secret: &SecretName,
+) -> Result<v1::RotationInfo, Failure> {
+    let all = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
+    Ok(all.into_iter().find(|rotation| rotation.name == secret.as_str()).unwrap_or_default())
+}
+
+/// Asks the server as the rotator will, so that this also fails if the rotator could not log in.
+async fn accepts_current(
+    registration: &Registration,
+    section: &Section,
+    known: &v1::RotationInfo,
+) -> Result<bool, Failure> {
+    let sources = SourcePaths::default().run_by(registration.as_task());
+    let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
+    let request = ListRequest { known: ids, settings: section.settings.clone() };
+    let listed = source::call(&sources, &section.source, &request).await;
+    let listed = listed
+        .map_err(|error| Failure::new(format!("the rotator cannot use the database: {error}")))?;
+    let is_refused =
+        differences(known, &listed).iter().any(|found| matches!(found, Difference::Refused { .. }));
+    Ok(known.current != 0 && !is_refused)
+}
+
+async fn wait_for_version(
+    manager: &mut ManagerClient,
+    secret: &SecretName,
+    old: u64,
+) -> Result<(), Failure> {
+    let began = Instant::now();
+    loop {
+        let known = rotation(manager, secret).await?;
+        if known.current != old {
+            return Ok(());
+        }
+        if began.elapsed() > CREDENTIAL_TIMEOUT {
+            let why =
+                if known.problem.is_empty() { "it reports no problem" } else { &known.problem };
+            return Err(Failure::new(format!(
+                "the rotator has created no credential ({why}): see 'journalctl -u {UNIT}'"
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn systemctl(words: &[&str]) -> Result<String, Failure> {
+    let output =
+        Command::new("systemctl").args(words).arg(UNIT).output().await.map_err(Failure::new)?;
+    if !output.status.success() {
+        return Err(Failure::new(String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}

@@ -1,0 +1,182 @@
+//! Names for Docker's objects in Keyhole, and the volumes that put each secret at its path.
+//!
+//! Invariant: the same input always gives the same names and volumes, because Docker replaces a
+//! container if its description has changed.
+
+use keyhole_domain::{Target, TargetError};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+/// The folder in which containers find their secrets.
+const FOLDER: &str = "/run/secrets";
+/// In most images, `/var/run` is a link to `/run`.
+const LINKED_FOLDER: &str = "/var/run/secrets";
+/// The folder of a task with the files that a container has outside [`FOLDER`].
+const ELSEWHERE: &str = ".elsewhere";
+/// The directory of a task with the files that only variables need.
+const VARIABLES: &str = ".variables";
+/// So much of a name fits before its digest, for secrets and for services.
+const MAX_STEM_BYTES: usize = 54;
+
+/// A valid name that begins as `name` does, and that no other pair of owner and name gets.
+pub(crate) fn unique_name(owner: &str, name: &str) -> String {
+    let allowed = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let stem = name.trim_start_matches(|letter: char| !letter.is_ascii_alphanumeric()).chars();
+    let stem = stem.take(MAX_STEM_BYTES).map(|letter| if allowed(letter) { letter } else { '-' });
+    let name = format!("{}-{}", stem.collect::<String>(), digest(format!("{owner} {name}")));
+    name.trim_start_matches('-').to_owned()
+}
+
+/// The name of the volume for the service of a project. The project itself may have a volume `PROJECT_SERVICE`.
+pub(crate) fn project_volume(service: &str) -> String {
+    format!("keyhole-{service}")
+}
+
+/// Whether a volume of a project has files of this service.
+pub(crate) fn is_volume_of(volume: &str, service: &str) -> bool {
+    volume.split('.').next() == Some(&project_volume(service))
+}
+
+pub(crate) fn digest(content: impl AsRef<[u8]>) -> String {
+    Sha256::digest(content).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Where a secret's file is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FileTarget {
+    /// The target of its grant.
+    pub(crate) target: Target,
+    /// Its path in the container.
+    pub(crate) path: String,
+}
+
+impl FileTarget {
+    /// The place of a file that exists only for a variable.
+    pub(crate) fn for_variable(name: &str) -> Result<Self, TargetError> {
+        Self::of(&format!("{VARIABLES}/{name}"))
+    }
+
+    /// Reads Docker's `target`, which is absolute or begins in `/run/secrets`.
+    pub(crate) fn of(text: &str) -> Result<Self, TargetError> {
+        match text.parse::<Target>() {
+            Ok(target) => Ok(Self { path: format!("{FOLDER}/{target}"), target }),
+            Err(TargetError::Outside { .. }) if !clean(text).is_empty() => {
+                Ok(Self { target: format!("{ELSEWHERE}{text}").parse()?, path: clean(text) })
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+pub(crate) fn is_for_variable(target: &str) -> bool {
+    is_in(VARIABLES, target)
+}
+
+/// An absolute path without empty parts.
+fn clean(path: &str) -> String {
+    path.split('/').filter(|part| !["", "."].contains(part)).flat_map(|part| ["/", part]).collect()
+}
+
+fn is_in(folder: &str, path: &str) -> bool {
+    path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// A volume of Keyhole in a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct VolumeMount {
+    /// The name of the volume.
+    pub(crate) name: String,
+    pub(crate) path: String,
+    /// The one file that the volume is. `None` for the whole folder.
+    pub(crate) file: Option<Target>,
+}
+
+impl VolumeMount {
+    /// The options for Keyhole's volume plugin.
+    pub(crate) fn options(&self, service: &str) -> Value {
+        let mut options = json!({"service": service});
+        if let Some(file) = &self.file {
+            options["file"] = file.as_str().into();
+        }
+        options
+    }
+
+    /// The mount in the engine's API, which creates the volume with these labels.
+    pub(crate) fn engine_mount(&self, service: &str, labels: Value) -> Value {
+        let driver = json!({"Name": "keyhole", "Options": self.options(service)});
+        let mut options = json!({"Labels": labels, "DriverConfig": driver});
+        if self.file.is_some() {
+            // The engine would take the image's file for a directory, and copy it into the volume.
+            options["NoCopy"] = true.into();
+        }
+        json!({
+            "Type": "volume",
+            "Source": self.name,
+            "Target": self.path,
+            "ReadOnly": true,
+            "VolumeOptions": options,
+        })
+    }
+}
+
+/// The volumes of a container with these files. `volume` is the name for the whole folder, and `others`
+/// are the paths of the container's own mounts.
+///
+/// Only the folder follows a rotation. But the engine cannot mount anything into it, because it is
+/// read-only. In that case each file gets a volume of its own, as a file outside the folder always does.
+pub(crate) fn volumes(volume: &str, files: &[&FileTarget], others: &[&str]) -> Vec<VolumeMount> {
+    let mut others = others.iter().map(|path| clean(path));
+    let is_shared = others.any(|path| is_in(FOLDER, &path) || is_in(LINKED_FOLDER, &path))
+        || files.iter().any(|file| is_in(LINKED_FOLDER, &file.path));
+    let (in_folder, single): (Vec<&FileTarget>, Vec<&FileTarget>) =
+        files.iter().partition(|file| !is_shared && is_in(FOLDER, &file.path));
+    let folder = VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None };
+    let single = single.into_iter().map(|file| VolumeMount {
+        name: format!("{volume}.{}", digest(file.target.as_str())),
+        path: file.path.clone(),
+        file: Some(file.target.clone()),
+    });
+    (!in_folder.is_empty()).then_some(folder).into_iter().chain(single).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use keyhole_domain::{SecretName, ServiceName};
+
+    use super::*;
+
+    fn mounted(targets: &[&str], others: &[&str]) -> Vec<String> {
+        let files: Vec<_> = targets.iter().map(|text| FileTarget::of(text).unwrap()).collect();
+        let line = |mount: VolumeMount| match mount.file {
+            Some(file) => format!("{file} at {}", mount.path),
+            None => mount.path,
+        };
+        volumes("v", &files.iter().collect::<Vec<_>>(), others).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn only_files_that_cannot_be_in_the_folder_get_volumes_of_their_own() {
+        assert_eq!(mounted(&["a", "/run/secrets/b/c"], &["/run", "/run/secrets2"]), [FOLDER]);
+        assert_eq!(mounted(&["a", "/etc//k"], &[]), [FOLDER, ".elsewhere/etc/k at /etc/k"]);
+        assert_eq!(mounted(&["/k"], &[]), [".elsewhere/k at /k"]);
+        for other in ["/run/secrets/", "/run/secrets/ca.pem", "/var/run/secrets/x"] {
+            assert_eq!(mounted(&["a"], &[other]), ["a at /run/secrets/a"], "{other}");
+        }
+        for wrong in ["/", "/etc/", "/etc/../k", "../k", ""] {
+            assert!(FileTarget::of(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn every_name_gets_a_valid_one_of_its_own() {
+        let long = "x".repeat(200);
+        let names = ["pw_", "_pw", "p w", "p.w", "é", "", &long, &format!("{long}y")];
+        let mut all = std::collections::BTreeSet::new();
+        for (owner, name) in names.iter().flat_map(|name| [("a", name), ("b", name)]) {
+            let unique = unique_name(owner, name);
+            assert!(unique.parse::<SecretName>().is_ok() && unique.parse::<ServiceName>().is_ok());
+            assert!(all.insert(unique), "{name}");
+        }
+        assert_eq!(unique_name("blog", "db_password"), "db_password-12e59cbd");
+    }
+}

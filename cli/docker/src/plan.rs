@@ -1,0 +1,45 @@
+//! The rules of `keyhole docker`. [`plan`] takes what Docker wants and what Keyhole has, and returns the
+//! changes. It does no I/O, so a refusal comes before the first change.
+//!
+//! 1. A project changes only what is its own.
+//! 2. A value is taken when its file has changed, and only then. Only a manager can compare values.
+//! 3. A container keeps the grants that it was started with, until it stops.
+//! 4. What an operator set in Keyhole stays.
+//! 5. The container finds what it would find under Docker, or the command refuses.
+
+mod grants;
+mod secrets;
+mod services;
+#[cfg(test)]
+mod tests;
+mod types;
+
+pub(crate) use secrets::{candidates, owns_secret};
+pub(crate) use services::{release_secret, restore};
+pub(crate) use types::*;
+
+/// The changes that give Keyhole what Docker wants, in the order in which they have to be made.
+pub(crate) fn plan(
+    request: &DockerRequest,
+    facts: &KeyholeFacts,
+) -> Result<Vec<PlanStep>, PlanRefusal> {
+    let mut changes = Vec::new();
+    let names = secrets::plan(request, facts, &mut changes)?;
+    for service in &request.services {
+        let mut service = service.clone();
+        for file in &mut service.wanted.files {
+            let Some(secret) = request.secrets.iter().find(|it| it.name == file.secret) else {
+                if service.stage != ContainerStage::Removed {
+                    secrets::check_external(&file.secret, facts)?;
+                }
+                continue;
+            };
+            file.access = file.access.mixed(secret.access, file.inherits);
+            file.secret.clone_from(&names[&secret.name]);
+        }
+        services::plan(request, service, facts, &mut changes)?;
+    }
+    // The sort is stable. A comparison can still refuse the command, so all of them come first.
+    changes.sort_by_key(|change| !matches!(change, PlanStep::RequireSameValue { .. }));
+    Ok(changes)
+}

@@ -1,0 +1,151 @@
+//! Rule 4 for grants: applies to a service what has changed in Docker's list of files, and nothing else.
+
+use keyhole_domain::Target;
+use keyhole_proto::v1;
+
+use crate::record::{FileAccess, WantedFile};
+
+/// The grants of a service after a change of Docker's list.
+#[derive(Debug, Default)]
+pub(super) struct MergedGrants {
+    pub(super) grants: Vec<v1::GrantInfo>,
+    /// Grants that Docker has made and does not want any more, and whose place is free.
+    pub(super) dropped: Vec<v1::GrantInfo>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// `before` is Docker's previous list, and `present` is what Keyhole and its operators have made of it.
+pub(super) fn merge(
+    service: &str,
+    before: &[WantedFile],
+    wanted: &[WantedFile],
+    present: &[v1::GrantInfo],
+) -> MergedGrants {
+    let mut merged = MergedGrants::default();
+    for file in wanted {
+        let old = before.iter().find(|old| old.is_at(&file.grant()));
+        let there = present.iter().find(|grant| grant.target == file.target);
+        match (old, there) {
+            (Some(old), Some(there)) if file.is_at(there) => {
+                let changed = old.access.differences(file.access);
+                let access = FileAccess::of(there).mixed(file.access, changed);
+                if !access.has_readers_of(file.access) {
+                    merged.warnings.push(other_readers(service, file, there, access));
+                }
+                let mut grant = with_access(there.clone(), access);
+                if file.reads != old.reads && (file.reads.is_some() || old.has_reads_of(there)) {
+                    grant.reads = file.grant().reads;
+                }
+                merged.grants.push(grant);
+            }
+            (Some(_), Some(replacement)) => merged.grants.push(replacement.clone()),
+            (Some(_), None) => merged.warnings.push(format!(
+                "service {service} does not get secret {}, because an operator has revoked it; to grant it again, \
+                 type 'keyhole service update {service} --secret-add {}'",
+                file.secret,
+                grant_option(file)
+            )),
+            (None, there) => {
+                // A pin belongs to the secret, also at another target. `reads=` describes the program.
+                let same = there.into_iter().chain(present).find(|grant| file.has_content_of(grant));
+                let reads = file.reads.as_ref().or(there.or(same).map(|grant| &grant.reads));
+                merged.grants.push(v1::GrantInfo {
+                    pinned: same.map_or(0, |grant| grant.pinned),
+                    reads: reads.cloned().unwrap_or_default(),
+                    ..file.grant()
+                });
+            }
+        }
+    }
+    for grant in present {
+        let is_dockers = before.iter().any(|file| file.is_at(grant));
+        let is_free = !wanted.iter().any(|file| conflicts(&file.target, &grant.target));
+        let stays = |it: &v1::GrantInfo| file_of(it).has_content_of(grant);
+        match (is_dockers, is_free) {
+            (true, true) => merged.dropped.push(grant.clone()),
+            (false, true) => merged.grants.push(grant.clone()),
+            (_, false) if (is_dockers && grant.pinned == 0) || merged.grants.iter().any(stays) => {}
+            (_, false) => merged.warnings.push(format!(
+                "service {service} gets another secret at {}, in place of an operator's grant of {}",
+                grant.target, grant.secret_name
+            )),
+        }
+    }
+    merged
+}
+
+/// Docker's previous list for a service without a record, which Keyhole 0.2 has made from such a list.
+pub(super) fn assume_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> Vec<WantedFile> {
+    let assume = |grant: &v1::GrantInfo| {
+        let file = file_of(grant);
+        // What is inherited counts as unchanged, because containers may depend on the present owner and mode.
+        let now = wanted.iter().find(|it| it.is_at(grant));
+        let access = now.map_or(file.access, |now| file.access.mixed(now.access, now.inherits));
+        WantedFile { access, inherits: now.map_or([true; 3], |now| now.inherits), ..file }
+    };
+    present.iter().map(assume).collect()
+}
+
+pub(super) fn file_of(grant: &v1::GrantInfo) -> WantedFile {
+    let v1::GrantInput { source, target, field, .. } = input_of(grant);
+    WantedFile { field, ..WantedFile::new(source, target, FileAccess::of(grant)) }
+}
+
+pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {
+    // Only under its own name can a field be pinned.
+    let (source, field) = if grant.field_source.is_empty() || grant.pinned != 0 {
+        (grant.secret_name.clone(), None)
+    } else {
+        (grant.field_source.clone(), grant.field.clone())
+    };
+    v1::GrantInput {
+        source,
+        target: grant.target.clone(),
+        uid: grant.uid,
+        gid: grant.gid,
+        mode: grant.mode,
+        pinned: grant.pinned,
+        reads: grant.reads.clone(),
+        field,
+    }
+}
+
+/// Whether two targets cannot be in one task.
+pub(super) fn conflicts(first: &str, second: &str) -> bool {
+    let may_conflict = first.starts_with(second) || second.starts_with(first);
+    let parsed = || first.parse::<Target>().ok().zip(second.parse::<Target>().ok());
+    may_conflict && parsed().is_some_and(|(first, second)| first.conflicts_with(&second))
+}
+
+fn with_access(grant: v1::GrantInfo, FileAccess { uid, gid, mode }: FileAccess) -> v1::GrantInfo {
+    v1::GrantInfo { uid, gid, mode, ..grant }
+}
+
+fn other_readers(
+    service: &str,
+    file: &WantedFile,
+    grant: &v1::GrantInfo,
+    kept: FileAccess,
+) -> String {
+    let FileAccess { uid, gid, mode } = kept;
+    let pinned =
+        if grant.pinned == 0 { String::new() } else { format!(",version={}", grant.pinned) };
+    let reads =
+        if grant.reads.is_empty() { String::new() } else { format!(",reads={}", grant.reads) };
+    format!(
+        "service {service} keeps {} with owner {uid}:{gid} and mode {mode:04o}, but Docker would give it others; to \
+         take Docker's, type 'keyhole service update {service} --secret-rm {} --secret-add {}{pinned}{reads}'",
+        file.target,
+        grant.secret_name,
+        grant_option(file)
+    )
+}
+
+fn grant_option(file: &WantedFile) -> String {
+    let FileAccess { uid, gid, mode } = file.access;
+    let field = file.field.as_ref().map_or_else(String::new, |field| format!(",field={field}"));
+    format!(
+        "source={}{field},target={},uid={uid},gid={gid},mode={mode:04o}",
+        file.secret, file.target
+    )
+}

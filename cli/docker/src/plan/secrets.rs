@@ -1,0 +1,281 @@
+//! Rules 1 and 2 for secrets: which ones a project or a stack may change, and when.
+
+use std::collections::BTreeMap;
+
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+
+use super::types::*;
+use crate::layout::unique_name;
+use crate::record::ServiceRecord;
+
+/// Marks a secret that the project may write, but that `down -v` leaves. Either no file has its value,
+/// or it was there before Keyhole 0.2 let the project write it.
+const ADOPTED_LABEL: &str = "keyhole.adopted-by";
+
+/// The names that a secret may have in Keyhole, the best first. A stack's secrets are found by Docker's
+/// client, so they cannot get other names.
+pub(crate) fn candidates(owner: &Owner, name: &str) -> Vec<String> {
+    let Owner::Project(project) = owner else { return vec![name.to_owned()] };
+    let valid = name.parse::<SecretName>().is_ok().then(|| name.to_owned());
+    valid.into_iter().chain([unique_name(project, name)]).collect()
+}
+
+/// Whether the secret has the mark of this project or stack.
+pub(crate) fn owns_secret(owner: &Owner, secret: &v1::SecretInfo) -> bool {
+    let has = |key: &str, name: &String| secret.labels.get(key) == Some(name);
+    match owner {
+        Owner::Project(name) => has(PROJECT_LABEL, name) || has(ADOPTED_LABEL, name),
+        Owner::Stack(name) => has(STACK_LABEL, name),
+        Owner::Swarm => false,
+    }
+}
+
+/// Plans the secrets of a request. Returns Keyhole's name for each of them.
+pub(super) fn plan(
+    request: &DockerRequest,
+    facts: &KeyholeFacts,
+    changes: &mut Vec<PlanStep>,
+) -> Result<BTreeMap<String, String>, PlanRefusal> {
+    let mut names = BTreeMap::new();
+    let mut taken = BTreeMap::new();
+    let mut templates = Vec::new();
+    for wanted in &request.secrets {
+        if wanted.kind == SecretKind::External {
+            check_external(&wanted.name, facts)?;
+            changes.extend(detach_from_file(&request.owner, &facts.secrets[&wanted.name]));
+            names.insert(wanted.name.clone(), wanted.name.clone());
+            continue;
+        }
+        if wanted.kind == (SecretKind::Value { is_empty: true }) && facts.level < 2 {
+            return Err(PlanRefusal(format!(
+                "secret {} is empty, which needs cluster level 2: give it a value, or upgrade all managers and type \
+                 'keyhole cluster update --level 2'",
+                wanted.name
+            )));
+        }
+        let candidates = candidates(&request.owner, &wanted.name);
+        let mut found =
+            candidates.iter().filter_map(|it| facts.secrets.get(it).filter(|s| s.name == *it));
+        let own = found.clone().find(|secret| owns_secret(&request.owner, secret));
+        let own = own.or_else(|| found.find(|secret| was_written_by_0_2(request, secret, facts)));
+        let free = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
+        let name = match (own, free) {
+            (Some(secret), _) if wanted.kind == SecretKind::Generated => {
+                changes.extend(detach_from_file(&request.owner, secret));
+                &secret.name
+            }
+            // Data may depend on the value that an operator has put there, so a second one would be wrong.
+            (None, _)
+                if wanted.kind == SecretKind::Generated
+                    && facts.secrets.contains_key(&wanted.name) =>
+            {
+                return Err(PlanRefusal(format!(
+                    "secret {0} exists, and this project has not generated it: to use it, write 'name: {0}' in place of x-keyhole",
+                    wanted.name
+                )));
+            }
+            (Some(secret), _) => {
+                if update(&request.owner, wanted, secret, facts, changes) {
+                    taken.insert(wanted.name.clone(), secret.id.clone());
+                }
+                &secret.name
+            }
+            (None, Some(name)) => {
+                create(&request.owner, wanted, name, facts, changes);
+                name
+            }
+            (None, None) => {
+                changes.push(share(&request.owner, wanted, facts)?);
+                &wanted.name
+            }
+        };
+        if let SecretKind::Template { inputs } = &wanted.kind
+            && wanted.occasion != ValueOccasion::Taken
+        {
+            templates.push((wanted, inputs, own.is_some()));
+        }
+        names.insert(wanted.name.clone(), name.clone());
+    }
+    changes.extend((!taken.is_empty()).then_some(PlanStep::TakeValues(taken)));
+    for (wanted, inputs, exists) in templates {
+        let request = v1::ApplySecretsRequest {
+            template: true,
+            labels: if exists { BTreeMap::new() } else { marked_labels(&request.owner, wanted) },
+            input_names: inputs
+                .iter()
+                .map(|(key, name)| (key.clone(), names[name].clone()))
+                .collect(),
+            dry_run: exists && wanted.occasion == ValueOccasion::OneOff,
+            ..Default::default()
+        };
+        let name = names[&wanted.name].clone();
+        changes.push(PlanStep::WriteTemplate { value: wanted.name.clone(), name, request });
+    }
+    Ok(names)
+}
+
+/// A project's own secret that has become external may be the only copy of its value.
+fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> {
+    let Owner::Project(project) = owner else { return None };
+    let stale = [PROJECT_LABEL, FILE_LABEL].map(str::to_owned).into_iter();
+    let label_rm: Vec<String> = stale.filter(|key| secret.labels.contains_key(key)).collect();
+    if label_rm.is_empty() || !owns_secret(owner, secret) {
+        return None;
+    }
+    Some(PlanStep::LabelSecret(v1::UpdateSecretRequest {
+        secret: secret.id.clone(),
+        label_add: [(ADOPTED_LABEL.to_owned(), project.clone())].into(),
+        label_rm,
+        origin_rm: false,
+    }))
+}
+
+pub(super) fn check_external(name: &str, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
+    if facts.secrets.contains_key(name) {
+        return Ok(());
+    }
+    Err(PlanRefusal(format!(
+        "secret {name} not found: create it with 'keyhole secret create {name} FILE'"
+    )))
+}
+
+/// Keyhole 0.2 wrote to a secret of the wanted name, and marked it only if it was new.
+fn was_written_by_0_2(
+    request: &DockerRequest,
+    secret: &v1::SecretInfo,
+    facts: &KeyholeFacts,
+) -> bool {
+    let Owner::Project(project) = &request.owner else { return false };
+    let has_it = |service: &v1::ServiceInfo| {
+        let spec = service.spec.as_ref().filter(|it| it.labels.get(PROJECT_LABEL) == Some(project));
+        ServiceRecord::of(service).is_none()
+            && spec.is_some_and(|spec| spec.grants.iter().any(|it| it.secret_id == secret.id))
+    };
+    owner_of(secret).is_none() && facts.services.values().any(has_it)
+}
+
+fn owner_of(secret: &v1::SecretInfo) -> Option<String> {
+    let adopter = || secret.labels.get(ADOPTED_LABEL).map(|name| format!("project {name}"));
+    named_owner(&secret.labels).or_else(adopter)
+}
+
+fn marked_labels(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
+    let mut labels = wanted.labels.clone();
+    if let Owner::Project(project) = owner {
+        if wanted.kind == SecretKind::Generated {
+            return [(ADOPTED_LABEL.to_owned(), project.clone())].into();
+        }
+        labels.insert(PROJECT_LABEL.to_owned(), project.clone());
+    }
+    labels
+}
+
+fn create(
+    owner: &Owner,
+    wanted: &WantedSecret,
+    name: &str,
+    facts: &KeyholeFacts,
+    changes: &mut Vec<PlanStep>,
+) {
+    if let Some(other) = facts.secrets.get(&wanted.name) {
+        changes.push(PlanStep::Warn(format!(
+            "secret {} belongs to {}, so this project's value is in {name}; to use the other one, write \
+             'external: true'",
+            wanted.name,
+            owner_of(other).unwrap_or_else(|| "an operator".to_owned())
+        )));
+    }
+    if let SecretKind::Value { .. } | SecretKind::Generated = wanted.kind {
+        let labels = marked_labels(owner, wanted);
+        changes.push(PlanStep::CreateSecret {
+            value: wanted.name.clone(),
+            name: name.to_owned(),
+            labels,
+        });
+    }
+}
+
+/// Plans the labels of an own secret, and returns whether its value is to be taken if it has changed.
+fn update(
+    owner: &Owner,
+    wanted: &WantedSecret,
+    secret: &v1::SecretInfo,
+    facts: &KeyholeFacts,
+    changes: &mut Vec<PlanStep>,
+) -> bool {
+    let mut label_add = wanted.labels.clone();
+    if let (Owner::Project(project), false) = (owner, owns_secret(owner, secret)) {
+        label_add.insert(ADOPTED_LABEL.to_owned(), project.clone());
+    }
+    label_add.retain(|key, value| secret.labels.get(key) != Some(value));
+    if !label_add.is_empty() {
+        let request = v1::UpdateSecretRequest {
+            secret: secret.id.clone(),
+            label_add,
+            label_rm: vec![],
+            origin_rm: false,
+        };
+        changes.push(PlanStep::LabelSecret(request));
+    }
+    let name = &secret.name;
+    match wanted.occasion {
+        _ if !matches!(wanted.kind, SecretKind::Value { .. }) => false,
+        ValueOccasion::Taken => false,
+        ValueOccasion::Deploy => true,
+        ValueOccasion::OneOff | ValueOccasion::Start if !facts.knows_origins => {
+            let why = if facts.is_read_only {
+                "you may not change secrets"
+            } else {
+                "the manager is older than 0.3 and cannot tell whether it has changed"
+            };
+            changes.push(PlanStep::Warn(format!(
+                "secret {name} keeps its value until the next 'up', because {why}"
+            )));
+            false
+        }
+        ValueOccasion::Start => true,
+        ValueOccasion::OneOff => {
+            let refusal = PlanRefusal(format!(
+                "secret {name} has another value now, and 'run' would give it to the other containers, too: type \
+                 'keyhole docker compose up -d' if they should get it, or run it in a project of its own with -p NAME"
+            ));
+            let value = wanted.name.clone();
+            let secret = Box::new(secret.clone());
+            changes.push(PlanStep::RequireSameValue { value, secret, only_if_used: true, refusal });
+            true
+        }
+    }
+}
+
+/// A stack may use an operator's secret with the same value, as under Docker, but never changes it.
+fn share(
+    owner: &Owner,
+    wanted: &WantedSecret,
+    facts: &KeyholeFacts,
+) -> Result<PlanStep, PlanRefusal> {
+    let name = &wanted.name;
+    let secret = facts.secrets.get(name).filter(|secret| secret.name == *name);
+    match (owner, secret, secret.and_then(owner_of)) {
+        (Owner::Stack(stack), Some(secret), None) => {
+            let refusal = PlanRefusal(format!(
+                "secret {name} was not made by stack {stack}, and may have another value: write 'external: true', or \
+                 give it to the stack with 'keyhole secret update {name} --label-add {STACK_LABEL}={stack}'"
+            ));
+            if !facts.knows_origins {
+                return Err(refusal);
+            }
+            let secret = Box::new(secret.clone());
+            Ok(PlanStep::RequireSameValue {
+                value: name.clone(),
+                secret,
+                only_if_used: false,
+                refusal,
+            })
+        }
+        (_, _, other) => Err(PlanRefusal(format!(
+            "secret {name} belongs to {}: choose another name, or write 'external: true' to use that one",
+            other.unwrap_or_else(|| "an operator".to_owned())
+        ))),
+    }
+}

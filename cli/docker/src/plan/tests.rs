@@ -1,0 +1,332 @@
+//! The rules where real engines would need several machines or an older release.
+
+use keyhole_proto::v1;
+
+use super::*;
+use crate::record::{FileAccess, ServiceRecord, WantedFile};
+
+const PRIVATE: FileAccess = FileAccess { uid: 999, gid: 999, mode: 0o600 };
+
+/// A Keyhole that makes the changes of plans, as far as these tests look at them.
+struct Keyhole {
+    facts: KeyholeFacts,
+    warnings: Vec<String>,
+}
+
+impl Keyhole {
+    fn new(level: u32) -> Self {
+        let mut keyhole = Self {
+            facts: KeyholeFacts { level, knows_origins: true, ..KeyholeFacts::default() },
+            warnings: Vec::new(),
+        };
+        keyhole.on("a");
+        keyhole
+    }
+
+    fn on(&mut self, machine: &str) -> &mut Self {
+        self.facts.machine =
+            EngineMachine { name: machine.into(), node: Some(machine.into()), shares_tasks: false };
+        self
+    }
+
+    fn secret(&mut self, name: &str, labels: impl IntoIterator<Item = (String, String)>) {
+        let labels = labels.into_iter().collect();
+        let secret =
+            v1::SecretInfo { id: name.into(), name: name.into(), labels, ..Default::default() };
+        self.facts.secrets.insert(name.into(), secret);
+    }
+
+    fn spec(&mut self) -> &mut v1::SpecInfo {
+        self.facts.services.get_mut("shop_web").unwrap().spec.as_mut().unwrap()
+    }
+
+    fn grants(&mut self) -> Vec<String> {
+        let line = |it: &v1::GrantInfo| {
+            format!("{}={} {} {:o}", it.target, it.secret_name, it.uid, it.mode)
+        };
+        self.spec().grants.iter().map(line).collect()
+    }
+
+    /// Returns the changes that are no warnings.
+    fn run(&mut self, request: &DockerRequest) -> Vec<PlanStep> {
+        let mut changes = plan(request, &self.facts).unwrap();
+        self.warnings.clear();
+        changes.iter().cloned().for_each(|change| self.make(change));
+        changes.retain(|change| !matches!(change, PlanStep::Warn(_)));
+        changes
+    }
+
+    fn make(&mut self, change: PlanStep) {
+        match change {
+            PlanStep::Warn(text) => self.warnings.push(text),
+            PlanStep::CreateSecret { name, labels, .. } => self.secret(&name, labels),
+            PlanStep::LabelSecret(request) => {
+                self.facts
+                    .secrets
+                    .get_mut(&request.secret)
+                    .unwrap()
+                    .labels
+                    .extend(request.label_add);
+            }
+            PlanStep::CreateService(v1::CreateServiceRequest {
+                name,
+                labels,
+                grants,
+                constraints,
+                pods,
+                update,
+            }) => {
+                let spec = Some(v1::SpecInfo {
+                    labels,
+                    grants: grants.into_iter().map(grant).collect(),
+                    constraints,
+                    pods,
+                    update,
+                });
+                let service = v1::ServiceInfo {
+                    id: name.clone(),
+                    name: name.clone(),
+                    spec,
+                    ..Default::default()
+                };
+                self.facts.services.insert(name, service);
+            }
+            PlanStep::UpdateService(request) => {
+                let spec = self.spec();
+                spec.grants.retain(|it| !request.secret_rm.contains(&it.secret_id));
+                spec.grants.extend(request.secret_add.into_iter().map(grant));
+                spec.constraints.retain(|it| !request.constraint_rm.contains(it));
+                spec.constraints.extend(request.constraint_add);
+                spec.labels.retain(|key, _| !request.label_rm.contains(key));
+                spec.labels.extend(request.label_add);
+            }
+            PlanStep::RemoveService { id } => drop(self.facts.services.remove(&id)),
+            PlanStep::RequireSameValue { .. }
+            | PlanStep::TakeValues(_)
+            | PlanStep::WriteTemplate { .. } => {}
+        }
+    }
+
+    /// Makes `shop_web` as Keyhole 0.2 did.
+    fn made_by_0_2(&mut self, secret: &str) {
+        let grants = vec![v1::GrantInput {
+            source: secret.into(),
+            target: secret.into(),
+            mode: 0o444,
+            ..Default::default()
+        }];
+        let request = v1::CreateServiceRequest {
+            name: "shop_web".into(),
+            labels: of("shop").into(),
+            grants,
+            constraints: vec![],
+            pods: Vec::new(),
+            update: Default::default(),
+        };
+        self.make(PlanStep::CreateService(request));
+    }
+}
+
+fn of(project: &str) -> [(String, String); 1] {
+    [(PROJECT_LABEL.to_owned(), project.to_owned())]
+}
+
+fn grant(input: v1::GrantInput) -> v1::GrantInfo {
+    let v1::GrantInput { source, target, uid, gid, mode, pinned, reads, field: _ } = input;
+    v1::GrantInfo {
+        id: 0,
+        secret_id: source.clone(),
+        secret_name: source,
+        target,
+        uid,
+        gid,
+        mode,
+        pinned,
+        reads,
+        field: None,
+        field_source: String::new(),
+    }
+}
+
+/// The project `shop`, whose service `web` has these secrets from private files.
+fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
+    let secret = |name: &&str| WantedSecret {
+        name: (*name).to_owned(),
+        labels: [].into(),
+        access: PRIVATE,
+        kind: SecretKind::Value { is_empty: false },
+        occasion: ValueOccasion::Deploy,
+    };
+    let file = |name: &&str| WantedFile {
+        secret: (*name).to_owned(),
+        target: (*name).to_owned(),
+        access: FileAccess::DEFAULT,
+        inherits: [true; 3],
+        field: None,
+        reads: None,
+    };
+    let wanted =
+        ServiceRecord { files: secrets.iter().map(file).collect(), ..ServiceRecord::default() };
+    DockerRequest {
+        owner: Owner::Project("shop".into()),
+        secrets: secrets.iter().map(secret).collect(),
+        services: vec![WantedService { name: "shop_web".into(), wanted, before: None, stage }],
+    }
+}
+
+fn up(secrets: &[&str]) -> DockerRequest {
+    shop(secrets, ContainerStage::Replaced)
+}
+
+fn down() -> DockerRequest {
+    shop(&[], ContainerStage::Removed)
+}
+
+#[test]
+fn a_project_is_limited_to_the_machines_that_run_it() {
+    let mut keyhole = Keyhole::new(2);
+    for machine in ["a", "b", "a", "c"] {
+        keyhole.on(machine).run(&up(&["pw"]));
+    }
+    assert_eq!(keyhole.spec().constraints, ["node.hostname in a,b,c"]);
+    keyhole.on("b").run(&down());
+    keyhole.on("a").run(&down());
+    assert_eq!(keyhole.spec().constraints, ["node.hostname in c"]);
+    assert_eq!(keyhole.grants(), ["pw=pw 999 600"], "the containers on c may only be stopped");
+    keyhole.on("c").run(&down());
+    assert!(keyhole.facts.services.is_empty());
+}
+
+#[test]
+fn an_operators_list_of_machines_is_never_extended() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.run(&up(&["pw"]));
+    keyhole.spec().constraints = vec!["node.hostname in a,z".into()];
+    plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
+    for request in [up(&["pw"]), down(), up(&["pw", "key"])] {
+        keyhole.on("z").run(&request);
+        assert_eq!(keyhole.spec().constraints, ["node.hostname in a,z"]);
+    }
+}
+
+#[test]
+fn an_engine_without_a_node_of_its_name_gets_a_warning_and_no_constraint() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.facts.machine.node = None;
+    keyhole.run(&up(&["pw"]));
+    assert!(keyhole.spec().constraints.is_empty());
+    assert!(
+        keyhole.warnings[0].contains("no node has the engine's host name a"),
+        "{:?}",
+        keyhole.warnings
+    );
+}
+
+#[test]
+fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.secret("pw", []);
+    keyhole.made_by_0_2("pw");
+    for _ in 0..2 {
+        let changes = keyhole.run(&up(&["pw"]));
+        assert!(
+            changes.contains(&PlanStep::TakeValues([("pw".into(), "pw".into())].into())),
+            "{changes:?}"
+        );
+        assert_eq!(keyhole.grants(), ["pw=pw 0 444"]);
+        assert!(keyhole.spec().constraints.is_empty());
+        assert!(keyhole.warnings[0].contains("source=pw,target=pw,uid=999,gid=999,mode=0600"));
+    }
+    keyhole.run(&down());
+    keyhole.run(&up(&["pw"]));
+    assert_eq!(keyhole.grants(), ["pw=pw 999 600"]);
+    assert!(!keyhole.facts.secrets["pw"].labels.contains_key(PROJECT_LABEL), "'down -v' leaves it");
+}
+
+#[test]
+fn a_secret_of_another_project_is_never_adopted() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.secret("pw", of("blog"));
+    keyhole.made_by_0_2("pw");
+    let changes = keyhole.run(&up(&["pw"]));
+    let [PlanStep::CreateSecret { name, .. }, PlanStep::UpdateService(_)] = &changes[..] else {
+        panic!("{changes:?}")
+    };
+    assert_eq!(keyhole.grants(), [format!("pw={name} 999 600")]);
+    // The project keeps its own name when the first one is free again.
+    keyhole.facts.secrets.remove("pw");
+    assert_eq!(
+        keyhole.run(&up(&["pw"])),
+        [PlanStep::TakeValues([("pw".into(), name.clone())].into())]
+    );
+}
+
+#[test]
+fn a_service_of_another_owner_is_refused_before_any_change() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.run(&up(&["pw"]));
+    for owner in [Owner::Project("shop_".into()), Owner::Stack("shop".into()), Owner::Swarm] {
+        let refusal = plan(&DockerRequest { owner, ..up(&["new"]) }, &keyhole.facts).unwrap_err();
+        assert!(refusal.0.contains("shop_web belongs to project shop"), "{refusal:?}");
+    }
+}
+
+#[test]
+fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_replaced() {
+    let mut podman = Keyhole::new(2);
+    podman.facts.machine.shares_tasks = true;
+    for mut keyhole in [Keyhole::new(1), podman] {
+        keyhole.run(&up(&["old"]));
+        keyhole.run(&shop(&["new"], ContainerStage::Undecided));
+        assert_eq!(keyhole.grants(), ["old=old 999 600"]);
+        for _ in 0..2 {
+            keyhole.run(&shop(&["new"], ContainerStage::Replacing));
+            assert_eq!(keyhole.grants(), ["new=new 999 600", "old=old 999 600"]);
+        }
+        let changes = keyhole.run(&up(&["new"]));
+        assert!(matches!(changes.last(), Some(PlanStep::UpdateService(it)) if !it.keep_running));
+        assert_eq!(keyhole.grants(), ["new=new 999 600"]);
+    }
+}
+
+#[test]
+fn an_older_manager_is_never_asked_to_compare_a_value() {
+    let mut keyhole = Keyhole::new(0);
+    keyhole.facts.knows_origins = false;
+    keyhole.run(&up(&["pw"]));
+    for occasion in [ValueOccasion::OneOff, ValueOccasion::Start] {
+        let mut request = up(&["pw"]);
+        request.secrets[0].occasion = occasion;
+        assert_eq!(keyhole.run(&request), [], "it would take the value");
+    }
+}
+
+#[test]
+fn an_operators_owner_and_mode_outlive_the_secret() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.run(&up(&["pw"]));
+    let grant = &mut keyhole.spec().grants[0];
+    grant.uid = 33;
+    grant.mode = 0o400;
+    grant.pinned = 1;
+    keyhole.run(&shop(&[], ContainerStage::Removed));
+    let changes = release_secret(&keyhole.facts.services["shop_web"], "pw");
+    changes.into_iter().for_each(|change| keyhole.make(change));
+    assert_eq!(keyhole.grants(), [""; 0]);
+    assert_eq!(keyhole.warnings.last().unwrap(), "the pin of service shop_web goes with secret pw");
+    keyhole.facts.secrets.clear();
+    keyhole.run(&up(&["pw"]));
+    assert_eq!(keyhole.grants(), ["pw=pw 33 400"]);
+    assert_eq!(keyhole.spec().grants[0].pinned, 0);
+}
+
+#[test]
+fn a_machine_that_an_operator_has_excluded_is_refused_before_any_change() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.run(&up(&["pw"]));
+    keyhole.spec().constraints.push("node.hostname!=b".into());
+    keyhole.run(&up(&["pw"]));
+    let refusal = plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
+    assert!(refusal.0.contains("gets no secrets on b"), "{refusal:?}");
+    plan(&shop(&[], ContainerStage::Removed), &keyhole.facts).unwrap();
+}

@@ -1,0 +1,118 @@
+//! The socket for Docker's clients, and the module that answers each request.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, Method, StatusCode};
+use axum::response::Response;
+use keyhole_node_fs::process::supervisor::listener;
+use keyhole_terminal::failure::Failure;
+use serde_json::json;
+use tokio::net::UnixListener;
+use tokio::task::JoinHandle;
+use tonic::Code;
+
+use crate::compose::containers;
+use crate::compose::project::ComposeProject;
+use crate::http::{reply, segments};
+use crate::run::RunSecrets;
+use crate::session::DockerSession;
+use crate::{launcher, secrets, services};
+
+/// What answers at the socket.
+#[derive(Debug, Clone)]
+pub(crate) struct Proxy {
+    pub(crate) session: Arc<DockerSession>,
+    /// The project, if the client is Docker Compose and makes containers.
+    pub(crate) project: Option<Arc<ComposeProject>>,
+    /// The values of `--secret`, if the client is `docker run` or `docker create`.
+    pub(crate) run_secrets: Option<Arc<RunSecrets>>,
+}
+
+impl Proxy {
+    pub(crate) fn new(session: DockerSession) -> Self {
+        Self { session: Arc::new(session), project: None, run_secrets: None }
+    }
+
+    /// Makes a socket with mode 0600 and serves it.
+    pub(crate) fn listen(&self, path: &Path) -> Result<JoinHandle<()>, Failure> {
+        let failed = |error: &dyn std::fmt::Display| {
+            Failure::new(format!("cannot listen on {}: {error}", path.display()))
+        };
+        let listener = listener::listen(path).map_err(|error| match error {
+            listener::ListenerError::InUse { .. } => failed(&"another process listens there"),
+            other => Failure::new(other),
+        })?;
+        listener.set_nonblocking(true).map_err(|error| failed(&error))?;
+        let listener = UnixListener::from_std(listener).map_err(|error| failed(&error))?;
+        let router = Router::new().fallback(answer).with_state(self.clone());
+        Ok(tokio::spawn(async move {
+            // It serves until the task is aborted.
+            let _ = axum::serve(listener, router).await;
+        }))
+    }
+
+    async fn route(&self, request: Request) -> Result<Response, Failure> {
+        let session = &self.session;
+        let path = request.uri().path().to_owned();
+        match (request.method(), segments(&path).as_slice(), &self.project) {
+            (_, ["secrets", rest @ ..], _) => secrets::answer(session, rest, request).await,
+            (&Method::POST, ["services", "create"], _) => services::create(session, request).await,
+            (&Method::POST, ["services", id, "update"], _) => {
+                services::update(session, id, request).await
+            }
+            (&Method::DELETE, ["services", id], _) => services::remove(session, id, request).await,
+            (&Method::GET, ["services" | "tasks"] | ["services" | "tasks", _], _) => {
+                services::show(session, request).await
+            }
+            (&Method::POST, ["containers", id, "start" | "restart"], project) => {
+                containers::start(session, project.as_deref(), id, request).await
+            }
+            (&Method::POST, ["containers", "create"], Some(project)) => {
+                containers::create(session, project, request).await
+            }
+            (&Method::POST, ["containers", "create"], None) => match &self.run_secrets {
+                Some(secrets) => secrets.create(session, request).await,
+                None => session.forward(request).await,
+            },
+            (&Method::DELETE, ["containers", _], Some(project)) => {
+                containers::remove(session, project, request).await
+            }
+            (&Method::POST, ["containers", id, "exec"], _) => {
+                launcher::exec(session, id, request).await
+            }
+            (_, ["_ping"], _) => Ok(session.forward(request).await.unwrap_or_else(|_| ping())),
+            _ => session.forward(request).await,
+        }
+    }
+}
+
+async fn answer(State(proxy): State<Proxy>, request: Request) -> Response {
+    proxy.route(request).await.unwrap_or_else(|failure| {
+        if let Some(rehearsal) = &proxy.session.rehearsal
+            && failure.grpc_code() != Some(Code::NotFound)
+        {
+            rehearsal.note_refusal(&failure);
+        }
+        let status = match failure.grpc_code() {
+            Some(Code::NotFound) => StatusCode::NOT_FOUND,
+            Some(Code::AlreadyExists) => StatusCode::CONFLICT,
+            Some(Code::PermissionDenied | Code::Unauthenticated) => StatusCode::FORBIDDEN,
+            Some(Code::InvalidArgument | Code::FailedPrecondition) => StatusCode::BAD_REQUEST,
+            Some(Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        reply(status, &json!({"message": failure.to_string()}))
+    })
+}
+
+/// The first answer that each client of Docker asks for. With it, commands about secrets work on
+/// machines without an engine.
+fn ping() -> Response {
+    let mut answer = Response::new(Body::from("OK"));
+    answer.headers_mut().insert("api-version", HeaderValue::from_static("1.41"));
+    answer
+}

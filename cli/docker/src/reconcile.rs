@@ -1,0 +1,453 @@
+//! Asks a manager what Keyhole has, and makes the changes of the plan. The rules are in `plan`.
+//!
+//! The Keyhole service changes first, and then the containers. If the engine refuses its part, Keyhole
+//! takes its own back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::seal::SealPurpose;
+use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollbacks, remove};
+use keyhole_domain::MAX_REQUEST_BYTES;
+use keyhole_domain::TakenVersions;
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Response, Status};
+
+use crate::http::{items, refused, text};
+use crate::layout::is_volume_of;
+use crate::plan::{
+    self, DockerRequest, EngineMachine, FILE_LABEL, KeyholeFacts, Owner, PROJECT_LABEL, PlanStep,
+};
+use crate::record::WantedFile;
+use crate::session::DockerSession;
+
+/// How often a plan is made if somebody else changes the same objects meanwhile.
+const ATTEMPTS: usize = 5;
+/// How long the task of a container may take to end after the container.
+const TASK_END_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often such tasks are looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The values of a request's secrets, by Docker's names.
+pub(crate) type SecretValues = BTreeMap<String, SecretBytes>;
+
+/// A connection to a manager, for the requests of one owner.
+pub(crate) struct Reconciler<'a> {
+    session: &'a DockerSession,
+    pub(crate) manager: ManagerClient,
+    /// Without secrets and services, which each request asks for.
+    facts: KeyholeFacts,
+}
+
+/// The services before a change. `None` stands for one that did not exist.
+#[derive(Debug, Default)]
+pub(crate) struct ServicesBefore(BTreeMap<String, Option<v1::SpecInfo>>);
+
+impl<'a> Reconciler<'a> {
+    /// Connects for a Swarm.
+    pub(crate) async fn connect(session: &'a DockerSession) -> Result<Self, Failure> {
+        let mut manager = session.manager().await?;
+        let mut facts = KeyholeFacts::default();
+        match manager.receiver().await {
+            Ok(receiver) => {
+                facts.level = receiver.level;
+                facts.knows_origins = receiver.knows_origins;
+            }
+            // An operator who may only read can still scale a service.
+            Err(failure) if failure.grpc_code() == Some(Code::PermissionDenied) => {
+                facts.is_read_only = true
+            }
+            Err(failure) => return Err(failure),
+        }
+        Ok(Self { session, manager, facts })
+    }
+
+    /// Connects for a project, which runs on the machine of the engine.
+    pub(crate) async fn for_project(session: &'a DockerSession) -> Result<Self, Failure> {
+        let mut this = Self::connect(session).await?;
+        let info = session.engine.get("/info").await?.unwrap_or_default();
+        let name = text(&info["Name"]);
+        let nodes = this.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+        this.facts.machine = EngineMachine {
+            name: name.to_owned(),
+            node: node_named(name, nodes.iter().map(|node| node.hostname.as_str())),
+            shares_tasks: !info["BuildahVersion"].is_null(),
+        };
+        Ok(this)
+    }
+
+    pub(crate) fn can_retain(&self) -> bool {
+        self.facts.can_retain()
+    }
+
+    /// Gives Keyhole what Docker wants.
+    pub(crate) async fn reconcile(
+        &mut self,
+        request: &DockerRequest,
+        values: &SecretValues,
+    ) -> Result<ServicesBefore, Failure> {
+        let mut attempt = 1;
+        loop {
+            let facts = self.facts_for(request).await?;
+            let changes = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
+            let before = request.services.iter().map(|service| {
+                let spec = facts.services.get(&service.name).and_then(|it| it.spec.clone());
+                (service.name.clone(), spec)
+            });
+            match self.make_all(&request.owner, changes, values).await {
+                Err(failure) if was_overtaken(&failure) && attempt < ATTEMPTS => attempt += 1,
+                outcome => return outcome.map(|()| ServicesBefore(before.collect())),
+            }
+        }
+    }
+
+    /// Warns if a rotator gives a new container an address at which it would find only itself.
+    pub(crate) async fn warn_of_loopback(
+        &mut self,
+        container: &serde_json::Value,
+        files: &[WantedFile],
+    ) {
+        let network = text(&container["HostConfig"]["NetworkMode"]);
+        if network == "host" || network.starts_with("container:") {
+            return;
+        }
+        // The container works without this warning, so errors are ignored.
+        let Ok(list) = self.manager.api.list_rotations(v1::ListRequest {}).await else { return };
+        for v1::RotationInfo { name, .. } in list.into_inner().rotations {
+            let has_address =
+                |file: &WantedFile| matches!(file.field.as_deref(), None | Some("host" | "url"));
+            if files.iter().any(|file| file.secret == name && has_address(file))
+                && let Ok(status) = self.manager.api.secret_status(object(&name)).await
+                && status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback)
+            {
+                self.session.warn(&format!(
+                    "secret {name} has a loopback address, which in a container is the container itself: in \
+                     rotator.toml, move it to rotator-host, set host to the containers' address, and rotate"
+                ));
+            }
+        }
+    }
+
+    /// Takes the changes of services back.
+    pub(crate) async fn undo(&mut self, before: ServicesBefore) -> Result<(), Failure> {
+        for (name, spec) in before.0 {
+            let Some(now) = self.service(&name).await? else { continue };
+            let change = plan::restore(&now, spec.as_ref(), self.can_retain());
+            self.make_all(&Owner::Swarm, Vec::from_iter(change), &SecretValues::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes a secret as Docker would: a service that Docker has removed or updated does not hold it.
+    pub(crate) async fn remove_secret(&mut self, secret: &str) -> Result<(), Failure> {
+        let mut removed = remove(&mut self.manager, secret).await;
+        // A template may have gone with its input.
+        if self.session.removes_stack
+            && removed.as_ref().is_err_and(|it| it.grpc_code() == Some(Code::NotFound))
+        {
+            return Ok(());
+        }
+        if removed.as_ref().is_err_and(|it| it.grpc_code() == Some(Code::FailedPrecondition)) {
+            self.session.cleanups.finished().await;
+            let found = self.manager.api.inspect_secret(object(secret)).await?.into_inner();
+            let has_it =
+                |it: &v1::RetainedInfo| it.grants.iter().any(|it| it.secret_id == found.id);
+            // Docker's client removes the secrets of a stack in the order of their names, so an input may come first.
+            for template in &found.templates {
+                let result = self.secret(template).await?;
+                let owner = plan::named_owner(&found.labels);
+                if self.session.removes_stack
+                    && owner.is_some()
+                    && result.is_some_and(|it| plan::named_owner(&it.labels) == owner)
+                {
+                    Box::pin(self.remove_secret(template)).await?;
+                }
+            }
+            for name in &found.services {
+                let service = self.wait_for(name, |it| !it.retained.iter().any(has_it)).await?;
+                let changes = service.iter().flat_map(|it| plan::release_secret(it, &found.name));
+                self.make_all(&Owner::Swarm, changes.collect(), &SecretValues::new()).await?;
+            }
+            removed = remove(&mut self.manager, secret).await;
+        }
+        lost_rollbacks(&removed?).iter().for_each(|warning| self.session.warn(warning));
+        Ok(())
+    }
+
+    /// The service with exactly this name. The beginning of an id would find one with another name.
+    pub(crate) async fn service(&mut self, name: &str) -> Result<Option<v1::ServiceInfo>, Failure> {
+        let found = if_found(self.manager.api.inspect_service(object(name)).await);
+        Ok(found.map_err(about(name))?.filter(|service| service.name == name))
+    }
+
+    /// The secret with exactly this name or id.
+    pub(crate) async fn secret(&mut self, name: &str) -> Result<Option<v1::SecretInfo>, Failure> {
+        let found = if_found(self.manager.api.inspect_secret(object(name)).await);
+        Ok(found.map_err(about(name))?.filter(|secret| secret.name == name || secret.id == name))
+    }
+
+    /// Waits a moment for the tasks of containers that have just stopped. Returns whether none is left.
+    pub(crate) async fn has_ended(&mut self, service: &str) -> Result<bool, Failure> {
+        let service = self.wait_for(service, |service| service.running == 0).await?;
+        Ok(service.is_none_or(|service| service.running == 0))
+    }
+
+    /// The service, as soon as `is_done` or the time is over.
+    async fn wait_for(
+        &mut self,
+        name: &str,
+        is_done: impl Fn(&v1::ServiceInfo) -> bool,
+    ) -> Result<Option<v1::ServiceInfo>, Failure> {
+        let deadline = Instant::now() + TASK_END_TIMEOUT;
+        loop {
+            let service = self.service(name).await?;
+            if service.as_ref().is_none_or(&is_done) || Instant::now() > deadline {
+                return Ok(service);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn facts_for(&mut self, request: &DockerRequest) -> Result<KeyholeFacts, Failure> {
+        let mut facts = self.facts.clone();
+        let own = request.secrets.iter().flat_map(|it| plan::candidates(&request.owner, &it.name));
+        let files = request.services.iter().flat_map(|service| &service.wanted.files);
+        for name in own.chain(files.map(|file| file.secret.clone())).collect::<BTreeSet<_>>() {
+            facts.secrets.extend(self.secret(&name).await?.map(|found| (name, found)));
+        }
+        for pretended in self.session.rehearsal.iter().flat_map(|it| it.objects("secrets")) {
+            facts.secrets.entry(text(&pretended["Spec"]["Name"]).to_owned()).or_default();
+        }
+        for service in &request.services {
+            facts
+                .services
+                .extend(self.service(&service.name).await?.map(|it| (it.name.clone(), it)));
+        }
+        Ok(facts)
+    }
+
+    async fn make_all(
+        &mut self,
+        owner: &Owner,
+        changes: Vec<PlanStep>,
+        values: &SecretValues,
+    ) -> Result<(), Failure> {
+        for change in changes {
+            if self.session.rehearsal.is_none()
+                || matches!(change, PlanStep::RequireSameValue { .. })
+            {
+                self.make(owner, change, values).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn make(
+        &mut self,
+        owner: &Owner,
+        change: PlanStep,
+        values: &SecretValues,
+    ) -> Result<(), Failure> {
+        let api = &mut self.manager.api;
+        match change {
+            PlanStep::Warn(text) => self.session.warn(&text),
+            PlanStep::RequireSameValue { value, secret, only_if_used, refusal } => {
+                let request = v1::ApplySecretsRequest { dry_run: true, ..self.taking() };
+                let item = (secret.id.clone(), value_of(values, &value)?);
+                let applied = apply(&mut self.manager, [Ok(item)], request).await?;
+                let has_changed =
+                    applied.iter().any(|it| it.change == secrets::SecretChange::Rotated);
+                if has_changed && (!only_if_used || self.is_used(owner, &secret).await?) {
+                    return Err(refused(&refusal.0));
+                }
+            }
+            PlanStep::CreateSecret { value, name, labels } => {
+                let secret = self.create_secret(&name, labels, value_of(values, &value)?).await?;
+                self.report(&AppliedSecret {
+                    secret,
+                    change: secrets::SecretChange::Created,
+                    inputs: Vec::new(),
+                });
+            }
+            PlanStep::WriteTemplate { value, name, request } => {
+                self.write_template(name, value_of(values, &value)?, request).await?;
+            }
+            PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
+            PlanStep::TakeValues(secrets) => self.take_values(secrets, values).await?,
+            PlanStep::CreateService(request) => drop(api.create_service(request).await?),
+            PlanStep::UpdateService(request) => drop(api.update_service(request).await?),
+            PlanStep::RemoveService { id } => {
+                drop(if_found(api.remove_service(object(&id)).await)?)
+            }
+        }
+        Ok(())
+    }
+
+    /// Each engine has its own copy of a project's files. A stack has one, wherever it is deployed from.
+    fn origin(&self) -> &str {
+        Some(self.facts.machine.name.as_str())
+            .filter(|it| TakenVersions::is_origin(it))
+            .unwrap_or("-")
+    }
+
+    /// Docker delivers each file as it is, so Keyhole only warns of a key that does not fit.
+    fn taking(&self) -> v1::ApplySecretsRequest {
+        let origin = self.origin().to_owned();
+        v1::ApplySecretsRequest { origin, force: true, allow_empty: true, ..Default::default() }
+    }
+
+    /// Creates a secret, and notes that its first version is the one of its file.
+    pub(crate) async fn create_secret(
+        &mut self,
+        name: &str,
+        mut labels: BTreeMap<String, String>,
+        value: &SecretBytes,
+    ) -> Result<v1::SecretChanged, Failure> {
+        if self.facts.knows_origins && plan::named_owner(&labels).is_some() {
+            let taken =
+                TakenVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
+            labels.insert(TakenVersions::LABEL.to_owned(), taken.to_string());
+        }
+        let value = Some(self.manager.receiver().await?.seal(SealPurpose::Create, name, value)?);
+        let request = v1::CreateSecretRequest {
+            name: name.to_owned(),
+            labels,
+            value,
+            expires_at: 0,
+            allow_empty: true,
+        };
+        Ok(self.manager.api.create_secret(request).await.map_err(about(name))?.into_inner())
+    }
+
+    async fn write_template(
+        &mut self,
+        name: String,
+        text: &SecretBytes,
+        request: v1::ApplySecretsRequest,
+    ) -> Result<(), Failure> {
+        let only_compares = request.dry_run;
+        for applied in apply(&mut self.manager, [Ok((name, text))], request).await? {
+            if only_compares && applied.change == secrets::SecretChange::Rotated {
+                return Err(refused(&format!(
+                    "the template of {} has changed, and 'run' would change it for the other containers too: run \
+                     'keyhole docker compose up -d' first",
+                    applied.secret.name
+                )));
+            }
+            self.report(&applied);
+        }
+        Ok(())
+    }
+
+    /// Sends as many values together as fit, so that a certificate and its key change at the same moment.
+    async fn take_values(
+        &mut self,
+        secrets: BTreeMap<String, String>,
+        values: &SecretValues,
+    ) -> Result<(), Failure> {
+        let mut batches: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        let mut bytes = 0;
+        for (value, id) in secrets {
+            let value = value_of(values, &value)?;
+            bytes += value.len();
+            batches.entry(bytes / (MAX_REQUEST_BYTES / 2)).or_default().push(Ok((id, value)));
+        }
+        for batch in batches.into_values() {
+            let request = self.taking();
+            apply(&mut self.manager, batch, request).await?.iter().for_each(|it| self.report(it));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn report(&self, applied: &AppliedSecret) {
+        let v1::SecretChanged { name, version, warnings, .. } = &applied.secret;
+        warnings.iter().for_each(|warning| self.session.warn(warning));
+        match applied.change {
+            secrets::SecretChange::Nothing => {}
+            secrets::SecretChange::Kept => self.session.warn(&format!(
+                "secret {name} keeps version {version}, which has another value than its file; the file counts again \
+                 when it changes"
+            )),
+            secrets::SecretChange::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
+                "secret {name} has its file's value now, because a manager older than 0.3 cannot tell whether the file \
+                 has changed; if that has undone a rotation, find its version with 'keyhole secret history {name}', and roll back"
+            )),
+            _ => self.session.hint(&format!("Secret {applied}")),
+        }
+    }
+
+    /// Whether a new value of the secret would reach a container that was made with the present one.
+    async fn is_used(&mut self, owner: &Owner, secret: &v1::SecretInfo) -> Result<bool, Failure> {
+        let Owner::Project(project) = owner else { return Ok(true) };
+        let filters = json!({"label": [format!("{PROJECT_LABEL}={project}")]});
+        let containers = self.session.engine.list("/containers/json", &filters).await?;
+        // Under Docker, a stopped container reads its file again, but keeps the value of a variable.
+        let is_variable = secret.labels.get(FILE_LABEL).is_none_or(String::is_empty);
+        for name in &secret.services {
+            let Some(service) = self.service(name).await? else { continue };
+            let retained = service.retained.iter().flat_map(|it| &it.grants);
+            let mut grants = service.spec.iter().flat_map(|it| &it.grants).chain(retained);
+            let is_user = |container: &serde_json::Value| {
+                (is_variable || container["State"] == "running")
+                    && items(&container["Mounts"])
+                        .iter()
+                        .any(|it| is_volume_of(text(&it["Name"]), name))
+            };
+            if grants.any(|grant| grant.secret_id == secret.id)
+                && (items(&containers).iter().any(is_user) || !self.has_ended(name).await?)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn value_of<'v>(values: &'v SecretValues, name: &str) -> Result<&'v SecretBytes, Failure> {
+    let gone = || format!("secret {name} was removed during this command: repeat the command");
+    values.get(name).ok_or_else(|| Failure::new(gone()))
+}
+
+fn was_overtaken(failure: &Failure) -> bool {
+    matches!(failure.grpc_code(), Some(Code::Aborted | Code::AlreadyExists))
+}
+
+/// A name that several ids begin with finds nothing, too.
+fn if_found<T>(answer: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
+    match answer {
+        Ok(found) => Ok(Some(found.into_inner())),
+        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(None),
+        Err(status) => Err(status),
+    }
+}
+
+/// The node's host name for an engine's. One of the two may have a domain, if that leaves no doubt.
+fn node_named<'n>(engine: &str, nodes: impl Iterator<Item = &'n str>) -> Option<String> {
+    let engine = engine.to_ascii_lowercase();
+    let nodes: BTreeSet<String> = nodes.map(str::to_ascii_lowercase).collect();
+    let is_short_for = |short: &str, long: &str| long.split('.').next() == Some(short);
+    let mut similar =
+        nodes.iter().filter(|node| is_short_for(node, &engine) || is_short_for(&engine, node));
+    let similar = similar.next().filter(|_| similar.next().is_none());
+    nodes.get(&engine).or(similar).filter(|name| !name.contains(',')).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_engine_finds_its_node_with_or_without_the_domain() {
+        let nodes = ["web", "DB.example.org", "app.eu", "app.us"];
+        let found = |engine| node_named(engine, nodes.into_iter());
+        assert_eq!(found("web.example.org").as_deref(), Some("web"));
+        assert_eq!(found("db").as_deref(), Some("db.example.org"));
+        assert_eq!(found("app.us").as_deref(), Some("app.us"));
+        assert_eq!([found("app"), found("db.other.org"), found("")], [None, None, None]);
+    }
+}

@@ -1,0 +1,163 @@
+//! What Docker has asked of a service the last time. The service keeps it in a label.
+//!
+//! Whatever differs between this record and the service is an operator's work. So only the difference
+//! between the record and Docker's next request is applied.
+
+use keyhole_proto::v1;
+use serde::{Deserialize, Serialize};
+
+/// The key of the label.
+pub(crate) const RECORD_LABEL: &str = "keyhole.docker";
+
+/// Owner and mode of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[u32; 3]", into = "[u32; 3]")]
+pub(crate) struct FileAccess {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) mode: u32,
+}
+
+impl FileAccess {
+    /// What a Swarm gives to a file.
+    pub(crate) const DEFAULT: Self = Self { uid: 0, gid: 0, mode: 0o444 };
+
+    pub(crate) fn of(grant: &v1::GrantInfo) -> Self {
+        Self { uid: grant.uid, gid: grant.gid, mode: grant.mode }
+    }
+
+    /// Takes uid, gid and mode from `other` where `takes` says so.
+    pub(crate) fn mixed(self, other: Self, takes: [bool; 3]) -> Self {
+        let [own, other] = [self, other].map(<[u32; 3]>::from);
+        std::array::from_fn(|at| if takes[at] { other[at] } else { own[at] }).into()
+    }
+
+    /// Which of uid, gid and mode are different in `other`.
+    pub(crate) fn differences(self, other: Self) -> [bool; 3] {
+        [self.uid != other.uid, self.gid != other.gid, self.mode != other.mode]
+    }
+
+    /// Whether the same users can read both files.
+    pub(crate) fn has_readers_of(self, other: Self) -> bool {
+        let readers = |it: Self| match it.mode & 0o444 {
+            0o444 => [0, 0, 0o444],
+            mode => [it.uid, if mode & 0o044 == 0 { 0 } else { it.gid }, mode],
+        };
+        readers(self) == readers(other)
+    }
+}
+
+impl From<[u32; 3]> for FileAccess {
+    fn from([uid, gid, mode]: [u32; 3]) -> Self {
+        Self { uid, gid, mode }
+    }
+}
+
+impl From<FileAccess> for [u32; 3] {
+    fn from(access: FileAccess) -> Self {
+        [access.uid, access.gid, access.mode]
+    }
+}
+
+/// A file that Docker wants in a service's containers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WantedFile {
+    /// The name of the secret.
+    pub(crate) secret: String,
+    pub(crate) target: String,
+    pub(crate) access: FileAccess,
+    /// Which of uid, gid and mode come from the secret's own file, because the compose file leaves them out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) inherits: [bool; 3],
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) field: Option<String>,
+    /// As in a grant's record. `None` leaves the setting to operators.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) reads: Option<String>,
+}
+
+impl WantedFile {
+    /// A file with a whole secret.
+    pub(crate) fn new(secret: String, target: String, access: FileAccess) -> Self {
+        Self { secret, target, access, inherits: [false; 3], field: None, reads: None }
+    }
+
+    /// Whether the grant has this secret or field, at any target.
+    pub(crate) fn has_content_of(&self, grant: &v1::GrantInfo) -> bool {
+        match self.field {
+            Some(_) => self.secret == grant.field_source && self.field == grant.field,
+            None => self.secret == grant.secret_name,
+        }
+    }
+
+    /// Whether the grant has this secret at this target.
+    pub(crate) fn is_at(&self, grant: &v1::GrantInfo) -> bool {
+        self.has_content_of(grant) && self.target == grant.target
+    }
+
+    pub(crate) fn has_reads_of(&self, grant: &v1::GrantInfo) -> bool {
+        self.reads.as_deref().unwrap_or_default() == grant.reads
+    }
+
+    /// The grant for this file, before a manager has created it.
+    pub(crate) fn grant(&self) -> v1::GrantInfo {
+        let Self { secret, target, access: FileAccess { uid, gid, mode }, field, reads, .. } =
+            self.clone();
+        let grant = v1::GrantInfo {
+            target,
+            uid,
+            gid,
+            mode,
+            reads: reads.unwrap_or_default(),
+            ..Default::default()
+        };
+        match field {
+            Some(_) => v1::GrantInfo { field_source: secret, field, ..grant },
+            None => v1::GrantInfo { secret_name: secret, ..grant },
+        }
+    }
+}
+
+/// What Docker says about one service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServiceRecord {
+    pub(crate) files: Vec<WantedFile>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) constraints: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) on_rotate: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) parallelism: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) monitor_millis: Option<u64>,
+    /// Files that only the old containers need, where tasks cannot keep their own grants.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) leaving: Vec<WantedFile>,
+    /// An operator's settings for those of `files` whose secrets Docker has removed, and may create again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) saved: Vec<WantedFile>,
+    /// Whether Keyhole 0.2 has made the service. Its files did not inherit owner and mode.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_adopted: bool,
+    /// Whether Docker has removed its service, so that this one only keeps an operator's settings.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_retired: bool,
+}
+
+impl ServiceRecord {
+    /// The record of a service, if it has one.
+    pub(crate) fn of(service: &v1::ServiceInfo) -> Option<Self> {
+        serde_json::from_str(service.spec.as_ref()?.labels.get(RECORD_LABEL)?).ok()
+    }
+
+    /// The value of the label. `None` if it would leave no room for other labels.
+    pub(crate) fn label(&self) -> Option<String> {
+        let text = serde_json::to_string(self).ok()?;
+        (text.len() < keyhole_domain::MAX_LABEL_BYTES * 7 / 8).then_some(text)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,84 @@
+//! Removes the volumes and services of a project that no container uses any more.
+
+use std::collections::BTreeSet;
+
+use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use serde_json::json;
+
+use crate::http::{items, text};
+use crate::layout::{is_volume_of, project_volume};
+use crate::plan::{ContainerStage, DockerRequest, Owner, PROJECT_LABEL, WantedService};
+use crate::reconcile::{Reconciler, SecretValues};
+use crate::record::ServiceRecord;
+use crate::session::DockerSession;
+
+/// Removes the unused volumes of a project and their services, except those of the services in `kept`.
+pub(crate) async fn retire_unused(
+    session: &DockerSession,
+    project: &String,
+    kept: &[String],
+) -> Result<(), Failure> {
+    let mut others = volumes(session, project).await?;
+    others.retain(|volume| !kept.iter().any(|service| is_volume_of(volume, service)));
+    let used = remove_volumes(session, &others).await?;
+    if used.len() == others.len() {
+        return Ok(());
+    }
+    let had =
+        |all: &[String], service: &str| all.iter().any(|volume| is_volume_of(volume, service));
+    let mut keyhole = Reconciler::for_project(session).await?;
+    retire(&mut keyhole, project, |service| had(&others, service) && !had(&used, service)).await
+}
+
+/// The volumes that Keyhole has added to a project.
+pub(crate) async fn volumes(
+    session: &DockerSession,
+    project: &str,
+) -> Result<Vec<String>, Failure> {
+    let filters = json!({"driver": ["keyhole"], "label": [format!("{PROJECT_LABEL}={project}")]});
+    let found = session.engine.list("/volumes", &filters).await?;
+    let names = items(&found["Volumes"]).iter().map(|volume| text(&volume["Name"]).to_owned());
+    Ok(names.filter(|name| name.starts_with(&project_volume(""))).collect())
+}
+
+/// Returns the volumes that stay, because a container has them.
+pub(crate) async fn remove_volumes(
+    session: &DockerSession,
+    volumes: &[String],
+) -> Result<Vec<String>, Failure> {
+    let mut used = Vec::new();
+    for volume in volumes {
+        if !session.engine.remove_volume(volume).await? {
+            used.push(volume.clone());
+        }
+    }
+    Ok(used)
+}
+
+/// Tells the plan that these services of a project have no containers any more.
+pub(crate) async fn retire(
+    keyhole: &mut Reconciler<'_>,
+    project: &String,
+    is_gone: impl Fn(&str) -> bool,
+) -> Result<(), Failure> {
+    let all = keyhole.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let is_own = |it: &v1::ServiceInfo| {
+        it.spec.iter().any(|spec| spec.labels.get(PROJECT_LABEL) == Some(project))
+    };
+    let names: BTreeSet<String> =
+        all.into_iter().filter(is_own).map(|service| service.name).collect();
+    let mut services = Vec::new();
+    for name in names.into_iter().filter(|name| is_gone(name)) {
+        keyhole.has_ended(&name).await?;
+        services.push(WantedService {
+            name,
+            wanted: ServiceRecord::default(),
+            before: None,
+            stage: ContainerStage::Removed,
+        });
+    }
+    let request =
+        DockerRequest { owner: Owner::Project(project.clone()), secrets: Vec::new(), services };
+    keyhole.reconcile(&request, &SecretValues::new()).await.map(drop)
+}

@@ -1,0 +1,165 @@
+//! `keyhole docker run --secret`, with the syntax of Podman.
+//!
+//! Containers with the same image and secrets are replicas of one service. Invariant: the service's name
+//! depends on its grants, so no command changes the secrets of another container.
+
+mod line;
+
+use std::ffi::OsString;
+
+use axum::extract::Request;
+use axum::response::Response;
+use keyhole_domain::{GrantSpec, OnRotate};
+use keyhole_launcher::{Environment, Variable};
+use keyhole_terminal::failure::Failure;
+use serde_json::{Map, Value, json};
+
+use crate::http::{items, read_json, refused, replace_body, text};
+use crate::launcher;
+use crate::layout::{self, FileTarget, project_volume, unique_name};
+use crate::plan::{ContainerStage, DockerRequest, Owner, PROJECT_LABEL, WantedService};
+use crate::reconcile::{Reconciler, SecretValues};
+use crate::record::{FileAccess, ServiceRecord, WantedFile};
+use crate::retire::{retire_unused, volumes};
+use crate::session::DockerSession;
+
+/// The owner of these services. No Compose project has a space in its name.
+const PROJECT: &str = "docker run";
+
+/// The secrets of the container that a command creates.
+#[derive(Debug, Default)]
+pub(crate) struct RunSecrets {
+    files: Vec<WantedFile>,
+    places: Vec<FileTarget>,
+    environment: Environment,
+}
+
+impl RunSecrets {
+    /// Removes each `--secret` from the words. `None` if there is none.
+    pub(crate) fn take_from(words: &mut Vec<OsString>) -> Result<Option<Self>, Failure> {
+        let mut secrets = None;
+        for option in line::take_secrets(words)? {
+            secrets.get_or_insert_with(Self::default).add(&option)?;
+        }
+        Ok(secrets)
+    }
+
+    fn add(&mut self, option: &str) -> Result<(), Failure> {
+        let mut kind = "mount";
+        let mut target = None;
+        let mut fields = Vec::new();
+        for field in option.split(',') {
+            match field.split_once('=') {
+                Some(("type", value)) => kind = value,
+                Some(("target", value)) => target = Some(value),
+                Some(_) => fields.push(field.to_owned()),
+                None => fields.push(format!("source={field}")),
+            }
+        }
+        let grant: GrantSpec = fields.join(",").parse().map_err(Failure::usage)?;
+        let invalid = |why: &dyn ToString| {
+            Failure::usage(format!("--secret {}: {}", grant.source, why.to_string()))
+        };
+        if grant.pinned.is_some() {
+            return Err(invalid(
+                &"version= needs a service of your own: create one, and mount its volume",
+            ));
+        }
+        let target = target.unwrap_or(grant.target.as_str());
+        let place =
+            if kind == "env" { FileTarget::for_variable(target) } else { FileTarget::of(target) };
+        let place = place.map_err(|error| invalid(&error))?;
+        match kind {
+            "mount" => {}
+            "env" => self
+                .environment
+                .variables
+                .push(Variable::new(target, &place.path).map_err(|error| invalid(&error))?),
+            "env-file" => self.environment.files.push(place.path.clone()),
+            _ => return Err(invalid(&"type must be mount, env or env-file")),
+        }
+        let access = FileAccess { uid: grant.uid, gid: grant.gid, mode: grant.mode.bits().into() };
+        self.files.push(WantedFile {
+            field: grant.field,
+            reads: Some(grant.reads.record()).filter(|reads| !reads.is_empty()),
+            ..WantedFile::new(grant.source.to_string(), place.target.to_string(), access)
+        });
+        self.places.push(place);
+        Ok(())
+    }
+
+    /// Creates the container and its service. If the engine refuses the container, a new service goes again.
+    pub(crate) async fn create(
+        &self,
+        session: &DockerSession,
+        request: Request,
+    ) -> Result<Response, Failure> {
+        let (mut parts, body) = request.into_parts();
+        let mut container = read_json(body).await?;
+        for name in self.environment.variables.iter().map(Variable::name) {
+            if launcher::set_names(&container).any(|set| set == name) {
+                return Err(refused(&format!(
+                    "both --env and --secret set {name}: remove the --env"
+                )));
+            }
+        }
+        launcher::add_to(session, &mut container, &self.environment).await?;
+        let wanted = ServiceRecord {
+            files: self.files.clone(),
+            on_rotate: container["Labels"][OnRotate::LABEL].as_str().map(str::to_owned),
+            ..Default::default()
+        };
+        let name = service_name(&container, &wanted)?;
+        self.add_volumes(&mut container["HostConfig"], &name);
+        let service = WantedService { name, wanted, before: None, stage: ContainerStage::Replaced };
+        let request = DockerRequest {
+            owner: Owner::Project(PROJECT.to_owned()),
+            secrets: Vec::new(),
+            services: vec![service],
+        };
+        let mut keyhole = Reconciler::for_project(session).await?;
+        keyhole.warn_of_loopback(&container, &self.files).await;
+        let before = keyhole.reconcile(&request, &SecretValues::new()).await?;
+        let body = replace_body(&mut parts.headers, &container);
+        let answer = session.forward(Request::from_parts(parts, body)).await;
+        if !answer.as_ref().is_ok_and(|answer| answer.status().is_success()) {
+            keyhole.undo(before).await?;
+        }
+        answer
+    }
+
+    fn add_volumes(&self, host: &mut Value, service: &str) {
+        let mut mounts = items(&host["Mounts"]).to_vec();
+        let binds = items(&host["Binds"]).iter().filter_map(|bind| text(bind).split(':').nth(1));
+        let tmpfs = host["Tmpfs"].as_object().into_iter().flat_map(Map::keys).map(String::as_str);
+        let others: Vec<&str> =
+            mounts.iter().map(|mount| text(&mount["Target"])).chain(binds).chain(tmpfs).collect();
+        for volume in
+            layout::volumes(&project_volume(service), &Vec::from_iter(&self.places), &others)
+        {
+            mounts.push(volume.engine_mount(service, json!({PROJECT_LABEL: PROJECT})));
+        }
+        host["Mounts"] = mounts.into();
+    }
+}
+
+/// Such as `postgres-5f3a9c01`.
+fn service_name(container: &Value, wanted: &ServiceRecord) -> Result<String, Failure> {
+    let image = text(&container["Image"]).rsplit('/').next().unwrap_or_default();
+    let mut identity = json!(wanted).to_string();
+    // Otherwise one job could remove the service just when another starts.
+    if container["HostConfig"]["AutoRemove"] == true {
+        identity += &getrandom::u64().map_err(Failure::new)?.to_string();
+    }
+    Ok(unique_name(&identity, image.split([':', '@']).next().unwrap_or_default()))
+}
+
+/// Removes the services whose containers are gone.
+pub(crate) async fn clean_up(session: &DockerSession) {
+    // A volume is the only trace of its service, so it stays until a manager is reachable.
+    if volumes(session, PROJECT).await.is_ok_and(|volumes| !volumes.is_empty())
+        && session.manager().await.is_ok()
+    {
+        session.warn_if_failed(retire_unused(session, &PROJECT.to_owned(), &[]).await);
+    }
+}

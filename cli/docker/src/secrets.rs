@@ -1,0 +1,284 @@
+//! The requests about secrets, which Keyhole answers.
+
+use std::collections::BTreeMap;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::options::labels;
+use keyhole_client::secrets::apply;
+use keyhole_domain::{SHORT_ID_LEN, SecretName, check_value_len};
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::text::time;
+use percent_encoding::percent_decode_str;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::http::{empty_reply, read_json, refused, reply, text};
+use crate::plan::{DockerRequest, Owner, SecretKind, ValueOccasion, WantedSecret};
+use crate::reconcile::Reconciler;
+use crate::record::FileAccess;
+use crate::session::DockerSession;
+use crate::{spec, templates};
+
+/// Answers a request. `rest` is the path after `/secrets`.
+pub(crate) async fn answer(
+    session: &DockerSession,
+    rest: &[&str],
+    request: Request,
+) -> Result<Response, Failure> {
+    match (request.method().clone(), rest) {
+        (Method::GET, []) => list(session, request.uri().query().unwrap_or_default()).await,
+        (Method::POST, ["create"]) => create(session, request.into_body()).await,
+        (Method::GET, [secret]) => {
+            let found =
+                find(&mut session.manager().await?, secret, session.takes_short_ids).await?;
+            Ok(reply(StatusCode::OK, &shown(&found)))
+        }
+        (Method::POST, [secret, "update"]) => update(session, secret, request.into_body()).await,
+        (Method::DELETE, [secret]) => {
+            Reconciler::connect(session)
+                .await?
+                .remove_secret(secret)
+                .await
+                .map_err(about(secret))?;
+            Ok(empty_reply(StatusCode::NO_CONTENT))
+        }
+        _ => Ok(reply(StatusCode::NOT_FOUND, &json!({"message": "page not found"}))),
+    }
+}
+
+/// A name such as `db` may be the beginning of another secret's id. A client that asks whether this name
+/// is free would then change that secret.
+async fn find(
+    manager: &mut ManagerClient,
+    word: &str,
+    takes_short_ids: bool,
+) -> Result<v1::SecretInfo, Failure> {
+    let is_enough = takes_short_ids || word.len() >= SHORT_ID_LEN;
+    let not_found = || Status::not_found(format!("secret {word} not found"));
+    let found = match manager.api.inspect_secret(object(word)).await {
+        Ok(found) if is_enough || found.get_ref().name == word => Ok(found.into_inner()),
+        Ok(_) => Err(not_found()),
+        Err(several) if !is_enough && several.code() == tonic::Code::InvalidArgument => {
+            Err(not_found())
+        }
+        Err(status) => Err(status),
+    };
+    found.map_err(about(word))
+}
+
+async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
+    let filters = filters(query)?;
+    templates::write_waiting(session).await?;
+    let mut secrets =
+        session.manager().await?.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    secrets.retain(|secret| {
+        let subject = FilterSubject {
+            id: &secret.id,
+            name: &secret.name,
+            labels: Some(&secret.labels),
+            others: &[],
+        };
+        Filter::admit(&filters, &subject)
+    });
+    let pretended = session.rehearsal.iter().flat_map(|rehearsal| rehearsal.objects("secrets"));
+    Ok(reply(StatusCode::OK, &secrets.iter().map(shown).chain(pretended).collect()))
+}
+
+/// The filters of a query. Docker's clients write them as `{"label":["a=b"]}` or as
+/// `{"label":{"a=b":true}}`.
+fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
+    let Some(text) = query.split('&').find_map(|pair| pair.strip_prefix("filters=")) else {
+        return Ok(Vec::new());
+    };
+    let text = text.replace('+', " ");
+    let bytes: Vec<u8> = percent_decode_str(&text).collect();
+    let wrong = |why: &dyn std::fmt::Display| refused(&format!("invalid filters: {why}"));
+    let value: Value = serde_json::from_slice(&bytes).map_err(|error| wrong(&error))?;
+    let mut filters = Vec::new();
+    for (key, values) in value.as_object().ok_or_else(|| wrong(&"not an object"))? {
+        let texts: Vec<&str> = match values {
+            Value::Array(list) => list.iter().filter_map(Value::as_str).collect(),
+            Value::Object(map) => map.keys().map(String::as_str).collect(),
+            _ => return Err(wrong(key)),
+        };
+        for text in texts {
+            filters.push(format!("{key}={text}").parse::<Filter>().map_err(|why| wrong(&why))?);
+        }
+    }
+    Filter::check(&filters, &["id", "name", "names", "label"]).map_err(|why| refused(&why))?;
+    Ok(filters)
+}
+
+async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure> {
+    let mut spec = read_json(body).await?;
+    let name = text(&spec["Name"]).to_owned();
+    name.parse::<SecretName>().map_err(|error| refused(&error.to_string()))?;
+    let labels = labels_of(&spec)?;
+    let value = value(&mut spec)?;
+    if !spec["Templating"].is_null() {
+        let id = templates::take(session, &spec, labels, value).await?;
+        return Ok(match &session.rehearsal {
+            Some(rehearsal) => rehearsal.create("secrets", &spec),
+            None => reply(StatusCode::CREATED, &json!({"ID": id})),
+        });
+    }
+    // In a rehearsal, a value from standard input is empty.
+    if let Some(rehearsal) = &session.rehearsal {
+        session.templates.lock().rehearsed.insert(name, value);
+        return Ok(rehearsal.create("secrets", &spec));
+    }
+    let value =
+        value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
+    let made = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
+    Ok(reply(StatusCode::CREATED, &json!({"ID": made.id})))
+}
+
+/// Changes the labels. A new value rotates the secret; Docker itself would refuse it. So the second
+/// `docker stack deploy` after a change of a secret's file works, and no container restarts.
+async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Response, Failure> {
+    let mut spec = read_json(body).await?;
+    let labels = labels_of(&spec)?;
+    let mut keyhole = Reconciler::connect(session).await?;
+    let old = find(&mut keyhole.manager, secret, false).await?;
+    if ![old.name.as_str(), ""].contains(&text(&spec["Name"])) {
+        return Err(refused(&format!(
+            "secret {} cannot get another name: create a new secret",
+            old.name
+        )));
+    }
+    match (spec::owner(&spec), value(&mut spec)?) {
+        (owner, Some(value)) if !spec["Templating"].is_null() => {
+            if matches!(owner, Owner::Stack(_)) && !super::plan::owns_secret(&owner, &old) {
+                return Err(refused(&format!(
+                    "secret {} was not made by this stack: choose another name, or write 'external: true' to use that one",
+                    old.name
+                )));
+            }
+            spec["Name"] = old.name.into();
+            templates::take(session, &spec, labels, Some(value)).await?;
+        }
+        (owner @ Owner::Stack(_), Some(value)) => {
+            let wanted = WantedSecret {
+                name: old.name.clone(),
+                labels,
+                access: FileAccess::DEFAULT,
+                kind: SecretKind::Value { is_empty: false },
+                occasion: ValueOccasion::Deploy,
+            };
+            let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };
+            let values = [(old.name, value)].into();
+            keyhole.reconcile(&request, &values).await?;
+            if session.rehearsal.is_some() {
+                let values = values.into_iter().map(|(name, value)| (name, Some(value)));
+                session.templates.lock().rehearsed.extend(values);
+            }
+        }
+        _ if session.rehearsal.is_some() => {}
+        (_, value) => replace(&mut keyhole.manager, old, labels, value).await?,
+    }
+    Ok(empty_reply(StatusCode::OK))
+}
+
+/// Does what a client has asked of this very secret.
+async fn replace(
+    manager: &mut ManagerClient,
+    old: v1::SecretInfo,
+    labels: BTreeMap<String, String>,
+    value: Option<SecretBytes>,
+) -> Result<(), Failure> {
+    if let Some(value) = value {
+        let request = v1::ApplySecretsRequest { force: true, ..Default::default() };
+        apply(manager, [Ok((old.name.clone(), value))], request).await?;
+    }
+    if old.labels != labels {
+        let label_rm = old.labels.into_keys().filter(|key| !labels.contains_key(key)).collect();
+        let request = v1::UpdateSecretRequest {
+            secret: old.id,
+            label_add: labels,
+            label_rm,
+            origin_rm: false,
+        };
+        manager.api.update_secret(request).await.map_err(about(&old.name))?;
+    }
+    Ok(())
+}
+
+fn labels_of(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
+    if !spec["Driver"].is_null() {
+        let name = text(&spec["Name"]);
+        return Err(refused(&format!(
+            "secret {name}: Keyhole has no Driver for secrets: leave 'driver' out"
+        )));
+    }
+    let labels = spec["Labels"].as_object().into_iter().flatten();
+    let labels =
+        labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().into()));
+    labels::valid(labels.collect())
+}
+
+/// Takes the value out of a description. Its buffers are erased when they are freed, as all memory of
+/// this program.
+fn value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
+    let Value::String(text) = spec["Data"].take() else {
+        return Ok(None);
+    };
+    // Some clients use the alphabet for addresses.
+    let text = text.replace('-', "+").replace('_', "/");
+    let decoded = STANDARD.decode(text);
+    // The error of the library names a byte of the value.
+    let mut bytes = decoded.map_err(|_| refused("Data is not in Base64"))?;
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    check_value_len(bytes.len() as u64).map_err(|error| {
+        refused(&format!("secret {}: {error}", super::http::text(&spec["Name"])))
+    })?;
+    Ok(Some(SecretBytes::copy_from(&mut bytes).map_err(Failure::new)?))
+}
+
+/// A secret as Docker describes it.
+fn shown(secret: &v1::SecretInfo) -> Value {
+    json!({
+        "ID": secret.id,
+        "Version": {"Index": secret.index},
+        "CreatedAt": time::rfc3339(secret.created_at),
+        "UpdatedAt": time::rfc3339(secret.updated_at),
+        "Spec": {"Name": secret.name, "Labels": secret.labels},
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_come_in_two_forms() {
+        let wanted = vec!["label=a=b".parse::<Filter>().unwrap()];
+        assert_eq!(filters("x=1&filters=%7B%22label%22%3A%5B%22a%3Db%22%5D%7D").unwrap(), wanted);
+        let map = "filters=%7B%22label%22%3A%7B%22a%3Db%22%3Atrue%7D%7D";
+        assert_eq!(filters(map).unwrap(), wanted);
+        assert_eq!(filters("").unwrap(), []);
+        for wrong in ["filters=%7B", "filters=[]", "filters={\"colour\":[\"red\"]}"] {
+            assert!(filters(wrong).unwrap_err().to_string().contains("invalid filter"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn values_are_decoded_and_never_repeated() {
+        let value = |text: &str| value(&mut json!({"Data": text}));
+        assert_eq!(value("/wB2").unwrap().unwrap().as_slice(), b"\xff\0v");
+        assert_eq!(value("_wB2").unwrap().unwrap().as_slice(), b"\xff\0v");
+        assert!(value("").unwrap().is_none());
+        assert!(super::value(&mut json!({})).unwrap().is_none());
+        assert_eq!(value("hunter2!").unwrap_err().to_string(), "Data is not in Base64");
+    }
+}

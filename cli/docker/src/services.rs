@@ -1,0 +1,363 @@
+//! The requests about the services of a Swarm. The engine answers them, but their secrets are
+//! Keyhole's.
+//!
+//! No container may start without its files, so Keyhole's service changes first and the Swarm's second.
+//! If the engine refuses its part, Keyhole takes its own back.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use keyhole_domain::ServiceName;
+use keyhole_terminal::failure::Failure;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::http::{edit_answer, items, read_json, refused, replace_body, text};
+use crate::plan::{ContainerStage, DockerRequest, WantedService};
+use crate::reconcile::{Reconciler, SecretValues};
+use crate::record::ServiceRecord;
+use crate::session::DockerSession;
+use crate::spec;
+
+/// How long the Swarm waits for a container that stops, unless the service says otherwise.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the last container of a removed service may take in addition.
+const STOP_MARGIN_DELAY: Duration = Duration::from_secs(30);
+/// How often the tasks of a removed service are looked at. The engine has no events about them.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A spec of the Swarm, and the secrets that were taken out of it.
+struct SwarmSpec {
+    spec: Value,
+    secrets: Vec<Value>,
+}
+
+impl SwarmSpec {
+    fn of(mut spec: Value) -> Self {
+        let secrets = spec::take(&mut spec);
+        Self { spec, secrets }
+    }
+
+    fn name(&self) -> &str {
+        text(&self.spec["Name"])
+    }
+
+    fn record(&self) -> Result<ServiceRecord, Failure> {
+        spec::record(&self.spec, &self.secrets)
+    }
+
+    /// What this spec asks of the Keyhole service `name`.
+    fn request(
+        &self,
+        name: &str,
+        before: Option<ServiceRecord>,
+        stage: ContainerStage,
+    ) -> Result<DockerRequest, Failure> {
+        let service =
+            WantedService { name: name.to_owned(), wanted: self.record()?, before, stage };
+        Ok(DockerRequest {
+            owner: spec::owner(&self.spec),
+            secrets: Vec::new(),
+            services: vec![service],
+        })
+    }
+
+    /// The client's request, with the volumes of the Keyhole service `name` in place of the secrets.
+    fn for_engine(&self, name: &str, mut parts: Parts) -> Result<Request, Failure> {
+        let mut spec = self.spec.clone();
+        spec::put(&mut spec, name, &self.secrets)?;
+        let body = replace_body(&mut parts.headers, &spec);
+        Ok(Request::from_parts(parts, body))
+    }
+}
+
+/// Creates a service. It is refused if Keyhole does not have its secrets.
+pub(crate) async fn create(session: &DockerSession, request: Request) -> Result<Response, Failure> {
+    let (parts, body) = request.into_parts();
+    let mut wanted = SwarmSpec::of(read_json(body).await?);
+    if wanted.secrets.is_empty() {
+        return session.forward(wanted.for_engine("", parts)?).await;
+    }
+    if wanted.name().is_empty() {
+        // The engine would make up a name, but Keyhole needs it first.
+        wanted.spec["Name"] =
+            format!("service_{:08x}", RandomState::new().hash_one(0) >> 32).into();
+    }
+    let name = wanted.name().to_owned();
+    name.parse::<ServiceName>().map_err(|error| refused(&error.to_string()))?;
+    let _changing = session.changing.lock().await;
+    let mut keyhole = Reconciler::connect(session).await?;
+    check(session, &mut keyhole, &mut wanted).await?;
+    let for_engine = wanted.for_engine(&name, parts)?;
+    if named(session, &name).await?.is_some() {
+        // The engine refuses the request, and the other service keeps its secrets.
+        return session.forward(for_engine).await;
+    }
+    let request = wanted.request(&name, None, ContainerStage::Replacing)?;
+    change_both(session, keyhole, request, for_engine, warnings(&name, &wanted, None)).await
+}
+
+/// Changes a service, or rolls it back.
+pub(crate) async fn update(
+    session: &DockerSession,
+    id: &str,
+    request: Request,
+) -> Result<Response, Failure> {
+    let Some(mut service) = session.engine.get(&format!("/services/{id}")).await? else {
+        return session.forward(request).await;
+    };
+    let (parts, body) = request.into_parts();
+    let old = SwarmSpec::of(service["Spec"].take());
+    let mut previous = SwarmSpec::of(service["PreviousSpec"].take());
+    let mut sent = SwarmSpec::of(read_json(body).await?);
+    // For a rollback, the Swarm takes its own previous spec, and not the one of the request.
+    let is_rollback = parts.uri.query().unwrap_or_default().contains("rollback=previous");
+    let next = if is_rollback { &mut previous } else { &mut sent };
+    if old.secrets.is_empty() && next.secrets.is_empty() {
+        return session.forward(sent.for_engine(old.name(), parts)?).await;
+    }
+    let _changing = session.changing.lock().await;
+    let mut keyhole = Reconciler::connect(session).await?;
+    check(session, &mut keyhole, next).await?;
+    let request = next.request(
+        old.name(),
+        Some(old.record().unwrap_or_default()),
+        ContainerStage::Replacing,
+    )?;
+    let warnings = warnings(old.name(), next, Some(&old));
+    if !is_rollback {
+        session.may_roll_back.lock().await.insert(text(&service["ID"]).to_owned());
+    }
+    change_both(session, keyhole, request, sent.for_engine(old.name(), parts)?, warnings).await
+}
+
+/// The Swarm's service with exactly this name. The engine also finds one by the beginning of its id.
+async fn named(session: &DockerSession, name: &str) -> Result<Option<Value>, Failure> {
+    let all = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
+    Ok(items(&all).iter().find(|service| service["Spec"]["Name"] == name).cloned())
+}
+
+/// Refuses what Keyhole cannot deliver, and gives each secret the id and the name that it has in Keyhole.
+/// So a service whose secrets the Swarm had itself can move to Keyhole.
+async fn check(
+    session: &DockerSession,
+    keyhole: &mut Reconciler<'_>,
+    wanted: &mut SwarmSpec,
+) -> Result<(), Failure> {
+    session.templates.lock().check_targets(&wanted.secrets)?;
+    let pretended = |kind, id: &Value| {
+        session.rehearsal.iter().flat_map(|it| it.objects(kind)).find(|it| it["ID"] == *id)
+    };
+    for secret in
+        wanted.secrets.iter_mut().filter(|it| pretended("secrets", &it["SecretID"]).is_none())
+    {
+        let name = text(&secret["SecretName"]);
+        let found = match keyhole.secret(text(&secret["SecretID"])).await? {
+            Some(found) => Some(found),
+            None => keyhole.secret(name).await?,
+        };
+        let found = found.ok_or_else(|| {
+            refused(&format!("Keyhole has no secret {name}: create it with 'keyhole docker secret create {name} FILE'"))
+        })?;
+        secret["SecretID"] = found.id.into();
+        secret["SecretName"] = found.name.into();
+    }
+    let configs = items(&wanted.spec["TaskTemplate"]["ContainerSpec"]["Configs"]);
+    for id in
+        configs.iter().map(|config| &config["ConfigID"]).filter(|_| !wanted.secrets.is_empty())
+    {
+        let config = match pretended("configs", id) {
+            Some(config) => config,
+            None => {
+                session.engine.get(&format!("/configs/{}", text(id))).await?.unwrap_or_default()
+            }
+        };
+        if asks_for_secret(&config["Spec"]) {
+            return Err(refused(&format!(
+                "config {} is a template that asks the Swarm for a secret, but the Swarm has none of Keyhole's: move it from \
+                 'configs' to 'secrets', with its 'template_driver'",
+                text(&config["Spec"]["Name"])
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a config is a template with an action such as `{{ secret "pw" }}`.
+fn asks_for_secret(config: &Value) -> bool {
+    let data = STANDARD.decode(text(&config["Data"])).unwrap_or_default();
+    let template = String::from_utf8_lossy(&data);
+    let actions = template.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
+    let mut words = actions.flat_map(|action| action.split([' ', '\t', '\n', '(', ')', '|', '-']));
+    !config["Templating"].is_null() && words.any(|word| word == "secret")
+}
+
+/// What Docker's client shows to the person who gives a service other secrets or machines.
+fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let has_others = old.is_some_and(|old| old.secrets != next.secrets);
+    let foreign = spec::foreign(&next.spec);
+    if !foreign.is_empty()
+        && (has_others || old.is_none_or(|old| spec::foreign(&old.spec) != foreign))
+    {
+        warnings.push(format!(
+            "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of \
+             {name}. Limit them with 'keyhole service update {name} --constraint-add node.labels.KEY==VALUE'",
+            foreign.join(" and ")
+        ));
+    }
+    if has_others && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
+        warnings.push(format!(
+            "If the Swarm rolls {name} back by itself, containers that start then may still get the new secrets. In \
+             that case, type 'keyhole docker service update --force {name}'"
+        ));
+    }
+    warnings
+}
+
+/// Changes Keyhole's service, and then the Swarm's.
+async fn change_both(
+    session: &DockerSession,
+    mut keyhole: Reconciler<'_>,
+    mut request: DockerRequest,
+    for_engine: Request,
+    warnings: Vec<String>,
+) -> Result<Response, Failure> {
+    let before = keyhole.reconcile(&request, &SecretValues::new()).await?;
+    let answer = match session.forward(for_engine).await {
+        Ok(answer) if answer.status().is_success() => answer,
+        refused => return keyhole.undo(before).await.and(refused),
+    };
+    request.services.iter_mut().for_each(|service| service.stage = ContainerStage::Replaced);
+    keyhole.reconcile(&request, &SecretValues::new()).await?;
+    if warnings.is_empty() {
+        return Ok(answer);
+    }
+    let add = |value: &mut Value| {
+        let all = items(&value["Warnings"]).iter().cloned();
+        value["Warnings"] = all.chain(warnings.into_iter().map(Value::from)).collect();
+    };
+    edit_answer(answer, add).await
+}
+
+/// Lets the engine describe services or tasks, and shows their secrets where Docker has them.
+pub(crate) async fn show(session: &DockerSession, request: Request) -> Result<Response, Failure> {
+    let mut rolled_back = None;
+    let show = |value: &mut Value| {
+        if text(&value["UpdateStatus"]["State"]).starts_with("rollback") {
+            rolled_back = Some(value.clone());
+        }
+        spec::show(value);
+    };
+    let answer = edit_answer(session.forward(request).await?, show).await?;
+    // The engine has no other way to tell of its own rollback than to a client that waits for the update.
+    if let Some(mut service) = rolled_back
+        && session.may_roll_back.lock().await.remove(text(&service["ID"]))
+    {
+        session
+            .warn_if_failed(follow_engine(session, &SwarmSpec::of(service["Spec"].take())).await);
+    }
+    Ok(answer)
+}
+
+/// Removes a service. Its containers keep their files until they have stopped.
+pub(crate) async fn remove(
+    session: &Arc<DockerSession>,
+    id: &str,
+    request: Request,
+) -> Result<Response, Failure> {
+    let service = session.engine.get(&format!("/services/{id}")).await?;
+    let answer = session.forward(request).await?;
+    let is_removed = answer.status().is_success() && session.rehearsal.is_none();
+    if let Some(service) = service.filter(|service| is_removed && has_secrets(service)) {
+        let shared = Arc::clone(session);
+        session.cleanups.add(async move {
+            shared.warn_if_failed(remove_after_containers(&shared, &service).await);
+        });
+    }
+    Ok(answer)
+}
+
+fn has_secrets(service: &Value) -> bool {
+    ["Spec", "PreviousSpec"]
+        .iter()
+        .any(|key| !SwarmSpec::of(service[key].clone()).secrets.is_empty())
+}
+
+async fn remove_after_containers(session: &DockerSession, service: &Value) -> Result<(), Failure> {
+    let container = &service["Spec"]["TaskTemplate"]["ContainerSpec"];
+    let grace = container["StopGracePeriod"].as_u64().map_or(STOP_TIMEOUT, Duration::from_nanos);
+    let deadline = Instant::now() + grace + STOP_MARGIN_DELAY;
+    while Instant::now() < deadline {
+        let tasks = session.engine.get("/tasks").await?.unwrap_or_default();
+        if !items(&tasks).iter().any(|task| task["ServiceID"] == service["ID"] && is_alive(task)) {
+            break;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    follow_engine(session, &SwarmSpec::of(service["Spec"].clone())).await
+}
+
+/// Gives Keyhole's service what the Swarm's service of this name has now, which may be a successor of
+/// `last`. Another command may create one at any moment, so this asks again after a removal.
+async fn follow_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(), Failure> {
+    let _changing = session.changing.lock().await;
+    let mut keyhole = Reconciler::connect(session).await?;
+    let name = last.name();
+    let mut service = named(session, name).await?.filter(has_secrets);
+    if service.is_none() {
+        let request = last.request(name, last.record().ok(), ContainerStage::Removed)?;
+        keyhole.reconcile(&request, &SecretValues::new()).await?;
+        service = named(session, name).await?.filter(has_secrets);
+    }
+    if let Some(mut service) = service {
+        let now = SwarmSpec::of(service["Spec"].take());
+        let request = now.request(name, last.record().ok(), ContainerStage::Replaced)?;
+        keyhole.reconcile(&request, &SecretValues::new()).await?;
+    }
+    Ok(())
+}
+
+/// Whether a task may still have a container that runs.
+fn is_alive(task: &Value) -> bool {
+    const ENDED: [&str; 6] = ["complete", "failed", "shutdown", "rejected", "orphaned", "remove"];
+    task["Status"]["State"].as_str().is_some_and(|state| !ENDED.contains(&state))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_new_foreign_constraints_give_a_warning() {
+        let spec = |text: &str| {
+            SwarmSpec::of(json!({"TaskTemplate": {"Placement": {"Constraints": [text]}}}))
+        };
+        let foreign = spec("node.role==manager");
+        assert!(warnings("web", &spec("node.hostname==a"), None).is_empty());
+        assert!(warnings("web", &foreign, Some(&foreign)).is_empty());
+        let warning = warnings("web", &foreign, None).remove(0);
+        assert!(warning.contains("node.role==manager"), "{warning}");
+    }
+
+    #[test]
+    fn only_a_template_with_the_function_secret_asks_for_one() {
+        let asks = |text: &str, templating: Value| {
+            asks_for_secret(&json!({"Data": STANDARD.encode(text), "Templating": templating}))
+        };
+        let golang = || json!({"Name": "golang"});
+        assert!(
+            asks("a {{secret \"pw\"}}", golang()) && asks("{{- print (secret \"pw\") }}", golang())
+        );
+        assert!(!asks("secret = {{ env \"secret\" }} secret", golang()));
+        assert!(!asks("{{ secret \"pw\" }}", Value::Null));
+    }
+}

@@ -1,0 +1,116 @@
+//! What all requests of one `keyhole docker` command share.
+
+use std::collections::BTreeSet;
+
+use axum::extract::Request;
+use axum::response::Response;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, watch};
+
+use crate::engine::DockerEngine;
+use crate::rehearsal::Rehearsal;
+use crate::stack_templates::StackTemplates;
+
+/// One `keyhole docker` command.
+#[derive(Debug)]
+pub(crate) struct DockerSession {
+    /// The engine, which answers whatever Keyhole does not.
+    pub(crate) engine: DockerEngine,
+    /// How to connect to the manager. The caller's own rights count.
+    pub(crate) global: GlobalOptions,
+    /// `Some` if nothing may be changed.
+    pub(crate) rehearsal: Option<Rehearsal>,
+    /// Whether a few characters of an id find a secret, as a person at `docker secret inspect` expects.
+    pub(crate) takes_short_ids: bool,
+    /// Whether a removed secret goes with its whole stack.
+    pub(crate) removes_stack: bool,
+    /// The ids of the services that the Swarm may roll back by itself after this command's update.
+    pub(crate) may_roll_back: tokio::sync::Mutex<BTreeSet<String>>,
+    /// Held from a change in Keyhole until the engine has answered its part.
+    pub(crate) changing: tokio::sync::Mutex<()>,
+    /// Removed services whose containers are still stopping.
+    pub(crate) cleanups: PendingCleanups,
+    /// The templates of the stack that is being deployed.
+    pub(crate) templates: Mutex<StackTemplates>,
+    /// The name of the volume with the launcher, once it is filled.
+    pub(crate) launcher_volume: OnceCell<String>,
+    warned: Mutex<BTreeSet<String>>,
+}
+
+impl DockerSession {
+    pub(crate) fn new(engine: DockerEngine, global: &GlobalOptions) -> Self {
+        Self {
+            engine,
+            global: global.clone(),
+            rehearsal: None,
+            takes_short_ids: false,
+            removes_stack: false,
+            may_roll_back: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            cleanups: PendingCleanups::default(),
+            templates: Mutex::default(),
+            launcher_volume: OnceCell::new(),
+            warned: Mutex::default(),
+        }
+    }
+
+    pub(crate) async fn manager(&self) -> Result<ManagerClient, Failure> {
+        ManagerClient::connect(&self.global).await
+    }
+
+    /// Lets the engine answer a client.
+    pub(crate) async fn forward(&self, request: Request) -> Result<Response, Failure> {
+        match &self.rehearsal {
+            Some(rehearsal) => rehearsal.forward(&self.engine, request).await,
+            None => self.engine.forward(request).await,
+        }
+    }
+
+    /// Prints a warning beside the output of Docker's client. Each replica would give the same again.
+    pub(crate) fn warn(&self, text: &str) {
+        let mut warned = self.warned.lock();
+        if self.rehearsal.is_none() && warned.insert(text.to_owned()) {
+            Console::process().warn(text);
+        }
+    }
+
+    /// Warns of the failure of work for which no client waits.
+    pub(crate) fn warn_if_failed(&self, outcome: Result<(), Failure>) {
+        if let Err(failure) = outcome {
+            self.warn(&failure.to_string());
+        }
+    }
+
+    /// Tells a person at a terminal what was done.
+    pub(crate) fn hint(&self, text: &str) {
+        if self.rehearsal.is_none() {
+            Console::process().hint(text);
+        }
+    }
+}
+
+/// Counts work that goes on after its request was answered.
+#[derive(Debug, Default)]
+pub(crate) struct PendingCleanups(watch::Sender<usize>);
+
+impl PendingCleanups {
+    /// Does the work in the background.
+    pub(crate) fn add(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.0.send_modify(|count| *count += 1);
+        let count = self.0.clone();
+        tokio::spawn(async move {
+            work.await;
+            count.send_modify(|count| *count -= 1);
+        });
+    }
+
+    /// Waits until there is no such work.
+    pub(crate) async fn finished(&self) {
+        // The sender is here, so this cannot fail.
+        let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
+    }
+}

@@ -1,0 +1,231 @@
+//! Docker's description of a service (its spec), with secrets and without.
+//!
+//! The Swarm gets a spec without secrets. In their place, it has a Keyhole volume at `/run/secrets`.
+//! A label of this volume keeps the secrets as Docker's clients described them. So a service looks as
+//! with Docker's own secrets, its previous spec keeps its own list, and its containers restart when the
+//! list changes.
+
+use keyhole_domain::{Constraint, OnRotate};
+use keyhole_terminal::failure::Failure;
+use serde_json::{Map, Value, json};
+
+use crate::http::{items, refused, text};
+use crate::layout::{self, FileTarget, VolumeMount};
+use crate::plan::{Owner, STACK_LABEL};
+use crate::record::{FileAccess, ServiceRecord, WantedFile};
+
+/// The label of our volumes. In the first one, it has the secrets as JSON.
+const LABEL: &str = "keyhole.secrets";
+
+fn container(spec: &mut Value) -> Option<&mut Map<String, Value>> {
+    spec.get_mut("TaskTemplate")?.get_mut("ContainerSpec")?.as_object_mut()
+}
+
+/// The secrets that a volume of ours stands for.
+fn kept(mount: &Value) -> Option<Vec<Value>> {
+    let text = mount.get("VolumeOptions")?.get("Labels")?.get(LABEL)?.as_str()?;
+    serde_json::from_str(text).ok()
+}
+
+/// Removes the secrets from a spec, and returns them, sorted by their files.
+pub(crate) fn take(spec: &mut Value) -> Vec<Value> {
+    let Some(container) = container(spec) else {
+        return Vec::new();
+    };
+    let mut secrets = match container.remove("Secrets") {
+        Some(Value::Array(secrets)) => secrets,
+        _ => Vec::new(),
+    };
+    if let Some(Value::Array(mounts)) = container.get_mut("Mounts") {
+        mounts.retain(|mount| match kept(mount) {
+            Some(more) => {
+                secrets.extend(more);
+                false
+            }
+            None => true,
+        });
+    }
+    secrets.sort_by_key(|secret| secret["File"]["Name"].to_string());
+    secrets
+}
+
+/// The volumes that stand for these secrets in a spec of the Keyhole service `service`.
+pub(crate) fn volumes(
+    spec: &Value,
+    service: &str,
+    secrets: &[Value],
+) -> Result<Vec<VolumeMount>, Failure> {
+    let container = &spec["TaskTemplate"]["ContainerSpec"];
+    let mounts = items(&container["Mounts"]).iter().map(|mount| text(&mount["Target"]));
+    let configs = items(&container["Configs"]).iter().map(|config| text(&config["File"]["Name"]));
+    let places: Vec<FileTarget> = secrets.iter().map(place).collect::<Result<_, _>>()?;
+    let others: Vec<&str> = mounts.chain(configs).collect();
+    // A volume with the service's own name may have its data.
+    Ok(layout::volumes(&format!("keyhole.{service}"), &Vec::from_iter(&places), &others))
+}
+
+/// Puts the volumes of the Keyhole service `service` into a spec, in place of the secrets.
+pub(crate) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<(), Failure> {
+    let volumes = volumes(spec, service, secrets)?;
+    let (false, Some(container)) = (volumes.is_empty(), container(spec)) else {
+        return Ok(());
+    };
+    let mut mounts = container.get("Mounts").map(items).unwrap_or_default().to_vec();
+    let mut secrets = secrets.to_vec();
+    for volume in volumes {
+        let labels = json!({LABEL: Value::from(std::mem::take(&mut secrets)).to_string()});
+        mounts.push(volume.engine_mount(service, labels));
+    }
+    container.insert("Mounts".to_owned(), mounts.into());
+    Ok(())
+}
+
+/// Shows the secrets in place of our volumes, wherever an answer of the engine describes containers.
+pub(crate) fn show(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(show),
+        Value::Object(fields) => {
+            let Some(Value::Array(mounts)) = fields.get_mut("Mounts") else {
+                return fields.values_mut().for_each(show);
+            };
+            let secrets: Vec<Value> = mounts.iter().filter_map(kept).flatten().collect();
+            if secrets.is_empty() {
+                return;
+            }
+            mounts.retain(|mount| kept(mount).is_none());
+            if mounts.is_empty() {
+                fields.remove("Mounts");
+            }
+            fields.insert("Secrets".to_owned(), secrets.into());
+        }
+        _ => {}
+    }
+}
+
+/// In whose name a service or a secret with this spec is changed.
+pub(crate) fn owner(spec: &Value) -> Owner {
+    spec["Labels"][STACK_LABEL]
+        .as_str()
+        .map_or(Owner::Swarm, |stack| Owner::Stack(stack.to_owned()))
+}
+
+/// What a spec with these secrets asks of Keyhole. Constraints that mean nothing to Keyhole are left out.
+pub(crate) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, Failure> {
+    let labels = [&spec["Labels"], &spec["TaskTemplate"]["ContainerSpec"]["Labels"]];
+    Ok(ServiceRecord {
+        files: secrets.iter().map(file).collect::<Result<_, _>>()?,
+        constraints: constraints(spec).filter_map(hostname).collect(),
+        on_rotate: labels.iter().find_map(|it| it[OnRotate::LABEL].as_str()).map(str::to_owned),
+        parallelism: spec["UpdateConfig"]["Parallelism"]
+            .as_u64()
+            .and_then(|count| count.try_into().ok()),
+        monitor_millis: spec["UpdateConfig"]["Monitor"].as_u64().map(|nanos| nanos / 1_000_000),
+        ..ServiceRecord::default()
+    })
+}
+
+/// The constraints of a service that mean nothing to Keyhole.
+pub(crate) fn foreign(spec: &Value) -> Vec<&str> {
+    constraints(spec).filter(|text| hostname(text).is_none()).collect()
+}
+
+fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
+    items(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().filter_map(Value::as_str)
+}
+
+/// A constraint about host names. Ids and labels of the Swarm's nodes are unknown to Keyhole.
+fn hostname(text: &str) -> Option<String> {
+    let constraint: Constraint = text.parse().ok()?;
+    Some(constraint.to_string()).filter(|text| text.starts_with("node.hostname"))
+}
+
+fn place(secret: &Value) -> Result<FileTarget, Failure> {
+    let name = text(&secret["SecretName"]);
+    FileTarget::of(secret["File"]["Name"].as_str().unwrap_or(name))
+        .map_err(|error| refused(&format!("secret {name}: {error}")))
+}
+
+fn file(secret: &Value) -> Result<WantedFile, Failure> {
+    let file = &secret["File"];
+    let name = text(&secret["SecretName"]);
+    let id = |key: &str| {
+        let id = text(&file[key]);
+        let wrong = format!(
+            "secret {name}: {key} {id:?} is not a number: give the number of the user or group"
+        );
+        if id.is_empty() { Ok(0) } else { id.parse().map_err(|_| refused(&wrong)) }
+    };
+    // A decimal number: 256 is 0400.
+    let mode = match &file["Mode"] {
+        Value::Null => FileAccess::DEFAULT.mode,
+        mode => mode.as_u64().and_then(|mode| u32::try_from(mode).ok()).unwrap_or(u32::MAX),
+    };
+    let access = FileAccess { uid: id("UID")?, gid: id("GID")?, mode };
+    Ok(WantedFile::new(name.to_owned(), place(secret)?.target.to_string(), access))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secret(name: &str, file: &str) -> Value {
+        let file = json!({"Name": file, "UID": "1000", "GID": "", "Mode": 256});
+        json!({"File": file, "SecretID": format!("id-{name}"), "SecretName": name})
+    }
+
+    fn service(container: Value) -> Value {
+        json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}})
+    }
+
+    #[test]
+    fn a_spec_comes_back_as_it_was_given() {
+        let data = json!({"Type": "volume", "Source": "web", "Target": "/data"});
+        let secrets = json!([secret("c", "/etc/key"), secret("a", "x"), secret("b", "y")]);
+        for mounts in [None, Some(json!([data]))] {
+            let mut given = service(json!({"Image": "bb", "Secrets": secrets}));
+            if let Some(mounts) = &mounts {
+                given["TaskTemplate"]["ContainerSpec"]["Mounts"] = mounts.clone();
+            }
+            let mut spec = given.clone();
+            let taken = take(&mut spec);
+            put(&mut spec, "web", &taken).unwrap();
+            let stored = &spec["TaskTemplate"]["ContainerSpec"];
+            assert_eq!(stored["Secrets"], Value::Null);
+            let [.., folder, file] = items(&stored["Mounts"]) else { panic!("{stored}") };
+            let driver = |options| json!({"Name": "keyhole", "Options": options});
+            assert_eq!(folder["VolumeOptions"]["DriverConfig"], driver(json!({"service": "web"})));
+            let options = json!({"service": "web", "file": ".elsewhere/etc/key"});
+            assert_eq!(file["VolumeOptions"]["DriverConfig"], driver(options));
+            assert_eq!(take(&mut spec.clone()), taken);
+            let mut answer =
+                json!([{"Spec": spec, "PreviousSpec": service(json!({"Image": "bb"}))}]);
+            show(&mut answer);
+            assert_eq!(answer[0]["Spec"], given);
+        }
+    }
+
+    #[test]
+    fn a_spec_without_secrets_stays_as_it_is() {
+        let mut spec = service(json!({"Image": "bb"}));
+        assert_eq!(take(&mut spec), Vec::<Value>::new());
+        put(&mut spec, "web", &[]).unwrap();
+        assert_eq!(spec, service(json!({"Image": "bb"})));
+    }
+
+    #[test]
+    fn grants_have_numbers_and_files_below_the_folder() {
+        let file = file(&secret("a", "/run/secrets/x/y")).unwrap();
+        assert_eq!((file.secret.as_str(), file.target.as_str()), ("a", "x/y"));
+        assert_eq!(file.access, FileAccess { uid: 1000, gid: 0, mode: 0o400 });
+        let error = super::file(&secret("a", "../key")).unwrap_err().to_string();
+        assert!(error.contains("secret a: target \"../key\" has '..'"), "{error}");
+    }
+
+    #[test]
+    fn only_host_names_mean_the_same_to_both() {
+        let constraints = ["node.hostname == a", "node.labels.disk==ssd", "node.role==manager"];
+        let spec = json!({"TaskTemplate": {"Placement": {"Constraints": constraints}}});
+        assert_eq!(record(&spec, &[]).unwrap().constraints, ["node.hostname==a"]);
+        assert_eq!(foreign(&spec), constraints[1..]);
+    }
+}

@@ -1,0 +1,120 @@
+//! Secrets with `template_driver`.
+//!
+//! Docker's client creates the secrets of a stack in any order. Invariant: a stack's template is written only when
+//! the client lists the secrets for a service, so that `pw` cannot find another secret before `STACK_pw` is there.
+
+use std::collections::BTreeMap;
+
+use keyhole_client::secrets::apply;
+use keyhole_domain::{ParsedTemplate, TemplatePart};
+use keyhole_manager::fill::{FillError, fill};
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_terminal::failure::Failure;
+use serde_json::Value;
+
+use crate::http::{refused, text};
+use crate::plan::Owner;
+use crate::reconcile::Reconciler;
+use crate::session::DockerSession;
+use crate::spec;
+use crate::stack_templates::SwarmTemplate;
+
+/// Checks a template, and writes it or lets it wait. Returns its id, which is empty in the second case.
+pub(crate) async fn take(
+    session: &DockerSession,
+    spec: &Value,
+    labels: BTreeMap<String, String>,
+    value: Option<SecretBytes>,
+) -> Result<String, Failure> {
+    let name = text(&spec["Name"]).to_owned();
+    if text(&spec["Templating"]["Name"]) != "golang" {
+        return Err(refused(&format!("secret {name}: the only template_driver is golang")));
+    }
+    let parsed = ParsedTemplate::parse(value.as_ref().map_or(&[], SecretBytes::as_slice));
+    let parsed = parsed.map_err(|error| refused(&format!("template {name}, {error}")))?;
+    let inputs = parsed.inputs.iter().map(ToString::to_string).collect();
+    let text = match value {
+        Some(text) => text,
+        None if session.rehearsal.is_some() => return Ok(String::new()),
+        None => return Err(refused(&format!("secret {name} has no value: give it in Data"))),
+    };
+    let template = SwarmTemplate { owner: spec::owner(spec), name, labels, inputs, text };
+    let Owner::Stack(stack) = &template.owner else { return template.write(session).await };
+    let mut templates = session.templates.lock();
+    templates.inputs.insert(template.name.clone(), (stack.to_string(), template.inputs.clone()));
+    templates.waiting.push(template);
+    Ok(String::new())
+}
+
+/// Writes the templates that wait.
+pub(crate) async fn write_waiting(session: &DockerSession) -> Result<(), Failure> {
+    let waiting = std::mem::take(&mut session.templates.lock().waiting);
+    for template in waiting {
+        template.write(session).await?;
+    }
+    Ok(())
+}
+
+impl SwarmTemplate {
+    async fn write(self, session: &DockerSession) -> Result<String, Failure> {
+        let mut keyhole = Reconciler::connect(session).await?;
+        let mut input_names = BTreeMap::new();
+        if let Owner::Stack(stack) = &self.owner {
+            for input in &self.inputs {
+                let own = format!("{stack}_{input}");
+                let is_rehearsed = session.templates.lock().rehearsed.contains_key(&own);
+                if is_rehearsed || keyhole.secret(&own).await?.is_some() {
+                    input_names.insert(input.clone(), own);
+                }
+            }
+        }
+        if session.rehearsal.is_some() {
+            let names = self.inputs.iter().map(|input| input_names.get(input).unwrap_or(input));
+            let names = Vec::from_iter(names.map(String::as_str));
+            return self.rehearse(session, &mut keyhole, &names).await.map(|()| String::new());
+        }
+        let request = v1::ApplySecretsRequest {
+            template: true,
+            labels: self.labels,
+            input_names,
+            ..Default::default()
+        };
+        let applied = apply(&mut keyhole.manager, [Ok((self.name, self.text))], request).await?;
+        applied.iter().for_each(|it| keyhole.report(it));
+        Ok(applied.into_iter().map(|it| it.secret.id).collect())
+    }
+
+    /// Checks that the inputs with these names exist, and fills the template with the values that the stack
+    /// brings. The managers do not have them yet.
+    async fn rehearse(
+        &self,
+        session: &DockerSession,
+        keyhole: &mut Reconciler<'_>,
+        names: &[&str],
+    ) -> Result<(), Failure> {
+        let name = &self.name;
+        for input in names {
+            let is_rehearsed = session.templates.lock().rehearsed.contains_key(*input);
+            if !is_rehearsed && keyhole.secret(input).await?.is_none() {
+                let why = format!("template {name}: secret {input} not found: create it first");
+                return Err(refused(&why));
+            }
+        }
+        let templates = session.templates.lock();
+        let value = |input: usize| templates.rehearsed.get(names[input])?.as_ref();
+        let mut template = ParsedTemplate::parse(self.text.as_slice()).map_err(Failure::new)?;
+        template
+            .parts
+            .retain(|it| matches!(it, TemplatePart::Value(it) if value(it.input).is_some()));
+        let copy = |input| SecretBytes::joined(&[value(input).map_or(&[], SecretBytes::as_slice)]);
+        match fill(&template, copy) {
+            Ok(_) => Ok(()),
+            Err(FillError::Value(place, fault)) => Err(refused(&format!(
+                "{}: template {name}, line {}: the value {fault}",
+                names[place.input], place.line
+            ))),
+            Err(FillError::Input(error) | FillError::Lock(error)) => Err(Failure::new(error)),
+        }
+    }
+}
