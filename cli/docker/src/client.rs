@@ -40,25 +40,23 @@ const NO_EXTENSION: &str = "a stack cannot use x-keyhole, whose variables would 
 /// Runs a docker command with Keyhole's secrets.
 pub async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(), Failure> {
     if program::is_nested() {
-        // The process above has done Keyhole's part.
+        // The parent `keyhole docker` already runs the proxy.
         return Err(exec_docker(arguments));
     }
     let words = DockerArguments::new(arguments);
     match words.verb() {
         "compose" => run_compose(words, global).await,
-        // These commands do not ask an engine, or say which one is used.
+        // These commands need no engine, or must report the real one.
         "" | "context" | "completion" => Err(exec_docker(words.all())),
         _ => run_docker(words, global).await,
     }
 }
 
-/// Runs `keyhole docker serve` until a signal ends it.
+/// Runs `keyhole docker serve` until it receives a signal.
 pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure> {
     let mut signals = HandledSignals::take()?;
-    let proxy = Proxy::new(DockerSession::new(
-        DockerEngine::find(&DockerArguments::default()).await?,
-        global,
-    ));
+    let engine = DockerEngine::find(&DockerArguments::default()).await?;
+    let proxy = Proxy::new(DockerSession::new(engine, global));
     let server = proxy.listen(socket)?;
     signals.next().await;
     server.abort();
@@ -72,28 +70,19 @@ pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure>
 async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
     let run_secrets = RunSecrets::take_from(&mut words.rest)?.map(Arc::new);
     let is_deploy =
-        words.verb() == "stack" && words.rest.iter().any(|it| it == "deploy" || it == "up");
+        words.verb() == "stack" && words.rest.iter().any(|arg| arg == "deploy" || arg == "up");
     let replayed = if is_deploy {
         ReplayedFiles::replace_pipes(&mut words.rest)?
     } else {
         ReplayedFiles::default()
     };
-    // Docker's client would drop the key without a word.
+    // Docker's client would silently ignore the key.
     if is_deploy
         && replayed.compose_files(&words.rest).iter().any(|file| extension::is_used_in(file))
     {
         return Err(not_deployed(NO_EXTENSION));
     }
-    let command = |socket: &PrivateSocket, stdin: Stdio| {
-        let mut command = program::docker();
-        for variable in ENGINE_VARIABLES {
-            command.env_remove(variable);
-        }
-        command.args(&words.options).args(&words.rest).env("DOCKER_HOST", socket.address());
-        command.stdin(replayed.stdin()?.unwrap_or(stdin));
-        Ok::<_, Failure>(command)
-    };
-    // Handle signals first, so that the folder of the socket is removed in the end.
+    // Handle signals first, so that the socket's directory is removed on exit.
     let mut signals = HandledSignals::take()?;
     let engine = DockerEngine::find(&words).await?;
     if replayed.can_repeat {
@@ -101,14 +90,16 @@ async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Resul
         session.rehearsal = Some(Rehearsal::default());
         let proxy = Proxy::new(session);
         let socket = PrivateSocket::open(&proxy)?;
-        rehearse(command(&socket, Stdio::null())?, &proxy.session, &mut signals).await?;
+        let command = proxied_command(&words, &replayed, &socket, Stdio::null())?;
+        rehearse(command, &proxy.session, &mut signals).await?;
     }
     let mut session = DockerSession::new(engine, global);
     session.takes_short_ids = ["secret", "inspect"].contains(&words.verb());
     session.removes_stack = words.verb() == "stack";
     let proxy = Proxy { run_secrets, ..Proxy::new(session) };
     let socket = PrivateSocket::open(&proxy)?;
-    let outcome = run_to_end(&mut command(&socket, Stdio::inherit())?, &mut signals).await;
+    let mut command = proxied_command(&words, &replayed, &socket, Stdio::inherit())?;
+    let outcome = run_to_end(&mut command, &mut signals).await;
     if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&words.verb())
     {
         let session = Arc::clone(&proxy.session);
@@ -118,7 +109,23 @@ async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Resul
     outcome
 }
 
-/// Fails if Keyhole would refuse a part of the command. Docker's own errors come in the real run.
+/// Builds the docker command, with `socket` as its engine.
+fn proxied_command(
+    words: &DockerArguments,
+    replayed: &ReplayedFiles,
+    socket: &PrivateSocket,
+    default_stdin: Stdio,
+) -> Result<Command, Failure> {
+    let mut command = program::docker();
+    for variable in ENGINE_VARIABLES {
+        command.env_remove(variable);
+    }
+    command.args(&words.options).args(&words.rest).env("DOCKER_HOST", socket.address());
+    command.stdin(replayed.stdin()?.unwrap_or(default_stdin));
+    Ok(command)
+}
+
+/// Fails if Keyhole would refuse a part of the command. Docker's own errors surface in the real run.
 async fn rehearse(
     mut command: Command,
     session: &DockerSession,
@@ -127,7 +134,7 @@ async fn rehearse(
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     tokio::select! {
         status = command.status() => status.map_err(|error| program::not_started(&error))?,
-        asked = signals.next() => return Err(Failure::ended(asked.exit_code())),
+        signal = signals.next() => return Err(Failure::ended(signal.exit_code())),
     };
     let Some(refusal) = session.rehearsal.as_ref().and_then(Rehearsal::refusal) else {
         return Ok(());
@@ -136,7 +143,7 @@ async fn rehearse(
 }
 
 fn not_deployed(refusal: impl Display) -> Failure {
-    // Docker's client would have ended with 1.
+    // Docker's client would have exited with 1.
     Console::process().report(&Failure::new(format!("nothing was deployed: {refusal}")), 1);
     Failure::ended(1)
 }
@@ -154,7 +161,7 @@ async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(
     }
     if resolver.line.verb == "down" {
         run_to_end(&mut resolver.typed(), &mut HandledSignals::take()?).await?;
-        // The containers are gone, which is what the command is for.
+        // The containers are gone, so a failed cleanup does not fail the command.
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
         return Ok(());
     }
@@ -187,7 +194,7 @@ async fn run_through(
 }
 
 /// Waits until the last containers of removed services have stopped, because they may still need their
-/// files. A signal ends this.
+/// files. A signal cancels the wait.
 async fn wait_for_cleanups(session: &DockerSession, signals: &mut HandledSignals) {
     tokio::select! {
         () = session.cleanups.finished() => {}
@@ -197,7 +204,7 @@ async fn wait_for_cleanups(session: &DockerSession, signals: &mut HandledSignals
     }
 }
 
-/// A socket in a folder that only this user can enter. Both go when the value is dropped.
+/// A socket in a directory that only this user can enter. Both are removed on drop.
 struct PrivateSocket {
     folder: TempDir,
     server: JoinHandle<()>,
@@ -207,8 +214,9 @@ impl PrivateSocket {
     const NAME: &str = "docker.sock";
 
     fn open(proxy: &Proxy) -> Result<Self, Failure> {
-        let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
-        let parent = own.unwrap_or_else(std::env::temp_dir);
+        let runtime_dir =
+            std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+        let parent = runtime_dir.unwrap_or_else(std::env::temp_dir);
         let mut builder = tempfile::Builder::new();
         builder.prefix("keyhole-docker-").permissions(Permissions::from_mode(0o700));
         let folder = builder.tempdir_in(&parent).map_err(|error| {

@@ -25,9 +25,8 @@ use crate::words::DockerArguments;
 /// The engine that the docker command would use without Keyhole.
 #[derive(Debug, Clone)]
 pub(crate) enum DockerEngine {
-    /// It listens on this socket.
     Socket(PathBuf),
-    /// It is on another machine, or uses TLS. The docker command with these options connects to it.
+    /// An engine on another machine or behind TLS, reached by the docker command with these options.
     Remote(Vec<OsString>),
 }
 
@@ -36,9 +35,12 @@ impl DockerEngine {
     pub(crate) async fn find(words: &DockerArguments) -> Result<Self, Failure> {
         let mut host = std::env::var("DOCKER_HOST").unwrap_or_default();
         if !words.place.is_empty() || host.is_empty() {
-            let question = ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"];
-            let question = question.map(OsString::from).to_vec();
-            host = program::ask(&[words.to_engine(), question].concat()).await?;
+            let mut inspect = words.to_engine();
+            inspect.extend(
+                ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
+                    .map(OsString::from),
+            );
+            host = program::ask(&inspect).await?;
         }
         Ok(match host.strip_prefix("unix://") {
             Some(path) => Self::Socket(path.into()),
@@ -63,7 +65,7 @@ impl DockerEngine {
                 let mut command = program::docker();
                 command.args(options).args(["system", "dial-stdio"]);
                 command.stdin(theirs.try_clone()?).stdout(theirs);
-                // It ends when the connection ends.
+                // The child exits when the connection closes.
                 let mut child = command.spawn()?;
                 tokio::spawn(async move { child.wait().await });
                 Ok(ours)
@@ -71,15 +73,15 @@ impl DockerEngine {
         }
     }
 
-    /// Sends a request, and returns the answer before its body has arrived.
+    /// Sends a request, and returns the response before its body has arrived.
     async fn send(&self, mut request: Request) -> Result<Response<Incoming>, Failure> {
         let failed = |error: &dyn std::fmt::Display| {
-            let place = match self {
+            let address = match self {
                 Self::Socket(path) => format!("unix://{}", path.display()),
                 Self::Remote(_) => "its address".to_owned(),
             };
             Failure::new(format!(
-                "cannot reach the Docker engine at {place}: {error}; is it running? set DOCKER_HOST if it is elsewhere"
+                "cannot reach the Docker engine at {address}: {error}; is it running? set DOCKER_HOST if it is elsewhere"
             ))
         };
         let stream = self.connect().await.map_err(|error| failed(&error))?;
@@ -90,8 +92,8 @@ impl DockerEngine {
         sender.send_request(request).await.map_err(|error| failed(&error))
     }
 
-    /// Lets the engine answer a client. Some requests, such as those of `docker exec`, take over the
-    /// connection. Then all bytes are passed on in both directions.
+    /// Forwards a client's request. If the connection is upgraded, as for `docker exec`, this relays
+    /// bytes in both directions.
     pub(crate) async fn forward(&self, mut request: Request) -> Result<Response<Body>, Failure> {
         let client = hyper::upgrade::on(&mut request);
         let mut answer = self.send(request).await?;
@@ -99,7 +101,7 @@ impl DockerEngine {
             let engine = hyper::upgrade::on(&mut answer);
             tokio::spawn(async move {
                 if let (Ok(client), Ok(engine)) = tokio::join!(client, engine) {
-                    // An error means that one of the two has left.
+                    // An error means that one side has disconnected.
                     let _ =
                         copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(engine))
                             .await;
@@ -124,7 +126,7 @@ impl DockerEngine {
         Ok(self.call(Method::HEAD, path, Body::empty()).await?.0.is_success())
     }
 
-    /// Sends a request that has to succeed, and returns the answer.
+    /// Sends a request that has to succeed, and returns the response body.
     pub(crate) async fn change(
         &self,
         method: Method,
@@ -142,7 +144,7 @@ impl DockerEngine {
         Ok(self.get(&format!("{path}?all=1&filters={filters}")).await?.unwrap_or_default())
     }
 
-    /// Removes a volume, unless a container has it. Returns whether it is gone.
+    /// Removes a volume, unless a container uses it. Returns whether it is gone.
     pub(crate) async fn remove_volume(&self, name: &str) -> Result<bool, Failure> {
         let (status, _) =
             self.call(Method::DELETE, &format!("/volumes/{name}"), Body::empty()).await?;

@@ -1,4 +1,4 @@
-//! Bodies and answers of the Docker engine's HTTP API.
+//! Request and response bodies of the Docker engine's HTTP API.
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
@@ -7,7 +7,7 @@ use axum::response::Response;
 use keyhole_terminal::failure::Failure;
 use serde_json::Value;
 
-/// Largest body that is read as a whole, in bytes. Answers grow with the number of services.
+/// Largest body that is buffered. Responses grow with the number of services.
 const MAX_BODY_BYTES: usize = 1 << 30;
 
 /// Reads a whole body as JSON. An empty body is `null`.
@@ -20,14 +20,14 @@ pub(crate) async fn read_json(body: Body) -> Result<Value, Failure> {
         .map_err(|error| Failure::new(format!("this is not JSON: {error}")))
 }
 
-/// Gives a message another body. The length of the old one is forgotten.
+/// Builds a new body, and removes the headers that described the old one.
 pub(crate) fn replace_body(headers: &mut HeaderMap, value: &Value) -> Body {
     headers.remove(CONTENT_LENGTH);
     headers.remove(TRANSFER_ENCODING);
     Body::from(value.to_string())
 }
 
-/// Changes the JSON of a successful answer.
+/// Edits the JSON body of a successful response.
 pub(crate) async fn edit_answer(
     answer: Response,
     edit: impl FnOnce(&mut Value),
@@ -42,7 +42,6 @@ pub(crate) async fn edit_answer(
     Ok(Response::from_parts(parts, body))
 }
 
-/// An answer with JSON.
 pub(crate) fn reply(status: StatusCode, value: &Value) -> Response {
     let mut answer = Response::new(Body::from(value.to_string()));
     *answer.status_mut() = status;
@@ -50,14 +49,13 @@ pub(crate) fn reply(status: StatusCode, value: &Value) -> Response {
     answer
 }
 
-/// An answer without a body.
 pub(crate) fn empty_reply(status: StatusCode) -> Response {
     let mut answer = Response::new(Body::empty());
     *answer.status_mut() = status;
     answer
 }
 
-/// A request that is wrong.
+/// A failure that the proxy reports as 400 Bad Request.
 pub(crate) fn refused(why: &str) -> Failure {
     Failure::from(tonic::Status::invalid_argument(why))
 }
@@ -71,7 +69,7 @@ pub(crate) fn segments(path: &str) -> Vec<&str> {
     segments
 }
 
-/// The text in a JSON value, or an empty one.
+/// The string in a JSON value, or `""` for any other type.
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

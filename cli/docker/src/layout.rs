@@ -15,15 +15,18 @@ const LINKED_FOLDER: &str = "/var/run/secrets";
 const ELSEWHERE: &str = ".elsewhere";
 /// The directory of a task with the files that only variables need.
 const VARIABLES: &str = ".variables";
-/// So much of a name fits before its digest, for secrets and for services.
+/// The longest prefix that leaves room for a digest in the name of a secret or a service.
 const MAX_STEM_BYTES: usize = 54;
 
 /// A valid name that begins as `name` does, and that no other pair of owner and name gets.
 pub(crate) fn unique_name(owner: &str, name: &str) -> String {
-    let allowed = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-    let stem = name.trim_start_matches(|letter: char| !letter.is_ascii_alphanumeric()).chars();
-    let stem = stem.take(MAX_STEM_BYTES).map(|letter| if allowed(letter) { letter } else { '-' });
-    let name = format!("{}-{}", stem.collect::<String>(), digest(format!("{owner} {name}")));
+    let stem: String = name
+        .trim_start_matches(|c: char| !c.is_ascii_alphanumeric())
+        .chars()
+        .take(MAX_STEM_BYTES)
+        .map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' })
+        .collect();
+    let name = format!("{stem}-{}", digest(format!("{owner} {name}")));
     name.trim_start_matches('-').to_owned()
 }
 
@@ -51,12 +54,12 @@ pub(crate) struct FileTarget {
 }
 
 impl FileTarget {
-    /// The place of a file that exists only for a variable.
+    /// The location of a file that exists only for a variable.
     pub(crate) fn for_variable(name: &str) -> Result<Self, TargetError> {
         Self::of(&format!("{VARIABLES}/{name}"))
     }
 
-    /// Reads Docker's `target`, which is absolute or begins in `/run/secrets`.
+    /// Parses Docker's `target`, which is absolute or relative to `/run/secrets`.
     pub(crate) fn of(text: &str) -> Result<Self, TargetError> {
         match text.parse::<Target>() {
             Ok(target) => Ok(Self { path: format!("{FOLDER}/{target}"), target }),
@@ -72,7 +75,7 @@ pub(crate) fn is_for_variable(target: &str) -> bool {
     is_in(VARIABLES, target)
 }
 
-/// An absolute path without empty parts.
+/// Removes empty and `.` components from an absolute path.
 fn clean(path: &str) -> String {
     path.split('/').filter(|part| !["", "."].contains(part)).flat_map(|part| ["/", part]).collect()
 }
@@ -84,10 +87,9 @@ fn is_in(folder: &str, path: &str) -> bool {
 /// A volume of Keyhole in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VolumeMount {
-    /// The name of the volume.
     pub(crate) name: String,
     pub(crate) path: String,
-    /// The one file that the volume is. `None` for the whole folder.
+    /// The file of a single-file volume. `None` for the whole directory.
     pub(crate) file: Option<Target>,
 }
 
@@ -106,7 +108,7 @@ impl VolumeMount {
         let driver = json!({"Name": "keyhole", "Options": self.options(service)});
         let mut options = json!({"Labels": labels, "DriverConfig": driver});
         if self.file.is_some() {
-            // The engine would take the image's file for a directory, and copy it into the volume.
+            // The engine would mistake the image's file for a directory, and copy it into the volume.
             options["NoCopy"] = true.into();
         }
         json!({
@@ -130,13 +132,18 @@ pub(crate) fn volumes(volume: &str, files: &[&FileTarget], others: &[&str]) -> V
         || files.iter().any(|file| is_in(LINKED_FOLDER, &file.path));
     let (in_folder, single): (Vec<&FileTarget>, Vec<&FileTarget>) =
         files.iter().partition(|file| !is_shared && is_in(FOLDER, &file.path));
-    let folder = VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None };
-    let single = single.into_iter().map(|file| VolumeMount {
-        name: format!("{volume}.{}", digest(file.target.as_str())),
-        path: file.path.clone(),
-        file: Some(file.target.clone()),
-    });
-    (!in_folder.is_empty()).then_some(folder).into_iter().chain(single).collect()
+    let mut mounts = Vec::new();
+    if !in_folder.is_empty() {
+        mounts.push(VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None });
+    }
+    for file in single {
+        mounts.push(VolumeMount {
+            name: format!("{volume}.{}", digest(file.target.as_str())),
+            path: file.path.clone(),
+            file: Some(file.target.clone()),
+        });
+    }
+    mounts
 }
 
 #[cfg(test)]

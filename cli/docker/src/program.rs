@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use keyhole_terminal::child::{EndRequest, HandledSignals, exit_code, signal};
@@ -12,31 +13,34 @@ use keyhole_terminal::failure::Failure;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
-/// This variable is set for the docker command.
+/// Set in the docker command's environment, to detect recursion.
 const INSIDE: &str = "_KEYHOLE_DOCKER";
 
-/// Whether a script `docker` has called this process for another `keyhole docker`.
+/// Whether another `keyhole docker` started this process through a wrapper script named `docker`.
 pub(crate) fn is_nested() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// The docker command. Scripts do not see an alias, so a script `docker` in front of the real one may
-/// call `keyhole docker`. Then this is the second one of `PATH`.
+/// The docker command. Scripts do not see aliases, so users may put a wrapper script named `docker`
+/// first in `PATH`. A nested call skips that wrapper.
 pub(crate) fn docker() -> Command {
-    let second = std::env::var_os("PATH").filter(|_| is_nested()).and_then(|path| {
-        std::env::split_paths(&path).map(|dir| dir.join("docker")).filter(|it| it.is_file()).nth(1)
-    });
-    let mut command = Command::new(second.unwrap_or_else(|| "docker".into()));
+    let behind_wrapper = if is_nested() { second_docker_in_path() } else { None };
+    let mut command = Command::new(behind_wrapper.unwrap_or_else(|| "docker".into()));
     command.env(INSIDE, "1");
     command
 }
 
-/// Replaces this process by the docker command. Returns only if that does not work.
+fn second_docker_in_path() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    std::env::split_paths(&path).map(|dir| dir.join("docker")).filter(|file| file.is_file()).nth(1)
+}
+
+/// Replaces this process with the docker command. Returns only on failure.
 pub(crate) fn exec_docker(arguments: Vec<OsString>) -> Failure {
     not_started(&docker().args(arguments).as_std_mut().exec())
 }
 
-/// Runs a docker command as a child, and passes signals on to it. It is an error if the command fails.
+/// Runs a docker command as a child, and forwards signals to it. A non-zero exit code is an error.
 pub(crate) async fn run_to_end(
     command: &mut Command,
     signals: &mut HandledSignals,
@@ -44,14 +48,14 @@ pub(crate) async fn run_to_end(
     let mut child = command.spawn().map_err(|error| not_started(&error))?;
     let status = loop {
         tokio::select! {
-            status = child.wait() => break status,
-            asked = signals.next() => match asked {
-                // The terminal has sent the signal to the docker command too.
-                EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
-                EndRequest::Interrupt(asked) | EndRequest::End(asked) => signal(&child, asked),
-                EndRequest::Now => {}
-            },
-        }
+                    status = child.wait() => break status,
+                    request = signals.next() => match request {
+                        // The terminal has sent the signal to the docker command too.
+                        EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
+        EndRequest::Interrupt(received) | EndRequest::End(received) => signal(&child, received),
+                        EndRequest::Now => {}
+                    },
+                }
     };
     match status.map(exit_code) {
         Ok(0) => Ok(()),
@@ -60,7 +64,7 @@ pub(crate) async fn run_to_end(
     }
 }
 
-/// Runs a docker command that prints a text, and returns this text without the last newline.
+/// Runs a docker command, and returns its standard output without trailing whitespace.
 pub(crate) async fn ask(arguments: &[OsString]) -> Result<String, Failure> {
     let mut command = docker();
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
@@ -86,14 +90,15 @@ pub(crate) fn not_started(error: &io::Error) -> Failure {
 pub(crate) struct MemoryFile(File);
 
 impl MemoryFile {
-    pub(crate) fn new(mut content: impl io::Read) -> Result<Self, Failure> {
-        let made = memfd_create("compose", MemfdFlags::empty()).map_err(io::Error::from);
-        let written = made
-            .map(File::from)
-            .and_then(|mut file| io::copy(&mut content, &mut file).map(|_| file));
-        written
-            .map(Self)
+    pub(crate) fn new(content: impl io::Read) -> Result<Self, Failure> {
+        Self::copy_from(content)
             .map_err(|error| Failure::new(format!("cannot keep a compose file in memory: {error}")))
+    }
+
+    fn copy_from(mut content: impl io::Read) -> io::Result<Self> {
+        let mut file = File::from(memfd_create("compose", MemfdFlags::empty())?);
+        io::copy(&mut content, &mut file)?;
+        Ok(Self(file))
     }
 
     /// Where this process and its children find the file.

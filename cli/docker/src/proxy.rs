@@ -1,4 +1,4 @@
-//! The socket for Docker's clients, and the module that answers each request.
+//! Serves Docker's API on a Unix socket, and routes each request to its handler.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::run::RunSecrets;
 use crate::session::DockerSession;
 use crate::{launcher, secrets, services};
 
-/// What answers at the socket.
+/// The state that the request handlers share.
 #[derive(Debug, Clone)]
 pub(crate) struct Proxy {
     pub(crate) session: Arc<DockerSession>,
-    /// The project, if the client is Docker Compose and makes containers.
+    /// The project, if the client is Docker Compose and creates containers.
     pub(crate) project: Option<Arc<ComposeProject>>,
     /// The values of `--secret`, if the client is `docker run` or `docker create`.
     pub(crate) run_secrets: Option<Arc<RunSecrets>>,
@@ -37,7 +37,7 @@ impl Proxy {
         Self { session: Arc::new(session), project: None, run_secrets: None }
     }
 
-    /// Makes a socket with mode 0600 and serves it.
+    /// Creates a socket with mode 0600 and serves it.
     pub(crate) fn listen(&self, path: &Path) -> Result<JoinHandle<()>, Failure> {
         let failed = |error: &dyn std::fmt::Display| {
             Failure::new(format!("cannot listen on {}: {error}", path.display()))
@@ -109,7 +109,7 @@ async fn answer(State(proxy): State<Proxy>, request: Request) -> Response {
     })
 }
 
-/// The first answer that each client of Docker asks for. With it, commands about secrets work on
+/// Every Docker client pings first. Answering in the engine's place lets `docker secret` work on
 /// machines without an engine.
 fn ping() -> Response {
     let mut answer = Response::new(Body::from("OK"));

@@ -1,12 +1,11 @@
-//! What Docker has asked of a service the last time. The service keeps it in a label.
+//! The last configuration that Docker applied to a service, stored in one of the service's labels.
 //!
-//! Whatever differs between this record and the service is an operator's work. So only the difference
-//! between the record and Docker's next request is applied.
+//! It is the base of a three-way merge: whatever differs between the record and the service is an
+//! operator's change, so only the difference between the record and Docker's next request is applied.
 
 use keyhole_proto::v1;
 use serde::{Deserialize, Serialize};
 
-/// The key of the label.
 pub(crate) const RECORD_LABEL: &str = "keyhole.docker";
 
 /// Owner and mode of a file.
@@ -19,17 +18,17 @@ pub(crate) struct FileAccess {
 }
 
 impl FileAccess {
-    /// What a Swarm gives to a file.
+    /// Swarm's default.
     pub(crate) const DEFAULT: Self = Self { uid: 0, gid: 0, mode: 0o444 };
 
     pub(crate) fn of(grant: &v1::GrantInfo) -> Self {
         Self { uid: grant.uid, gid: grant.gid, mode: grant.mode }
     }
 
-    /// Takes uid, gid and mode from `other` where `takes` says so.
-    pub(crate) fn mixed(self, other: Self, takes: [bool; 3]) -> Self {
+    /// Takes uid, gid and mode from `other` where `mask` is true.
+    pub(crate) fn mixed(self, other: Self, mask: [bool; 3]) -> Self {
         let [own, other] = [self, other].map(<[u32; 3]>::from);
-        std::array::from_fn(|at| if takes[at] { other[at] } else { own[at] }).into()
+        std::array::from_fn(|index| if mask[index] { other[index] } else { own[index] }).into()
     }
 
     /// Which of uid, gid and mode are different in `other`.
@@ -39,9 +38,9 @@ impl FileAccess {
 
     /// Whether the same users can read both files.
     pub(crate) fn has_readers_of(self, other: Self) -> bool {
-        let readers = |it: Self| match it.mode & 0o444 {
+        let readers = |access: Self| match access.mode & 0o444 {
             0o444 => [0, 0, 0o444],
-            mode => [it.uid, if mode & 0o044 == 0 { 0 } else { it.gid }, mode],
+            mode => [access.uid, if mode & 0o044 == 0 { 0 } else { access.gid }, mode],
         };
         readers(self) == readers(other)
     }
@@ -137,7 +136,7 @@ pub(crate) struct ServiceRecord {
     /// An operator's settings for those of `files` whose secrets Docker has removed, and may create again.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) saved: Vec<WantedFile>,
-    /// Whether Keyhole 0.2 has made the service. Its files did not inherit owner and mode.
+    /// Whether Keyhole 0.2 created the service. Its files did not inherit owner and mode.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_adopted: bool,
     /// Whether Docker has removed its service, so that this one only keeps an operator's settings.
@@ -146,7 +145,6 @@ pub(crate) struct ServiceRecord {
 }
 
 impl ServiceRecord {
-    /// The record of a service, if it has one.
     pub(crate) fn of(service: &v1::ServiceInfo) -> Option<Self> {
         serde_json::from_str(service.spec.as_ref()?.labels.get(RECORD_LABEL)?).ok()
     }

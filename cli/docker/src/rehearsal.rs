@@ -1,5 +1,5 @@
-//! A run of `docker stack deploy` that changes nothing. Docker's client makes one object after the other,
-//! so only a rehearsal can refuse the last one before the first one is made.
+//! A dry run of `docker stack deploy`. Docker's client creates one object after another, so only a
+//! dry run can refuse the last object before the first is created.
 
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
@@ -9,21 +9,21 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::engine::DockerEngine;
-use crate::http::{edit_answer, read_json, reply, segments};
+use crate::http::{edit_answer, items, read_json, reply, segments};
 
-/// What a rehearsal has pretended to make, and Keyhole's first refusal.
+/// The objects that a dry run has simulated, and Keyhole's first refusal.
 #[derive(Debug, Default)]
 pub(crate) struct Rehearsal(Mutex<PretendedObjects>);
 
 #[derive(Debug, Default)]
 struct PretendedObjects {
-    /// Each object as the engine would describe it, with the first word of its path.
+    /// Each object's kind, and its description as the engine would give it.
     objects: Vec<(String, Value)>,
     refusal: Option<String>,
 }
 
 impl Rehearsal {
-    /// Pretends to make an object of a kind such as `secrets`, and returns the answer.
+    /// Simulates creating an object of a kind such as `secrets`.
     pub(crate) fn create(&self, kind: &str, spec: &Value) -> Response {
         let mut pretended = self.0.lock();
         let id = format!("rehearsal{}", pretended.objects.len());
@@ -31,10 +31,14 @@ impl Rehearsal {
         reply(StatusCode::CREATED, &json!({"ID": id}))
     }
 
-    /// The pretended objects of a kind.
     pub(crate) fn objects(&self, kind: &str) -> Vec<Value> {
         let pretended = self.0.lock();
-        pretended.objects.iter().filter(|it| it.0 == kind).map(|it| it.1.clone()).collect()
+        pretended
+            .objects
+            .iter()
+            .filter(|(other, _)| other == kind)
+            .map(|(_, object)| object.clone())
+            .collect()
     }
 
     pub(crate) fn note_refusal(&self, refusal: &Failure) {
@@ -45,7 +49,7 @@ impl Rehearsal {
         self.0.lock().refusal.clone()
     }
 
-    /// Answers in the place of the engine, which gets only requests that read.
+    /// Forwards reads to the engine, and simulates writes.
     pub(crate) async fn forward(
         &self,
         engine: &DockerEngine,
@@ -54,12 +58,12 @@ impl Rehearsal {
         let path = request.uri().path().to_owned();
         match (request.method(), segments(&path).as_slice()) {
             (&Method::GET, ["configs"]) => {
-                let add = |all: &mut Value| {
-                    *all = [super::http::items(all), &self.objects("configs")].concat().into();
-                };
-                edit_answer(engine.forward(request).await?, add).await
+                edit_answer(engine.forward(request).await?, |configs| {
+                    *configs = [items(configs), &self.objects("configs")].concat().into();
+                })
+                .await
             }
-            // Nobody has to wait for a registry or for containers.
+            // Keeps the client from waiting for a registry or for containers.
             (&Method::GET, ["distribution" | "tasks", ..]) => {
                 Ok(reply(StatusCode::NOT_FOUND, &json!({"message": "this is a rehearsal"})))
             }

@@ -23,33 +23,41 @@ pub(crate) struct ReplayedFiles {
 }
 
 impl ReplayedFiles {
-    /// Puts copies in place of the pipes in these words.
+    /// Replaces the pipes in the arguments with in-memory copies.
     pub(crate) fn replace_pipes(words: &mut [OsString]) -> Result<Self, Failure> {
-        let paths = SHELL_DESCRIPTORS.map(|number| format!("/dev/fd/{number}"));
-        let pipes =
-            paths.filter(|path| std::fs::metadata(path).is_ok_and(|it| it.file_type().is_fifo()));
-        let named =
-            pipes.map(|pipe| Some((words.iter().position(|word| names(word, &pipe))?, pipe)));
-        let named: Vec<_> = named.collect();
-        let can_repeat = named.iter().all(Option::is_some);
+        // Find all pipes first, because copying one opens more descriptors.
+        let mut named_pipes = Vec::new();
+        let mut can_repeat = true;
+        for fd in SHELL_DESCRIPTORS {
+            let path = format!("/dev/fd/{fd}");
+            if !std::fs::metadata(&path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+                continue;
+            }
+            match words.iter().position(|word| names(word, &path)) {
+                Some(at) => named_pipes.push((at, path)),
+                None => can_repeat = false,
+            }
+        }
         let mut others = Vec::new();
-        for (at, pipe) in named.into_iter().flatten() {
+        for (at, pipe) in named_pipes {
             let copy = MemoryFile::new(File::open(&pipe).map_err(Failure::new)?)?;
             words[at] = words[at].to_string_lossy().replace(&pipe, &copy.path()).into();
             others.push(copy);
         }
         let reads_stdin = words.iter().any(|word| names(word, "-") || names(word, "/dev/stdin"));
-        let stdin = reads_stdin.then(|| MemoryFile::new(std::io::stdin())).transpose()?;
+        let stdin = if reads_stdin { Some(MemoryFile::new(std::io::stdin())?) } else { None };
         Ok(Self { stdin, _others: others, can_repeat })
     }
 
-    /// The texts of the compose files in these words. Docker's client reports those that it cannot read.
+    /// The contents of the compose files in the arguments. Docker's client reports unreadable ones.
     pub(crate) fn compose_files(&self, words: &[OsString]) -> Vec<String> {
         let mut texts = Vec::new();
         let mut words = words.iter().filter_map(|word| word.to_str());
         while let Some(word) = words.next() {
-            let short = || word.strip_prefix('-')?.trim_start_matches(['d', 'q']).strip_prefix('c');
-            let list = match word.strip_prefix("--compose-file").or_else(short) {
+            let after_option = word.strip_prefix("--compose-file").or_else(|| {
+                word.strip_prefix('-')?.trim_start_matches(['d', 'q']).strip_prefix('c')
+            });
+            let list = match after_option {
                 Some("") => words.next(),
                 attached => attached.map(|list| list.trim_start_matches('=')),
             };
@@ -58,11 +66,10 @@ impl ReplayedFiles {
                     ("-" | "/dev/stdin", Some(copy)) => copy.path(),
                     _ => path.to_owned(),
                 };
-                if Path::new(&path).is_file() {
-                    texts.extend(
-                        std::fs::read(path)
-                            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
-                    );
+                if Path::new(&path).is_file()
+                    && let Ok(bytes) = std::fs::read(path)
+                {
+                    texts.push(String::from_utf8_lossy(&bytes).into_owned());
                 }
             }
         }
@@ -71,12 +78,12 @@ impl ReplayedFiles {
 
     /// Standard input from its beginning. `None` if no compose file comes from there.
     pub(crate) fn stdin(&self) -> Result<Option<Stdio>, Failure> {
-        let file = self.stdin.as_ref().map(|copy| File::open(copy.path())).transpose();
-        Ok(file.map_err(Failure::new)?.map(Stdio::from))
+        let Some(copy) = &self.stdin else { return Ok(None) };
+        Ok(Some(File::open(copy.path()).map_err(Failure::new)?.into()))
     }
 }
 
-/// Whether a word is this path, alone or as the value of an option.
+/// Whether an argument is this path, alone or as the value of an option.
 fn names(word: &OsString, path: &str) -> bool {
     word.to_string_lossy().trim_start_matches("-c").rsplit('=').next() == Some(path)
 }

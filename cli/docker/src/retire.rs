@@ -25,10 +25,13 @@ pub(crate) async fn retire_unused(
     if used.len() == others.len() {
         return Ok(());
     }
-    let had =
+    let has_volume =
         |all: &[String], service: &str| all.iter().any(|volume| is_volume_of(volume, service));
     let mut keyhole = Reconciler::for_project(session).await?;
-    retire(&mut keyhole, project, |service| had(&others, service) && !had(&used, service)).await
+    retire(&mut keyhole, project, |service| {
+        has_volume(&others, service) && !has_volume(&used, service)
+    })
+    .await
 }
 
 /// The volumes that Keyhole has added to a project.
@@ -42,7 +45,7 @@ pub(crate) async fn volumes(
     Ok(names.filter(|name| name.starts_with(&project_volume(""))).collect())
 }
 
-/// Returns the volumes that stay, because a container has them.
+/// Returns the volumes that remain because a container uses them.
 pub(crate) async fn remove_volumes(
     session: &DockerSession,
     volumes: &[String],
@@ -56,18 +59,23 @@ pub(crate) async fn remove_volumes(
     Ok(used)
 }
 
-/// Tells the plan that these services of a project have no containers any more.
+/// Reconciles the project's services for which `is_gone` reports that no container is left.
 pub(crate) async fn retire(
     keyhole: &mut Reconciler<'_>,
     project: &String,
     is_gone: impl Fn(&str) -> bool,
 ) -> Result<(), Failure> {
     let all = keyhole.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-    let is_own = |it: &v1::ServiceInfo| {
-        it.spec.iter().any(|spec| spec.labels.get(PROJECT_LABEL) == Some(project))
-    };
-    let names: BTreeSet<String> =
-        all.into_iter().filter(is_own).map(|service| service.name).collect();
+    let names: BTreeSet<String> = all
+        .into_iter()
+        .filter(|service| {
+            service
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.labels.get(PROJECT_LABEL) == Some(project))
+        })
+        .map(|service| service.name)
+        .collect();
     let mut services = Vec::new();
     for name in names.into_iter().filter(|name| is_gone(name)) {
         keyhole.has_ended(&name).await?;

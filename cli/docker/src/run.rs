@@ -35,7 +35,7 @@ pub(crate) struct RunSecrets {
 }
 
 impl RunSecrets {
-    /// Removes each `--secret` from the words. `None` if there is none.
+    /// Removes each `--secret` from the arguments. `None` if there is none.
     pub(crate) fn take_from(words: &mut Vec<OsString>) -> Result<Option<Self>, Failure> {
         let mut secrets = None;
         for option in line::take_secrets(words)? {
@@ -71,10 +71,11 @@ impl RunSecrets {
         let place = place.map_err(|error| invalid(&error))?;
         match kind {
             "mount" => {}
-            "env" => self
-                .environment
-                .variables
-                .push(Variable::new(target, &place.path).map_err(|error| invalid(&error))?),
+            "env" => {
+                let variable =
+                    Variable::new(target, &place.path).map_err(|error| invalid(&error))?;
+                self.environment.variables.push(variable);
+            }
             "env-file" => self.environment.files.push(place.path.clone()),
             _ => return Err(invalid(&"type must be mount, env or env-file")),
         }
@@ -88,7 +89,7 @@ impl RunSecrets {
         Ok(())
     }
 
-    /// Creates the container and its service. If the engine refuses the container, a new service goes again.
+    /// Creates the container and its service. If the engine refuses the container, the service is rolled back.
     pub(crate) async fn create(
         &self,
         session: &DockerSession,

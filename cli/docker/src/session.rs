@@ -18,25 +18,25 @@ use crate::stack_templates::StackTemplates;
 /// One `keyhole docker` command.
 #[derive(Debug)]
 pub(crate) struct DockerSession {
-    /// The engine, which answers whatever Keyhole does not.
+    /// Receives every request that Keyhole does not handle.
     pub(crate) engine: DockerEngine,
-    /// How to connect to the manager. The caller's own rights count.
+    /// How to connect to the manager. Requests have the caller's own permissions.
     pub(crate) global: GlobalOptions,
     /// `Some` if nothing may be changed.
     pub(crate) rehearsal: Option<Rehearsal>,
-    /// Whether a few characters of an id find a secret, as a person at `docker secret inspect` expects.
+    /// Whether a short id prefix finds a secret, as users of `docker secret inspect` expect.
     pub(crate) takes_short_ids: bool,
-    /// Whether a removed secret goes with its whole stack.
+    /// Whether secrets are removed as part of removing their stack.
     pub(crate) removes_stack: bool,
     /// The ids of the services that the Swarm may roll back by itself after this command's update.
     pub(crate) may_roll_back: tokio::sync::Mutex<BTreeSet<String>>,
-    /// Held from a change in Keyhole until the engine has answered its part.
+    /// Held from a change in Keyhole until the engine has responded to the matching request.
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// Removed services whose containers are still stopping.
     pub(crate) cleanups: PendingCleanups,
     /// The templates of the stack that is being deployed.
     pub(crate) templates: Mutex<StackTemplates>,
-    /// The name of the volume with the launcher, once it is filled.
+    /// The name of the launcher's volume, once the launcher is uploaded.
     pub(crate) launcher_volume: OnceCell<String>,
     warned: Mutex<BTreeSet<String>>,
 }
@@ -62,7 +62,7 @@ impl DockerSession {
         ManagerClient::connect(&self.global).await
     }
 
-    /// Lets the engine answer a client.
+    /// Forwards a request to the engine. A dry run simulates the requests that write.
     pub(crate) async fn forward(&self, request: Request) -> Result<Response, Failure> {
         match &self.rehearsal {
             Some(rehearsal) => rehearsal.forward(&self.engine, request).await,
@@ -70,7 +70,7 @@ impl DockerSession {
         }
     }
 
-    /// Prints a warning beside the output of Docker's client. Each replica would give the same again.
+    /// Prints each distinct warning once, because every replica would repeat it.
     pub(crate) fn warn(&self, text: &str) {
         let mut warned = self.warned.lock();
         if self.rehearsal.is_none() && warned.insert(text.to_owned()) {
@@ -85,7 +85,7 @@ impl DockerSession {
         }
     }
 
-    /// Tells a person at a terminal what was done.
+    /// Reports progress, on a terminal only.
     pub(crate) fn hint(&self, text: &str) {
         if self.rehearsal.is_none() {
             Console::process().hint(text);
@@ -93,12 +93,11 @@ impl DockerSession {
     }
 }
 
-/// Counts work that goes on after its request was answered.
+/// Counts the background tasks that outlive their requests.
 #[derive(Debug, Default)]
 pub(crate) struct PendingCleanups(watch::Sender<usize>);
 
 impl PendingCleanups {
-    /// Does the work in the background.
     pub(crate) fn add(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.0.send_modify(|count| *count += 1);
         let count = self.0.clone();
@@ -108,9 +107,9 @@ impl PendingCleanups {
         });
     }
 
-    /// Waits until there is no such work.
+    /// Waits until all tasks have finished.
     pub(crate) async fn finished(&self) {
-        // The sender is here, so this cannot fail.
+        // `self` holds the sender, so the channel cannot close.
         let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Docker's global options, which stand before the verb.
+//! Splits Docker's command line into its global options and the rest.
 
 use std::ffi::OsString;
 
@@ -41,31 +41,30 @@ pub(crate) struct DockerArguments {
 }
 
 impl DockerArguments {
-    /// Splits the arguments.
     pub(crate) fn new(arguments: Vec<OsString>) -> Self {
-        let mut words = Self::default();
+        let mut parsed = Self::default();
         let mut arguments = arguments.into_iter();
         while let Some(word) = arguments.next() {
             let text = word.to_string_lossy().into_owned();
             if !text.starts_with('-') {
-                words.rest = std::iter::once(word).chain(arguments).collect();
+                parsed.rest = std::iter::once(word).chain(arguments).collect();
                 break;
             }
-            // `--host=X` has its value in the same word, as has `-HX`.
+            // `--host=X` and `-HX` include their value.
             let name = match text.strip_prefix("--") {
                 Some(_) => text.split('=').next().unwrap_or_default(),
                 None => text.get(..2).unwrap_or_default(),
             };
             let value =
                 if text == name && WITH_VALUE.contains(&name) { arguments.next() } else { None };
-            let list = if PLACE.contains(&name) { &mut words.place } else { &mut words.options };
+            let list = if PLACE.contains(&name) { &mut parsed.place } else { &mut parsed.options };
             list.push(word);
             list.extend(value);
         }
-        words
+        parsed
     }
 
-    /// The verb, or an empty text.
+    /// The verb, or `""` if there is none.
     pub(crate) fn verb(&self) -> &str {
         self.rest.first().and_then(|word| word.to_str()).unwrap_or_default()
     }
@@ -75,7 +74,6 @@ impl DockerArguments {
         [self.options.as_slice(), &self.place].concat()
     }
 
-    /// All arguments.
     pub(crate) fn all(&self) -> Vec<OsString> {
         [self.to_engine().as_slice(), &self.rest].concat()
     }

@@ -16,7 +16,7 @@ use crate::layout::digest;
 /// The last file of the archive. Without it, an earlier upload was interrupted.
 const MARKER: &str = "complete";
 
-/// Returns the name of the filled volume. The engine accepts files only through a container, so this
+/// Uploads the launcher, and returns the volume's name. The engine accepts files only through a container, so this
 /// creates one from `image` and never starts it.
 pub(super) async fn provide(engine: &DockerEngine, image: &Value) -> Result<String, Failure> {
     check_architecture(engine).await?;

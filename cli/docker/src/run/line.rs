@@ -4,12 +4,12 @@ use std::ffi::OsString;
 
 use keyhole_terminal::failure::Failure;
 
-/// The options without a value. All others take the next word, and the first free word is the image.
+/// The options without a value. All others consume the next argument, and the first positional is the image.
 const FLAGS: &str = "--detach --disable-content-trust --help --init --interactive --no-healthcheck \
     --oom-kill-disable --privileged --publish-all --quiet --read-only --rm --sig-proxy --tty --use-api-socket";
 const SHORT_FLAGS: [char; 5] = ['d', 'i', 'P', 'q', 't'];
 
-/// Removes each `--secret` from the words, which begin with the verb, and returns the values.
+/// Removes each `--secret` from the arguments, which begin with the verb, and returns the values.
 pub(super) fn take_secrets(words: &mut Vec<OsString>) -> Result<Vec<String>, Failure> {
     let mut secrets = Vec::new();
     let verb = usize::from(words.first().is_some_and(|word| word == "container"));
