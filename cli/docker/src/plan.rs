@@ -1,8 +1,8 @@
 //! The rules of `keyhole docker`. [`plan`] takes what Docker wants and what Keyhole has, and returns the
 //! changes. It does no I/O, so a refusal comes before the first change.
 //!
-//! 1. A project changes only what is its own.
-//! 2. A value is taken when its file has changed, and only then. Only a manager can compare values.
+//! 1. A project changes only what it owns.
+//! 2. A secret is updated only when its file has changed. Only a manager can compare values.
 //! 3. A container keeps the grants that it was started with, until it stops.
 //! 4. What an operator set in Keyhole stays.
 //! 5. The container finds what it would find under Docker, or the command refuses.
@@ -18,7 +18,7 @@ pub(crate) use secrets::{candidates, owns_secret};
 pub(crate) use services::{release_secret, restore};
 pub(crate) use types::*;
 
-/// The changes that give Keyhole what Docker wants, in the order in which they have to be made.
+/// Computes the steps that bring Keyhole to the state that Docker wants, in order.
 pub(crate) fn plan(
     request: &DockerRequest,
     facts: &KeyholeFacts,
@@ -28,7 +28,8 @@ pub(crate) fn plan(
     for service in &request.services {
         let mut service = service.clone();
         for file in &mut service.wanted.files {
-            let Some(secret) = request.secrets.iter().find(|it| it.name == file.secret) else {
+            let Some(secret) = request.secrets.iter().find(|secret| secret.name == file.secret)
+            else {
                 if service.stage != ContainerStage::Removed {
                     secrets::check_external(&file.secret, facts)?;
                 }

@@ -1,7 +1,7 @@
-//! Asks a manager what Keyhole has, and makes the changes of the plan. The rules are in `plan`.
+//! Fetches the cluster's state, computes a plan, and executes it. The rules are in `plan`.
 //!
-//! The Keyhole service changes first, and then the containers. If the engine refuses its part, Keyhole
-//! takes its own back.
+//! The Keyhole service changes first, and then the containers. If the engine refuses its change,
+//! Keyhole's is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,8 +9,7 @@ use std::time::Duration;
 use keyhole_client::manager::{ManagerClient, about, object};
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollbacks, remove};
-use keyhole_domain::MAX_REQUEST_BYTES;
-use keyhole_domain::TakenVersions;
+use keyhole_domain::{MAX_REQUEST_BYTES, TakenVersions};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
@@ -26,11 +25,10 @@ use crate::plan::{
 use crate::record::WantedFile;
 use crate::session::DockerSession;
 
-/// How often a plan is made if somebody else changes the same objects meanwhile.
+/// How often to plan and execute when concurrent changes conflict.
 const ATTEMPTS: usize = 5;
-/// How long the task of a container may take to end after the container.
+/// How long a task may outlive its container.
 const TASK_END_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often such tasks are looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The values of a request's secrets, by Docker's names.
@@ -40,7 +38,7 @@ pub(crate) type SecretValues = BTreeMap<String, SecretBytes>;
 pub(crate) struct Reconciler<'a> {
     session: &'a DockerSession,
     pub(crate) manager: ManagerClient,
-    /// Without secrets and services, which each request asks for.
+    /// Without secrets and services, which are fetched for each request.
     facts: KeyholeFacts,
 }
 
@@ -85,7 +83,7 @@ impl<'a> Reconciler<'a> {
         self.facts.can_retain()
     }
 
-    /// Gives Keyhole what Docker wants.
+    /// Brings Keyhole to the state that Docker wants. Returns what [`Self::undo`] needs.
     pub(crate) async fn reconcile(
         &mut self,
         request: &DockerRequest,
@@ -96,7 +94,7 @@ impl<'a> Reconciler<'a> {
             let facts = self.facts_for(request).await?;
             let changes = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
             let before = request.services.iter().map(|service| {
-                let spec = facts.services.get(&service.name).and_then(|it| it.spec.clone());
+                let spec = facts.services.get(&service.name).and_then(|found| found.spec.clone());
                 (service.name.clone(), spec)
             });
             match self.make_all(&request.owner, changes, values).await {
@@ -106,7 +104,7 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Warns if a rotator gives a new container an address at which it would find only itself.
+    /// Warns if a rotated secret has a loopback address, which a new container cannot use.
     pub(crate) async fn warn_of_loopback(
         &mut self,
         container: &serde_json::Value,
@@ -119,9 +117,10 @@ impl<'a> Reconciler<'a> {
         // The container works without this warning, so errors are ignored.
         let Ok(list) = self.manager.api.list_rotations(v1::ListRequest {}).await else { return };
         for v1::RotationInfo { name, .. } in list.into_inner().rotations {
-            let has_address =
-                |file: &WantedFile| matches!(file.field.as_deref(), None | Some("host" | "url"));
-            if files.iter().any(|file| file.secret == name && has_address(file))
+            let delivers_address = files.iter().any(|file| {
+                file.secret == name && matches!(file.field.as_deref(), None | Some("host" | "url"))
+            });
+            if delivers_address
                 && let Ok(status) = self.manager.api.secret_status(object(&name)).await
                 && status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback)
             {
@@ -133,11 +132,11 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Takes the changes of services back.
+    /// Rolls back the changes to services.
     pub(crate) async fn undo(&mut self, before: ServicesBefore) -> Result<(), Failure> {
         for (name, spec) in before.0 {
-            let Some(now) = self.service(&name).await? else { continue };
-            let change = plan::restore(&now, spec.as_ref(), self.can_retain());
+            let Some(current) = self.service(&name).await? else { continue };
+            let change = plan::restore(&current, spec.as_ref(), self.can_retain());
             self.make_all(&Owner::Swarm, Vec::from_iter(change), &SecretValues::new()).await?;
         }
         Ok(())
@@ -146,40 +145,51 @@ impl<'a> Reconciler<'a> {
     /// Removes a secret as Docker would: a service that Docker has removed or updated does not hold it.
     pub(crate) async fn remove_secret(&mut self, secret: &str) -> Result<(), Failure> {
         let mut removed = remove(&mut self.manager, secret).await;
-        // A template may have gone with its input.
+        // A template may already have been removed with its input.
         if self.session.removes_stack
-            && removed.as_ref().is_err_and(|it| it.grpc_code() == Some(Code::NotFound))
+            && removed.as_ref().is_err_and(|failure| failure.grpc_code() == Some(Code::NotFound))
         {
             return Ok(());
         }
-        if removed.as_ref().is_err_and(|it| it.grpc_code() == Some(Code::FailedPrecondition)) {
+        if removed
+            .as_ref()
+            .is_err_and(|failure| failure.grpc_code() == Some(Code::FailedPrecondition))
+        {
             self.session.cleanups.finished().await;
-            let found = self.manager.api.inspect_secret(object(secret)).await?.into_inner();
-            let has_it =
-                |it: &v1::RetainedInfo| it.grants.iter().any(|it| it.secret_id == found.id);
-            // Docker's client removes the secrets of a stack in the order of their names, so an input may come first.
-            for template in &found.templates {
-                let result = self.secret(template).await?;
-                let owner = plan::named_owner(&found.labels);
-                if self.session.removes_stack
-                    && owner.is_some()
-                    && result.is_some_and(|it| plan::named_owner(&it.labels) == owner)
-                {
-                    Box::pin(self.remove_secret(template)).await?;
-                }
-            }
-            for name in &found.services {
-                let service = self.wait_for(name, |it| !it.retained.iter().any(has_it)).await?;
-                let changes = service.iter().flat_map(|it| plan::release_secret(it, &found.name));
-                self.make_all(&Owner::Swarm, changes.collect(), &SecretValues::new()).await?;
-            }
+            self.release_secret(secret).await?;
             removed = remove(&mut self.manager, secret).await;
         }
-        lost_rollbacks(&removed?).iter().for_each(|warning| self.session.warn(warning));
+        if let Some(warning) = lost_rollbacks(&removed?) {
+            self.session.warn(&warning);
+        }
         Ok(())
     }
 
-    /// The service with exactly this name. The beginning of an id would find one with another name.
+    /// Removes the references to a secret from its stack's templates and from retired services.
+    async fn release_secret(&mut self, secret: &str) -> Result<(), Failure> {
+        let secret = self.manager.api.inspect_secret(object(secret)).await?.into_inner();
+        let owner = plan::named_owner(&secret.labels);
+        // Docker's client removes the secrets of a stack in the order of their names, so an input may come first.
+        for name in &secret.templates {
+            let template = self.secret(name).await?;
+            if self.session.removes_stack
+                && owner.is_some()
+                && template.is_some_and(|template| plan::named_owner(&template.labels) == owner)
+            {
+                Box::pin(self.remove_secret(name)).await?;
+            }
+        }
+        for name in &secret.services {
+            let service = self.wait_for(name, |service| !retains(service, &secret.id)).await?;
+            if let Some(service) = service {
+                let changes = plan::release_secret(&service, &secret.name);
+                self.make_all(&Owner::Swarm, changes, &SecretValues::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The service with exactly this name. The manager would also match an id prefix.
     pub(crate) async fn service(&mut self, name: &str) -> Result<Option<v1::ServiceInfo>, Failure> {
         let found = if_found(self.manager.api.inspect_service(object(name)).await);
         Ok(found.map_err(about(name))?.filter(|service| service.name == name))
@@ -197,7 +207,7 @@ impl<'a> Reconciler<'a> {
         Ok(service.is_none_or(|service| service.running == 0))
     }
 
-    /// The service, as soon as `is_done` or the time is over.
+    /// Polls the service until `is_done` or a timeout, and returns its last state.
     async fn wait_for(
         &mut self,
         name: &str,
@@ -215,18 +225,25 @@ impl<'a> Reconciler<'a> {
 
     async fn facts_for(&mut self, request: &DockerRequest) -> Result<KeyholeFacts, Failure> {
         let mut facts = self.facts.clone();
-        let own = request.secrets.iter().flat_map(|it| plan::candidates(&request.owner, &it.name));
+        let own = request
+            .secrets
+            .iter()
+            .flat_map(|secret| plan::candidates(&request.owner, &secret.name));
         let files = request.services.iter().flat_map(|service| &service.wanted.files);
         for name in own.chain(files.map(|file| file.secret.clone())).collect::<BTreeSet<_>>() {
-            facts.secrets.extend(self.secret(&name).await?.map(|found| (name, found)));
+            if let Some(found) = self.secret(&name).await? {
+                facts.secrets.insert(name, found);
+            }
         }
-        for pretended in self.session.rehearsal.iter().flat_map(|it| it.objects("secrets")) {
+        for pretended in
+            self.session.rehearsal.iter().flat_map(|rehearsal| rehearsal.objects("secrets"))
+        {
             facts.secrets.entry(text(&pretended["Spec"]["Name"]).to_owned()).or_default();
         }
         for service in &request.services {
-            facts
-                .services
-                .extend(self.service(&service.name).await?.map(|it| (it.name.clone(), it)));
+            if let Some(found) = self.service(&service.name).await? {
+                facts.services.insert(found.name.clone(), found);
+            }
         }
         Ok(facts)
     }
@@ -261,7 +278,7 @@ impl<'a> Reconciler<'a> {
                 let item = (secret.id.clone(), value_of(values, &value)?);
                 let applied = apply(&mut self.manager, [Ok(item)], request).await?;
                 let has_changed =
-                    applied.iter().any(|it| it.change == secrets::SecretChange::Rotated);
+                    applied.iter().any(|result| result.change == secrets::SecretChange::Rotated);
                 if has_changed && (!only_if_used || self.is_used(owner, &secret).await?) {
                     return Err(refused(&refusal.0));
                 }
@@ -290,18 +307,17 @@ impl<'a> Reconciler<'a> {
 
     /// Each engine has its own copy of a project's files. A stack has one, wherever it is deployed from.
     fn origin(&self) -> &str {
-        Some(self.facts.machine.name.as_str())
-            .filter(|it| TakenVersions::is_origin(it))
-            .unwrap_or("-")
+        let machine = &self.facts.machine.name;
+        if TakenVersions::is_origin(machine) { machine } else { "-" }
     }
 
-    /// Docker delivers each file as it is, so Keyhole only warns of a key that does not fit.
+    /// Docker delivers each file as it is, so a key that does not match its certificate is only a warning.
     fn taking(&self) -> v1::ApplySecretsRequest {
         let origin = self.origin().to_owned();
         v1::ApplySecretsRequest { origin, force: true, allow_empty: true, ..Default::default() }
     }
 
-    /// Creates a secret, and notes that its first version is the one of its file.
+    /// Creates a secret, and records that its first version came from its file.
     pub(crate) async fn create_secret(
         &mut self,
         name: &str,
@@ -359,14 +375,18 @@ impl<'a> Reconciler<'a> {
         }
         for batch in batches.into_values() {
             let request = self.taking();
-            apply(&mut self.manager, batch, request).await?.iter().for_each(|it| self.report(it));
+            for applied in apply(&mut self.manager, batch, request).await? {
+                self.report(&applied);
+            }
         }
         Ok(())
     }
 
     pub(crate) fn report(&self, applied: &AppliedSecret) {
         let v1::SecretChanged { name, version, warnings, .. } = &applied.secret;
-        warnings.iter().for_each(|warning| self.session.warn(warning));
+        for warning in warnings {
+            self.session.warn(warning);
+        }
         match applied.change {
             secrets::SecretChange::Nothing => {}
             secrets::SecretChange::Kept => self.session.warn(&format!(
@@ -381,7 +401,7 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    /// Whether a new value of the secret would reach a container that was made with the present one.
+    /// Whether a new value of the secret would reach a container that was created with the current one.
     async fn is_used(&mut self, owner: &Owner, secret: &v1::SecretInfo) -> Result<bool, Failure> {
         let Owner::Project(project) = owner else { return Ok(true) };
         let filters = json!({"label": [format!("{PROJECT_LABEL}={project}")]});
@@ -390,17 +410,16 @@ impl<'a> Reconciler<'a> {
         let is_variable = secret.labels.get(FILE_LABEL).is_none_or(String::is_empty);
         for name in &secret.services {
             let Some(service) = self.service(name).await? else { continue };
-            let retained = service.retained.iter().flat_map(|it| &it.grants);
-            let mut grants = service.spec.iter().flat_map(|it| &it.grants).chain(retained);
-            let is_user = |container: &serde_json::Value| {
-                (is_variable || container["State"] == "running")
-                    && items(&container["Mounts"])
-                        .iter()
-                        .any(|it| is_volume_of(text(&it["Name"]), name))
-            };
-            if grants.any(|grant| grant.secret_id == secret.id)
-                && (items(&containers).iter().any(is_user) || !self.has_ended(name).await?)
-            {
+            let mut grants = service.spec.iter().flat_map(|spec| &spec.grants);
+            if !grants.any(|grant| grant.secret_id == secret.id) && !retains(&service, &secret.id) {
+                continue;
+            }
+            let is_mounted = items(&containers)
+                .iter()
+                .filter(|container| is_variable || container["State"] == "running")
+                .flat_map(|container| items(&container["Mounts"]))
+                .any(|mount| is_volume_of(text(&mount["Name"]), name));
+            if is_mounted || !self.has_ended(name).await? {
                 return Ok(true);
             }
         }
@@ -408,16 +427,26 @@ impl<'a> Reconciler<'a> {
     }
 }
 
+/// Whether running tasks still have the secret from an earlier spec of the service.
+fn retains(service: &v1::ServiceInfo, secret_id: &str) -> bool {
+    service
+        .retained
+        .iter()
+        .flat_map(|retained| &retained.grants)
+        .any(|grant| grant.secret_id == secret_id)
+}
+
 fn value_of<'v>(values: &'v SecretValues, name: &str) -> Result<&'v SecretBytes, Failure> {
-    let gone = || format!("secret {name} was removed during this command: repeat the command");
-    values.get(name).ok_or_else(|| Failure::new(gone()))
+    values.get(name).ok_or_else(|| {
+        Failure::new(format!("secret {name} was removed during this command: repeat the command"))
+    })
 }
 
 fn was_overtaken(failure: &Failure) -> bool {
     matches!(failure.grpc_code(), Some(Code::Aborted | Code::AlreadyExists))
 }
 
-/// A name that several ids begin with finds nothing, too.
+/// An ambiguous id prefix also counts as not found.
 fn if_found<T>(answer: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
     match answer {
         Ok(found) => Ok(Some(found.into_inner())),
@@ -426,15 +455,18 @@ fn if_found<T>(answer: Result<Response<T>, Status>) -> Result<Option<T>, Status>
     }
 }
 
-/// The node's host name for an engine's. One of the two may have a domain, if that leaves no doubt.
+/// Matches an engine's host name to a node's. One of the two may omit the domain, if that is unambiguous.
 fn node_named<'n>(engine: &str, nodes: impl Iterator<Item = &'n str>) -> Option<String> {
     let engine = engine.to_ascii_lowercase();
     let nodes: BTreeSet<String> = nodes.map(str::to_ascii_lowercase).collect();
     let is_short_for = |short: &str, long: &str| long.split('.').next() == Some(short);
     let mut similar =
         nodes.iter().filter(|node| is_short_for(node, &engine) || is_short_for(&engine, node));
-    let similar = similar.next().filter(|_| similar.next().is_none());
-    nodes.get(&engine).or(similar).filter(|name| !name.contains(',')).cloned()
+    let unambiguous = match (similar.next(), similar.next()) {
+        (Some(only), None) => Some(only),
+        _ => None,
+    };
+    nodes.get(&engine).or(unambiguous).filter(|name| !name.contains(',')).cloned()
 }
 
 #[cfg(test)]

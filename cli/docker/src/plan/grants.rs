@@ -9,12 +9,12 @@ use crate::record::{FileAccess, WantedFile};
 #[derive(Debug, Default)]
 pub(super) struct MergedGrants {
     pub(super) grants: Vec<v1::GrantInfo>,
-    /// Grants that Docker has made and does not want any more, and whose place is free.
+    /// Grants that Docker created but no longer wants, and whose targets nothing else needs.
     pub(super) dropped: Vec<v1::GrantInfo>,
     pub(super) warnings: Vec<String>,
 }
 
-/// `before` is Docker's previous list, and `present` is what Keyhole and its operators have made of it.
+/// A three-way merge. `before` is Docker's previous list, and `present` has the operators' changes.
 pub(super) fn merge(
     service: &str,
     before: &[WantedFile],
@@ -24,16 +24,16 @@ pub(super) fn merge(
     let mut merged = MergedGrants::default();
     for file in wanted {
         let old = before.iter().find(|old| old.is_at(&file.grant()));
-        let there = present.iter().find(|grant| grant.target == file.target);
-        match (old, there) {
-            (Some(old), Some(there)) if file.is_at(there) => {
+        let current = present.iter().find(|grant| grant.target == file.target);
+        match (old, current) {
+            (Some(old), Some(current)) if file.is_at(current) => {
                 let changed = old.access.differences(file.access);
-                let access = FileAccess::of(there).mixed(file.access, changed);
+                let access = FileAccess::of(current).mixed(file.access, changed);
                 if !access.has_readers_of(file.access) {
-                    merged.warnings.push(other_readers(service, file, there, access));
+                    merged.warnings.push(other_readers(service, file, current, access));
                 }
-                let mut grant = with_access(there.clone(), access);
-                if file.reads != old.reads && (file.reads.is_some() || old.has_reads_of(there)) {
+                let mut grant = with_access(current.clone(), access);
+                if file.reads != old.reads && (file.reads.is_some() || old.has_reads_of(current)) {
                     grant.reads = file.grant().reads;
                 }
                 merged.grants.push(grant);
@@ -45,10 +45,10 @@ pub(super) fn merge(
                 file.secret,
                 grant_option(file)
             )),
-            (None, there) => {
+            (None, current) => {
                 // A pin belongs to the secret, also at another target. `reads=` describes the program.
-                let same = there.into_iter().chain(present).find(|grant| file.has_content_of(grant));
-                let reads = file.reads.as_ref().or(there.or(same).map(|grant| &grant.reads));
+                let same = current.into_iter().chain(present).find(|grant| file.has_content_of(grant));
+                let reads = file.reads.as_ref().or(current.or(same).map(|grant| &grant.reads));
                 merged.grants.push(v1::GrantInfo {
                     pinned: same.map_or(0, |grant| grant.pinned),
                     reads: reads.cloned().unwrap_or_default(),
@@ -60,11 +60,11 @@ pub(super) fn merge(
     for grant in present {
         let is_dockers = before.iter().any(|file| file.is_at(grant));
         let is_free = !wanted.iter().any(|file| conflicts(&file.target, &grant.target));
-        let stays = |it: &v1::GrantInfo| file_of(it).has_content_of(grant);
         match (is_dockers, is_free) {
             (true, true) => merged.dropped.push(grant.clone()),
             (false, true) => merged.grants.push(grant.clone()),
-            (_, false) if (is_dockers && grant.pinned == 0) || merged.grants.iter().any(stays) => {}
+(_, false) if (is_dockers && grant.pinned == 0) => {}
+(_, false) if merged.grants.iter().any(|kept| file_of(kept).has_content_of(grant)) => {}
             (_, false) => merged.warnings.push(format!(
                 "service {service} gets another secret at {}, in place of an operator's grant of {}",
                 grant.target, grant.secret_name
@@ -74,16 +74,22 @@ pub(super) fn merge(
     merged
 }
 
-/// Docker's previous list for a service without a record, which Keyhole 0.2 has made from such a list.
+/// Infers Docker's previous list for a service that Keyhole 0.2 created, which has no record.
 pub(super) fn assume_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> Vec<WantedFile> {
-    let assume = |grant: &v1::GrantInfo| {
-        let file = file_of(grant);
-        // What is inherited counts as unchanged, because containers may depend on the present owner and mode.
-        let now = wanted.iter().find(|it| it.is_at(grant));
-        let access = now.map_or(file.access, |now| file.access.mixed(now.access, now.inherits));
-        WantedFile { access, inherits: now.map_or([true; 3], |now| now.inherits), ..file }
-    };
-    present.iter().map(assume).collect()
+    let mut files = Vec::new();
+    for grant in present {
+        let mut file = file_of(grant);
+        match wanted.iter().find(|wanted| wanted.is_at(grant)) {
+            // Inherited settings count as unchanged, because containers may depend on the present owner and mode.
+            Some(wanted) => {
+                file.access = file.access.mixed(wanted.access, wanted.inherits);
+                file.inherits = wanted.inherits;
+            }
+            None => file.inherits = [true; 3],
+        }
+        files.push(file);
+    }
+    files
 }
 
 pub(super) fn file_of(grant: &v1::GrantInfo) -> WantedFile {
@@ -92,7 +98,7 @@ pub(super) fn file_of(grant: &v1::GrantInfo) -> WantedFile {
 }
 
 pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {
-    // Only under its own name can a field be pinned.
+    // A field can be pinned only under its own name.
     let (source, field) = if grant.field_source.is_empty() || grant.pinned != 0 {
         (grant.secret_name.clone(), None)
     } else {
@@ -112,9 +118,13 @@ pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {
 
 /// Whether two targets cannot be in one task.
 pub(super) fn conflicts(first: &str, second: &str) -> bool {
-    let may_conflict = first.starts_with(second) || second.starts_with(first);
-    let parsed = || first.parse::<Target>().ok().zip(second.parse::<Target>().ok());
-    may_conflict && parsed().is_some_and(|(first, second)| first.conflicts_with(&second))
+    if !first.starts_with(second) && !second.starts_with(first) {
+        return false;
+    }
+    match (first.parse::<Target>(), second.parse::<Target>()) {
+        (Ok(first), Ok(second)) => first.conflicts_with(&second),
+        _ => false,
+    }
 }
 
 fn with_access(grant: v1::GrantInfo, FileAccess { uid, gid, mode }: FileAccess) -> v1::GrantInfo {

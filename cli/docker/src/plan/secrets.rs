@@ -17,11 +17,15 @@ const ADOPTED_LABEL: &str = "keyhole.adopted-by";
 /// client, so they cannot get other names.
 pub(crate) fn candidates(owner: &Owner, name: &str) -> Vec<String> {
     let Owner::Project(project) = owner else { return vec![name.to_owned()] };
-    let valid = name.parse::<SecretName>().is_ok().then(|| name.to_owned());
-    valid.into_iter().chain([unique_name(project, name)]).collect()
+    let mut names = Vec::new();
+    if name.parse::<SecretName>().is_ok() {
+        names.push(name.to_owned());
+    }
+    names.push(unique_name(project, name));
+    names
 }
 
-/// Whether the secret has the mark of this project or stack.
+/// Whether the secret has the ownership label of this project or stack.
 pub(crate) fn owns_secret(owner: &Owner, secret: &v1::SecretInfo) -> bool {
     let has = |key: &str, name: &String| secret.labels.get(key) == Some(name);
     match owner {
@@ -38,7 +42,7 @@ pub(super) fn plan(
     changes: &mut Vec<PlanStep>,
 ) -> Result<BTreeMap<String, String>, PlanRefusal> {
     let mut names = BTreeMap::new();
-    let mut taken = BTreeMap::new();
+    let mut to_apply = BTreeMap::new();
     let mut templates = Vec::new();
     for wanted in &request.secrets {
         if wanted.kind == SecretKind::External {
@@ -55,10 +59,7 @@ pub(super) fn plan(
             )));
         }
         let candidates = candidates(&request.owner, &wanted.name);
-        let mut found =
-            candidates.iter().filter_map(|it| facts.secrets.get(it).filter(|s| s.name == *it));
-        let own = found.clone().find(|secret| owns_secret(&request.owner, secret));
-        let own = own.or_else(|| found.find(|secret| was_written_by_0_2(request, secret, facts)));
+        let own = find_owned(request, &candidates, facts);
         let free = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
         let name = match (own, free) {
             (Some(secret), _) if wanted.kind == SecretKind::Generated => {
@@ -77,7 +78,7 @@ pub(super) fn plan(
             }
             (Some(secret), _) => {
                 if update(&request.owner, wanted, secret, facts, changes) {
-                    taken.insert(wanted.name.clone(), secret.id.clone());
+                    to_apply.insert(wanted.name.clone(), secret.id.clone());
                 }
                 &secret.name
             }
@@ -97,7 +98,9 @@ pub(super) fn plan(
         }
         names.insert(wanted.name.clone(), name.clone());
     }
-    changes.extend((!taken.is_empty()).then_some(PlanStep::TakeValues(taken)));
+    if !to_apply.is_empty() {
+        changes.push(PlanStep::TakeValues(to_apply));
+    }
     for (wanted, inputs, exists) in templates {
         let request = v1::ApplySecretsRequest {
             template: true,
@@ -115,11 +118,29 @@ pub(super) fn plan(
     Ok(names)
 }
 
-/// A project's own secret that has become external may be the only copy of its value.
+/// Finds the candidate that the request's owner may write.
+fn find_owned<'a>(
+    request: &DockerRequest,
+    candidates: &[String],
+    facts: &'a KeyholeFacts,
+) -> Option<&'a v1::SecretInfo> {
+    let mut existing = candidates
+        .iter()
+        .filter_map(|name| facts.secrets.get(name).filter(|secret| secret.name == *name));
+    existing
+        .clone()
+        .find(|secret| owns_secret(&request.owner, secret))
+        .or_else(|| existing.find(|secret| was_written_by_0_2(request, secret, facts)))
+}
+
+/// Protects a project's secret from `down -v` once it has no file, as it may be the only copy of its value.
 fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> {
     let Owner::Project(project) = owner else { return None };
-    let stale = [PROJECT_LABEL, FILE_LABEL].map(str::to_owned).into_iter();
-    let label_rm: Vec<String> = stale.filter(|key| secret.labels.contains_key(key)).collect();
+    let label_rm: Vec<String> = [PROJECT_LABEL, FILE_LABEL]
+        .into_iter()
+        .filter(|key| secret.labels.contains_key(*key))
+        .map(str::to_owned)
+        .collect();
     if label_rm.is_empty() || !owns_secret(owner, secret) {
         return None;
     }
@@ -147,17 +168,21 @@ fn was_written_by_0_2(
     facts: &KeyholeFacts,
 ) -> bool {
     let Owner::Project(project) = &request.owner else { return false };
-    let has_it = |service: &v1::ServiceInfo| {
-        let spec = service.spec.as_ref().filter(|it| it.labels.get(PROJECT_LABEL) == Some(project));
-        ServiceRecord::of(service).is_none()
-            && spec.is_some_and(|spec| spec.grants.iter().any(|it| it.secret_id == secret.id))
-    };
-    owner_of(secret).is_none() && facts.services.values().any(has_it)
+    if owner_of(secret).is_some() {
+        return false;
+    }
+    facts
+        .services
+        .values()
+        .filter(|service| ServiceRecord::of(service).is_none())
+        .filter_map(|service| service.spec.as_ref())
+        .filter(|spec| spec.labels.get(PROJECT_LABEL) == Some(project))
+        .any(|spec| spec.grants.iter().any(|grant| grant.secret_id == secret.id))
 }
 
 fn owner_of(secret: &v1::SecretInfo) -> Option<String> {
-    let adopter = || secret.labels.get(ADOPTED_LABEL).map(|name| format!("project {name}"));
-    named_owner(&secret.labels).or_else(adopter)
+    named_owner(&secret.labels)
+        .or_else(|| secret.labels.get(ADOPTED_LABEL).map(|name| format!("project {name}")))
 }
 
 fn marked_labels(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
@@ -196,7 +221,7 @@ fn create(
     }
 }
 
-/// Plans the labels of an own secret, and returns whether its value is to be taken if it has changed.
+/// Plans the labels of an owned secret, and returns whether to apply its value.
 fn update(
     owner: &Owner,
     wanted: &WantedSecret,
@@ -205,7 +230,9 @@ fn update(
     changes: &mut Vec<PlanStep>,
 ) -> bool {
     let mut label_add = wanted.labels.clone();
-    if let (Owner::Project(project), false) = (owner, owns_secret(owner, secret)) {
+    if let Owner::Project(project) = owner
+        && !owns_secret(owner, secret)
+    {
         label_add.insert(ADOPTED_LABEL.to_owned(), project.clone());
     }
     label_add.retain(|key, value| secret.labels.get(key) != Some(value));
@@ -218,9 +245,11 @@ fn update(
         };
         changes.push(PlanStep::LabelSecret(request));
     }
+    if !matches!(wanted.kind, SecretKind::Value { .. }) {
+        return false;
+    }
     let name = &secret.name;
     match wanted.occasion {
-        _ if !matches!(wanted.kind, SecretKind::Value { .. }) => false,
         ValueOccasion::Taken => false,
         ValueOccasion::Deploy => true,
         ValueOccasion::OneOff | ValueOccasion::Start if !facts.knows_origins => {

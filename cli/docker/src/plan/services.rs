@@ -1,4 +1,4 @@
-//! Rules 1, 3 and 4 for services: whose they are, when their grants change, and what stays of them.
+//! Rules 1, 3 and 4 for services: who owns them, when their grants change, and what survives a removal.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::record::{FileAccess, RECORD_LABEL, ServiceRecord, WantedFile};
 
 /// The label with the name of a Swarm's service.
 const SWARM_LABEL: &str = "com.docker.swarm.service.name";
-/// The beginning of the constraint with the machines of a project.
+/// The prefix of the constraint that lists a project's machines.
 const MACHINES: &str = "node.hostname in ";
 
 pub(super) fn plan(
@@ -54,8 +54,8 @@ pub(super) fn plan(
                 service.wanted.constraints = with_machine(&before, &spec, &facts.machine);
             }
             spec.labels.extend(marks(&request.owner, &service.name));
-            changes
-                .extend(merge(&service, &before, &mut spec, facts).into_iter().map(PlanStep::Warn));
+            let warnings = merge(&service, &before, &mut spec, facts);
+            changes.extend(warnings.into_iter().map(PlanStep::Warn));
             changes.extend(update(found, &spec, facts.can_retain()));
         }
     }
@@ -65,7 +65,9 @@ pub(super) fn plan(
 /// Refuses what the manager would refuse, because that would come after other changes.
 fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
     let refuse = |why: String| Err(PlanRefusal(format!("service {}: {why}", service.name)));
-    if let Some(Err(error)) = service.wanted.on_rotate.as_ref().map(|it| it.parse::<OnRotate>()) {
+    if let Some(Err(error)) =
+        service.wanted.on_rotate.as_ref().map(|action| action.parse::<OnRotate>())
+    {
         return refuse(format!("label {}: {error}", OnRotate::LABEL));
     }
     let files = &service.wanted.files;
@@ -76,7 +78,7 @@ fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), Pla
             keyhole_domain::MAX_GRANTS
         ));
     }
-    for (at, file) in files.iter().enumerate() {
+    for (index, file) in files.iter().enumerate() {
         // An older manager would ignore the field, and deliver the whole secret.
         if (file.field.is_some() || file.reads.is_some()) && facts.level < 2 && !facts.is_read_only
         {
@@ -86,7 +88,7 @@ fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), Pla
             return refuse(format!("secret {}: {error}", file.secret));
         }
         if let Some(other) =
-            files[..at].iter().find(|it| grants::conflicts(&it.target, &file.target))
+            files[..index].iter().find(|other| grants::conflicts(&other.target, &file.target))
         {
             return refuse(format!(
                 "secrets {} and {} both need the path {}; give one of them another target",
@@ -102,20 +104,24 @@ fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), 
     let Some(hostname) = &facts.machine.node else { return Ok(()) };
     let node =
         NodeFacts { id: NodeId::from_entropy([0; 16]), hostname, labels: &Labels::default() };
-    let excludes = |it: Constraint| it.hostname().is_some() && !it.admits(&node, facts.level);
-    let dockers = ServiceRecord::of(service).unwrap_or_default().constraints;
-    let mut constraints = service.spec.iter().flat_map(|spec| &spec.constraints);
-    match constraints.find(|it| !dockers.contains(it) && it.parse().is_ok_and(excludes)) {
-        None => Ok(()),
-        Some(constraint) => Err(PlanRefusal(format!(
-            "service {0} gets no secrets on {hostname}, because of its constraint {constraint}: run it elsewhere, or type \
-             \"keyhole service update {0} --constraint-rm '{constraint}'\"",
-            service.name
-        ))),
+    let from_docker = ServiceRecord::of(service).unwrap_or_default().constraints;
+    for constraint in service.spec.iter().flat_map(|spec| &spec.constraints) {
+        if !from_docker.contains(constraint)
+            && let Ok(parsed) = constraint.parse::<Constraint>()
+            && parsed.hostname().is_some()
+            && !parsed.admits(&node, facts.level)
+        {
+            return Err(PlanRefusal(format!(
+                "service {0} gets no secrets on {hostname}, because of its constraint {constraint}: run it elsewhere, or type \
+                 \"keyhole service update {0} --constraint-rm '{constraint}'\"",
+                service.name
+            )));
+        }
     }
+    Ok(())
 }
 
-/// The labels that say whose a service is. The first one decides.
+/// The labels that identify a service's owner. The first one is authoritative.
 fn marks(owner: &Owner, service: &str) -> Vec<(String, String)> {
     let swarm = (SWARM_LABEL.to_owned(), service.to_owned());
     match owner {
@@ -133,13 +139,17 @@ fn check_owner(
     let name = &service.name;
     let marks = marks(owner, name);
     let is_marked = marks.first().is_some_and(|(key, value)| spec.labels.get(key) == Some(value));
-    // Stack `a` with `b_c` and stack `a_b` with `c` have the same name, one after the other.
-    let stack = spec.labels.get(STACK_LABEL).filter(|_| service.before.is_none());
-    if is_marked && stack.is_none_or(|stack| *owner == Owner::Stack(stack.clone())) {
+    // Service `b_c` of stack `a` and service `c` of stack `a_b` have the same name.
+    let belongs_to_other_stack = service.before.is_none()
+        && spec.labels.get(STACK_LABEL).is_some_and(|stack| *owner != Owner::Stack(stack.clone()));
+    if is_marked && !belongs_to_other_stack {
         return Ok(());
     }
-    let swarm = || spec.labels.get(SWARM_LABEL).map(|_| "a Swarm".to_owned());
-    let whose = match named_owner(&spec.labels).or_else(swarm) {
+    let mut actual_owner = named_owner(&spec.labels);
+    if actual_owner.is_none() && spec.labels.contains_key(SWARM_LABEL) {
+        actual_owner = Some("a Swarm".to_owned());
+    }
+    let whose = match actual_owner {
         Some(other) => format!("belongs to {other}"),
         None => "was not made by 'keyhole docker'".to_owned(),
     };
@@ -155,18 +165,18 @@ fn create(
     changes: &mut Vec<PlanStep>,
 ) {
     if let Owner::Project(project) = owner {
-        let open = |why: &str| {
+        let unrestricted_warning = |why: &str| {
             PlanStep::Warn(format!(
                 "each node can get the secrets of project {project}, because {why}"
             ))
         };
         service.wanted.constraints.clear();
         match &facts.machine.node {
-            _ if facts.level < 2 => changes.push(open(
+            _ if facts.level < 2 => changes.push(unrestricted_warning(
                 "a limit to its machines needs cluster level 2; raise it with 'keyhole cluster update --level 2'",
             )),
             Some(node) => service.wanted.constraints.push(format!("{MACHINES}{node}")),
-            None => changes.push(open(&format!(
+            None => changes.push(unrestricted_warning(&format!(
                 "no node has the engine's host name {}; limit its services with 'keyhole service update SERVICE \
                  --constraint-add node.hostname==NAME'",
                 facts.machine.name
@@ -186,13 +196,14 @@ fn create(
     }));
 }
 
-/// The machines of a project's service. `None` if it has no such list, or an operator has taken it away.
+/// The machines of a project's service. `None` if it has no such list, or an operator has removed it.
 fn machines<'a>(record: &'a ServiceRecord, spec: &v1::SpecInfo) -> Option<Vec<&'a str>> {
-    let list = record.constraints.iter().find(|it| spec.constraints.contains(it))?;
+    let list =
+        record.constraints.iter().find(|constraint| spec.constraints.contains(constraint))?;
     Some(list.strip_prefix(MACHINES)?.split(',').collect())
 }
 
-/// The constraints of a project's service that runs on this machine, too.
+/// Adds this machine to the constraints of a project's service.
 fn with_machine(
     before: &ServiceRecord,
     spec: &v1::SpecInfo,
@@ -206,7 +217,7 @@ fn with_machine(
     }
 }
 
-/// Applies the difference between Docker's previous wish and the present one. Returns warnings.
+/// Applies the difference between Docker's previous and current request. Returns warnings.
 fn merge(
     service: &WantedService,
     before: &ServiceRecord,
@@ -215,8 +226,11 @@ fn merge(
 ) -> Vec<String> {
     let mut record = ServiceRecord { is_adopted: before.is_adopted, ..service.wanted.clone() };
     let files = [before.files.as_slice(), &before.leaving].concat();
-    let saved = before.saved.iter().map(WantedFile::grant);
-    let saved = saved.filter(|grant| record.files.iter().any(|file| file.is_at(grant)));
+    let saved = before
+        .saved
+        .iter()
+        .map(WantedFile::grant)
+        .filter(|grant| record.files.iter().any(|file| file.is_at(grant)));
     let present: Vec<_> = spec.grants.iter().cloned().chain(saved).collect();
     let MergedGrants { mut grants, dropped, warnings } =
         grants::merge(&service.name, &files, &record.files, &present);
@@ -226,13 +240,7 @@ fn merge(
         grants.extend(dropped);
     }
     spec.grants = grants;
-    spec.constraints
-        .retain(|it| record.constraints.contains(it) || !before.constraints.contains(it));
-    for constraint in record.constraints.iter().filter(|it| !before.constraints.contains(it)) {
-        if !spec.constraints.contains(constraint) {
-            spec.constraints.push(constraint.clone());
-        }
-    }
+    merge_constraints(&mut spec.constraints, &before.constraints, &record.constraints);
     let mut on_rotate = spec.labels.get(OnRotate::LABEL).cloned();
     merge_setting(&mut on_rotate, before.on_rotate.clone(), record.on_rotate.clone());
     set_label(spec, OnRotate::LABEL, on_rotate);
@@ -249,7 +257,16 @@ fn merge(
     warnings
 }
 
-/// An operator's setting stays until Docker's side gets a new value.
+fn merge_constraints(constraints: &mut Vec<String>, before: &[String], wanted: &[String]) {
+    constraints.retain(|constraint| wanted.contains(constraint) || !before.contains(constraint));
+    for constraint in wanted {
+        if !before.contains(constraint) && !constraints.contains(constraint) {
+            constraints.push(constraint.clone());
+        }
+    }
+}
+
+/// Keeps an operator's setting until Docker supplies a new value.
 fn merge_setting<T: PartialEq>(setting: &mut Option<T>, before: Option<T>, wanted: Option<T>) {
     if wanted != before && (*setting == before || wanted.is_some()) {
         *setting = wanted;
@@ -257,11 +274,13 @@ fn merge_setting<T: PartialEq>(setting: &mut Option<T>, before: Option<T>, wante
 }
 
 fn set_label(spec: &mut v1::SpecInfo, key: &str, value: Option<String>) {
-    spec.labels.remove(key);
-    spec.labels.extend(value.map(|value| (key.to_owned(), value)));
+    match value {
+        Some(value) => spec.labels.insert(key.to_owned(), value),
+        None => spec.labels.remove(key),
+    };
 }
 
-/// Docker has removed the service. Keyhole's goes too, unless it has an operator's settings or other machines.
+/// Removes a service that Docker has removed, unless it has an operator's settings or other machines.
 fn retire(
     owner: &Owner,
     found: &v1::ServiceInfo,
@@ -274,7 +293,7 @@ fn retire(
     others.retain(|machine| facts.machine.node.as_deref().is_some_and(|own| own != *machine));
     if !others.is_empty() {
         let list = format!("{MACHINES}{}", others.join(","));
-        spec.constraints.retain(|it| !record.constraints.contains(it));
+        spec.constraints.retain(|constraint| !record.constraints.contains(constraint));
         spec.constraints.push(list.clone());
         record.constraints = vec![list];
     } else if matches!(owner, Owner::Project(_)) && found.running > 0 {
@@ -282,56 +301,57 @@ fn retire(
         let why = format!(
             "service {name} stays in Keyhole, because it still has tasks; see 'keyhole service ps {name}'"
         );
-        return changes.push(PlanStep::Warn(why));
+        changes.push(PlanStep::Warn(why));
+        return;
     } else {
         let was_retired = std::mem::replace(&mut record.is_retired, true);
         drop_dockers_grants(&mut record, &mut spec);
         if !has_operators_settings(&record, &spec) {
-            return changes.push(PlanStep::RemoveService { id: found.id.clone() });
+            changes.push(PlanStep::RemoveService { id: found.id.clone() });
+            return;
         }
-        changes.extend((!was_retired).then(|| {
-            PlanStep::Warn(format!(
+        if !was_retired {
+            changes.push(PlanStep::Warn(format!(
                 "service {0} stays in Keyhole with what an operator has set; 'keyhole service rm {0}' removes it",
                 found.name
-            ))
-        }));
+            )));
+        }
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
     changes.extend(update(found, &spec, false));
 }
 
-/// Removes the grants that are as Docker has made them, also from the record.
+/// Removes the grants that no operator has modified, from both the spec and the record.
 fn drop_dockers_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
     spec.grants.retain(|grant| !record.leaving.iter().any(|file| file.is_at(grant)));
     record.leaving.clear();
-    let is_adopted = record.is_adopted;
-    let is_untouched = |file: &WantedFile, grant: &v1::GrantInfo| {
-        let adopted = file.access.mixed(FileAccess::DEFAULT, file.inherits);
-        let access = FileAccess::of(grant);
-        let has_access = access == file.access || (is_adopted && access == adopted);
-        file.is_at(grant) && has_access && grant.pinned == 0 && file.has_reads_of(grant)
-    };
     record.files.retain(|file| {
         let count = spec.grants.len();
-        spec.grants.retain(|grant| !is_untouched(file, grant));
+        spec.grants.retain(|grant| !is_unmodified(grant, file, record.is_adopted));
         spec.grants.len() == count
     });
 }
 
+fn is_unmodified(grant: &v1::GrantInfo, file: &WantedFile, is_adopted: bool) -> bool {
+    let adopted = file.access.mixed(FileAccess::DEFAULT, file.inherits);
+    let access = FileAccess::of(grant);
+    let same_access = access == file.access || (is_adopted && access == adopted);
+    file.is_at(grant) && same_access && grant.pinned == 0 && file.has_reads_of(grant)
+}
+
 fn has_operators_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
     let ours = [PROJECT_LABEL, STACK_LABEL, SWARM_LABEL, RECORD_LABEL, OnRotate::LABEL];
-    let set = |constraints: &[String]| constraints.iter().cloned().collect::<BTreeSet<_>>();
     let update =
         UpdateConfig { parallelism: record.parallelism, monitor_millis: record.monitor_millis };
     !record.files.is_empty()
         || update_config(spec.update) != update
         || !spec.grants.is_empty()
-        || set(&spec.constraints) != set(&record.constraints)
+        || BTreeSet::from_iter(&spec.constraints) != BTreeSet::from_iter(&record.constraints)
         || spec.labels.get(OnRotate::LABEL) != record.on_rotate.as_ref()
         || spec.labels.keys().any(|key| !ours.contains(&key.as_str()))
 }
 
-/// Takes a secret from a retired service, so that the secret can be removed. Other services keep it.
+/// Revokes a secret from a retired service, so that the secret can be removed. Other services keep it.
 pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<PlanStep> {
     let Some(mut record) = ServiceRecord::of(service).filter(|record| record.is_retired) else {
         return Vec::new();
@@ -348,14 +368,17 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
                 "the pin of service {name} goes with secret {secret}"
             )));
         }
-        let differs =
-            |file: &WantedFile| file.access != FileAccess::of(&grant) || !file.has_reads_of(&grant);
-        if record.files.iter().any(|file| file.is_at(&grant) && differs(file)) {
+        let is_modified = record.files.iter().any(|file| {
+            file.is_at(&grant)
+                && (file.access != FileAccess::of(&grant) || !file.has_reads_of(&grant))
+        });
+        if is_modified {
             record.saved.push(WantedFile { reads: Some(grant.reads.clone()), ..file_of(&grant) });
         }
     }
-    let is_saved = |file: &WantedFile| record.saved.iter().any(|it| file.is_at(&it.grant()));
-    record.files.retain(|file| file.secret != secret || is_saved(file));
+    record.files.retain(|file| {
+        file.secret != secret || record.saved.iter().any(|saved| file.is_at(&saved.grant()))
+    });
     if !has_operators_settings(&record, &spec) {
         changes.push(PlanStep::RemoveService { id: service.id.clone() });
         return changes;
@@ -368,32 +391,29 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
     changes
 }
 
-/// Takes a change of a service back. `before` is `None` if the change has created it.
+/// Undoes a change of a service. `before` is `None` if the change created it.
 pub(crate) fn restore(
-    now: &v1::ServiceInfo,
+    current: &v1::ServiceInfo,
     before: Option<&v1::SpecInfo>,
     can_retain: bool,
 ) -> Option<PlanStep> {
     match before {
-        Some(spec) => update(now, spec, can_retain),
-        None => Some(PlanStep::RemoveService { id: now.id.clone() }),
+        Some(spec) => update(current, spec, can_retain),
+        None => Some(PlanStep::RemoveService { id: current.id.clone() }),
     }
 }
 
-/// The change that gives a service exactly this spec. `None` if it has it.
+/// The step that gives a service exactly this spec. `None` if nothing would change.
 fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> Option<PlanStep> {
     let spec = service.spec.clone().unwrap_or_default();
-    let missing = |all: &[String], there: &[String]| {
-        all.iter().filter(|it| !there.contains(it)).cloned().collect()
-    };
     let unchanged = v1::UpdateServiceRequest {
         service: service.id.clone(),
         expected: service.index,
         ..Default::default()
     };
     let mut request = v1::UpdateServiceRequest {
-        constraint_rm: missing(&spec.constraints, &next.constraints),
-        constraint_add: missing(&next.constraints, &spec.constraints),
+        constraint_rm: difference(&spec.constraints, &next.constraints),
+        constraint_add: difference(&next.constraints, &spec.constraints),
         label_rm: spec
             .labels
             .keys()
@@ -407,20 +427,24 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
     request.label_add.retain(|key, value| spec.labels.get(key) != Some(value));
     let grants: Vec<v1::GrantInput> = next.grants.iter().map(input_of).collect();
     if grants.len() != spec.grants.len()
-        || !spec.grants.iter().all(|it| grants.contains(&input_of(it)))
+        || !spec.grants.iter().all(|grant| grants.contains(&input_of(grant)))
     {
         // Every secret is revoked and granted in one step. A grant that is the same afterwards stays.
         // A secret outside the operator's scope has no id, and its grant stays as it is.
         let (hidden, visible): (Vec<_>, Vec<_>) =
-            spec.grants.into_iter().partition(|it| it.secret_id.is_empty());
+            spec.grants.into_iter().partition(|grant| grant.secret_id.is_empty());
         // Revoking a secret revokes its fields too.
         let names: BTreeSet<_> = visible.iter().map(|grant| &grant.secret_name).collect();
         let revoked = visible.iter().filter(|grant| !names.contains(&grant.field_source));
         let secrets: BTreeSet<_> = revoked.map(|grant| grant.secret_id.clone()).collect();
         request.secret_rm = secrets.into_iter().collect();
         request.secret_add = grants;
-        request.secret_add.retain(|grant| !hidden.iter().any(|it| input_of(it) == *grant));
+        request.secret_add.retain(|grant| !hidden.iter().any(|hidden| input_of(hidden) == *grant));
         request.keep_running = can_retain;
     }
     (request != unchanged).then_some(PlanStep::UpdateService(request))
+}
+
+fn difference(items: &[String], excluded: &[String]) -> Vec<String> {
+    items.iter().filter(|item| !excluded.contains(item)).cloned().collect()
 }

@@ -1,4 +1,4 @@
-//! The rules where real engines would need several machines or an older release.
+//! Tests of the rules for which real engines would need several machines or an older release.
 
 use keyhole_proto::v1;
 
@@ -7,7 +7,7 @@ use crate::record::{FileAccess, ServiceRecord, WantedFile};
 
 const PRIVATE: FileAccess = FileAccess { uid: 999, gid: 999, mode: 0o600 };
 
-/// A Keyhole that makes the changes of plans, as far as these tests look at them.
+/// A fake cluster that applies the plan steps that these tests inspect.
 struct Keyhole {
     facts: KeyholeFacts,
     warnings: Vec<String>,
@@ -41,22 +41,25 @@ impl Keyhole {
     }
 
     fn grants(&mut self) -> Vec<String> {
-        let line = |it: &v1::GrantInfo| {
-            format!("{}={} {} {:o}", it.target, it.secret_name, it.uid, it.mode)
-        };
-        self.spec().grants.iter().map(line).collect()
+        self.spec()
+            .grants
+            .iter()
+            .map(|grant| {
+                format!("{}={} {} {:o}", grant.target, grant.secret_name, grant.uid, grant.mode)
+            })
+            .collect()
     }
 
-    /// Returns the changes that are no warnings.
+    /// Plans and applies a request. Returns the steps other than warnings.
     fn run(&mut self, request: &DockerRequest) -> Vec<PlanStep> {
         let mut changes = plan(request, &self.facts).unwrap();
         self.warnings.clear();
-        changes.iter().cloned().for_each(|change| self.make(change));
+        changes.iter().cloned().for_each(|change| self.apply(change));
         changes.retain(|change| !matches!(change, PlanStep::Warn(_)));
         changes
     }
 
-    fn make(&mut self, change: PlanStep) {
+    fn apply(&mut self, change: PlanStep) {
         match change {
             PlanStep::Warn(text) => self.warnings.push(text),
             PlanStep::CreateSecret { name, labels, .. } => self.secret(&name, labels),
@@ -93,9 +96,9 @@ impl Keyhole {
             }
             PlanStep::UpdateService(request) => {
                 let spec = self.spec();
-                spec.grants.retain(|it| !request.secret_rm.contains(&it.secret_id));
+                spec.grants.retain(|grant| !request.secret_rm.contains(&grant.secret_id));
                 spec.grants.extend(request.secret_add.into_iter().map(grant));
-                spec.constraints.retain(|it| !request.constraint_rm.contains(it));
+                spec.constraints.retain(|constraint| !request.constraint_rm.contains(constraint));
                 spec.constraints.extend(request.constraint_add);
                 spec.labels.retain(|key, _| !request.label_rm.contains(key));
                 spec.labels.extend(request.label_add);
@@ -107,7 +110,7 @@ impl Keyhole {
         }
     }
 
-    /// Makes `shop_web` as Keyhole 0.2 did.
+    /// Creates `shop_web` as Keyhole 0.2 did.
     fn made_by_0_2(&mut self, secret: &str) {
         let grants = vec![v1::GrantInput {
             source: secret.into(),
@@ -117,17 +120,17 @@ impl Keyhole {
         }];
         let request = v1::CreateServiceRequest {
             name: "shop_web".into(),
-            labels: of("shop").into(),
+            labels: project_labels("shop").into(),
             grants,
             constraints: vec![],
             pods: Vec::new(),
             update: Default::default(),
         };
-        self.make(PlanStep::CreateService(request));
+        self.apply(PlanStep::CreateService(request));
     }
 }
 
-fn of(project: &str) -> [(String, String); 1] {
+fn project_labels(project: &str) -> [(String, String); 1] {
     [(PROJECT_LABEL.to_owned(), project.to_owned())]
 }
 
@@ -246,7 +249,7 @@ fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
 #[test]
 fn a_secret_of_another_project_is_never_adopted() {
     let mut keyhole = Keyhole::new(2);
-    keyhole.secret("pw", of("blog"));
+    keyhole.secret("pw", project_labels("blog"));
     keyhole.made_by_0_2("pw");
     let changes = keyhole.run(&up(&["pw"]));
     let [PlanStep::CreateSecret { name, .. }, PlanStep::UpdateService(_)] = &changes[..] else {
@@ -284,7 +287,9 @@ fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_
             assert_eq!(keyhole.grants(), ["new=new 999 600", "old=old 999 600"]);
         }
         let changes = keyhole.run(&up(&["new"]));
-        assert!(matches!(changes.last(), Some(PlanStep::UpdateService(it)) if !it.keep_running));
+        assert!(
+            matches!(changes.last(), Some(PlanStep::UpdateService(request)) if !request.keep_running)
+        );
         assert_eq!(keyhole.grants(), ["new=new 999 600"]);
     }
 }
@@ -311,7 +316,7 @@ fn an_operators_owner_and_mode_outlive_the_secret() {
     grant.pinned = 1;
     keyhole.run(&shop(&[], ContainerStage::Removed));
     let changes = release_secret(&keyhole.facts.services["shop_web"], "pw");
-    changes.into_iter().for_each(|change| keyhole.make(change));
+    changes.into_iter().for_each(|change| keyhole.apply(change));
     assert_eq!(keyhole.grants(), [""; 0]);
     assert_eq!(keyhole.warnings.last().unwrap(), "the pin of service shop_web goes with secret pw");
     keyhole.facts.secrets.clear();

@@ -1,4 +1,4 @@
-//! What goes into a plan, and what comes out.
+//! The inputs and outputs of planning.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use keyhole_proto::v1;
 
 use crate::record::{FileAccess, ServiceRecord};
 
-/// The label with the stack's name. `docker stack deploy` gives it to all that it makes.
+/// The label with the stack's name. `docker stack deploy` sets it on everything that it creates.
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The label of a project's secret with the path of its file. It is empty for a variable.
 pub(crate) const FILE_LABEL: &str = "keyhole.file";
 
-/// In whose name a command acts.
+/// On whose behalf a command acts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// A project of Docker Compose.
@@ -43,7 +43,7 @@ pub(crate) struct WantedSecret {
     pub(crate) occasion: ValueOccasion,
 }
 
-/// What the request brings for a secret.
+/// What the request supplies for a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SecretKind {
     Value {
@@ -59,16 +59,16 @@ pub(crate) enum SecretKind {
     External,
 }
 
-/// Why a secret's value is looked at.
+/// The event that may update a secret's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ValueOccasion {
-    /// `compose up`, `stack deploy` and their like.
+    /// `compose up`, `stack deploy` and similar commands.
     Deploy,
     /// `compose run`, which must not change what other containers read.
     OneOff,
     /// A container starts.
     Start,
-    /// This command has taken the value already.
+    /// This command has already applied the value.
     Taken,
 }
 
@@ -78,19 +78,19 @@ pub(crate) struct WantedService {
     /// Its name in Keyhole.
     pub(crate) name: String,
     pub(crate) wanted: ServiceRecord,
-    /// What a Swarm's service has said until now. `None` for a new one, and for Compose.
+    /// The previous spec of a Swarm service. `None` for a new one, and for Compose.
     pub(crate) before: Option<ServiceRecord>,
     pub(crate) stage: ContainerStage,
 }
 
-/// How far Docker is with the containers of a service.
+/// Docker's progress in replacing the containers of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ContainerStage {
     /// They are outdated, and Docker may or may not replace them.
     Undecided,
     /// New ones are coming, and the old ones still run.
     Replacing,
-    /// No container has to keep other files any more.
+    /// No container needs the previous files any more.
     Replaced,
     /// Docker has removed all of them.
     Removed,
@@ -99,7 +99,7 @@ pub(crate) enum ContainerStage {
 /// The machine of a project's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EngineMachine {
-    /// The host name that the engine tells.
+    /// The host name that the engine reports.
     pub(crate) name: String,
     /// The host name of its node. `None` if no node has such a name.
     pub(crate) node: Option<String>,
@@ -107,7 +107,7 @@ pub(crate) struct EngineMachine {
     pub(crate) shares_tasks: bool,
 }
 
-/// What Keyhole has.
+/// The part of the cluster's state that a plan depends on.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct KeyholeFacts {
     pub(crate) level: u32,
@@ -116,7 +116,7 @@ pub(crate) struct KeyholeFacts {
     /// Whether the operator may only read.
     pub(crate) is_read_only: bool,
     pub(crate) machine: EngineMachine,
-    /// What each name of the request finds. That may be a secret with this word as its id.
+    /// The result of looking up each name in the request. A name may also match a secret's id.
     pub(crate) secrets: BTreeMap<String, v1::SecretInfo>,
     pub(crate) services: BTreeMap<String, v1::ServiceInfo>,
 }
@@ -132,7 +132,7 @@ impl KeyholeFacts {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum PlanStep {
     Warn(String),
-    /// Refuses the command if the value has changed, and if `only_if_used` is false or a container has it.
+    /// Refuses the command if the value has changed; with `only_if_used`, only if a container uses it.
     RequireSameValue {
         value: String,
         secret: Box<v1::SecretInfo>,
@@ -151,7 +151,7 @@ pub(crate) enum PlanStep {
         request: v1::ApplySecretsRequest,
     },
     LabelSecret(v1::UpdateSecretRequest),
-    /// Rotates those secrets at once whose values have changed. The key is `value`, with the secret's id.
+    /// Rotates together the secrets whose values have changed. Maps Docker's names to secret ids.
     TakeValues(BTreeMap<String, String>),
     CreateService(v1::CreateServiceRequest),
     UpdateService(v1::UpdateServiceRequest),
@@ -164,7 +164,7 @@ pub(crate) enum PlanStep {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PlanRefusal(pub(crate) String);
 
-/// The owner that these labels name, in words.
+/// The owner in these labels, for messages: `project shop`.
 pub(crate) fn named_owner(labels: &BTreeMap<String, String>) -> Option<String> {
     let project = labels.get(PROJECT_LABEL).map(|name| format!("project {name}"));
     project.or_else(|| labels.get(STACK_LABEL).map(|name| format!("stack {name}")))
