@@ -24,7 +24,7 @@ use crate::http::refused;
 use crate::reconcile::Reconciler;
 use crate::session::DockerSession;
 
-/// The label of the rotator's login that says whose the rotation is, as `PROJECT@HOSTNAME`.
+/// The label of the rotator's login that identifies the rotation's owner, as `PROJECT@HOSTNAME`.
 const OWNER_LABEL: &str = "keyhole.rotator.project";
 
 /// A secret with `x-keyhole: {database: …}`.
@@ -66,7 +66,7 @@ impl Database {
         container.wait_for_server((network.address, names.port).into()).await?;
 
         let rotator = LocalRotator::lock().await?;
-        // With other roles, nobody would revoke the passwords of the present ones.
+        // Keep the existing role names, or nothing would revoke their passwords.
         if let Some(user) = rotator.role_stem(&self.secret) {
             names.user = user;
         }
@@ -76,9 +76,9 @@ impl Database {
             .secrets
             .remove(&self.secret)
             .ok_or_else(|| Failure::new("its section is missing"))?;
-        let setup =
-            Setup::new(self.dialect, SetupMode::Unattended, section.settings.clone(), &names.user);
-        let mut setup = setup.map_err(Failure::new)?;
+        let mut setup =
+            Setup::new(self.dialect, SetupMode::Unattended, section.settings.clone(), &names.user)
+                .map_err(Failure::new)?;
         let mut manager = session.manager().await?;
         let login = registration.login_for(&mut manager, &mut setup).await?;
         container.run_sql(&setup.sql().map_err(Failure::new)?).await?;
@@ -173,11 +173,10 @@ pub(crate) async fn remove_unused(
     secrets: &[v1::SecretInfo],
 ) -> Result<(), Failure> {
     for login in secrets {
-        let Some(found) =
-            login.labels.get(OWNER_LABEL).filter(|found| found.split('@').next() == Some(project))
-        else {
+        let Some(found) = login.labels.get(OWNER_LABEL) else { continue };
+        if found.split('@').next() != Some(project) {
             continue;
-        };
+        }
         let Some(Ok(secret)) = login.labels.get(LABEL).map(|name| name.parse::<SecretName>())
         else {
             continue;

@@ -1,4 +1,4 @@
-//! The requests about secrets, which Keyhole answers.
+//! Handles Docker's `/secrets` endpoints, without the engine.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ use crate::record::FileAccess;
 use crate::session::DockerSession;
 use crate::{spec, templates};
 
-/// Answers a request. `rest` is the path after `/secrets`.
+/// `rest` is the path after `/secrets`.
 pub(crate) async fn answer(
     session: &DockerSession,
     rest: &[&str],
@@ -55,24 +55,24 @@ pub(crate) async fn answer(
     }
 }
 
-/// A name such as `db` may be the beginning of another secret's id. A client that asks whether this name
+/// A name such as `db` may be a prefix of another secret's id. A client that asks whether this name
 /// is free would then change that secret.
 async fn find(
     manager: &mut ManagerClient,
-    word: &str,
+    name_or_id: &str,
     takes_short_ids: bool,
 ) -> Result<v1::SecretInfo, Failure> {
-    let is_enough = takes_short_ids || word.len() >= SHORT_ID_LEN;
-    let not_found = || Status::not_found(format!("secret {word} not found"));
-    let found = match manager.api.inspect_secret(object(word)).await {
-        Ok(found) if is_enough || found.get_ref().name == word => Ok(found.into_inner()),
+    let allows_prefix = takes_short_ids || name_or_id.len() >= SHORT_ID_LEN;
+    let not_found = || Status::not_found(format!("secret {name_or_id} not found"));
+    let found = match manager.api.inspect_secret(object(name_or_id)).await {
+        Ok(found) if allows_prefix || found.get_ref().name == name_or_id => Ok(found.into_inner()),
         Ok(_) => Err(not_found()),
-        Err(several) if !is_enough && several.code() == tonic::Code::InvalidArgument => {
+        Err(ambiguous) if !allows_prefix && ambiguous.code() == tonic::Code::InvalidArgument => {
             Err(not_found())
         }
         Err(status) => Err(status),
     };
-    found.map_err(about(word))
+    found.map_err(about(name_or_id))
 }
 
 async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
@@ -101,17 +101,17 @@ fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
     };
     let text = text.replace('+', " ");
     let bytes: Vec<u8> = percent_decode_str(&text).collect();
-    let wrong = |why: &dyn std::fmt::Display| refused(&format!("invalid filters: {why}"));
-    let value: Value = serde_json::from_slice(&bytes).map_err(|error| wrong(&error))?;
+    let invalid = |why: &dyn std::fmt::Display| refused(&format!("invalid filters: {why}"));
+    let value: Value = serde_json::from_slice(&bytes).map_err(|error| invalid(&error))?;
     let mut filters = Vec::new();
-    for (key, values) in value.as_object().ok_or_else(|| wrong(&"not an object"))? {
+    for (key, values) in value.as_object().ok_or_else(|| invalid(&"not an object"))? {
         let texts: Vec<&str> = match values {
             Value::Array(list) => list.iter().filter_map(Value::as_str).collect(),
             Value::Object(map) => map.keys().map(String::as_str).collect(),
-            _ => return Err(wrong(key)),
+            _ => return Err(invalid(key)),
         };
         for text in texts {
-            filters.push(format!("{key}={text}").parse::<Filter>().map_err(|why| wrong(&why))?);
+            filters.push(format!("{key}={text}").parse::<Filter>().map_err(|why| invalid(&why))?);
         }
     }
     Filter::check(&filters, &["id", "name", "names", "label"]).map_err(|why| refused(&why))?;
@@ -128,18 +128,18 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
         let id = templates::take(session, &spec, labels, value).await?;
         return Ok(match &session.rehearsal {
             Some(rehearsal) => rehearsal.create("secrets", &spec),
-            None => reply(StatusCode::CREATED, &json!({"ID": id})),
+            None => reply(StatusCode::CREATED, &json!({"ID": id.unwrap_or_default()})),
         });
     }
-    // In a rehearsal, a value from standard input is empty.
+    // In a dry run, a value from standard input is empty.
     if let Some(rehearsal) = &session.rehearsal {
         session.templates.lock().rehearsed.insert(name, value);
         return Ok(rehearsal.create("secrets", &spec));
     }
     let value =
         value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
-    let made = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
-    Ok(reply(StatusCode::CREATED, &json!({"ID": made.id})))
+    let created = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
+    Ok(reply(StatusCode::CREATED, &json!({"ID": created.id})))
 }
 
 /// Changes the labels. A new value rotates the secret; Docker itself would refuse it. So the second
@@ -188,7 +188,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
     Ok(empty_reply(StatusCode::OK))
 }
 
-/// Does what a client has asked of this very secret.
+/// Sets the value and the labels directly, without the ownership rules of a stack.
 async fn replace(
     manager: &mut ManagerClient,
     old: v1::SecretInfo,
@@ -219,22 +219,24 @@ fn labels_of(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
             "secret {name}: Keyhole has no Driver for secrets: leave 'driver' out"
         )));
     }
-    let labels = spec["Labels"].as_object().into_iter().flatten();
-    let labels =
-        labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().into()));
-    labels::valid(labels.collect())
+    let labels = spec["Labels"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (key.clone(), text(value).to_owned()))
+        .collect();
+    labels::valid(labels)
 }
 
-/// Takes the value out of a description. Its buffers are erased when they are freed, as all memory of
-/// this program.
+/// Takes the value out of a spec. The program's allocator wipes the intermediate buffers.
 fn value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
     let Value::String(text) = spec["Data"].take() else {
         return Ok(None);
     };
-    // Some clients use the alphabet for addresses.
+    // Some clients use the URL-safe alphabet.
     let text = text.replace('-', "+").replace('_', "/");
     let decoded = STANDARD.decode(text);
-    // The error of the library names a byte of the value.
+    // The library's error would reveal a byte of the value.
     let mut bytes = decoded.map_err(|_| refused("Data is not in Base64"))?;
     if bytes.is_empty() {
         return Ok(None);

@@ -1,8 +1,8 @@
-//! The requests about the services of a Swarm. The engine answers them, but their secrets are
-//! Keyhole's.
+//! Handles Docker's `/services` endpoints: the engine runs the services, and Keyhole supplies their
+//! secrets.
 //!
 //! No container may start without its files, so Keyhole's service changes first and the Swarm's second.
-//! If the engine refuses its part, Keyhole takes its own back.
+//! If the engine refuses its change, Keyhole's is rolled back.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::spec;
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last container of a removed service may take in addition.
 const STOP_MARGIN_DELAY: Duration = Duration::from_secs(30);
-/// How often the tasks of a removed service are looked at. The engine has no events about them.
+/// The tasks of a removed service are polled, because the engine has no events for them.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A spec of the Swarm, and the secrets that were taken out of it.
@@ -137,7 +137,7 @@ pub(crate) async fn update(
     change_both(session, keyhole, request, sent.for_engine(old.name(), parts)?, warnings).await
 }
 
-/// The Swarm's service with exactly this name. The engine also finds one by the beginning of its id.
+/// The Swarm's service with exactly this name. The engine would also match an id prefix.
 async fn named(session: &DockerSession, name: &str) -> Result<Option<Value>, Failure> {
     let all = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
     Ok(items(&all).iter().find(|service| service["Spec"]["Name"] == name).cloned())
@@ -151,12 +151,10 @@ async fn check(
     wanted: &mut SwarmSpec,
 ) -> Result<(), Failure> {
     session.templates.lock().check_targets(&wanted.secrets)?;
-    let pretended = |kind, id: &Value| {
-        session.rehearsal.iter().flat_map(|it| it.objects(kind)).find(|it| it["ID"] == *id)
-    };
-    for secret in
-        wanted.secrets.iter_mut().filter(|it| pretended("secrets", &it["SecretID"]).is_none())
-    {
+    for secret in &mut wanted.secrets {
+        if simulated_object(session, "secrets", &secret["SecretID"]).is_some() {
+            continue;
+        }
         let name = text(&secret["SecretName"]);
         let found = match keyhole.secret(text(&secret["SecretID"])).await? {
             Some(found) => Some(found),
@@ -168,11 +166,21 @@ async fn check(
         secret["SecretID"] = found.id.into();
         secret["SecretName"] = found.name.into();
     }
-    let configs = items(&wanted.spec["TaskTemplate"]["ContainerSpec"]["Configs"]);
-    for id in
-        configs.iter().map(|config| &config["ConfigID"]).filter(|_| !wanted.secrets.is_empty())
-    {
-        let config = match pretended("configs", id) {
+    if !wanted.secrets.is_empty() {
+        check_configs(session, &wanted.spec).await?;
+    }
+    Ok(())
+}
+
+fn simulated_object(session: &DockerSession, kind: &str, id: &Value) -> Option<Value> {
+    session.rehearsal.as_ref()?.objects(kind).into_iter().find(|object| object["ID"] == *id)
+}
+
+/// Refuses templated configs that read a secret, which the Swarm could not render.
+async fn check_configs(session: &DockerSession, spec: &Value) -> Result<(), Failure> {
+    for reference in items(&spec["TaskTemplate"]["ContainerSpec"]["Configs"]) {
+        let id = &reference["ConfigID"];
+        let config = match simulated_object(session, "configs", id) {
             Some(config) => config,
             None => {
                 session.engine.get(&format!("/configs/{}", text(id))).await?.unwrap_or_default()
@@ -198,13 +206,13 @@ fn asks_for_secret(config: &Value) -> bool {
     !config["Templating"].is_null() && words.any(|word| word == "secret")
 }
 
-/// What Docker's client shows to the person who gives a service other secrets or machines.
+/// The warnings that Docker's client shows when a service's secrets or constraints change.
 fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let has_others = old.is_some_and(|old| old.secrets != next.secrets);
+    let secrets_changed = old.is_some_and(|old| old.secrets != next.secrets);
     let foreign = spec::foreign(&next.spec);
     if !foreign.is_empty()
-        && (has_others || old.is_none_or(|old| spec::foreign(&old.spec) != foreign))
+        && (secrets_changed || old.is_none_or(|old| spec::foreign(&old.spec) != foreign))
     {
         warnings.push(format!(
             "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of \
@@ -212,7 +220,7 @@ fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String
             foreign.join(" and ")
         ));
     }
-    if has_others && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
+    if secrets_changed && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
         warnings.push(format!(
             "If the Swarm rolls {name} back by itself, containers that start then may still get the new secrets. In \
              that case, type 'keyhole docker service update --force {name}'"
@@ -234,34 +242,36 @@ async fn change_both(
         Ok(answer) if answer.status().is_success() => answer,
         refused => return keyhole.undo(before).await.and(refused),
     };
-    request.services.iter_mut().for_each(|service| service.stage = ContainerStage::Replaced);
+    for service in &mut request.services {
+        service.stage = ContainerStage::Replaced;
+    }
     keyhole.reconcile(&request, &SecretValues::new()).await?;
     if warnings.is_empty() {
         return Ok(answer);
     }
-    let add = |value: &mut Value| {
+    edit_answer(answer, |value| {
         let all = items(&value["Warnings"]).iter().cloned();
         value["Warnings"] = all.chain(warnings.into_iter().map(Value::from)).collect();
-    };
-    edit_answer(answer, add).await
+    })
+    .await
 }
 
-/// Lets the engine describe services or tasks, and shows their secrets where Docker has them.
+/// Forwards a read of services or tasks, and shows Keyhole's volumes as secrets in the response.
 pub(crate) async fn show(session: &DockerSession, request: Request) -> Result<Response, Failure> {
     let mut rolled_back = None;
-    let show = |value: &mut Value| {
+    let answer = edit_answer(session.forward(request).await?, |value| {
         if text(&value["UpdateStatus"]["State"]).starts_with("rollback") {
             rolled_back = Some(value.clone());
         }
         spec::show(value);
-    };
-    let answer = edit_answer(session.forward(request).await?, show).await?;
-    // The engine has no other way to tell of its own rollback than to a client that waits for the update.
+    })
+    .await?;
+    // The engine reports an automatic rollback only to a client that waits for the update.
     if let Some(mut service) = rolled_back
         && session.may_roll_back.lock().await.remove(text(&service["ID"]))
     {
-        session
-            .warn_if_failed(follow_engine(session, &SwarmSpec::of(service["Spec"].take())).await);
+        let restored = SwarmSpec::of(service["Spec"].take());
+        session.warn_if_failed(follow_engine(session, &restored).await);
     }
     Ok(answer)
 }
@@ -275,7 +285,10 @@ pub(crate) async fn remove(
     let service = session.engine.get(&format!("/services/{id}")).await?;
     let answer = session.forward(request).await?;
     let is_removed = answer.status().is_success() && session.rehearsal.is_none();
-    if let Some(service) = service.filter(|service| is_removed && has_secrets(service)) {
+    if is_removed
+        && let Some(service) = service
+        && has_secrets(&service)
+    {
         let shared = Arc::clone(session);
         session.cleanups.add(async move {
             shared.warn_if_failed(remove_after_containers(&shared, &service).await);
@@ -304,8 +317,8 @@ async fn remove_after_containers(session: &DockerSession, service: &Value) -> Re
     follow_engine(session, &SwarmSpec::of(service["Spec"].clone())).await
 }
 
-/// Gives Keyhole's service what the Swarm's service of this name has now, which may be a successor of
-/// `last`. Another command may create one at any moment, so this asks again after a removal.
+/// Updates Keyhole's service from the Swarm's service of the same name, which may be a successor of
+/// `last`. Another command may create one at any moment, so this checks again after a removal.
 async fn follow_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(), Failure> {
     let _changing = session.changing.lock().await;
     let mut keyhole = Reconciler::connect(session).await?;
@@ -317,8 +330,8 @@ async fn follow_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(), 
         service = named(session, name).await?.filter(has_secrets);
     }
     if let Some(mut service) = service {
-        let now = SwarmSpec::of(service["Spec"].take());
-        let request = now.request(name, last.record().ok(), ContainerStage::Replaced)?;
+        let current = SwarmSpec::of(service["Spec"].take());
+        let request = current.request(name, last.record().ok(), ContainerStage::Replaced)?;
         keyhole.reconcile(&request, &SecretValues::new()).await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Docker's description of a service (its spec), with secrets and without.
+//! Translates a Swarm service's spec between the client's form, with secrets, and the engine's.
 //!
 //! The Swarm gets a spec without secrets. In their place, it has a Keyhole volume at `/run/secrets`.
 //! A label of this volume keeps the secrets as Docker's clients described them. So a service looks as
@@ -67,9 +67,10 @@ pub(crate) fn volumes(
 /// Puts the volumes of the Keyhole service `service` into a spec, in place of the secrets.
 pub(crate) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<(), Failure> {
     let volumes = volumes(spec, service, secrets)?;
-    let (false, Some(container)) = (volumes.is_empty(), container(spec)) else {
+    if volumes.is_empty() {
         return Ok(());
-    };
+    }
+    let Some(container) = container(spec) else { return Ok(()) };
     let mut mounts = container.get("Mounts").map(items).unwrap_or_default().to_vec();
     let mut secrets = secrets.to_vec();
     for volume in volumes {
@@ -80,7 +81,7 @@ pub(crate) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<
     Ok(())
 }
 
-/// Shows the secrets in place of our volumes, wherever an answer of the engine describes containers.
+/// Shows the secrets in place of our volumes, wherever a response of the engine describes containers.
 pub(crate) fn show(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(show),
@@ -102,7 +103,7 @@ pub(crate) fn show(value: &mut Value) {
     }
 }
 
-/// In whose name a service or a secret with this spec is changed.
+/// The owner of a service or a secret with this spec.
 pub(crate) fn owner(spec: &Value) -> Owner {
     spec["Labels"][STACK_LABEL]
         .as_str()
@@ -115,7 +116,10 @@ pub(crate) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, F
     Ok(ServiceRecord {
         files: secrets.iter().map(file).collect::<Result<_, _>>()?,
         constraints: constraints(spec).filter_map(hostname).collect(),
-        on_rotate: labels.iter().find_map(|it| it[OnRotate::LABEL].as_str()).map(str::to_owned),
+        on_rotate: labels
+            .iter()
+            .find_map(|labels| labels[OnRotate::LABEL].as_str())
+            .map(str::to_owned),
         parallelism: spec["UpdateConfig"]["Parallelism"]
             .as_u64()
             .and_then(|count| count.try_into().ok()),
@@ -150,10 +154,10 @@ fn file(secret: &Value) -> Result<WantedFile, Failure> {
     let name = text(&secret["SecretName"]);
     let id = |key: &str| {
         let id = text(&file[key]);
-        let wrong = format!(
+        let message = format!(
             "secret {name}: {key} {id:?} is not a number: give the number of the user or group"
         );
-        if id.is_empty() { Ok(0) } else { id.parse().map_err(|_| refused(&wrong)) }
+        if id.is_empty() { Ok(0) } else { id.parse().map_err(|_| refused(&message)) }
     };
     // A decimal number: 256 is 0400.
     let mode = match &file["Mode"] {

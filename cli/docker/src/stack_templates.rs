@@ -12,11 +12,11 @@ use crate::plan::Owner;
 /// What Docker's client has sent of a stack's templates and their inputs.
 #[derive(Debug, Default)]
 pub(crate) struct StackTemplates {
-    /// They wait until all other secrets of the stack are there.
+    /// Templates deferred until all other secrets of the stack exist.
     pub(crate) waiting: Vec<SwarmTemplate>,
     /// The stack of each template, and the secrets as its text names them.
     pub(crate) inputs: BTreeMap<String, (String, Vec<String>)>,
-    /// The secrets that a rehearsal has pretended to write. It does not see a value from standard input.
+    /// The secrets that a dry run would have written. It does not see a value from standard input.
     pub(crate) rehearsed: BTreeMap<String, Option<SecretBytes>>,
 }
 
@@ -24,7 +24,7 @@ impl StackTemplates {
     /// The Swarm looks for an input among the targets of a service, and Keyhole among the names. This refuses
     /// the secrets of a service for which the two would differ.
     pub(crate) fn check_targets(&self, secrets: &[Value]) -> Result<(), Failure> {
-        for template in secrets.iter().map(|it| text(&it["SecretName"])) {
+        for template in secrets.iter().map(|secret| text(&secret["SecretName"])) {
             let Some((stack, inputs)) = self.inputs.get(template) else { continue };
             for secret in secrets {
                 let name = text(&secret["SecretName"]);

@@ -20,13 +20,13 @@ use crate::session::DockerSession;
 use crate::spec;
 use crate::stack_templates::SwarmTemplate;
 
-/// Checks a template, and writes it or lets it wait. Returns its id, which is empty in the second case.
+/// Validates and writes a template, and returns its id. `None` if the write is deferred or simulated.
 pub(crate) async fn take(
     session: &DockerSession,
     spec: &Value,
     labels: BTreeMap<String, String>,
     value: Option<SecretBytes>,
-) -> Result<String, Failure> {
+) -> Result<Option<String>, Failure> {
     let name = text(&spec["Name"]).to_owned();
     if text(&spec["Templating"]["Name"]) != "golang" {
         return Err(refused(&format!("secret {name}: the only template_driver is golang")));
@@ -36,7 +36,7 @@ pub(crate) async fn take(
     let inputs = parsed.inputs.iter().map(ToString::to_string).collect();
     let text = match value {
         Some(text) => text,
-        None if session.rehearsal.is_some() => return Ok(String::new()),
+        None if session.rehearsal.is_some() => return Ok(None),
         None => return Err(refused(&format!("secret {name} has no value: give it in Data"))),
     };
     let template = SwarmTemplate { owner: spec::owner(spec), name, labels, inputs, text };
@@ -44,10 +44,9 @@ pub(crate) async fn take(
     let mut templates = session.templates.lock();
     templates.inputs.insert(template.name.clone(), (stack.to_string(), template.inputs.clone()));
     templates.waiting.push(template);
-    Ok(String::new())
+    Ok(None)
 }
 
-/// Writes the templates that wait.
 pub(crate) async fn write_waiting(session: &DockerSession) -> Result<(), Failure> {
     let waiting = std::mem::take(&mut session.templates.lock().waiting);
     for template in waiting {
@@ -57,7 +56,7 @@ pub(crate) async fn write_waiting(session: &DockerSession) -> Result<(), Failure
 }
 
 impl SwarmTemplate {
-    async fn write(self, session: &DockerSession) -> Result<String, Failure> {
+    async fn write(self, session: &DockerSession) -> Result<Option<String>, Failure> {
         let mut keyhole = Reconciler::connect(session).await?;
         let mut input_names = BTreeMap::new();
         if let Owner::Stack(stack) = &self.owner {
@@ -70,9 +69,13 @@ impl SwarmTemplate {
             }
         }
         if session.rehearsal.is_some() {
-            let names = self.inputs.iter().map(|input| input_names.get(input).unwrap_or(input));
-            let names = Vec::from_iter(names.map(String::as_str));
-            return self.rehearse(session, &mut keyhole, &names).await.map(|()| String::new());
+            let names: Vec<&str> = self
+                .inputs
+                .iter()
+                .map(|input| input_names.get(input).unwrap_or(input).as_str())
+                .collect();
+            self.rehearse(session, &mut keyhole, &names).await?;
+            return Ok(None);
         }
         let request = v1::ApplySecretsRequest {
             template: true,
@@ -81,12 +84,14 @@ impl SwarmTemplate {
             ..Default::default()
         };
         let applied = apply(&mut keyhole.manager, [Ok((self.name, self.text))], request).await?;
-        applied.iter().for_each(|it| keyhole.report(it));
-        Ok(applied.into_iter().map(|it| it.secret.id).collect())
+        for result in &applied {
+            keyhole.report(result);
+        }
+        Ok(Some(applied.into_iter().map(|result| result.secret.id).collect()))
     }
 
-    /// Checks that the inputs with these names exist, and fills the template with the values that the stack
-    /// brings. The managers do not have them yet.
+    /// Checks that these inputs exist, and renders the template locally with the stack's values, which
+    /// the managers do not have yet.
     async fn rehearse(
         &self,
         session: &DockerSession,
@@ -106,13 +111,13 @@ impl SwarmTemplate {
         let mut template = ParsedTemplate::parse(self.text.as_slice()).map_err(Failure::new)?;
         template
             .parts
-            .retain(|it| matches!(it, TemplatePart::Value(it) if value(it.input).is_some()));
+.retain(|part| matches!(part, TemplatePart::Value(placeholder) if value(placeholder.input).is_some()));
         let copy = |input| SecretBytes::joined(&[value(input).map_or(&[], SecretBytes::as_slice)]);
         match fill(&template, copy) {
             Ok(_) => Ok(()),
-            Err(FillError::Value(place, fault)) => Err(refused(&format!(
+            Err(FillError::Value(placeholder, fault)) => Err(refused(&format!(
                 "{}: template {name}, line {}: the value {fault}",
-                names[place.input], place.line
+                names[placeholder.input], placeholder.line
             ))),
             Err(FillError::Input(error) | FillError::Lock(error)) => Err(Failure::new(error)),
         }

@@ -41,7 +41,7 @@ const MYSQL: &str = r#"dbname=$(first '' MARIADB_DATABASE MYSQL_DATABASE); user=
 port=${MYSQL_TCP_PORT:-3306}
 client() { MYSQL_PWD=$(first '' MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD) "$(command -v mariadb || echo mysql)" -h localhost -u root; }"#;
 
-/// What the container's variables say.
+/// The settings in the container's environment.
 pub(super) struct ServerNames {
     pub(super) user: String,
     pub(super) dbname: String,
@@ -84,10 +84,9 @@ impl DatabaseContainer<'_> {
         let began = Instant::now();
         while began.elapsed() < START_TIMEOUT {
             self.inspect_running().await?;
-            if let Ok(Ok(())) =
-                timeout(4 * POLL_INTERVAL, async { TcpStream::connect(address).await.map(drop) })
-                    .await
-            {
+            let is_listening =
+                matches!(timeout(4 * POLL_INTERVAL, TcpStream::connect(address)).await, Ok(Ok(_)));
+            if is_listening {
                 let login = self.run("client", "").await?;
                 if login.status.success() {
                     return Ok(());
@@ -170,7 +169,7 @@ impl DatabaseContainer<'_> {
     }
 }
 
-/// The clients also print notices, and the statement that has failed.
+/// Picks out the error, because SQL clients also print notices and the failed statement.
 fn error_line(output: &Output) -> String {
     let errors = String::from_utf8_lossy(if output.stderr.is_empty() {
         &output.stdout

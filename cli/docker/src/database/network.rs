@@ -1,4 +1,4 @@
-//! The network that only a database's container and its machine are in.
+//! A private network between a database's container and its host.
 //!
 //! It has one address for containers, so the server keeps that address when it is recreated.
 
@@ -49,7 +49,7 @@ impl PrivateNetwork {
         Ok(Self { bridge, address })
     }
 
-    /// Removes the network, unless a container has it. Returns whether it is gone.
+    /// Removes the network, unless a container is attached. Returns whether it is gone.
     pub(super) async fn remove(
         engine: &DockerEngine,
         secret: &SecretName,
@@ -77,14 +77,14 @@ fn subnet(network: &Value) -> Option<Ipv4Addr> {
 async fn create(engine: &DockerEngine, name: &str, bridge: &str) -> Result<Ipv4Addr, Failure> {
     let all = engine.get("/networks").await?.unwrap_or_default();
     let taken: Vec<Ipv4Addr> = items(&all).iter().filter_map(subnet).collect();
-    // Two projects that start together should not try the same one.
+    // Start at a hashed offset, so that projects that start together try different subnets.
     let start = u32::from_str_radix(&digest(name), 16).map_err(Failure::new)? % SUBNETS;
-    let mut subnets = (start..start + SUBNETS)
-        .map(|number| Ipv4Addr::from_bits(FIRST_SUBNET.to_bits() + 4 * (number % SUBNETS)));
-    let free = subnets.find(|subnet| !taken.contains(subnet));
-    let free = free.ok_or_else(|| {
-        Failure::new("no address is free for its network: run 'docker network prune'")
-    })?;
+    let free = (start..start + SUBNETS)
+        .map(|number| Ipv4Addr::from_bits(FIRST_SUBNET.to_bits() + 4 * (number % SUBNETS)))
+        .find(|subnet| !taken.contains(subnet))
+        .ok_or_else(|| {
+            Failure::new("no address is free for its network: run 'docker network prune'")
+        })?;
     let request = json!({
         "Name": name,
         "CheckDuplicate": true,

@@ -22,7 +22,7 @@ const UNIT: &str = "keyhole-rotator";
 const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The right to change the rotator. Two projects would otherwise replace each other's operator.
+/// An exclusive lock on the rotator's configuration. Two projects would otherwise replace each other's operator.
 pub(super) struct LocalRotator {
     _lock: File,
 }
@@ -30,10 +30,8 @@ pub(super) struct LocalRotator {
 impl LocalRotator {
     /// Checks that the unit exists, and would start with a section for this secret.
     pub(super) async fn check(secret: &SecretName) -> Result<(), Failure> {
-        if !systemctl(&["show", "--value", "--property=LoadState"])
-            .await
-            .is_ok_and(|state| state == "loaded\n")
-        {
+        let state = systemctl(&["show", "--value", "--property=LoadState"]).await;
+        if !state.is_ok_and(|state| state == "loaded\n") {
             return Err(Failure::new(format!(
                 "'database' needs systemd and the unit {UNIT}: install Keyhole's package"
             )));
@@ -49,8 +47,12 @@ impl LocalRotator {
 
     pub(super) async fn lock() -> Result<Self, Failure> {
         sections::create_directory(&directory())?;
-        let lock = || File::open(directory()).and_then(|file| file.lock().map(|()| file));
-        let locked = tokio::task::spawn_blocking(lock).await.map_err(Failure::new)?;
+        let locked = tokio::task::spawn_blocking(|| {
+            let file = File::open(directory())?;
+            file.lock().map(|()| file)
+        })
+        .await
+        .map_err(Failure::new)?;
         Ok(Self { _lock: locked.map_err(|error| sections::unwritten(&directory(), &error))? })
     }
 
@@ -118,7 +120,7 @@ async fn rotation(
     Ok(all.into_iter().find(|rotation| rotation.name == secret.as_str()).unwrap_or_default())
 }
 
-/// Asks the server as the rotator will, so that this also fails if the rotator could not log in.
+/// Queries the server as the rotator will, so that this also fails if the rotator could not log in.
 async fn accepts_current(
     registration: &Registration,
     section: &Section,
@@ -127,8 +129,8 @@ async fn accepts_current(
     let sources = SourcePaths::default().run_by(registration.as_task());
     let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
     let request = ListRequest { known: ids, settings: section.settings.clone() };
-    let listed = source::call(&sources, &section.source, &request).await;
-    let listed = listed
+    let listed = source::call(&sources, &section.source, &request)
+        .await
         .map_err(|error| Failure::new(format!("the rotator cannot use the database: {error}")))?;
     let is_refused =
         differences(known, &listed).iter().any(|found| matches!(found, Difference::Refused { .. }));
