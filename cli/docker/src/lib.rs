@@ -1,24 +1,24 @@
 //! `keyhole docker`: Docker's own client, with Keyhole's secrets.
 //!
-//! The client gets a private socket. Behind this socket, secrets are Keyhole's, and everything else is
-//! the engine's. So each option and each format is Docker's own, and the engine never gets a value.
+//! The client talks to a proxy on a private socket. The proxy serves secrets from Keyhole and forwards
+//! everything else. So each option and each format is Docker's own, and the engine never sees a value.
 //!
 //! Reading order of the modules. Each uses only those above it:
 //!
 //! - `words`, `program`, `http` and `engine`: Docker's command line, its program and its engine
 //! - `layout`: names, and the volumes that put each secret at its path
-//! - `record`: what Docker has asked of a service the last time
+//! - `record`: the last configuration that Docker applied to a service
 //! - `plan`: the rules, as one function without I/O
 //! - `rehearsal` and `replay`: a first run of `stack deploy`, which changes nothing
 //! - `stack_templates` and `session`: what the requests of one command share
-//! - `reconcile`: makes the changes of a plan
+//! - `reconcile`: executes a plan
 //! - `retire`: removes what no container uses any more
 //! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
 //! - `launcher`: gives containers their variables
 //! - `run`: single containers with `--secret`
 //! - `database`: sets up the rotator for a project's database
 //! - `compose`: projects, and the requests about their containers
-//! - `proxy`: the socket, and the module that answers each request
+//! - `proxy`: serves the socket and routes each request
 //! - `client`: runs the client with a private socket
 
 mod client;

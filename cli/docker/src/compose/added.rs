@@ -22,15 +22,21 @@ pub(super) async fn added_targets(
     session: &DockerSession,
     config: &Value,
 ) -> Result<AddedTargets, Failure> {
-    let services = ProjectModel::of(config).services.into_values().flatten();
-    let listed: Vec<String> =
-        services.flat_map(|service| service.volumes).map(|volume| volume.name).collect();
+    let listed: Vec<String> = ProjectModel::of(config)
+        .services
+        .into_values()
+        .flatten()
+        .flat_map(|service| service.volumes)
+        .map(|volume| volume.name)
+        .collect();
     let present = volumes(session, text(&config["name"])).await.unwrap_or_default();
     if present.iter().any(|volume| !listed.contains(volume)) {
         return ask(session, config).await;
     }
-    let answer = tokio::time::timeout(MANAGER_TIMEOUT, ask(session, config)).await;
-    Ok(answer.ok().and_then(Result::ok).unwrap_or_default())
+    match tokio::time::timeout(MANAGER_TIMEOUT, ask(session, config)).await {
+        Ok(Ok(added)) => Ok(added),
+        _ => Ok(AddedTargets::new()),
+    }
 }
 
 async fn ask(session: &DockerSession, config: &Value) -> Result<AddedTargets, Failure> {

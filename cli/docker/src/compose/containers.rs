@@ -1,5 +1,5 @@
-//! The requests that create, start and remove the containers of a project. The engine answers them, and
-//! Keyhole follows each one with its grants and values.
+//! Handles the requests that create, start and remove a project's containers. Each is forwarded to
+//! the engine, and Keyhole's grants and values are updated to match.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path};
@@ -30,7 +30,7 @@ const PATHS_LABEL: &str = "keyhole.files";
 const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 const FOLDER_LABEL: &str = "com.docker.compose.project.working_dir";
 
-/// Creates a container. If the engine refuses it, the service gets its grants back.
+/// Creates a container. If the engine refuses it, the service's grants are restored.
 pub(crate) async fn create(
     session: &DockerSession,
     project: &ComposeProject,
@@ -41,10 +41,12 @@ pub(crate) async fn create(
     let name = text(&container["Labels"][SERVICE_LABEL]).to_owned();
     let is_own = container["Labels"][PROJECT_LABEL] == project.model.name;
     let service = if is_own { project.service(&name)? } else { None };
-    if let Some(file) = project.override_file.as_ref().filter(|_| is_own) {
+    if is_own && let Some(file) = &project.override_file {
         // Other tools find the project's files by this label.
-        let files = text(&container["Labels"][CONFIG_FILES_LABEL]).split(',');
-        let files: Vec<&str> = files.filter(|path| *path != file.path()).collect();
+        let files: Vec<&str> = text(&container["Labels"][CONFIG_FILES_LABEL])
+            .split(',')
+            .filter(|path| *path != file.path())
+            .collect();
         container["Labels"][CONFIG_FILES_LABEL] = files.join(",").into();
     }
     if let Some(service) = service {
@@ -62,7 +64,7 @@ pub(crate) async fn create(
     let before = project.before_create(&mut keyhole, session, &name).await?;
     let answer = session.forward(request).await;
     match before {
-        Some(before) if !answer.as_ref().is_ok_and(|it| it.status().is_success()) => {
+        Some(before) if !answer.as_ref().is_ok_and(|answer| answer.status().is_success()) => {
             keyhole.undo(before).await?
         }
         Some(before) if is_one_off(&container["Labels"]) && keyhole.can_retain() => {
@@ -75,15 +77,12 @@ pub(crate) async fn create(
 
 /// Docker Compose before 2.18 does not know `!reset`, and would mount the files by itself.
 fn check_override(name: &str, service: &ComposeService, container: &Value) -> Result<(), Failure> {
-    let is_bound = |mount: &Value| {
-        let is_in = |volume: &crate::layout::VolumeMount| {
-            Path::new(text(&mount["Target"])).starts_with(&volume.path)
-        };
-        mount["Type"] == "bind" && service.volumes.iter().any(is_in)
-    };
-    if container["Labels"][FILES_LABEL] == service.files_label()
-        && !items(&container["HostConfig"]["Mounts"]).iter().any(is_bound)
-    {
+    let has_bind_mount = items(&container["HostConfig"]["Mounts"]).iter().any(|mount| {
+        let target = Path::new(text(&mount["Target"]));
+        mount["Type"] == "bind"
+            && service.volumes.iter().any(|volume| target.starts_with(&volume.path))
+    });
+    if container["Labels"][FILES_LABEL] == service.files_label() && !has_bind_mount {
         return Ok(());
     }
     Err(refused(&format!(
@@ -99,7 +98,7 @@ pub(crate) async fn start(
     id: &str,
     request: Request,
 ) -> Result<Response, Failure> {
-    // The engine says itself what is wrong with the container.
+    // If the lookup fails, the engine reports the problem for the forwarded request.
     let container = session
         .engine
         .get(&format!("/containers/{id}/json"))
@@ -126,11 +125,11 @@ async fn start_with_values(
     let labels = &container["Config"]["Labels"];
     let name = text(&labels[SERVICE_LABEL]);
     let service = keyhole_name(text(&labels[PROJECT_LABEL]), name);
-    // An image can bring any label, but no volume of Keyhole.
-    let is_own = |mount: &Value| {
-        mount["Driver"] == "keyhole" && is_volume_of(text(&mount["Name"]), &service)
-    };
-    if !items(&container["Mounts"]).iter().any(is_own) {
+    // An image can set any label, but cannot mount a Keyhole volume.
+    let has_keyhole_volume = items(&container["Mounts"])
+        .iter()
+        .any(|mount| mount["Driver"] == "keyhole" && is_volume_of(text(&mount["Name"]), &service));
+    if !has_keyhole_volume {
         return session.forward(request).await;
     }
     let wanted = project.and_then(|project| project.model.services.get(name)?.as_ref().ok());
@@ -140,26 +139,26 @@ async fn start_with_values(
         let _changing = session.changing.lock().await;
         project.prepare_once(session, &name.to_owned()).await?;
     }
-    let is_current =
-        wanted.is_some_and(|it| labels[FILES_LABEL] == it.files_label()) && !is_one_off(labels);
+    let is_current = wanted.is_some_and(|service| labels[FILES_LABEL] == service.files_label())
+        && !is_one_off(labels);
     let stage = if is_current { ContainerStage::Replaced } else { ContainerStage::Replacing };
-    match (refresh(session, &service, labels, stage).await, project) {
-        (Ok(()), _) => {}
-        (Err(failure), Some(_)) => return Err(failure),
-        (Err(failure), None) => {
-            session.warn(&format!(
-                "the containers of {service} start with the stored values: {failure}"
-            ));
+    if let Err(failure) = refresh(session, &service, labels, stage).await {
+        if project.is_some() {
+            return Err(failure);
         }
+        session
+            .warn(&format!("the containers of {service} start with the stored values: {failure}"));
     }
     let answer = session.forward(request).await;
-    if let Some(project) = project.filter(|_| is_one_off(labels)) {
+    if let Some(project) = project
+        && is_one_off(labels)
+    {
         session.warn_if_failed(project.restore_all(session).await);
     }
     answer
 }
 
-/// Takes the values, owners and modes that the files of a service's secrets have now.
+/// Updates a service's secrets from the current contents, owners and modes of their files.
 async fn refresh(
     session: &DockerSession,
     service: &str,
@@ -169,26 +168,24 @@ async fn refresh(
     let _changing = session.changing.lock().await;
     let mut keyhole = Reconciler::for_project(session).await?;
     let Some(found) = keyhole.service(service).await? else { return Ok(()) };
-    let unknown = || {
+    let wanted = ServiceRecord::of(&found).ok_or_else(|| {
         Failure::new("Keyhole learns where their files are at the next 'keyhole docker compose up'")
-    };
-    let wanted = ServiceRecord::of(&found).ok_or_else(unknown)?;
+    })?;
     let owner = Owner::Project(text(&labels[PROJECT_LABEL]).to_owned());
     let mut secrets = BTreeMap::new();
     let mut values = SecretValues::new();
     for file in &wanted.files {
         let name = &file.secret;
-        let secret = keyhole.secret(name).await?.filter(|secret| owns_secret(&owner, secret));
-        let Some(path) =
-            secret.and_then(|mut it| it.labels.remove(FILE_LABEL)).filter(|it| !it.is_empty())
-        else {
+        let Some(mut secret) = keyhole.secret(name).await? else { continue };
+        let Some(path) = secret.labels.remove(FILE_LABEL) else { continue };
+        if path.is_empty() || !owns_secret(&owner, &secret) {
             continue;
-        };
+        }
         if !is_confirmed(&path, labels) {
             session.warn(&format!("secret {name} keeps its value, because the container was not made with the file {path}"));
             continue;
         }
-        // A pipe has given its value once.
+        // A pipe can be read only once.
         if std::fs::metadata(&path).is_ok_and(|file| !file.is_file()) {
             continue;
         }
@@ -216,7 +213,7 @@ fn is_confirmed(path: &str, labels: &Value) -> bool {
     let is_below = folder.parent().is_some()
         && Path::new(path).starts_with(folder)
         && !Path::new(path).components().any(|part| part == Component::ParentDir);
-    is_below || listed.iter().any(|it| it == path)
+    is_below || listed.iter().any(|listed| listed == path)
 }
 
 /// Removes a container. It may have been the last one that had the secrets of a service.

@@ -40,14 +40,8 @@ pub(super) fn parse(
 fn check_server(config: &Value, name: &str) -> Result<Dialect, &'static str> {
     let server = config["services"].get(name).ok_or("it must name a service of this project")?;
     let is_login = |secret: &Value| secret[KEY]["database"] == name;
-    if config["secrets"]
-        .as_object()
-        .into_iter()
-        .flat_map(Map::values)
-        .filter(|secret| is_login(secret))
-        .count()
-        > 1
-    {
+    let secrets = config["secrets"].as_object().into_iter().flat_map(Map::values);
+    if secrets.filter(|secret| is_login(secret)).count() > 1 {
         return Err("another secret has the same database: let the services share one");
     }
     if items(&server["secrets"])

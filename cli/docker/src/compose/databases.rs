@@ -1,7 +1,7 @@
-//! When a command sets up the databases of its project.
+//! Decides when to set up a project's databases.
 //!
 //! Docker Compose creates all containers first, and then starts them in the order of `depends_on`. So a database is
-//! set up before its start is answered, and a service gets its grants as late as its own start if need be.
+//! set up before its start request returns, and a service may get its grants as late as its own start.
 
 use std::collections::BTreeMap;
 

@@ -28,12 +28,8 @@ impl<'a> Settings<'a> {
         if !value.is_null() && !value.is_object() {
             return Err(format!("{path} must be a mapping; its keys are: {keys}"));
         }
-        match value
-            .as_object()
-            .into_iter()
-            .flat_map(Map::keys)
-            .find(|key| !known.contains(&key.as_str()))
-        {
+        let mut given = value.as_object().into_iter().flat_map(Map::keys);
+        match given.find(|key| !known.contains(&key.as_str())) {
             Some(key) => Err(format!("{path} has the unknown key {key:?}; its keys are: {keys}")),
             None => Ok(Self { path, value }),
         }

@@ -1,4 +1,4 @@
-//! The words after `keyhole docker compose`: options, a verb, and what belongs to the verb.
+//! Parses the arguments after `keyhole docker compose`: options, a verb, and the verb's arguments.
 
 use std::ffi::OsString;
 
@@ -19,11 +19,11 @@ pub(crate) struct ComposeLine {
     /// The options before the verb, by their long names.
     pub(super) options: Vec<(String, Option<String>)>,
     pub(crate) verb: String,
-    /// The words after the verb.
+    /// The arguments after the verb.
     pub(super) rest: Vec<OsString>,
-    /// The options among these words, without their values. `-dt` is `-d` and `-t`.
+    /// The options in `rest`, without their values. `-dt` is `-d` and `-t`.
     flags: Vec<String>,
-    /// The services among these words.
+    /// The service names in `rest`.
     pub(super) services: Vec<String>,
 }
 
@@ -59,10 +59,10 @@ impl ComposeLine {
                     VERB_WITH_VALUE.split(' ').chain(WITH_VALUE).any(|known| known == word);
                 self.flags.push(word.trim_end_matches("=true").to_owned());
             } else if let Some(letters) = word.strip_prefix('-') {
-                for (at, letter) in letters.char_indices() {
+                for (index, letter) in letters.char_indices() {
                     self.flags.push(format!("-{letter}"));
                     if letter == '=' || short_with_value.contains(letter) {
-                        takes_next = at + 1 == letters.len();
+                        takes_next = index + 1 == letters.len();
                         break;
                     }
                 }
@@ -79,14 +79,16 @@ impl ComposeLine {
         }
     }
 
-    /// The options before the verb, except some.
+    /// The options before the verb, except those in `without`.
     pub(super) fn options_without(&self, without: &[&str]) -> Vec<String> {
-        let options = self.options.iter().filter(|(name, _)| !without.contains(&name.as_str()));
-        let options = options.map(|(name, value)| match value {
-            Some(value) => format!("{name}={value}"),
-            None => name.clone(),
-        });
-        options.collect()
+        self.options
+            .iter()
+            .filter(|(name, _)| !without.contains(&name.as_str()))
+            .map(|(name, value)| match value {
+                Some(value) => format!("{name}={value}"),
+                None => name.clone(),
+            })
+            .collect()
     }
 
     /// The first value of an option before the verb.
@@ -96,8 +98,10 @@ impl ComposeLine {
 
     /// Whether one of these options without a value is given, before or after the verb.
     pub(super) fn has_flag(&self, names: &[&str]) -> bool {
-        let before =
-            self.options.iter().filter(|(_, value)| value.as_deref().is_none_or(|it| it == "true"));
+        let before = self
+            .options
+            .iter()
+            .filter(|(_, value)| value.as_deref().is_none_or(|value| value == "true"));
         before.map(|(name, _)| name).chain(&self.flags).any(|flag| names.contains(&flag.as_str()))
     }
 
@@ -110,7 +114,7 @@ impl ComposeLine {
     }
 }
 
-/// An option's long name, and its value if it is in the same word.
+/// An option's long name, and its value if it is in the same argument.
 fn split(word: &str) -> (String, Option<String>) {
     for (short, long) in [("-f", FILE), ("-p", PROJECT)] {
         if let Some(value) = word.strip_prefix(short) {

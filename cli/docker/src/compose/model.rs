@@ -82,12 +82,12 @@ impl ProjectModel {
             {
                 continue;
             }
-            let service = match *names.entry(keyhole.clone()).or_insert(key) {
-                other if other != key => {
-                    Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
-                }
-                _ => check_volumes_from(service, &config["services"])
-                    .and_then(|()| ComposeService::from_config(keyhole, service, config, added)),
+            let other = *names.entry(keyhole.clone()).or_insert(key);
+            let service = if other == key {
+                check_volumes_from(service, &config["services"])
+                    .and_then(|()| ComposeService::from_config(keyhole, service, config, added))
+            } else {
+                Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
             };
             services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
         }
@@ -124,13 +124,13 @@ fn mount(volume: &VolumeMount) -> Value {
     let mut mount =
         json!({"type": "volume", "source": volume.name, "target": volume.path, "read_only": true});
     if volume.file.is_some() {
-        // The engine would take the image's file for a folder, and copy it into the volume.
+        // The engine would mistake the image's file for a directory, and copy it into the volume.
         mount["volume"] = json!({"nocopy": true});
     }
     mount
 }
 
-/// `PROJECT_SERVICE`, with a hyphen in place of each dot, which no name of Keyhole's services has.
+/// `PROJECT_SERVICE`, with hyphens for dots, which Keyhole's service names do not allow.
 pub(super) fn keyhole_name(project: &str, service: &str) -> String {
     let name = format!("{project}_{service}");
     let plain = name.replace('.', "-").parse::<ServiceName>();
@@ -149,26 +149,31 @@ impl ComposeService {
         let mut sources = BTreeMap::new();
         let mut files = Vec::new();
         for used in uses {
-            let about = |why: String| format!("secret {}: {why}", used.source);
-            let name = secret_name(config, &used.source).map_err(about)?;
+            let with_context = |why: String| format!("secret {}: {why}", used.source);
+            let name = secret_name(config, &used.source).map_err(with_context)?;
             sources.insert(
                 name.clone(),
-                ValueSource::parse(config, service, &used.source).map_err(about)?,
+                ValueSource::parse(config, service, &used.source).map_err(with_context)?,
             );
-            let place = FileTarget::of(used.target.as_ref().unwrap_or(&used.source));
-            let place = place.map_err(|error| about(error.to_string()))?;
-            files.push((used.file(&name, &place).map_err(about)?, place));
+            let place = FileTarget::of(used.target.as_ref().unwrap_or(&used.source))
+                .map_err(|error| with_context(error.to_string()))?;
+            files.push((used.file(&name, &place).map_err(with_context)?, place));
         }
         let settings = Settings::below(service, &["env", "env-file", "on-rotate"])?;
         let environment = variables::environment(config, service, &mut files)?;
         let (files, places): (_, Vec<_>) = files.into_iter().unzip();
-        let mut record = ServiceRecord { files, ..Default::default() };
-        record.on_rotate = on_rotate(service, &settings)?;
         let update = &service["deploy"]["update_config"];
-        record.parallelism = update["parallelism"].as_u64().and_then(|count| count.try_into().ok());
-        let monitor = update["monitor"].as_str().map(parse_monitor).transpose();
-        record.monitor_millis =
-            monitor.map_err(|error| format!("deploy.update_config.monitor: {error}"))?;
+        let record = ServiceRecord {
+            files,
+            on_rotate: on_rotate(service, &settings)?,
+            parallelism: update["parallelism"].as_u64().and_then(|count| count.try_into().ok()),
+            monitor_millis: update["monitor"]
+                .as_str()
+                .map(parse_monitor)
+                .transpose()
+                .map_err(|error| format!("deploy.update_config.monitor: {error}"))?,
+            ..Default::default()
+        };
         let added = added
             .iter()
             .filter(|added| !places.iter().any(|own| own.target.conflicts_with(&added.target)));
@@ -196,25 +201,21 @@ impl ComposeService {
     /// A variable makes each rotation restart the containers. Their application never reads the whole login, so
     /// a person's `cat` would count as its last read for ever, and keep that password valid.
     fn ignore_reads_of_whole_logins(&mut self) {
-        if !self
-            .record
-            .on_rotate
-            .as_ref()
-            .is_some_and(|action| action.parse().is_ok_and(OnRotate::is_restart))
-        {
+        let Some(action) = &self.record.on_rotate else { return };
+        if !action.parse().is_ok_and(OnRotate::is_restart) {
             return;
         }
-        let in_variables =
-            self.record.files.iter().filter(|file| layout::is_for_variable(&file.target));
-        let mut logins: BTreeSet<String> = in_variables.map(|file| file.secret.clone()).collect();
-        logins.retain(|secret| matches!(self.sources[secret], ValueSource::Database(_)));
-        for file in self
-            .record
-            .files
-            .iter_mut()
-            .filter(|file| file.field.is_none() && logins.contains(&file.secret))
-        {
-            file.reads.get_or_insert_with(|| ReadPattern::EachUse.record());
+        let files = &mut self.record.files;
+        let logins: BTreeSet<String> = files
+            .iter()
+            .filter(|file| layout::is_for_variable(&file.target))
+            .filter(|file| matches!(self.sources[&file.secret], ValueSource::Database(_)))
+            .map(|file| file.secret.clone())
+            .collect();
+        for file in files {
+            if file.field.is_none() && logins.contains(&file.secret) {
+                file.reads.get_or_insert_with(|| ReadPattern::EachUse.record());
+            }
         }
     }
 
@@ -225,8 +226,8 @@ impl ComposeService {
             let field = file.field.as_ref().map_or_else(String::new, |field| format!("[{field}]"));
             format!("{}={}{field}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
         });
-        let files = files.collect::<BTreeSet<_>>().into_iter();
-        Vec::from_iter(files.chain(self.environment.options())).join(" ")
+        let sorted: BTreeSet<_> = files.collect();
+        sorted.into_iter().chain(self.environment.options()).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -246,15 +247,16 @@ fn on_rotate(service: &Value, settings: &Settings<'_>) -> Result<Option<String>,
 
 /// Docker would show the secrets of both services, but a container has only one volume at `/run/secrets`.
 fn check_volumes_from(service: &Value, all: &Value) -> Result<(), String> {
-    let lacks = |secret: &Value| !items(&service["secrets"]).contains(secret);
-    let mut others =
-        items(&service["volumes_from"]).iter().filter_map(|it| text(it).split(':').next());
-    match others.find(|other| items(&all[other]["secrets"]).iter().any(lacks)) {
-        None => Ok(()),
-        Some(other) => Err(format!(
-            "its own secrets would hide those from 'volumes_from: {other}': add these to its 'secrets'"
-        )),
+    let own = items(&service["secrets"]);
+    for entry in items(&service["volumes_from"]) {
+        let Some(other) = text(entry).split(':').next() else { continue };
+        if items(&all[other]["secrets"]).iter().any(|secret| !own.contains(secret)) {
+            return Err(format!(
+                "its own secrets would hide those from 'volumes_from: {other}': add these to its 'secrets'"
+            ));
+        }
     }
+    Ok(())
 }
 
 /// The paths at which a service mounts something by itself.
@@ -266,20 +268,17 @@ fn other_mounts(service: &Value) -> Vec<&str> {
 
 impl SecretUse {
     fn file(&self, secret: &str, place: &FileTarget) -> Result<WantedFile, String> {
-        let owner = |id: &Option<String>| {
-            let id = id.as_deref().filter(|id| !id.is_empty());
-            id.map(|id| id.parse().map_err(|_| format!("the owner {id:?} is not a number")))
-                .transpose()
-        };
-        let given = [owner(&self.uid)?, owner(&self.gid)?, self.mode()?];
-        let inherits = given.map(|it| it.is_none());
+        let given =
+            [parse_owner(self.uid.as_deref())?, parse_owner(self.gid.as_deref())?, self.mode()?];
+        let inherits = given.map(|value| value.is_none());
         let access = FileAccess::from(given.map(Option::unwrap_or_default))
             .mixed(FileAccess::DEFAULT, inherits);
         let settings =
             Settings::new(extension::KEY.to_owned(), &self.settings, &["field", "reads"])?;
-        let reads = settings.text("reads")?.map(str::parse).transpose();
-        let reads = reads
-            .map_err(|_| settings.error("reads", "it must be once, ignore-forks or each-use"))?;
+        let reads =
+            settings.text("reads")?.map(str::parse).transpose().map_err(|_| {
+                settings.error("reads", "it must be once, ignore-forks or each-use")
+            })?;
         Ok(WantedFile {
             field: settings.text("field")?.map(str::to_owned),
             reads: reads.map(ReadPattern::record),
@@ -298,7 +297,7 @@ impl SecretUse {
             Some(Value::Number(number)) => {
                 let octal = u32::from_str_radix(&number.to_string(), 8).ok();
                 let number = number.as_u64().and_then(|number| u32::try_from(number).ok());
-                FileMode::new(octal.filter(|it| is_usual(*it)).or(number).unwrap_or(u32::MAX))
+                FileMode::new(octal.filter(|mode| is_usual(*mode)).or(number).unwrap_or(u32::MAX))
             }
             Some(text) => text.as_str().unwrap_or_default().parse(),
         };
@@ -306,7 +305,14 @@ impl SecretUse {
     }
 }
 
-/// Whether people give a file this mode: the owner may do as much as the group, and the group as much as
+fn parse_owner(id: Option<&str>) -> Result<Option<u32>, String> {
+    match id {
+        None | Some("") => Ok(None),
+        Some(id) => id.parse().map(Some).map_err(|_| format!("the owner {id:?} is not a number")),
+    }
+}
+
+/// Whether this is a plausible mode: the owner may do as much as the group, and the group as much as
 /// others. Whoever may do something may also read. Of these modes, only 0764 has a decimal number with the
 /// digits of another one, which is 0500.
 fn is_usual(mode: u32) -> bool {

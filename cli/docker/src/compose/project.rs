@@ -1,4 +1,4 @@
-//! Gives Keyhole the secrets and services of a project before its containers come, and removes them afterwards.
+//! Creates a project's secrets and services in Keyhole before its containers, and removes them afterwards.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use super::added::added_targets;
 use super::databases::awaits_database;
 use super::line::PROJECT;
-use super::model::{ComposeService, FILES_LABEL, ProjectModel};
+use super::model::{ComposeService, FILES_LABEL, ProjectModel, keyhole_name};
 use super::resolver::{ComposeResolver, parse};
 use super::source::{ValueSource, is_external};
 use super::values;
@@ -31,26 +31,26 @@ use crate::session::DockerSession;
 /// The label of a container with the name of its service in the compose file.
 pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 
-/// Whether `compose run` has made the container with these labels.
+/// Whether `compose run` created the container with these labels.
 pub(super) fn is_one_off(labels: &Value) -> bool {
     labels["com.docker.compose.oneoff"] == "True"
 }
 
-/// A project for which a command makes containers.
+/// A project for which a command creates containers.
 #[derive(Debug)]
 pub(crate) struct ComposeProject {
     pub(crate) resolver: ComposeResolver,
     pub(super) model: ProjectModel,
     /// `None` if the project has no secrets.
     pub(super) override_file: Option<MemoryFile>,
-    /// How far this command has brought each service.
+    /// The stage of each service that this command has prepared.
     stages: Mutex<BTreeMap<String, ContainerStage>>,
-    /// The services that have other grants only until their one-off container has started.
+    /// The specs to restore once each service's one-off container has started.
     pub(super) borrowed: Mutex<BTreeMap<String, ServicesBefore>>,
 }
 
 impl ComposeProject {
-    /// Reads the project. If Docker Compose cannot print it, the command ends, because it may have secrets.
+    /// Reads the project. Fails if Docker Compose cannot print it, because it may have secrets.
     pub(crate) async fn open(
         session: &DockerSession,
         mut resolver: ComposeResolver,
@@ -74,12 +74,12 @@ impl ComposeProject {
 
     /// Whether the project has secrets, or its containers still have some.
     pub(crate) async fn needs_keyhole(&self, session: &DockerSession) -> bool {
-        // Docker Compose says itself that it cannot reach the engine.
+        // Docker Compose reports an unreachable engine itself.
         self.override_file.is_some()
-            || volumes(session, &self.model.name).await.is_ok_and(|it| !it.is_empty())
+            || volumes(session, &self.model.name).await.is_ok_and(|volumes| !volumes.is_empty())
     }
 
-    /// Adds all words from `compose` on to a command.
+    /// Appends `compose` and its arguments to a command.
     pub(crate) fn add_arguments(&self, command: &mut Command) {
         self.resolver.add_arguments(command, self.override_file.as_ref());
     }
@@ -97,8 +97,11 @@ impl ComposeProject {
             return Ok(());
         }
         let selected = parse(&self.resolver.selected().await??)?;
-        let mut names: Vec<&String> =
-            selected["services"].as_object().into_iter().flat_map(|it| it.keys()).collect();
+        let mut names: Vec<&String> = selected["services"]
+            .as_object()
+            .into_iter()
+            .flat_map(|services| services.keys())
+            .collect();
         if line.has_flag(&["--no-deps"]) && !line.services.is_empty() {
             names.retain(|name| line.services.contains(name));
         }
@@ -108,8 +111,8 @@ impl ComposeProject {
         Ok(())
     }
 
-    /// Gives Keyhole the values of these services. A service gets other grants now only if no container has
-    /// the present ones, because Docker Compose may leave such a container as it is.
+    /// Applies the values of these services. A service's grants change now only if no container uses
+    /// the current ones, because Docker Compose may leave such a container as it is.
     async fn prepare(&self, session: &DockerSession, names: &[&String]) -> Result<(), Failure> {
         let is_run = self.resolver.line.verb == "run";
         let filters =
@@ -123,15 +126,18 @@ impl ComposeProject {
             if awaits_database(session, service).await? {
                 continue;
             }
-            let is_outdated = |labels: &Value| {
+            let has_outdated = items(&containers).iter().any(|container| {
+                let labels = &container["Labels"];
                 labels[SERVICE_LABEL] == **name
                     && !is_one_off(labels)
                     && labels[FILES_LABEL] != service.files_label()
-            };
-            let stage = match items(&containers).iter().any(|it| is_outdated(&it["Labels"])) {
-                true => ContainerStage::Undecided,
-                false if is_run => ContainerStage::Replacing,
-                false => ContainerStage::Replaced,
+            });
+            let stage = if has_outdated {
+                ContainerStage::Undecided
+            } else if is_run {
+                ContainerStage::Replacing
+            } else {
+                ContainerStage::Replaced
             };
             for (secret, source) in &service.sources {
                 if !values.contains_key(secret)
@@ -170,7 +176,7 @@ impl ComposeProject {
         Ok(())
     }
 
-    /// Gives a service the grants for its new containers. Returns what it had, if that is something else.
+    /// Sets a service's grants for its new containers. Returns its previous spec if this may have changed it.
     pub(super) async fn before_create(
         &self,
         keyhole: &mut Reconciler<'_>,
@@ -196,7 +202,8 @@ impl ComposeProject {
     ) -> Result<DockerRequest, Failure> {
         let sources: BTreeMap<_, _> =
             services.iter().flat_map(|(service, _)| &service.sources).collect();
-        let secret = |(name, source): (&String, &ValueSource)| {
+        let mut secrets = Vec::new();
+        for (name, source) in sources {
             let path = source.path().unwrap_or_default().to_owned();
             let kind = match source {
                 ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value {
@@ -208,28 +215,27 @@ impl ComposeProject {
                 ValueSource::Generated => SecretKind::Generated,
                 ValueSource::External | ValueSource::Database(_) => SecretKind::External,
             };
-            Ok(WantedSecret {
+            secrets.push(WantedSecret {
                 name: name.clone(),
                 labels: [(FILE_LABEL.to_owned(), path)].into(),
                 access: values::access(name, source)?,
                 kind,
                 occasion,
+            });
+        }
+        let services = services
+            .iter()
+            .map(|(service, stage)| WantedService {
+                name: service.keyhole.clone(),
+                wanted: service.record.clone(),
+                before: None,
+                stage: *stage,
             })
-        };
-        let service = |(service, stage): &(&ComposeService, ContainerStage)| WantedService {
-            name: service.keyhole.clone(),
-            wanted: service.record.clone(),
-            before: None,
-            stage: *stage,
-        };
-        Ok(DockerRequest {
-            owner: Owner::Project(self.model.name.clone()),
-            secrets: sources.into_iter().map(secret).collect::<Result<_, Failure>>()?,
-            services: services.iter().map(service).collect(),
-        })
+            .collect();
+        Ok(DockerRequest { owner: Owner::Project(self.model.name.clone()), secrets, services })
     }
 
-    /// Gives the services that a one-off container has borrowed their own grants back.
+    /// Restores the grants that were changed for one-off containers.
     pub(crate) async fn restore_all(&self, session: &DockerSession) -> Result<(), Failure> {
         let borrowed = std::mem::take(&mut *self.borrowed.lock().await);
         for before in borrowed.into_values() {
@@ -241,12 +247,8 @@ impl ComposeProject {
     /// Removes the services that have no secrets in the files any more, and no container that has some.
     pub(super) async fn retire_others(&self, session: &DockerSession) -> Result<(), Failure> {
         let project = &self.model.name;
-        let kept: Vec<String> = self
-            .model
-            .services
-            .keys()
-            .map(|name| super::model::keyhole_name(project, name))
-            .collect();
+        let kept: Vec<String> =
+            self.model.services.keys().map(|name| keyhole_name(project, name)).collect();
         retire_unused(session, project, &kept).await
     }
 }
@@ -259,11 +261,18 @@ pub(crate) async fn after_down(
     let line = &resolver.line;
     let config = resolver.whole().await?.ok().map(|text| parse(&text)).transpose()?;
     let model = config.as_ref().map(ProjectModel::of);
-    // Without files, Docker Compose only needs the name.
-    let name =
-        model.as_ref().map(|it| it.name.clone()).or_else(|| line.value(PROJECT).map(str::to_owned));
-    let name = name.or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok());
-    let Some(project) = name.filter(|_| !line.has_flag(&["--dry-run"])) else { return Ok(()) };
+    if line.has_flag(&["--dry-run"]) {
+        return Ok(());
+    }
+    let name = match &model {
+        Some(model) => Some(model.name.clone()),
+        // Without files, Docker Compose only needs the name.
+        None => line
+            .value(PROJECT)
+            .map(str::to_owned)
+            .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok()),
+    };
+    let Some(project) = name else { return Ok(()) };
     let volumes = volumes(session, &project).await?;
     let removes_secrets = line.has_flag(&["--volumes", "-v"]);
     let has_secrets =
@@ -272,28 +281,40 @@ pub(crate) async fn after_down(
     if !has_secrets && (!removes_secrets || session.manager().await.is_err()) {
         return Ok(());
     }
-    // The engine keeps a volume that a container has, for example after `down SERVICE`.
+    // The engine keeps a volume that a container still uses, for example after `down SERVICE`.
     let used = remove_volumes(session, &volumes).await?;
     let mut keyhole = Reconciler::for_project(session).await.map_err(|failure| {
         Failure::new(format!(
             "the project stays in Keyhole until you repeat this command: {failure}"
         ))
     })?;
-    retire(&mut keyhole, &project, |service| !used.iter().any(|it| is_volume_of(it, service)))
-        .await?;
+    retire(&mut keyhole, &project, |service| {
+        !used.iter().any(|volume| is_volume_of(volume, service))
+    })
+    .await?;
     if removes_secrets {
-        let all = keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-        let mut secrets = Vec::from_iter(&all);
-        secrets.retain(|secret| {
-            secret.labels.get(PROJECT_LABEL) == Some(&project)
-                && !config.as_ref().is_some_and(|config| is_external(config, &secret.name))
-        });
-        // A template has to go before its inputs.
-        secrets.sort_by_key(|secret| !secret.templates.is_empty());
-        for secret in secrets {
-            session.warn_if_failed(keyhole.remove_secret(&secret.id).await);
-        }
-        database::remove_unused(session, &project, &all).await?;
+        remove_secrets(session, &mut keyhole, &project, config.as_ref()).await?;
     }
     Ok(())
+}
+
+/// Removes the secrets that a project owns, and the rotations of its databases.
+async fn remove_secrets(
+    session: &DockerSession,
+    keyhole: &mut Reconciler<'_>,
+    project: &str,
+    config: Option<&Value>,
+) -> Result<(), Failure> {
+    let all = keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let mut secrets = Vec::from_iter(&all);
+    secrets.retain(|secret| {
+        secret.labels.get(PROJECT_LABEL).is_some_and(|owner| owner == project)
+            && !config.is_some_and(|config| is_external(config, &secret.name))
+    });
+    // A template has to be removed before its inputs.
+    secrets.sort_by_key(|secret| !secret.templates.is_empty());
+    for secret in secrets {
+        session.warn_if_failed(keyhole.remove_secret(&secret.id).await);
+    }
+    database::remove_unused(session, project, &all).await
 }

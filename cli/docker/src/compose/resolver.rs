@@ -1,4 +1,4 @@
-//! Asks Docker Compose about a project. Only it knows how to read its files and variables.
+//! Resolves a project with `docker compose config`. Only Docker Compose can interpret its files and variables.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -15,7 +15,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 use super::line::{ComposeLine, FILE, FOLDER, PROJECT};
 use crate::program::{self, MemoryFile};
 
-/// The names under which Docker Compose looks for a project's file, and for the one that adds to it.
+/// The names under which Docker Compose looks for a project's main file and its override file.
 const MAIN_FILES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDE_FILES: [&str; 4] = [
@@ -33,7 +33,7 @@ pub(super) struct ComposeError {
 }
 
 impl From<ComposeError> for Failure {
-    /// Prints what Docker Compose has said.
+    /// Prints Docker Compose's error output.
     fn from(error: ComposeError) -> Self {
         let _ = io::stderr().write_all(&error.stderr);
         Self::ended(error.code)
@@ -43,7 +43,7 @@ impl From<ComposeError> for Failure {
 /// A command line of Docker Compose, whose files can be read several times.
 #[derive(Debug)]
 pub(crate) struct ComposeResolver {
-    /// The options of docker before the word `compose`.
+    /// The options of docker that precede `compose`.
     engine: Vec<OsString>,
     pub(crate) line: ComposeLine,
     /// The files that Docker Compose finds by itself. Empty if the line names files.
@@ -58,7 +58,8 @@ impl ComposeResolver {
         let first = line.value(FILE).map(str::to_owned);
         let files = line.options.iter_mut().filter(|option| option.0 == FILE);
         for file in files.filter_map(|option| option.1.as_mut()) {
-            let is_pipe = std::fs::metadata(&*file).is_ok_and(|it| !it.is_file() && !it.is_dir());
+            let is_pipe = std::fs::metadata(&*file)
+                .is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
             let copy = match file.as_str() {
                 "-" => MemoryFile::new(io::stdin())?,
                 path if is_pipe => MemoryFile::new(File::open(path).map_err(Failure::new)?)?,
@@ -67,8 +68,10 @@ impl ComposeResolver {
             *file = copy.path();
             copies.push(copy);
         }
-        if let Some(first) =
-            first.filter(|it| line.value(FILE) != Some(it) && line.value(FOLDER).is_none())
+        // The project directory defaults to that of the first file, which a copy would change.
+        if let Some(first) = first
+            && line.value(FILE) != Some(&first)
+            && line.value(FOLDER).is_none()
         {
             let folder = Path::new(&first).with_file_name(".");
             line.options.push((FOLDER.to_owned(), Some(folder.display().to_string())));
@@ -83,7 +86,7 @@ impl ComposeResolver {
         command
     }
 
-    /// Adds all words from `compose` on to a command. `more` is a file that comes after those of the project.
+    /// Appends `compose` and its arguments to a command. `more` is loaded after the project's files.
     pub(crate) fn add_arguments(&self, command: &mut Command, more: Option<&MemoryFile>) {
         self.add_options(command, more);
         command.arg(&self.line.verb).args(&self.line.rest);
@@ -101,7 +104,7 @@ impl ComposeResolver {
         command.env("COMPOSE_FILE", files.join("\n")).env("COMPOSE_PATH_SEPARATOR", "\n");
     }
 
-    /// What `docker compose WORDS` prints.
+    /// The output of `docker compose ARGS`.
     async fn print(
         &self,
         more: Option<&MemoryFile>,
@@ -116,7 +119,7 @@ impl ComposeResolver {
     pub(super) async fn whole(&self) -> Result<Result<String, ComposeError>, Failure> {
         match self.print(None, &["--profile=*", "config"]).await? {
             Ok(project) => Ok(Ok(project)),
-            // A profile that is not used may lack a file.
+            // A file of an unused profile may be missing.
             Err(_) => self.selected().await,
         }
     }
@@ -127,14 +130,14 @@ impl ComposeResolver {
         self.print(None, &["config"].into_iter().chain(services).collect::<Vec<_>>()).await
     }
 
-    /// Finds the project's files, so that one can be added. `whole` is what [`Self::whole`] has said.
+    /// Finds the project's files, so that one can be added. `whole` is the output of [`Self::whole`].
     pub(super) async fn find_files(&mut self, whole: &str) -> Result<(), Failure> {
         if self.line.value(FILE).is_some() {
             return Ok(());
         }
         self.found = self.listed_files().await?.unwrap_or_else(|| self.default_files());
         if !self.found.is_empty()
-            && self.whole().await?.is_ok_and(|it| sorted_lines(&it) == sorted_lines(whole))
+            && self.whole().await?.is_ok_and(|config| sorted_lines(&config) == sorted_lines(whole))
         {
             return Ok(());
         }
@@ -150,10 +153,11 @@ impl ComposeResolver {
     /// The files in the variable `COMPOSE_FILE`, which may be set in `.env`.
     async fn listed_files(&self) -> Result<Option<Vec<String>>, Failure> {
         let names = ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
-        let has_variables =
-            ["COMPOSE_FILE", "COMPOSE_ENV_FILES"].iter().any(|it| std::env::var_os(it).is_some())
-                || self.line.value("--env-file").is_some()
-                || self.folder().join(".env").exists();
+        let has_variables = ["COMPOSE_FILE", "COMPOSE_ENV_FILES"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some())
+            || self.line.value("--env-file").is_some()
+            || self.folder().join(".env").exists();
         if !has_variables {
             return Ok(None);
         }
@@ -172,35 +176,36 @@ impl ComposeResolver {
             &project.path(),
             "config",
         ]);
-        let answer = parse(&output(&mut command).await??)?;
+        let config = parse(&output(&mut command).await??)?;
         let [files, separator] =
-            names.map(|name| answered(&answer, name).filter(|it| !it.is_empty()));
+            names.map(|name| answered(&config, name).filter(|value| !value.is_empty()));
         Ok(files.map(|files| {
             files.split(separator.as_deref().unwrap_or(":")).map(str::to_owned).collect()
         }))
     }
 
     fn default_files(&self) -> Vec<String> {
-        let first = |folder: &Path, names: [&str; 4]| {
-            names
-                .iter()
-                .map(|name| folder.join(name))
-                .find(|it| it.exists())
-                .map(|it| it.display().to_string())
-        };
-        let start = self.folder();
-        let Some(folder) = start.ancestors().find(|folder| first(folder, MAIN_FILES).is_some())
-        else {
-            return Vec::new();
-        };
-        [MAIN_FILES, OVERRIDE_FILES].into_iter().filter_map(|names| first(folder, names)).collect()
+        for dir in self.folder().ancestors() {
+            if let Some(main) = first_existing(dir, &MAIN_FILES) {
+                let mut files = vec![main];
+                files.extend(first_existing(dir, &OVERRIDE_FILES));
+                return files;
+            }
+        }
+        Vec::new()
     }
 
     /// The value of a variable that may be in the file `.env` or in one of `--env-file`. `None` if it is not set.
     pub(super) async fn variable(&self, name: &str) -> Result<Option<String>, Failure> {
-        let question = MemoryFile::new(question(&[name]).to_string().as_bytes())?;
-        Ok(answered(&parse(&self.print(Some(&question), &["config"]).await??)?, name))
+        let probe = MemoryFile::new(question(&[name]).to_string().as_bytes())?;
+        let config = parse(&self.print(Some(&probe), &["config"]).await??)?;
+        Ok(answered(&config, name))
     }
+}
+
+fn first_existing(dir: &Path, names: &[&str]) -> Option<String> {
+    let path = names.iter().map(|name| dir.join(name)).find(|path| path.exists())?;
+    Some(path.display().to_string())
 }
 
 /// Some versions of Docker Compose print lists in a random order.
@@ -210,14 +215,15 @@ fn sorted_lines(text: &str) -> Vec<&str> {
     lines
 }
 
-/// A compose file in which Docker Compose fills in these variables.
+/// A compose file that interpolates these variables: to `=VALUE` if set, and to nothing otherwise.
 fn question(names: &[&str]) -> Value {
-    let asked = names.iter().map(|name| ((*name).to_owned(), format!("${{{name}+=}}${{{name}-}}")));
-    json!({"x-keyhole": asked.collect::<Value>()})
+    let expressions =
+        names.iter().map(|name| ((*name).to_owned(), format!("${{{name}+=}}${{{name}-}}")));
+    json!({"x-keyhole": expressions.collect::<Value>()})
 }
 
-fn answered(answer: &Value, name: &str) -> Option<String> {
-    Some(answer["x-keyhole"][name].as_str()?.strip_prefix('=')?.to_owned())
+fn answered(config: &Value, name: &str) -> Option<String> {
+    Some(config["x-keyhole"][name].as_str()?.strip_prefix('=')?.to_owned())
 }
 
 async fn output(command: &mut Command) -> Result<Result<String, ComposeError>, Failure> {
@@ -243,14 +249,16 @@ pub(super) fn parse(text: &str) -> Result<Value, Failure> {
 }
 
 fn json_of(yaml: Yaml) -> Value {
-    let entry = |(key, value): (Yaml, Yaml)| Some((key.into_string()?, json_of(value)));
     match yaml {
         // Docker Compose prints each `$` twice, so that it can read its own output.
         Yaml::String(text) => text.replace("$$", "$").into(),
         Yaml::Integer(number) => number.into(),
         Yaml::Boolean(flag) => flag.into(),
         Yaml::Array(items) => items.into_iter().map(json_of).collect(),
-        Yaml::Hash(entries) => entries.into_iter().filter_map(entry).collect(),
+        Yaml::Hash(entries) => entries
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.into_string()?, json_of(value))))
+            .collect(),
         Yaml::Real(text) => text.into(),
         Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
     }

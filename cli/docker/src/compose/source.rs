@@ -103,11 +103,9 @@ impl ValueSource {
 
     fn template(config: &Value, service: &Value, text: &str) -> Result<Self, String> {
         let mut inputs = BTreeMap::new();
-        for input in
-            ParsedTemplate::parse(text.as_bytes()).map_err(|error| error.to_string())?.inputs
-        {
-            let name = listed_name(config, service, input.as_str());
-            let name = name
+        let template = ParsedTemplate::parse(text.as_bytes()).map_err(|error| error.to_string())?;
+        for input in template.inputs {
+            let name = listed_name(config, service, input.as_str())
                 .ok_or_else(|| format!("it needs {input}: add that to the service's 'secrets'"))?;
             inputs.insert(input.to_string(), name);
         }

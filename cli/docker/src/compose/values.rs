@@ -51,7 +51,7 @@ async fn read_variable(
 
 pub(super) fn read_file(name: &str, path: &str) -> Result<SecretBytes, Failure> {
     let file = File::open(path).map_err(|error| unread(name, path, &error))?;
-    if file.metadata().is_ok_and(|it| it.is_dir()) {
+    if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return Err(unread(name, path, &"it is a folder: make a secret of each file in it"));
     }
     read_value(file.as_fd()).map_err(|error| unread(name, path, &error))

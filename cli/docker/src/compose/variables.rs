@@ -19,24 +19,24 @@ pub(super) fn environment(
     files: &mut Vec<(WantedFile, FileTarget)>,
 ) -> Result<Environment, String> {
     let mut environment = Environment::default();
-    let whole = match service[KEY].get("env-file") {
+    let env_files = match service[KEY].get("env-file") {
         Some(Value::Array(keys)) => keys.as_slice(),
         key => key.map_or(&[][..], std::slice::from_ref),
     };
-    for key in whole {
+    for key in env_files {
         let secret = listed_name(config, service, text(key));
         let listed = files.iter_mut().find(|(file, _)| secret.as_ref() == Some(&file.secret));
         environment.files.push(share(listed.ok_or(format!("{KEY}.env-file: {UNLISTED}"))?));
     }
     let Some(variables) = service[KEY].get("env") else { return Ok(environment) };
-    for (name, source) in variables
+    let variables = variables
         .as_object()
-        .ok_or(format!("{KEY}.env must be a mapping, as in 'API_KEY: api_key'"))?
-    {
+        .ok_or(format!("{KEY}.env must be a mapping, as in 'API_KEY: api_key'"))?;
+    for (name, source) in variables {
         let path = format!("{KEY}.env.{}", name.split('=').next().unwrap_or_default());
-        let about = |why: String| format!("{path}: {why}");
+        let with_context = |why: String| format!("{path}: {why}");
         if !service["environment"][name].is_null() {
-            return Err(about(
+            return Err(with_context(
                 "'environment' or 'env_file' sets it too: remove it there".to_owned(),
             ));
         }
@@ -46,12 +46,13 @@ pub(super) fn environment(
         } else {
             (source.as_str(), None)
         };
-        let secret = key.and_then(|key| listed_name(config, service, key));
-        let secret = secret.ok_or_else(|| about(UNLISTED.to_owned()))?;
-        let file = file_for(name, &secret, field, files).map_err(about)?;
-        environment
-            .variables
-            .push(Variable::new(name, &file).map_err(|error| about(error.to_string()))?);
+        let secret = key
+            .and_then(|key| listed_name(config, service, key))
+            .ok_or_else(|| with_context(UNLISTED.to_owned()))?;
+        let file = file_for(name, &secret, field, files).map_err(with_context)?;
+        let variable =
+            Variable::new(name, &file).map_err(|error| with_context(error.to_string()))?;
+        environment.variables.push(variable);
     }
     Ok(environment)
 }
@@ -78,7 +79,8 @@ fn file_for(
     Ok(path)
 }
 
-/// Every user of a container sees its variables, so the mode of the file on the host does not count.
+/// Returns the file's path. Every user of a container sees its variables, so the file stops inheriting
+/// its owner and mode from the host.
 fn share((file, place): &mut (WantedFile, FileTarget)) -> String {
     file.inherits = [false; 3];
     place.path.clone()
