@@ -73,6 +73,7 @@ LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"options"}]
 ACYCLIC = {
     "cli": ["parse", "commands", "options"],
     "client": [""],
+    "docker": ["compose", "database", "plan"],
     "terminal": [""],
     "manager": ["", "raft"],
     "node-fs": [""],

@@ -10,8 +10,8 @@ use axum::response::Response;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
 
-use super::model::{ComposeService, FILES_LABEL, keyhole_name};
-use super::project::{ComposeProject, SERVICE_LABEL, is_one_off};
+use super::model::{ComposeService, FILES_LABEL, SERVICE_LABEL, is_one_off, keyhole_name};
+use super::project::ComposeProject;
 use super::source::ValueSource;
 use super::values;
 use crate::http::{items, read_json, refused, replace_body, text};
@@ -40,7 +40,7 @@ pub(crate) async fn create(
     let mut container = read_json(body).await?;
     let name = text(&container["Labels"][SERVICE_LABEL]).to_owned();
     let is_own = container["Labels"][PROJECT_LABEL] == project.model.name;
-    let service = if is_own { project.service(&name)? } else { None };
+    let service = if is_own { project.model.service(&name)? } else { None };
     if is_own && let Some(file) = &project.override_file {
         // Other tools find the project's files by this label.
         let files: Vec<&str> = text(&container["Labels"][CONFIG_FILES_LABEL])
@@ -107,7 +107,8 @@ pub(crate) async fn start(
         .flatten()
         .unwrap_or_default();
     let answer = start_with_values(session, project, &container, request).await?;
-    let database = project.and_then(|project| project.database_in(&container["Config"]["Labels"]));
+    let database =
+        project.and_then(|project| project.model.database_in(&container["Config"]["Labels"]));
     if let Some(database) = database
         && answer.status().is_success()
     {

@@ -8,21 +8,21 @@ use std::collections::BTreeMap;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
 
-use super::model::ComposeService;
-use super::project::{ComposeProject, SERVICE_LABEL, is_one_off};
+use super::line::ComposeLine;
+use super::model::{ComposeService, ProjectModel, SERVICE_LABEL, is_one_off};
 use crate::database::Database;
 use crate::http::{items, refused, text};
 use crate::plan::PROJECT_LABEL;
 use crate::reconcile::Reconciler;
 use crate::session::DockerSession;
 
-impl ComposeProject {
+impl ProjectModel {
     /// The database whose server runs in the container with these labels.
     pub(super) fn database_in(&self, labels: &Value) -> Option<&Database> {
-        if labels[PROJECT_LABEL] != self.model.name || is_one_off(labels) {
+        if labels[PROJECT_LABEL] != self.name || is_one_off(labels) {
             return None;
         }
-        let mut all = self.model.services.values().flatten().flat_map(ComposeService::databases);
+        let mut all = self.services.values().flatten().flat_map(ComposeService::databases);
         all.find(|database| labels[SERVICE_LABEL] == database.service)
     }
 
@@ -31,10 +31,11 @@ impl ComposeProject {
     pub(super) async fn prepare_databases(
         &self,
         session: &DockerSession,
+        line: &ComposeLine,
         names: &[&String],
     ) -> Result<(), Failure> {
         let mut databases = BTreeMap::new();
-        for (name, service) in &self.model.services {
+        for (name, service) in &self.services {
             let is_selected = names.contains(&name);
             let service = if is_selected { self.service(name)? } else { service.as_ref().ok() };
             for database in service.into_iter().flat_map(ComposeService::databases) {
@@ -46,12 +47,9 @@ impl ComposeProject {
         for database in databases.values() {
             database.check(session).await?;
         }
-        let line = &self.resolver.line;
         for (server, database) in databases {
-            let labels = [
-                format!("{PROJECT_LABEL}={}", self.model.name),
-                format!("{SERVICE_LABEL}={server}"),
-            ];
+            let labels =
+                [format!("{PROJECT_LABEL}={}", self.name), format!("{SERVICE_LABEL}={server}")];
             let running = session
                 .engine
                 .list("/containers/json", &json!({"label": labels, "status": ["running"]}))

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_client::options::update::parse_monitor;
 use keyhole_domain::{FileMode, OnRotate, ReadPattern, ServiceName};
 use keyhole_launcher::Environment;
+use keyhole_terminal::failure::Failure;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -17,13 +18,21 @@ use super::extension::{self, Settings};
 use super::source::{ValueSource, secret_name};
 use super::variables;
 use crate::database::Database;
-use crate::http::{items, text};
+use crate::http::{items, refused, text};
 use crate::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::record::{FileAccess, ServiceRecord, WantedFile};
 
 /// The label of a container with its files and variables. It makes Docker Compose replace the containers if
 /// they get other files, because most applications read them only at their start.
 pub(super) const FILES_LABEL: &str = "keyhole.secrets";
+
+/// The label of a container with the name of its service in the compose file.
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
+
+/// Whether `compose run` created the container with these labels.
+pub(super) fn is_one_off(labels: &Value) -> bool {
+    labels["com.docker.compose.oneoff"] == "True"
+}
 
 /// A service whose containers read secrets.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,6 +101,12 @@ impl ProjectModel {
             services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
         }
         Self { name, services }
+    }
+
+    /// The service with this name, if it has secrets. It is an error if Keyhole refuses it.
+    pub(super) fn service(&self, name: &str) -> Result<Option<&ComposeService>, Failure> {
+        let service = self.services.get(name).map(Result::as_ref);
+        service.transpose().map_err(|why| refused(why))
     }
 
     /// A compose file that puts volumes in place of the secrets. Only builds still get theirs from Docker Compose.

@@ -12,12 +12,14 @@ use tokio::sync::Mutex;
 use super::added::added_targets;
 use super::databases::awaits_database;
 use super::line::PROJECT;
-use super::model::{ComposeService, FILES_LABEL, ProjectModel, keyhole_name};
+use super::model::{
+    ComposeService, FILES_LABEL, ProjectModel, SERVICE_LABEL, is_one_off, keyhole_name,
+};
 use super::resolver::{ComposeResolver, parse};
 use super::source::{ValueSource, is_external};
 use super::values;
 use crate::database;
-use crate::http::{items, refused};
+use crate::http::items;
 use crate::layout::is_volume_of;
 use crate::plan::{
     ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
@@ -27,14 +29,6 @@ use crate::program::MemoryFile;
 use crate::reconcile::{Reconciler, SecretValues, ServicesBefore};
 use crate::retire::{remove_volumes, retire, retire_unused, volumes};
 use crate::session::DockerSession;
-
-/// The label of a container with the name of its service in the compose file.
-pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
-
-/// Whether `compose run` created the container with these labels.
-pub(super) fn is_one_off(labels: &Value) -> bool {
-    labels["com.docker.compose.oneoff"] == "True"
-}
 
 /// A project for which a command creates containers.
 #[derive(Debug)]
@@ -84,12 +78,6 @@ impl ComposeProject {
         self.resolver.add_arguments(command, self.override_file.as_ref());
     }
 
-    /// The service with this name, if it has secrets. It is an error if Keyhole refuses it.
-    pub(super) fn service(&self, name: &str) -> Result<Option<&ComposeService>, Failure> {
-        let service = self.model.services.get(name).map(Result::as_ref);
-        service.transpose().map_err(|why| refused(why))
-    }
-
     /// Prepares the services that the command starts.
     pub(crate) async fn prepare_selected(&self, session: &DockerSession) -> Result<(), Failure> {
         let line = &self.resolver.line;
@@ -105,7 +93,7 @@ impl ComposeProject {
         if line.has_flag(&["--no-deps"]) && !line.services.is_empty() {
             names.retain(|name| line.services.contains(name));
         }
-        self.prepare_databases(session, &names).await?;
+        self.model.prepare_databases(session, line, &names).await?;
         self.prepare(session, &names).await?;
         session.warn_if_failed(self.retire_others(session).await);
         Ok(())
@@ -122,7 +110,7 @@ impl ComposeProject {
         let mut services = Vec::new();
         let mut values = SecretValues::new();
         for name in names {
-            let Some(service) = self.service(name)? else { continue };
+            let Some(service) = self.model.service(name)? else { continue };
             if awaits_database(session, service).await? {
                 continue;
             }
@@ -183,7 +171,7 @@ impl ComposeProject {
         session: &DockerSession,
         name: &String,
     ) -> Result<Option<ServicesBefore>, Failure> {
-        let Some(service) = self.service(name)? else { return Ok(None) };
+        let Some(service) = self.model.service(name)? else { return Ok(None) };
         self.prepare_once(session, name).await?;
         if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
             return Ok(None);
