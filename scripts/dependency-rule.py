@@ -81,7 +81,7 @@ ACYCLIC = {
 
 # The modules of `keyhole docker`, the highest first.
 DOCKER = """client proxy compose database run launcher services secrets templates spec retire reconcile session
-stack_templates replay rehearsal plan record layout engine http program words"""
+stack_templates replay dry_run plan record layout engine http program args"""
 LAYERS["docker"] = [{module} for module in DOCKER.split()]
 
 

@@ -17,18 +17,18 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 
+use crate::args::DockerArgs;
+use crate::compose::args::ComposeArgs;
 use crate::compose::extension;
-use crate::compose::line::ComposeLine;
 use crate::compose::project::{self, ComposeProject};
 use crate::compose::resolver::ComposeResolver;
+use crate::dry_run::DryRun;
 use crate::engine::DockerEngine;
 use crate::program::{self, exec_docker, run_to_end};
 use crate::proxy::Proxy;
-use crate::rehearsal::Rehearsal;
 use crate::replay::ReplayedFiles;
 use crate::run::{self, RunSecrets};
 use crate::session::DockerSession;
-use crate::words::DockerArguments;
 
 /// Variables that say where the engine is, or how to connect to it.
 const ENGINE_VARIABLES: [&str; 4] =
@@ -43,19 +43,19 @@ pub async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(),
         // The parent `keyhole docker` already runs the proxy.
         return Err(exec_docker(arguments));
     }
-    let words = DockerArguments::new(arguments);
-    match words.verb() {
-        "compose" => run_compose(words, global).await,
+    let args = DockerArgs::new(arguments);
+    match args.verb() {
+        "compose" => run_compose(args, global).await,
         // These commands need no engine, or must report the real one.
-        "" | "context" | "completion" => Err(exec_docker(words.all())),
-        _ => run_docker(words, global).await,
+        "" | "context" | "completion" => Err(exec_docker(args.all())),
+        _ => run_docker(args, global).await,
     }
 }
 
 /// Runs `keyhole docker serve` until it receives a signal.
 pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure> {
     let mut signals = HandledSignals::take()?;
-    let engine = DockerEngine::find(&DockerArguments::default()).await?;
+    let engine = DockerEngine::find(&DockerArgs::default()).await?;
     let proxy = Proxy::new(DockerSession::new(engine, global));
     let server = proxy.listen(socket)?;
     signals.next().await;
@@ -67,41 +67,40 @@ pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure>
     })
 }
 
-async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
-    let run_secrets = RunSecrets::take_from(&mut words.rest)?.map(Arc::new);
+async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), Failure> {
+    let run_secrets = RunSecrets::take_from(&mut args.rest)?.map(Arc::new);
     let is_deploy =
-        words.verb() == "stack" && words.rest.iter().any(|arg| arg == "deploy" || arg == "up");
+        args.verb() == "stack" && args.rest.iter().any(|arg| arg == "deploy" || arg == "up");
     let replayed = if is_deploy {
-        ReplayedFiles::replace_pipes(&mut words.rest)?
+        ReplayedFiles::replace_pipes(&mut args.rest)?
     } else {
         ReplayedFiles::default()
     };
     // Docker's client would silently ignore the key.
     if is_deploy
-        && replayed.compose_files(&words.rest).iter().any(|file| extension::is_used_in(file))
+        && replayed.compose_files(&args.rest).iter().any(|file| extension::is_used_in(file))
     {
         return Err(not_deployed(NO_EXTENSION));
     }
     // Handle signals first, so that the socket's directory is removed on exit.
     let mut signals = HandledSignals::take()?;
-    let engine = DockerEngine::find(&words).await?;
+    let engine = DockerEngine::find(&args).await?;
     if replayed.can_repeat {
         let mut session = DockerSession::new(engine.clone(), global);
-        session.rehearsal = Some(Rehearsal::default());
+        session.dry_run = Some(DryRun::default());
         let proxy = Proxy::new(session);
         let socket = PrivateSocket::open(&proxy)?;
-        let command = proxied_command(&words, &replayed, &socket, Stdio::null())?;
-        rehearse(command, &proxy.session, &mut signals).await?;
+        let command = proxied_command(&args, &replayed, &socket, Stdio::null())?;
+        dry_run(command, &proxy.session, &mut signals).await?;
     }
     let mut session = DockerSession::new(engine, global);
-    session.takes_short_ids = ["secret", "inspect"].contains(&words.verb());
-    session.removes_stack = words.verb() == "stack";
+    session.takes_short_ids = ["secret", "inspect"].contains(&args.verb());
+    session.removes_stack = args.verb() == "stack";
     let proxy = Proxy { run_secrets, ..Proxy::new(session) };
     let socket = PrivateSocket::open(&proxy)?;
-    let mut command = proxied_command(&words, &replayed, &socket, Stdio::inherit())?;
+    let mut command = proxied_command(&args, &replayed, &socket, Stdio::inherit())?;
     let outcome = run_to_end(&mut command, &mut signals).await;
-    if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&words.verb())
-    {
+    if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&args.verb()) {
         let session = Arc::clone(&proxy.session);
         proxy.session.cleanups.add(async move { run::clean_up(&session).await });
     }
@@ -111,7 +110,7 @@ async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Resul
 
 /// Builds the docker command, with `socket` as its engine.
 fn proxied_command(
-    words: &DockerArguments,
+    args: &DockerArgs,
     replayed: &ReplayedFiles,
     socket: &PrivateSocket,
     default_stdin: Stdio,
@@ -120,13 +119,13 @@ fn proxied_command(
     for variable in ENGINE_VARIABLES {
         command.env_remove(variable);
     }
-    command.args(&words.options).args(&words.rest).env("DOCKER_HOST", socket.address());
+    command.args(&args.options).args(&args.rest).env("DOCKER_HOST", socket.address());
     command.stdin(replayed.stdin()?.unwrap_or(default_stdin));
     Ok(command)
 }
 
 /// Fails if Keyhole would refuse a part of the command. Docker's own errors surface in the real run.
-async fn rehearse(
+async fn dry_run(
     mut command: Command,
     session: &DockerSession,
     signals: &mut HandledSignals,
@@ -136,7 +135,7 @@ async fn rehearse(
         status = command.status() => status.map_err(|error| program::not_started(&error))?,
         signal = signals.next() => return Err(Failure::ended(signal.exit_code())),
     };
-    let Some(refusal) = session.rehearsal.as_ref().and_then(Rehearsal::refusal) else {
+    let Some(refusal) = session.dry_run.as_ref().and_then(DryRun::refusal) else {
         return Ok(());
     };
     Err(not_deployed(refusal))
@@ -148,18 +147,21 @@ fn not_deployed(refusal: impl Display) -> Failure {
     Failure::ended(1)
 }
 
-async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
-    let line = ComposeLine::parse(words.rest.get(1..).unwrap_or_default());
-    let starts = ["start", "restart", "exec"].contains(&line.verb.as_str());
-    if line.asks_for_help() || !(line.makes_containers() || starts || line.verb == "down") {
-        return Err(exec_docker(words.all()));
+async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Failure> {
+    let command_line = ComposeArgs::parse(args.rest.get(1..).unwrap_or_default());
+    let uses_existing = ["start", "restart", "exec"].contains(&command_line.verb.as_str());
+    if command_line.asks_for_help()
+        || !(command_line.makes_containers() || uses_existing || command_line.verb == "down")
+    {
+        return Err(exec_docker(args.all()));
     }
-    let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&words).await?, global));
-    let resolver = ComposeResolver::new(words.to_engine(), line)?;
-    if starts {
-        return run_through(&proxy, &words, |command| resolver.add_arguments(command, None)).await;
+    let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&args).await?, global));
+    let resolver = ComposeResolver::new(args.global_options(), command_line)?;
+    if uses_existing {
+        return run_compose_proxied(&proxy, &args, |command| resolver.add_arguments(command, None))
+            .await;
     }
-    if resolver.line.verb == "down" {
+    if resolver.command_line.verb == "down" {
         run_to_end(&mut resolver.typed(), &mut HandledSignals::take()?).await?;
         // The containers are gone, so a failed cleanup does not fail the command.
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
@@ -171,15 +173,16 @@ async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(
     }
     project.prepare_selected(&proxy.session).await?;
     proxy.project = Some(Arc::clone(&project));
-    let outcome = run_through(&proxy, &words, |command| project.add_arguments(command)).await;
+    let outcome =
+        run_compose_proxied(&proxy, &args, |command| project.add_arguments(command)).await;
     proxy.session.warn_if_failed(project.restore_all(&proxy.session).await);
     outcome
 }
 
 /// Runs Docker Compose with the proxy as its engine.
-async fn run_through(
+async fn run_compose_proxied(
     proxy: &Proxy,
-    words: &DockerArguments,
+    args: &DockerArgs,
     add_arguments: impl FnOnce(&mut Command),
 ) -> Result<(), Failure> {
     let mut signals = HandledSignals::take()?;
@@ -187,7 +190,7 @@ async fn run_through(
     let mut command = program::docker();
     // A compose file may pass DOCKER_HOST on to a container, so this variable stays as it is.
     command.env_remove("DOCKER_CONTEXT").env_remove("DOCKER_TLS_VERIFY").env_remove("DOCKER_TLS");
-    add_arguments(command.args(&words.options).arg("--host").arg(socket.address()));
+    add_arguments(command.args(&args.options).arg("--host").arg(socket.address()));
     let outcome = run_to_end(&mut command, &mut signals).await;
     wait_for_cleanups(&proxy.session, &mut signals).await;
     outcome

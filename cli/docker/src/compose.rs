@@ -5,13 +5,13 @@
 //!
 //! Invariant: no file is written, and the value of a secret goes only to the manager.
 
-mod added;
+pub(crate) mod args;
 pub(crate) mod containers;
 mod database_settings;
 mod databases;
 pub(crate) mod extension;
-pub(crate) mod line;
 mod model;
+mod operator_grants;
 pub(crate) mod project;
 pub(crate) mod resolver;
 mod source;

@@ -18,9 +18,9 @@ use serde_json::Value;
 use tokio::io::copy_bidirectional;
 use tokio::net::UnixStream;
 
+use crate::args::DockerArgs;
 use crate::http::read_json;
 use crate::program;
-use crate::words::DockerArguments;
 
 /// The engine that the docker command would use without Keyhole.
 #[derive(Debug, Clone)]
@@ -32,10 +32,10 @@ pub(crate) enum DockerEngine {
 
 impl DockerEngine {
     /// Finds the engine as the docker command does: by its options, its variables or its context.
-    pub(crate) async fn find(words: &DockerArguments) -> Result<Self, Failure> {
+    pub(crate) async fn find(args: &DockerArgs) -> Result<Self, Failure> {
         let mut host = std::env::var("DOCKER_HOST").unwrap_or_default();
-        if !words.place.is_empty() || host.is_empty() {
-            let mut inspect = words.to_engine();
+        if !args.connection.is_empty() || host.is_empty() {
+            let mut inspect = args.global_options();
             inspect.extend(
                 ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
                     .map(OsString::from),
@@ -44,7 +44,7 @@ impl DockerEngine {
         }
         Ok(match host.strip_prefix("unix://") {
             Some(path) => Self::Socket(path.into()),
-            None => Self::Remote(words.to_engine()),
+            None => Self::Remote(args.global_options()),
         })
     }
 

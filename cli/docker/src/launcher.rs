@@ -97,8 +97,8 @@ fn wrap_health_check(container: &mut Value, image: &Value, launcher: &[Value]) {
 
 /// The launcher and its options, without `--`. `None` if the container has no variables from Keyhole.
 pub(crate) fn prefix(container: &Value) -> Option<&[Value]> {
-    let words = items(&container["Config"]["Entrypoint"]).split(|word| word == "--").next()?;
-    (words.first()? == PATH).then_some(words)
+    let args = items(&container["Config"]["Entrypoint"]).split(|arg| arg == "--").next()?;
+    (args.first()? == PATH).then_some(args)
 }
 
 /// Prepares a command in a running container, with the container's variables.

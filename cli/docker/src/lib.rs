@@ -5,11 +5,11 @@
 //!
 //! Reading order of the modules. Each uses only those above it:
 //!
-//! - `words`, `program`, `http` and `engine`: Docker's command line, its program and its engine
+//! - `args`, `program`, `http` and `engine`: Docker's command line, its program and its engine
 //! - `layout`: names, and the volumes that put each secret at its path
 //! - `record`: the last configuration that Docker applied to a service
 //! - `plan`: the rules, as one function without I/O
-//! - `rehearsal` and `replay`: a first run of `stack deploy`, which changes nothing
+//! - `dry_run` and `replay`: a first run of `stack deploy`, which changes nothing
 //! - `stack_templates` and `session`: what the requests of one command share
 //! - `reconcile`: executes a plan
 //! - `retire`: removes what no container uses any more
@@ -21,9 +21,11 @@
 //! - `proxy`: serves the socket and routes each request
 //! - `client`: runs the client with a private socket
 
+mod args;
 mod client;
 mod compose;
 mod database;
+mod dry_run;
 mod engine;
 mod http;
 mod launcher;
@@ -33,7 +35,6 @@ mod program;
 mod proxy;
 mod reconcile;
 mod record;
-mod rehearsal;
 mod replay;
 mod retire;
 mod run;
@@ -43,10 +44,8 @@ mod session;
 mod spec;
 mod stack_templates;
 mod templates;
-mod words;
 
 pub use client::{run, serve};
 
 /// The launcher, as `build.rs` has linked it.
 pub static LAUNCHER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/keyhole-launch"));
-

@@ -92,10 +92,10 @@ impl Proxy {
 
 async fn answer(State(proxy): State<Proxy>, request: Request) -> Response {
     proxy.route(request).await.unwrap_or_else(|failure| {
-        if let Some(rehearsal) = &proxy.session.rehearsal
+        if let Some(dry_run) = &proxy.session.dry_run
             && failure.grpc_code() != Some(Code::NotFound)
         {
-            rehearsal.note_refusal(&failure);
+            dry_run.record_refusal(&failure);
         }
         let status = match failure.grpc_code() {
             Some(Code::NotFound) => StatusCode::NOT_FOUND,

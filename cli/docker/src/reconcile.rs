@@ -235,10 +235,9 @@ impl<'a> Reconciler<'a> {
                 facts.secrets.insert(name, found);
             }
         }
-        for pretended in
-            self.session.rehearsal.iter().flat_map(|rehearsal| rehearsal.objects("secrets"))
+        for simulated in self.session.dry_run.iter().flat_map(|dry_run| dry_run.objects("secrets"))
         {
-            facts.secrets.entry(text(&pretended["Spec"]["Name"]).to_owned()).or_default();
+            facts.secrets.entry(text(&simulated["Spec"]["Name"]).to_owned()).or_default();
         }
         for service in &request.services {
             if let Some(found) = self.service(&service.name).await? {
@@ -255,8 +254,7 @@ impl<'a> Reconciler<'a> {
         values: &SecretValues,
     ) -> Result<(), Failure> {
         for change in changes {
-            if self.session.rehearsal.is_none()
-                || matches!(change, PlanStep::RequireSameValue { .. })
+            if self.session.dry_run.is_none() || matches!(change, PlanStep::RequireSameValue { .. })
             {
                 self.make(owner, change, values).await?;
             }

@@ -24,7 +24,7 @@ pub(crate) struct ReplayedFiles {
 
 impl ReplayedFiles {
     /// Replaces the pipes in the arguments with in-memory copies.
-    pub(crate) fn replace_pipes(words: &mut [OsString]) -> Result<Self, Failure> {
+    pub(crate) fn replace_pipes(args: &mut [OsString]) -> Result<Self, Failure> {
         // Find all pipes first, because copying one opens more descriptors.
         let mut named_pipes = Vec::new();
         let mut can_repeat = true;
@@ -33,7 +33,7 @@ impl ReplayedFiles {
             if !std::fs::metadata(&path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
                 continue;
             }
-            match words.iter().position(|word| names(word, &path)) {
+            match args.iter().position(|arg| names(arg, &path)) {
                 Some(at) => named_pipes.push((at, path)),
                 None => can_repeat = false,
             }
@@ -41,24 +41,24 @@ impl ReplayedFiles {
         let mut others = Vec::new();
         for (at, pipe) in named_pipes {
             let copy = MemoryFile::new(File::open(&pipe).map_err(Failure::new)?)?;
-            words[at] = words[at].to_string_lossy().replace(&pipe, &copy.path()).into();
+            args[at] = args[at].to_string_lossy().replace(&pipe, &copy.path()).into();
             others.push(copy);
         }
-        let reads_stdin = words.iter().any(|word| names(word, "-") || names(word, "/dev/stdin"));
+        let reads_stdin = args.iter().any(|arg| names(arg, "-") || names(arg, "/dev/stdin"));
         let stdin = if reads_stdin { Some(MemoryFile::new(std::io::stdin())?) } else { None };
         Ok(Self { stdin, _others: others, can_repeat })
     }
 
     /// The contents of the compose files in the arguments. Docker's client reports unreadable ones.
-    pub(crate) fn compose_files(&self, words: &[OsString]) -> Vec<String> {
+    pub(crate) fn compose_files(&self, args: &[OsString]) -> Vec<String> {
         let mut texts = Vec::new();
-        let mut words = words.iter().filter_map(|word| word.to_str());
-        while let Some(word) = words.next() {
-            let after_option = word.strip_prefix("--compose-file").or_else(|| {
-                word.strip_prefix('-')?.trim_start_matches(['d', 'q']).strip_prefix('c')
+        let mut args = args.iter().filter_map(|arg| arg.to_str());
+        while let Some(arg) = args.next() {
+            let after_option = arg.strip_prefix("--compose-file").or_else(|| {
+                arg.strip_prefix('-')?.trim_start_matches(['d', 'q']).strip_prefix('c')
             });
             let list = match after_option {
-                Some("") => words.next(),
+                Some("") => args.next(),
                 attached => attached.map(|list| list.trim_start_matches('=')),
             };
             for path in list.into_iter().flat_map(|list| list.split(',')) {
@@ -84,6 +84,6 @@ impl ReplayedFiles {
 }
 
 /// Whether an argument is this path, alone or as the value of an option.
-fn names(word: &OsString, path: &str) -> bool {
-    word.to_string_lossy().trim_start_matches("-c").rsplit('=').next() == Some(path)
+fn names(arg: &OsString, path: &str) -> bool {
+    arg.to_string_lossy().trim_start_matches("-c").rsplit('=').next() == Some(path)
 }

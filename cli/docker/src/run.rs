@@ -3,7 +3,7 @@
 //! Containers with the same image and secrets are replicas of one service. Invariant: the service's name
 //! depends on its grants, so no command changes the secrets of another container.
 
-mod line;
+mod args;
 
 use std::ffi::OsString;
 
@@ -36,9 +36,9 @@ pub(crate) struct RunSecrets {
 
 impl RunSecrets {
     /// Removes each `--secret` from the arguments. `None` if there is none.
-    pub(crate) fn take_from(words: &mut Vec<OsString>) -> Result<Option<Self>, Failure> {
+    pub(crate) fn take_from(args: &mut Vec<OsString>) -> Result<Option<Self>, Failure> {
         let mut secrets = None;
-        for option in line::take_secrets(words)? {
+        for option in args::take_secrets(args)? {
             secrets.get_or_insert_with(Self::default).add(&option)?;
         }
         Ok(secrets)

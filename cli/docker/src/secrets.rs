@@ -89,8 +89,8 @@ async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure>
         };
         Filter::admit(&filters, &subject)
     });
-    let pretended = session.rehearsal.iter().flat_map(|rehearsal| rehearsal.objects("secrets"));
-    Ok(reply(StatusCode::OK, &secrets.iter().map(shown).chain(pretended).collect()))
+    let simulated = session.dry_run.iter().flat_map(|dry_run| dry_run.objects("secrets"));
+    Ok(reply(StatusCode::OK, &secrets.iter().map(shown).chain(simulated).collect()))
 }
 
 /// The filters of a query. Docker's clients write them as `{"label":["a=b"]}` or as
@@ -126,15 +126,15 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     let value = value(&mut spec)?;
     if !spec["Templating"].is_null() {
         let id = templates::take(session, &spec, labels, value).await?;
-        return Ok(match &session.rehearsal {
-            Some(rehearsal) => rehearsal.create("secrets", &spec),
+        return Ok(match &session.dry_run {
+            Some(dry_run) => dry_run.create("secrets", &spec),
             None => reply(StatusCode::CREATED, &json!({"ID": id.unwrap_or_default()})),
         });
     }
     // In a dry run, a value from standard input is empty.
-    if let Some(rehearsal) = &session.rehearsal {
-        session.templates.lock().rehearsed.insert(name, value);
-        return Ok(rehearsal.create("secrets", &spec));
+    if let Some(dry_run) = &session.dry_run {
+        session.templates.lock().simulated.insert(name, value);
+        return Ok(dry_run.create("secrets", &spec));
     }
     let value =
         value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
@@ -177,12 +177,12 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
             let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };
             let values = [(old.name, value)].into();
             keyhole.reconcile(&request, &values).await?;
-            if session.rehearsal.is_some() {
+            if session.dry_run.is_some() {
                 let values = values.into_iter().map(|(name, value)| (name, Some(value)));
-                session.templates.lock().rehearsed.extend(values);
+                session.templates.lock().simulated.extend(values);
             }
         }
-        _ if session.rehearsal.is_some() => {}
+        _ if session.dry_run.is_some() => {}
         (_, value) => replace(&mut keyhole.manager, old, labels, value).await?,
     }
     Ok(empty_reply(StatusCode::OK))

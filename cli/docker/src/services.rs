@@ -173,7 +173,7 @@ async fn check(
 }
 
 fn simulated_object(session: &DockerSession, kind: &str, id: &Value) -> Option<Value> {
-    session.rehearsal.as_ref()?.objects(kind).into_iter().find(|object| object["ID"] == *id)
+    session.dry_run.as_ref()?.objects(kind).into_iter().find(|object| object["ID"] == *id)
 }
 
 /// Refuses templated configs that read a secret, which the Swarm could not render.
@@ -202,8 +202,8 @@ fn asks_for_secret(config: &Value) -> bool {
     let data = STANDARD.decode(text(&config["Data"])).unwrap_or_default();
     let template = String::from_utf8_lossy(&data);
     let actions = template.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
-    let mut words = actions.flat_map(|action| action.split([' ', '\t', '\n', '(', ')', '|', '-']));
-    !config["Templating"].is_null() && words.any(|word| word == "secret")
+    let mut tokens = actions.flat_map(|action| action.split([' ', '\t', '\n', '(', ')', '|', '-']));
+    !config["Templating"].is_null() && tokens.any(|token| token == "secret")
 }
 
 /// The warnings that Docker's client shows when a service's secrets or constraints change.
@@ -284,7 +284,7 @@ pub(crate) async fn remove(
 ) -> Result<Response, Failure> {
     let service = session.engine.get(&format!("/services/{id}")).await?;
     let answer = session.forward(request).await?;
-    let is_removed = answer.status().is_success() && session.rehearsal.is_none();
+    let is_removed = answer.status().is_success() && session.dry_run.is_none();
     if is_removed
         && let Some(service) = service
         && has_secrets(&service)

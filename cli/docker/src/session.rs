@@ -11,8 +11,8 @@ use keyhole_terminal::failure::Failure;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
+use crate::dry_run::DryRun;
 use crate::engine::DockerEngine;
-use crate::rehearsal::Rehearsal;
 use crate::stack_templates::StackTemplates;
 
 /// One `keyhole docker` command.
@@ -23,7 +23,7 @@ pub(crate) struct DockerSession {
     /// How to connect to the manager. Requests have the caller's own permissions.
     pub(crate) global: GlobalOptions,
     /// `Some` if nothing may be changed.
-    pub(crate) rehearsal: Option<Rehearsal>,
+    pub(crate) dry_run: Option<DryRun>,
     /// Whether a short id prefix finds a secret, as users of `docker secret inspect` expect.
     pub(crate) takes_short_ids: bool,
     /// Whether secrets are removed as part of removing their stack.
@@ -46,7 +46,7 @@ impl DockerSession {
         Self {
             engine,
             global: global.clone(),
-            rehearsal: None,
+            dry_run: None,
             takes_short_ids: false,
             removes_stack: false,
             may_roll_back: tokio::sync::Mutex::default(),
@@ -64,8 +64,8 @@ impl DockerSession {
 
     /// Forwards a request to the engine. A dry run simulates the requests that write.
     pub(crate) async fn forward(&self, request: Request) -> Result<Response, Failure> {
-        match &self.rehearsal {
-            Some(rehearsal) => rehearsal.forward(&self.engine, request).await,
+        match &self.dry_run {
+            Some(dry_run) => dry_run.forward(&self.engine, request).await,
             None => self.engine.forward(request).await,
         }
     }
@@ -73,7 +73,7 @@ impl DockerSession {
     /// Prints each distinct warning once, because every replica would repeat it.
     pub(crate) fn warn(&self, text: &str) {
         let mut warned = self.warned.lock();
-        if self.rehearsal.is_none() && warned.insert(text.to_owned()) {
+        if self.dry_run.is_none() && warned.insert(text.to_owned()) {
             Console::process().warn(text);
         }
     }
@@ -87,7 +87,7 @@ impl DockerSession {
 
     /// Reports progress, on a terminal only.
     pub(crate) fn hint(&self, text: &str) {
-        if self.rehearsal.is_none() {
+        if self.dry_run.is_none() {
             Console::process().hint(text);
         }
     }

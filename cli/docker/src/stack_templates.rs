@@ -17,7 +17,7 @@ pub(crate) struct StackTemplates {
     /// The stack of each template, and the secrets as its text names them.
     pub(crate) inputs: BTreeMap<String, (String, Vec<String>)>,
     /// The secrets that a dry run would have written. It does not see a value from standard input.
-    pub(crate) rehearsed: BTreeMap<String, Option<SecretBytes>>,
+    pub(crate) simulated: BTreeMap<String, Option<SecretBytes>>,
 }
 
 impl StackTemplates {

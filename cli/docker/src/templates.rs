@@ -36,7 +36,7 @@ pub(crate) async fn take(
     let inputs = parsed.inputs.iter().map(ToString::to_string).collect();
     let text = match value {
         Some(text) => text,
-        None if session.rehearsal.is_some() => return Ok(None),
+        None if session.dry_run.is_some() => return Ok(None),
         None => return Err(refused(&format!("secret {name} has no value: give it in Data"))),
     };
     let template = SwarmTemplate { owner: spec::owner(spec), name, labels, inputs, text };
@@ -62,19 +62,19 @@ impl SwarmTemplate {
         if let Owner::Stack(stack) = &self.owner {
             for input in &self.inputs {
                 let own = format!("{stack}_{input}");
-                let is_rehearsed = session.templates.lock().rehearsed.contains_key(&own);
-                if is_rehearsed || keyhole.secret(&own).await?.is_some() {
+                let is_simulated = session.templates.lock().simulated.contains_key(&own);
+                if is_simulated || keyhole.secret(&own).await?.is_some() {
                     input_names.insert(input.clone(), own);
                 }
             }
         }
-        if session.rehearsal.is_some() {
+        if session.dry_run.is_some() {
             let names: Vec<&str> = self
                 .inputs
                 .iter()
                 .map(|input| input_names.get(input).unwrap_or(input).as_str())
                 .collect();
-            self.rehearse(session, &mut keyhole, &names).await?;
+            self.check_rendering(session, &mut keyhole, &names).await?;
             return Ok(None);
         }
         let request = v1::ApplySecretsRequest {
@@ -92,7 +92,7 @@ impl SwarmTemplate {
 
     /// Checks that these inputs exist, and renders the template locally with the stack's values, which
     /// the managers do not have yet.
-    async fn rehearse(
+    async fn check_rendering(
         &self,
         session: &DockerSession,
         keyhole: &mut Reconciler<'_>,
@@ -100,14 +100,14 @@ impl SwarmTemplate {
     ) -> Result<(), Failure> {
         let name = &self.name;
         for input in names {
-            let is_rehearsed = session.templates.lock().rehearsed.contains_key(*input);
-            if !is_rehearsed && keyhole.secret(input).await?.is_none() {
+            let is_simulated = session.templates.lock().simulated.contains_key(*input);
+            if !is_simulated && keyhole.secret(input).await?.is_none() {
                 let why = format!("template {name}: secret {input} not found: create it first");
                 return Err(refused(&why));
             }
         }
         let templates = session.templates.lock();
-        let value = |input: usize| templates.rehearsed.get(names[input])?.as_ref();
+        let value = |input: usize| templates.simulated.get(names[input])?.as_ref();
         let mut template = ParsedTemplate::parse(self.text.as_slice()).map_err(Failure::new)?;
         template
             .parts

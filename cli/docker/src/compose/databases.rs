@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use keyhole_terminal::failure::Failure;
 use serde_json::{Value, json};
 
-use super::line::ComposeLine;
+use super::args::ComposeArgs;
 use super::model::{ComposeService, ProjectModel, SERVICE_LABEL, is_one_off};
 use crate::database::Database;
 use crate::http::{items, refused, text};
@@ -31,7 +31,7 @@ impl ProjectModel {
     pub(super) async fn prepare_databases(
         &self,
         session: &DockerSession,
-        line: &ComposeLine,
+        command_line: &ComposeArgs,
         names: &[&String],
     ) -> Result<(), Failure> {
         let mut databases = BTreeMap::new();
@@ -54,9 +54,9 @@ impl ProjectModel {
                 .engine
                 .list("/containers/json", &json!({"label": labels, "status": ["running"]}))
                 .await?;
-            let stays_down = line.verb == "create"
-                || line.has_flag(&["--no-start"])
-                || line.has_flag(&["--no-deps"]) && !names.contains(&server);
+            let stays_down = command_line.verb == "create"
+                || command_line.has_flag(&["--no-start"])
+                || command_line.has_flag(&["--no-deps"]) && !names.contains(&server);
             match items(&running).iter().find(|container| !is_one_off(&container["Labels"])) {
                 Some(container) => database.set_up(session, text(&container["Id"])).await?,
                 None if stays_down && !has_credential(session, database).await? => {

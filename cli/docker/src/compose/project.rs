@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use super::added::added_targets;
+use super::args::PROJECT;
 use super::databases::awaits_database;
-use super::line::PROJECT;
 use super::model::{
     ComposeService, FILES_LABEL, ProjectModel, SERVICE_LABEL, is_one_off, keyhole_name,
 };
+use super::operator_grants::added_targets;
 use super::resolver::{ComposeResolver, parse};
 use super::source::{ValueSource, is_external};
 use super::values;
@@ -80,8 +80,8 @@ impl ComposeProject {
 
     /// Prepares the services that the command starts.
     pub(crate) async fn prepare_selected(&self, session: &DockerSession) -> Result<(), Failure> {
-        let line = &self.resolver.line;
-        if line.has_flag(&["--dry-run"]) {
+        let command_line = &self.resolver.command_line;
+        if command_line.has_flag(&["--dry-run"]) {
             return Ok(());
         }
         let selected = parse(&self.resolver.selected().await??)?;
@@ -90,10 +90,10 @@ impl ComposeProject {
             .into_iter()
             .flat_map(|services| services.keys())
             .collect();
-        if line.has_flag(&["--no-deps"]) && !line.services.is_empty() {
-            names.retain(|name| line.services.contains(name));
+        if command_line.has_flag(&["--no-deps"]) && !command_line.services.is_empty() {
+            names.retain(|name| command_line.services.contains(name));
         }
-        self.model.prepare_databases(session, line, &names).await?;
+        self.model.prepare_databases(session, command_line, &names).await?;
         self.prepare(session, &names).await?;
         session.warn_if_failed(self.retire_others(session).await);
         Ok(())
@@ -102,7 +102,7 @@ impl ComposeProject {
     /// Applies the values of these services. A service's grants change now only if no container uses
     /// the current ones, because Docker Compose may leave such a container as it is.
     async fn prepare(&self, session: &DockerSession, names: &[&String]) -> Result<(), Failure> {
-        let is_run = self.resolver.line.verb == "run";
+        let is_run = self.resolver.command_line.verb == "run";
         let filters =
             json!({"label": [format!("{PROJECT_LABEL}={}", self.model.name), FILES_LABEL]});
         let containers = session.engine.list("/containers/json", &filters).await?;
@@ -246,23 +246,23 @@ pub(crate) async fn after_down(
     session: &DockerSession,
     resolver: &ComposeResolver,
 ) -> Result<(), Failure> {
-    let line = &resolver.line;
+    let command_line = &resolver.command_line;
     let config = resolver.whole().await?.ok().map(|text| parse(&text)).transpose()?;
     let model = config.as_ref().map(ProjectModel::of);
-    if line.has_flag(&["--dry-run"]) {
+    if command_line.has_flag(&["--dry-run"]) {
         return Ok(());
     }
     let name = match &model {
         Some(model) => Some(model.name.clone()),
         // Without files, Docker Compose only needs the name.
-        None => line
+        None => command_line
             .value(PROJECT)
             .map(str::to_owned)
             .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok()),
     };
     let Some(project) = name else { return Ok(()) };
     let volumes = volumes(session, &project).await?;
-    let removes_secrets = line.has_flag(&["--volumes", "-v"]);
+    let removes_secrets = command_line.has_flag(&["--volumes", "-v"]);
     let has_secrets =
         !volumes.is_empty() || model.as_ref().is_some_and(|model| !model.services.is_empty());
     // With `-v`, the volumes are gone already. Then only Keyhole knows whether the project had secrets.

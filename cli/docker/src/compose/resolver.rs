@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::line::{ComposeLine, FILE, FOLDER, PROJECT};
+use super::args::{ComposeArgs, FILE, FOLDER, PROJECT};
 use crate::program::{self, MemoryFile};
 
 /// The names under which Docker Compose looks for a project's main file and its override file.
@@ -45,18 +45,21 @@ impl From<ComposeError> for Failure {
 pub(crate) struct ComposeResolver {
     /// The options of docker that precede `compose`.
     engine: Vec<OsString>,
-    pub(crate) line: ComposeLine,
+    pub(crate) command_line: ComposeArgs,
     /// The files that Docker Compose finds by itself. Empty if the line names files.
     found: Vec<String>,
-    /// Keeps the copies open that `line` has in place of pipes.
+    /// Keeps the copies open that `command_line` has in place of pipes.
     _copies: Vec<MemoryFile>,
 }
 
 impl ComposeResolver {
-    pub(crate) fn new(engine: Vec<OsString>, mut line: ComposeLine) -> Result<Self, Failure> {
+    pub(crate) fn new(
+        engine: Vec<OsString>,
+        mut command_line: ComposeArgs,
+    ) -> Result<Self, Failure> {
         let mut copies = Vec::new();
-        let first = line.value(FILE).map(str::to_owned);
-        let files = line.options.iter_mut().filter(|option| option.0 == FILE);
+        let first = command_line.value(FILE).map(str::to_owned);
+        let files = command_line.options.iter_mut().filter(|option| option.0 == FILE);
         for file in files.filter_map(|option| option.1.as_mut()) {
             let is_pipe = std::fs::metadata(&*file)
                 .is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
@@ -70,13 +73,13 @@ impl ComposeResolver {
         }
         // The project directory defaults to that of the first file, which a copy would change.
         if let Some(first) = first
-            && line.value(FILE) != Some(&first)
-            && line.value(FOLDER).is_none()
+            && command_line.value(FILE) != Some(&first)
+            && command_line.value(FOLDER).is_none()
         {
             let folder = Path::new(&first).with_file_name(".");
-            line.options.push((FOLDER.to_owned(), Some(folder.display().to_string())));
+            command_line.options.push((FOLDER.to_owned(), Some(folder.display().to_string())));
         }
-        Ok(Self { engine, line, found: Vec::new(), _copies: copies })
+        Ok(Self { engine, command_line, found: Vec::new(), _copies: copies })
     }
 
     /// The command as it was typed.
@@ -89,11 +92,11 @@ impl ComposeResolver {
     /// Appends `compose` and its arguments to a command. `more` is loaded after the project's files.
     pub(crate) fn add_arguments(&self, command: &mut Command, more: Option<&MemoryFile>) {
         self.add_options(command, more);
-        command.arg(&self.line.verb).args(&self.line.rest);
+        command.arg(&self.command_line.verb).args(&self.command_line.rest);
     }
 
     fn add_options(&self, command: &mut Command, more: Option<&MemoryFile>) {
-        command.arg("compose").args(self.line.options_without(&[]));
+        command.arg("compose").args(self.command_line.options_without(&[]));
         if self.found.is_empty() {
             command.args(more.map(|file| format!("{FILE}={}", file.path())));
             return;
@@ -108,11 +111,11 @@ impl ComposeResolver {
     async fn print(
         &self,
         more: Option<&MemoryFile>,
-        words: &[&str],
+        args: &[&str],
     ) -> Result<Result<String, ComposeError>, Failure> {
         let mut command = program::docker();
         self.add_options(command.args(&self.engine), more);
-        output(command.args(words)).await
+        output(command.args(args)).await
     }
 
     /// The project with the services of all profiles, because the command may name any of them.
@@ -126,13 +129,13 @@ impl ComposeResolver {
 
     /// The project with the services that the command names, and those that they need.
     pub(super) async fn selected(&self) -> Result<Result<String, ComposeError>, Failure> {
-        let services = self.line.services.iter().map(String::as_str);
+        let services = self.command_line.services.iter().map(String::as_str);
         self.print(None, &["config"].into_iter().chain(services).collect::<Vec<_>>()).await
     }
 
     /// Finds the project's files, so that one can be added. `whole` is the output of [`Self::whole`].
     pub(super) async fn find_files(&mut self, whole: &str) -> Result<(), Failure> {
-        if self.line.value(FILE).is_some() {
+        if self.command_line.value(FILE).is_some() {
             return Ok(());
         }
         self.found = self.listed_files().await?.unwrap_or_else(|| self.default_files());
@@ -147,7 +150,7 @@ impl ComposeResolver {
     }
 
     fn folder(&self) -> PathBuf {
-        std::path::absolute(self.line.value(FOLDER).unwrap_or(".")).unwrap_or_default()
+        std::path::absolute(self.command_line.value(FOLDER).unwrap_or(".")).unwrap_or_default()
     }
 
     /// The files in the variable `COMPOSE_FILE`, which may be set in `.env`.
@@ -156,7 +159,7 @@ impl ComposeResolver {
         let has_variables = ["COMPOSE_FILE", "COMPOSE_ENV_FILES"]
             .iter()
             .any(|name| std::env::var_os(name).is_some())
-            || self.line.value("--env-file").is_some()
+            || self.command_line.value("--env-file").is_some()
             || self.folder().join(".env").exists();
         if !has_variables {
             return Ok(None);
@@ -168,7 +171,7 @@ impl ComposeResolver {
         command
             .args(&self.engine)
             .arg("compose")
-            .args(self.line.options_without(&[FOLDER, PROJECT]));
+            .args(self.command_line.options_without(&[FOLDER, PROJECT]));
         command.arg(FOLDER).arg(self.folder()).args([
             PROJECT,
             "keyhole",

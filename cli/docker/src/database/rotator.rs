@@ -159,9 +159,9 @@ async fn wait_for_version(
     }
 }
 
-async fn systemctl(words: &[&str]) -> Result<String, Failure> {
+async fn systemctl(args: &[&str]) -> Result<String, Failure> {
     let output =
-        Command::new("systemctl").args(words).arg(UNIT).output().await.map_err(Failure::new)?;
+        Command::new("systemctl").args(args).arg(UNIT).output().await.map_err(Failure::new)?;
     if !output.status.success() {
         return Err(Failure::new(String::from_utf8_lossy(&output.stderr).trim()));
     }

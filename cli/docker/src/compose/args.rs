@@ -15,7 +15,7 @@ const VERB_WITH_VALUE: &str = "--attach --no-attach --exit-code-from --pull --sc
 
 /// A command line of Docker Compose.
 #[derive(Debug, Default)]
-pub(crate) struct ComposeLine {
+pub(crate) struct ComposeArgs {
     /// The options before the verb, by their long names.
     pub(super) options: Vec<(String, Option<String>)>,
     pub(crate) verb: String,
@@ -27,23 +27,23 @@ pub(crate) struct ComposeLine {
     pub(super) services: Vec<String>,
 }
 
-impl ComposeLine {
+impl ComposeArgs {
     pub(crate) fn parse(args: &[OsString]) -> Self {
         let mut line = Self::default();
-        let mut words = args.iter();
-        while let Some(word) = words.next() {
-            let word = word.to_string_lossy();
-            if !word.starts_with('-') {
-                line.verb = word.into_owned();
+        let mut args = args.iter();
+        while let Some(arg) = args.next() {
+            let arg = arg.to_string_lossy();
+            if !arg.starts_with('-') {
+                line.verb = arg.into_owned();
                 break;
             }
-            let (name, mut value) = split(&word);
+            let (name, mut value) = split_option(&arg);
             if value.is_none() && WITH_VALUE.contains(&name.as_str()) {
-                value = words.next().map(|value| value.to_string_lossy().into_owned());
+                value = args.next().map(|value| value.to_string_lossy().into_owned());
             }
             line.options.push((name, value));
         }
-        line.rest = words.cloned().collect();
+        line.rest = args.cloned().collect();
         line.parse_rest();
         line
     }
@@ -51,14 +51,13 @@ impl ComposeLine {
     fn parse_rest(&mut self) {
         let is_run = ["run", "exec"].contains(&self.verb.as_str());
         let short_with_value = if is_run { "elpuvw" } else { "t" };
-        let mut words = self.rest.iter().map(|word| word.to_string_lossy());
-        while let Some(word) = words.next() {
+        let mut args = self.rest.iter().map(|arg| arg.to_string_lossy());
+        while let Some(arg) = args.next() {
             let mut takes_next = false;
-            if word.starts_with("--") {
-                takes_next =
-                    VERB_WITH_VALUE.split(' ').chain(WITH_VALUE).any(|known| known == word);
-                self.flags.push(word.trim_end_matches("=true").to_owned());
-            } else if let Some(letters) = word.strip_prefix('-') {
+            if arg.starts_with("--") {
+                takes_next = VERB_WITH_VALUE.split(' ').chain(WITH_VALUE).any(|known| known == arg);
+                self.flags.push(arg.trim_end_matches("=true").to_owned());
+            } else if let Some(letters) = arg.strip_prefix('-') {
                 for (index, letter) in letters.char_indices() {
                     self.flags.push(format!("-{letter}"));
                     if letter == '=' || short_with_value.contains(letter) {
@@ -68,13 +67,13 @@ impl ComposeLine {
                 }
             } else {
                 // `scale` has SERVICE=NUMBER. What follows the service of `run` is the container's command.
-                self.services.extend(word.split('=').next().map(str::to_owned));
+                self.services.extend(arg.split('=').next().map(str::to_owned));
                 if is_run {
                     return;
                 }
             }
             if takes_next {
-                words.next();
+                args.next();
             }
         }
     }
@@ -115,16 +114,16 @@ impl ComposeLine {
 }
 
 /// An option's long name, and its value if it is in the same argument.
-fn split(word: &str) -> (String, Option<String>) {
+fn split_option(arg: &str) -> (String, Option<String>) {
     for (short, long) in [("-f", FILE), ("-p", PROJECT)] {
-        if let Some(value) = word.strip_prefix(short) {
+        if let Some(value) = arg.strip_prefix(short) {
             let value = value.strip_prefix('=').unwrap_or(value);
             return (long.to_owned(), (!value.is_empty()).then(|| value.to_owned()));
         }
     }
-    match word.split_once('=') {
+    match arg.split_once('=') {
         Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-        None => (word.to_owned(), None),
+        None => (arg.to_owned(), None),
     }
 }
 
@@ -132,8 +131,8 @@ fn split(word: &str) -> (String, Option<String>) {
 mod tests {
     use super::*;
 
-    fn line(text: &str) -> ComposeLine {
-        ComposeLine::parse(&text.split_whitespace().map(OsString::from).collect::<Vec<_>>())
+    fn line(text: &str) -> ComposeArgs {
+        ComposeArgs::parse(&text.split_whitespace().map(OsString::from).collect::<Vec<_>>())
     }
 
     #[test]

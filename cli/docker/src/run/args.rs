@@ -10,15 +10,15 @@ const FLAGS: &str = "--detach --disable-content-trust --help --init --interactiv
 const SHORT_FLAGS: [char; 5] = ['d', 'i', 'P', 'q', 't'];
 
 /// Removes each `--secret` from the arguments, which begin with the verb, and returns the values.
-pub(super) fn take_secrets(words: &mut Vec<OsString>) -> Result<Vec<String>, Failure> {
+pub(super) fn take_secrets(args: &mut Vec<OsString>) -> Result<Vec<String>, Failure> {
     let mut secrets = Vec::new();
-    let verb = usize::from(words.first().is_some_and(|word| word == "container"));
-    if words.get(verb).is_none_or(|verb| verb != "run" && verb != "create") {
+    let verb = usize::from(args.first().is_some_and(|arg| arg == "container"));
+    if args.get(verb).is_none_or(|verb| verb != "run" && verb != "create") {
         return Ok(secrets);
     }
-    let mut rest = words.split_off(verb + 1).into_iter();
-    while let Some(word) = rest.next() {
-        let text = word.to_string_lossy().into_owned();
+    let mut rest = args.split_off(verb + 1).into_iter();
+    while let Some(arg) = rest.next() {
+        let text = arg.to_string_lossy().into_owned();
         if let Some(secret) = text.strip_prefix("--secret=") {
             secrets.push(secret.to_owned());
         } else if text == "--secret" {
@@ -26,16 +26,16 @@ pub(super) fn take_secrets(words: &mut Vec<OsString>) -> Result<Vec<String>, Fai
                 rest.next().ok_or_else(|| Failure::usage("--secret needs the name of a secret"))?;
             secrets.push(secret.to_string_lossy().into_owned());
         } else {
-            words.push(word);
+            args.push(arg);
             if text == "--" || !text.starts_with('-') {
                 break;
             }
             if takes_next(&text) {
-                words.extend(rest.next());
+                args.extend(rest.next());
             }
         }
     }
-    words.extend(rest);
+    args.extend(rest);
     Ok(secrets)
 }
 
@@ -67,9 +67,9 @@ mod tests {
             ("run -l --secret app", "run -l --secret app", ""),
             ("service create --secret a app", "service create --secret a app", ""),
         ] {
-            let mut words = line.split(' ').map(OsString::from).collect();
-            assert_eq!(take_secrets(&mut words).unwrap().join(" "), secrets, "{line}");
-            assert_eq!(words.join(" ".as_ref()), rest);
+            let mut args = line.split(' ').map(OsString::from).collect();
+            assert_eq!(take_secrets(&mut args).unwrap().join(" "), secrets, "{line}");
+            assert_eq!(args.join(" ".as_ref()), rest);
         }
     }
 }

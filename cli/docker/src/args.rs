@@ -17,7 +17,7 @@ const WITH_VALUE: [&str; 10] = [
 ];
 
 /// Options that say where the engine is.
-const PLACE: [&str; 9] = [
+const CONNECTION_OPTIONS: [&str; 9] = [
     "-c",
     "--context",
     "-H",
@@ -31,23 +31,23 @@ const PLACE: [&str; 9] = [
 
 /// The arguments of a docker command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct DockerArguments {
+pub(crate) struct DockerArgs {
     /// The options before the verb that say where the engine is.
-    pub(crate) place: Vec<OsString>,
+    pub(crate) connection: Vec<OsString>,
     /// The other options before the verb.
     pub(crate) options: Vec<OsString>,
     /// The verb, such as `service`, and everything after it.
     pub(crate) rest: Vec<OsString>,
 }
 
-impl DockerArguments {
+impl DockerArgs {
     pub(crate) fn new(arguments: Vec<OsString>) -> Self {
         let mut parsed = Self::default();
         let mut arguments = arguments.into_iter();
-        while let Some(word) = arguments.next() {
-            let text = word.to_string_lossy().into_owned();
+        while let Some(arg) = arguments.next() {
+            let text = arg.to_string_lossy().into_owned();
             if !text.starts_with('-') {
-                parsed.rest = std::iter::once(word).chain(arguments).collect();
+                parsed.rest = std::iter::once(arg).chain(arguments).collect();
                 break;
             }
             // `--host=X` and `-HX` include their value.
@@ -57,8 +57,12 @@ impl DockerArguments {
             };
             let value =
                 if text == name && WITH_VALUE.contains(&name) { arguments.next() } else { None };
-            let list = if PLACE.contains(&name) { &mut parsed.place } else { &mut parsed.options };
-            list.push(word);
+            let list = if CONNECTION_OPTIONS.contains(&name) {
+                &mut parsed.connection
+            } else {
+                &mut parsed.options
+            };
+            list.push(arg);
             list.extend(value);
         }
         parsed
@@ -66,16 +70,16 @@ impl DockerArguments {
 
     /// The verb, or `""` if there is none.
     pub(crate) fn verb(&self) -> &str {
-        self.rest.first().and_then(|word| word.to_str()).unwrap_or_default()
+        self.rest.first().and_then(|arg| arg.to_str()).unwrap_or_default()
     }
 
     /// The options that docker needs to find the engine.
-    pub(crate) fn to_engine(&self) -> Vec<OsString> {
-        [self.options.as_slice(), &self.place].concat()
+    pub(crate) fn global_options(&self) -> Vec<OsString> {
+        [self.options.as_slice(), &self.connection].concat()
     }
 
     pub(crate) fn all(&self) -> Vec<OsString> {
-        [self.to_engine().as_slice(), &self.rest].concat()
+        [self.global_options().as_slice(), &self.rest].concat()
     }
 }
 
@@ -86,9 +90,9 @@ mod tests {
     #[test]
     fn options_before_the_verb_are_told_apart() {
         let split = |text: &str| {
-            let words = DockerArguments::new(text.split_whitespace().map(OsString::from).collect());
+            let args = DockerArgs::new(text.split_whitespace().map(OsString::from).collect());
             let joined = |list: &[OsString]| list.join(" ".as_ref()).into_string().unwrap();
-            [joined(&words.place), joined(&words.options), joined(&words.rest)]
+            [joined(&args.connection), joined(&args.options), joined(&args.rest)]
         };
         assert_eq!(split("ps -H x"), ["", "", "ps -H x"]);
         assert_eq!(

@@ -13,27 +13,27 @@ use crate::http::{edit_answer, items, read_json, reply, segments};
 
 /// The objects that a dry run has simulated, and Keyhole's first refusal.
 #[derive(Debug, Default)]
-pub(crate) struct Rehearsal(Mutex<PretendedObjects>);
+pub(crate) struct DryRun(Mutex<DryRunState>);
 
 #[derive(Debug, Default)]
-struct PretendedObjects {
+struct DryRunState {
     /// Each object's kind, and its description as the engine would give it.
     objects: Vec<(String, Value)>,
     refusal: Option<String>,
 }
 
-impl Rehearsal {
+impl DryRun {
     /// Simulates creating an object of a kind such as `secrets`.
     pub(crate) fn create(&self, kind: &str, spec: &Value) -> Response {
-        let mut pretended = self.0.lock();
-        let id = format!("rehearsal{}", pretended.objects.len());
-        pretended.objects.push((kind.to_owned(), json!({"ID": id, "Spec": spec})));
+        let mut state = self.0.lock();
+        let id = format!("rehearsal{}", state.objects.len());
+        state.objects.push((kind.to_owned(), json!({"ID": id, "Spec": spec})));
         reply(StatusCode::CREATED, &json!({"ID": id}))
     }
 
     pub(crate) fn objects(&self, kind: &str) -> Vec<Value> {
-        let pretended = self.0.lock();
-        pretended
+        let state = self.0.lock();
+        state
             .objects
             .iter()
             .filter(|(other, _)| other == kind)
@@ -41,7 +41,7 @@ impl Rehearsal {
             .collect()
     }
 
-    pub(crate) fn note_refusal(&self, refusal: &Failure) {
+    pub(crate) fn record_refusal(&self, refusal: &Failure) {
         self.0.lock().refusal.get_or_insert_with(|| refusal.to_string());
     }
 
