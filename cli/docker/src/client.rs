@@ -24,7 +24,7 @@ use crate::compose::project::{self, ComposeProject};
 use crate::compose::resolver::ComposeResolver;
 use crate::dry_run::DryRun;
 use crate::engine::DockerEngine;
-use crate::program::{self, exec_docker, run_to_end};
+use crate::program::{self, exec_docker, run_to_completion};
 use crate::proxy::Proxy;
 use crate::replay::ReplayedFiles;
 use crate::run::{self, RunSecrets};
@@ -94,12 +94,12 @@ async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), 
         dry_run(command, &proxy.session, &mut signals).await?;
     }
     let mut session = DockerSession::new(engine, global);
-    session.takes_short_ids = ["secret", "inspect"].contains(&args.verb());
+    session.accepts_short_ids = ["secret", "inspect"].contains(&args.verb());
     session.removes_stack = args.verb() == "stack";
     let proxy = Proxy { run_secrets, ..Proxy::new(session) };
     let socket = PrivateSocket::open(&proxy)?;
     let mut command = proxied_command(&args, &replayed, &socket, Stdio::inherit())?;
-    let outcome = run_to_end(&mut command, &mut signals).await;
+    let outcome = run_to_completion(&mut command, &mut signals).await;
     if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&args.verb()) {
         let session = Arc::clone(&proxy.session);
         proxy.session.cleanups.add(async move { run::clean_up(&session).await });
@@ -132,7 +132,7 @@ async fn dry_run(
 ) -> Result<(), Failure> {
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     tokio::select! {
-        status = command.status() => status.map_err(|error| program::not_started(&error))?,
+        status = command.status() => status.map_err(|error| program::spawn_error(&error))?,
         signal = signals.next() => return Err(Failure::ended(signal.exit_code())),
     };
     let Some(refusal) = session.dry_run.as_ref().and_then(DryRun::refusal) else {
@@ -151,7 +151,7 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
     let command_line = ComposeArgs::parse(args.rest.get(1..).unwrap_or_default());
     let uses_existing = ["start", "restart", "exec"].contains(&command_line.verb.as_str());
     if command_line.asks_for_help()
-        || !(command_line.makes_containers() || uses_existing || command_line.verb == "down")
+        || !(command_line.creates_containers() || uses_existing || command_line.verb == "down")
     {
         return Err(exec_docker(args.all()));
     }
@@ -162,14 +162,14 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
             .await;
     }
     if resolver.command_line.verb == "down" {
-        run_to_end(&mut resolver.typed(), &mut HandledSignals::take()?).await?;
+        run_to_completion(&mut resolver.original_command(), &mut HandledSignals::take()?).await?;
         // The containers are gone, so a failed cleanup does not fail the command.
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
         return Ok(());
     }
     let project = Arc::new(ComposeProject::open(&proxy.session, resolver).await?);
     if !project.needs_keyhole(&proxy.session).await {
-        return Err(program::not_started(&project.resolver.typed().as_std_mut().exec()));
+        return Err(program::spawn_error(&project.resolver.original_command().as_std_mut().exec()));
     }
     project.prepare_selected(&proxy.session).await?;
     proxy.project = Some(Arc::clone(&project));
@@ -191,7 +191,7 @@ async fn run_compose_proxied(
     // A compose file may pass DOCKER_HOST on to a container, so this variable stays as it is.
     command.env_remove("DOCKER_CONTEXT").env_remove("DOCKER_TLS_VERIFY").env_remove("DOCKER_TLS");
     add_arguments(command.args(&args.options).arg("--host").arg(socket.address()));
-    let outcome = run_to_end(&mut command, &mut signals).await;
+    let outcome = run_to_completion(&mut command, &mut signals).await;
     wait_for_cleanups(&proxy.session, &mut signals).await;
     outcome
 }

@@ -16,7 +16,7 @@ use keyhole_rotator::config;
 use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode, roles_like};
 use keyhole_terminal::failure::Failure;
 
-use self::container::{DatabaseContainer, ServerNames};
+use self::container::{DatabaseContainer, ServerSettings};
 use self::network::PrivateNetwork;
 use self::rotator::LocalRotator;
 use crate::engine::DockerEngine;
@@ -62,23 +62,27 @@ impl Database {
         let registration = self.registration(session).await?;
         let network = PrivateNetwork::attach(&session.engine, &self.secret, container).await?;
         let container = DatabaseContainer { session, database: self, id: container };
-        let mut names = container.names().await?;
-        container.wait_for_server((network.address, names.port).into()).await?;
+        let mut server_settings = container.server_settings().await?;
+        container.wait_for_server((network.address, server_settings.port).into()).await?;
 
         let rotator = LocalRotator::lock().await?;
         // Keep the existing role names, or nothing would revoke their passwords.
         if let Some(user) = rotator.role_stem(&self.secret) {
-            names.user = user;
+            server_settings.user = user;
         }
-        let text = self.section(&names, &network, &registration);
+        let text = self.section(&server_settings, &network, &registration);
         let mut parsed = config::parse(&text).map_err(Failure::new)?;
         let section = parsed
             .secrets
             .remove(&self.secret)
             .ok_or_else(|| Failure::new("its section is missing"))?;
-        let mut setup =
-            Setup::new(self.dialect, SetupMode::Unattended, section.settings.clone(), &names.user)
-                .map_err(Failure::new)?;
+        let mut setup = Setup::new(
+            self.dialect,
+            SetupMode::Unattended,
+            section.settings.clone(),
+            &server_settings.user,
+        )
+        .map_err(Failure::new)?;
         let mut manager = session.manager().await?;
         let login = registration.login_for(&mut manager, &mut setup).await?;
         container.run_sql(&setup.sql().map_err(Failure::new)?).await?;
@@ -97,11 +101,11 @@ impl Database {
         }
         self.dialect.require_client().map_err(Failure::new)?;
         LocalRotator::check(&self.secret).await?;
-        let mut keyhole = Reconciler::connect(session).await?;
-        keyhole.manager.require_level(3, "'database'").await?;
+        let mut reconciler = Reconciler::connect(session).await?;
+        reconciler.manager.require_level(3, "'database'").await?;
         let registration =
-            Registration::new(&session.global, &mut keyhole.manager, &self.secret).await?;
-        let login = keyhole.secret(&registration.login).await?;
+            Registration::new(&session.global, &mut reconciler.manager, &self.secret).await?;
+        let login = reconciler.secret(&registration.login).await?;
         match login.as_ref().map(|login| login.labels.get(OWNER_LABEL)) {
             Some(Some(found)) if *found == owner(&self.project, &registration) => {}
             Some(Some(other)) => {
@@ -109,20 +113,20 @@ impl Database {
                     "it belongs to project {other}: choose another project name with -p"
                 )));
             }
-            None if keyhole.secret(self.secret.as_str()).await?.is_none() => {}
+            None if reconciler.secret(self.secret.as_str()).await?.is_none() => {}
             _ => {
                 return Err(Failure::new(
                     "it exists, and this project has not created it: give it another key in the compose file",
                 ));
             }
         }
-        check_machine(keyhole.service(SERVICE).await?, &registration.hostname)?;
+        check_machine(reconciler.service(SERVICE).await?, &registration.hostname)?;
         Ok(registration)
     }
 
     fn section(
         &self,
-        names: &ServerNames,
+        server_settings: &ServerSettings,
         network: &PrivateNetwork,
         registration: &Registration,
     ) -> String {
@@ -131,9 +135,9 @@ impl Database {
             ("host", Some(self.service.as_str().into())),
             ("rotator-host", Some(network.address.to_string().into())),
             ("bridge", Some(network.bridge.as_str().into())),
-            ("port", Some(i64::from(names.port).into())),
-            ("dbname", Some(names.dbname.as_str().into())),
-            ("roles", Some(roles_like(&names.user).to_vec().into())),
+            ("port", Some(i64::from(server_settings.port).into())),
+            ("dbname", Some(server_settings.dbname.as_str().into())),
+            ("roles", Some(roles_like(&server_settings.user).to_vec().into())),
             ("admin", Some(registration.login_path.display().to_string().into())),
             ("format", Some("json".into())),
             ("every", Some(sections::interval(self.every).into())),
@@ -181,20 +185,20 @@ pub(crate) async fn remove_unused(
         else {
             continue;
         };
-        let mut keyhole = Reconciler::connect(session).await?;
+        let mut reconciler = Reconciler::connect(session).await?;
         let registration =
-            Registration::new(&session.global, &mut keyhole.manager, &secret).await?;
+            Registration::new(&session.global, &mut reconciler.manager, &secret).await?;
         if *found != owner(project, &registration)
             || !PrivateNetwork::remove(&session.engine, &secret).await?
         {
             continue;
         }
         // Without its network the rotation is paused, so the rotator does not create the secret again.
-        if keyhole.secret(secret.as_str()).await?.is_some() {
-            keyhole.remove_secret(secret.as_str()).await?;
+        if reconciler.secret(secret.as_str()).await?.is_some() {
+            reconciler.remove_secret(secret.as_str()).await?;
         }
         LocalRotator::lock().await?.remove(&secret).await?;
-        registration.remove_login(&mut keyhole.manager, login).await?;
+        registration.remove_login(&mut reconciler.manager, login).await?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::engine::DockerEngine;
-use crate::http::{edit_answer, items, read_json, reply, segments};
+use crate::http::{edit_response, items, json_response, read_json, segments};
 
 /// The objects that a dry run has simulated, and Keyhole's first refusal.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl DryRun {
         let mut state = self.0.lock();
         let id = format!("rehearsal{}", state.objects.len());
         state.objects.push((kind.to_owned(), json!({"ID": id, "Spec": spec})));
-        reply(StatusCode::CREATED, &json!({"ID": id}))
+        json_response(StatusCode::CREATED, &json!({"ID": id}))
     }
 
     pub(crate) fn objects(&self, kind: &str) -> Vec<Value> {
@@ -58,18 +58,18 @@ impl DryRun {
         let path = request.uri().path().to_owned();
         match (request.method(), segments(&path).as_slice()) {
             (&Method::GET, ["configs"]) => {
-                edit_answer(engine.forward(request).await?, |configs| {
+                edit_response(engine.forward(request).await?, |configs| {
                     *configs = [items(configs), &self.objects("configs")].concat().into();
                 })
                 .await
             }
             // Keeps the client from waiting for a registry or for containers.
             (&Method::GET, ["distribution" | "tasks", ..]) => {
-                Ok(reply(StatusCode::NOT_FOUND, &json!({"message": "this is a rehearsal"})))
+                Ok(json_response(StatusCode::NOT_FOUND, &json!({"message": "this is a rehearsal"})))
             }
             (&Method::GET | &Method::HEAD, _) => engine.forward(request).await,
             (_, [kind, "create"]) => Ok(self.create(kind, &read_json(request.into_body()).await?)),
-            _ => Ok(reply(StatusCode::OK, &json!({}))),
+            _ => Ok(json_response(StatusCode::OK, &json!({}))),
         }
     }
 }

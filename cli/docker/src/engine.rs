@@ -40,7 +40,7 @@ impl DockerEngine {
                 ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]
                     .map(OsString::from),
             );
-            host = program::ask(&inspect).await?;
+            host = program::output(&inspect).await?;
         }
         Ok(match host.strip_prefix("unix://") {
             Some(path) => Self::Socket(path.into()),
@@ -96,9 +96,9 @@ impl DockerEngine {
     /// bytes in both directions.
     pub(crate) async fn forward(&self, mut request: Request) -> Result<Response<Body>, Failure> {
         let client = hyper::upgrade::on(&mut request);
-        let mut answer = self.send(request).await?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let engine = hyper::upgrade::on(&mut answer);
+        let mut response = self.send(request).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let engine = hyper::upgrade::on(&mut response);
             tokio::spawn(async move {
                 if let (Ok(client), Ok(engine)) = tokio::join!(client, engine) {
                     // An error means that one side has disconnected.
@@ -108,7 +108,7 @@ impl DockerEngine {
                 }
             });
         }
-        Ok(answer.map(Body::new))
+        Ok(response.map(Body::new))
     }
 
     /// Gets an object of the engine, such as `/services/web`. `None` if there is none.
@@ -122,12 +122,12 @@ impl DockerEngine {
     }
 
     /// Whether the engine answers a `HEAD` request with success.
-    pub(crate) async fn has(&self, path: &str) -> Result<bool, Failure> {
+    pub(crate) async fn exists(&self, path: &str) -> Result<bool, Failure> {
         Ok(self.call(Method::HEAD, path, Body::empty()).await?.0.is_success())
     }
 
     /// Sends a request that has to succeed, and returns the response body.
-    pub(crate) async fn change(
+    pub(crate) async fn request(
         &self,
         method: Method,
         path: &str,
@@ -162,12 +162,12 @@ impl DockerEngine {
             .uri(path)
             .header(CONTENT_TYPE, "application/json")
             .body(body);
-        let answer = self.send(request.map_err(Failure::new)?).await?;
-        Ok((answer.status(), read_json(Body::new(answer.into_body())).await?))
+        let response = self.send(request.map_err(Failure::new)?).await?;
+        Ok((response.status(), read_json(Body::new(response.into_body())).await?))
     }
 }
 
-fn refusal(path: &str, status: StatusCode, answer: &Value) -> Failure {
-    let why = answer["message"].as_str().unwrap_or(status.as_str());
-    Failure::new(format!("the Docker engine refused {path}: {why}"))
+fn refusal(path: &str, status: StatusCode, response: &Value) -> Failure {
+    let reason = response["message"].as_str().unwrap_or(status.as_str());
+    Failure::new(format!("the Docker engine refused {path}: {reason}"))
 }

@@ -28,36 +28,36 @@ pub(crate) fn replace_body(headers: &mut HeaderMap, value: &Value) -> Body {
 }
 
 /// Edits the JSON body of a successful response.
-pub(crate) async fn edit_answer(
-    answer: Response,
+pub(crate) async fn edit_response(
+    response: Response,
     edit: impl FnOnce(&mut Value),
 ) -> Result<Response, Failure> {
-    if !answer.status().is_success() {
-        return Ok(answer);
+    if !response.status().is_success() {
+        return Ok(response);
     }
-    let (mut parts, body) = answer.into_parts();
+    let (mut parts, body) = response.into_parts();
     let mut value = read_json(body).await?;
     edit(&mut value);
     let body = replace_body(&mut parts.headers, &value);
     Ok(Response::from_parts(parts, body))
 }
 
-pub(crate) fn reply(status: StatusCode, value: &Value) -> Response {
-    let mut answer = Response::new(Body::from(value.to_string()));
-    *answer.status_mut() = status;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    answer
+pub(crate) fn json_response(status: StatusCode, value: &Value) -> Response {
+    let mut response = Response::new(Body::from(value.to_string()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
-pub(crate) fn empty_reply(status: StatusCode) -> Response {
-    let mut answer = Response::new(Body::empty());
-    *answer.status_mut() = status;
-    answer
+pub(crate) fn empty_response(status: StatusCode) -> Response {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response
 }
 
 /// A failure that the proxy reports as 400 Bad Request.
-pub(crate) fn refused(why: &str) -> Failure {
-    Failure::from(tonic::Status::invalid_argument(why))
+pub(crate) fn refused(reason: &str) -> Failure {
+    Failure::from(tonic::Status::invalid_argument(reason))
 }
 
 /// The parts of a request's path, without the version of the API that may come first: `/v1.41/secrets`.

@@ -30,7 +30,7 @@ pub(crate) async fn add_to(
     // Docker's client then pulls the image, and asks again.
     let image = image.ok_or_else(|| tonic::Status::not_found(format!("No such image: {name}")))?;
     let mut environment = environment.clone();
-    for name in set_names(container) {
+    for name in env_names(container) {
         if !environment.files.is_empty()
             || environment.variables.iter().any(|variable| variable.name() == name)
         {
@@ -43,10 +43,8 @@ pub(crate) async fn add_to(
     wrap_command(container, &image["Config"], &launcher)?;
     launcher.insert(1, json!("--health-check"));
     wrap_health_check(container, &image["Config"], &launcher);
-    let volume = session
-        .launcher_volume
-        .get_or_try_init(|| volume::provide(&session.engine, &image))
-        .await?;
+    let volume =
+        session.launcher_volume.get_or_try_init(|| volume::ensure(&session.engine, &image)).await?;
     let mut mounts = items(&container["HostConfig"]["Mounts"]).to_vec();
     mounts.push(json!({"Type": "volume", "Source": volume, "Target": DIRECTORY, "ReadOnly": true}));
     container["HostConfig"]["Mounts"] = mounts.into();
@@ -54,7 +52,7 @@ pub(crate) async fn add_to(
 }
 
 /// The variables that a request for a container or an `exec` sets itself.
-pub(crate) fn set_names(request: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn env_names(request: &Value) -> impl Iterator<Item = &str> {
     items(&request["Env"]).iter().filter_map(|entry| Some(text(entry).split_once('=')?.0))
 }
 
@@ -114,7 +112,7 @@ pub(crate) async fn exec(
     let mut exec = read_json(body).await?;
     if !items(&exec["Cmd"]).is_empty() {
         let own = Environment {
-            kept: set_names(&exec).map(str::to_owned).collect(),
+            kept: env_names(&exec).map(str::to_owned).collect(),
             ..Default::default()
         };
         let mut command = launcher.to_vec();

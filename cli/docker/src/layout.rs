@@ -12,9 +12,9 @@ const FOLDER: &str = "/run/secrets";
 /// In most images, `/var/run` is a link to `/run`.
 const LINKED_FOLDER: &str = "/var/run/secrets";
 /// The folder of a task with the files that a container has outside [`FOLDER`].
-const ELSEWHERE: &str = ".elsewhere";
+const OUTSIDE_DIR: &str = ".elsewhere";
 /// The directory of a task with the files that only variables need.
-const VARIABLES: &str = ".variables";
+const VARIABLES_DIR: &str = ".variables";
 /// The longest prefix that leaves room for a digest in the name of a secret or a service.
 const MAX_STEM_BYTES: usize = 54;
 
@@ -56,15 +56,15 @@ pub(crate) struct FileTarget {
 impl FileTarget {
     /// The location of a file that exists only for a variable.
     pub(crate) fn for_variable(name: &str) -> Result<Self, TargetError> {
-        Self::of(&format!("{VARIABLES}/{name}"))
+        Self::parse(&format!("{VARIABLES_DIR}/{name}"))
     }
 
     /// Parses Docker's `target`, which is absolute or relative to `/run/secrets`.
-    pub(crate) fn of(text: &str) -> Result<Self, TargetError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, TargetError> {
         match text.parse::<Target>() {
             Ok(target) => Ok(Self { path: format!("{FOLDER}/{target}"), target }),
-            Err(TargetError::Outside { .. }) if !clean(text).is_empty() => {
-                Ok(Self { target: format!("{ELSEWHERE}{text}").parse()?, path: clean(text) })
+            Err(TargetError::Outside { .. }) if !normalize(text).is_empty() => {
+                Ok(Self { target: format!("{OUTSIDE_DIR}{text}").parse()?, path: normalize(text) })
             }
             Err(error) => Err(error),
         }
@@ -72,15 +72,15 @@ impl FileTarget {
 }
 
 pub(crate) fn is_for_variable(target: &str) -> bool {
-    is_in(VARIABLES, target)
+    is_within(VARIABLES_DIR, target)
 }
 
 /// Removes empty and `.` components from an absolute path.
-fn clean(path: &str) -> String {
+fn normalize(path: &str) -> String {
     path.split('/').filter(|part| !["", "."].contains(part)).flat_map(|part| ["/", part]).collect()
 }
 
-fn is_in(folder: &str, path: &str) -> bool {
+fn is_within(folder: &str, path: &str) -> bool {
     path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -121,17 +121,22 @@ impl VolumeMount {
     }
 }
 
-/// The volumes of a container with these files. `volume` is the name for the whole folder, and `others`
+/// The volumes of a container with these files. `volume` is the name for the whole folder, and `other_mounts`
 /// are the paths of the container's own mounts.
 ///
 /// Only the folder follows a rotation. But the engine cannot mount anything into it, because it is
 /// read-only. In that case each file gets a volume of its own, as a file outside the folder always does.
-pub(crate) fn volumes(volume: &str, files: &[&FileTarget], others: &[&str]) -> Vec<VolumeMount> {
-    let mut others = others.iter().map(|path| clean(path));
-    let is_shared = others.any(|path| is_in(FOLDER, &path) || is_in(LINKED_FOLDER, &path))
-        || files.iter().any(|file| is_in(LINKED_FOLDER, &file.path));
+pub(crate) fn volumes(
+    volume: &str,
+    files: &[&FileTarget],
+    other_mounts: &[&str],
+) -> Vec<VolumeMount> {
+    let mut other_mounts = other_mounts.iter().map(|path| normalize(path));
+    let is_shared = other_mounts
+        .any(|path| is_within(FOLDER, &path) || is_within(LINKED_FOLDER, &path))
+        || files.iter().any(|file| is_within(LINKED_FOLDER, &file.path));
     let (in_folder, single): (Vec<&FileTarget>, Vec<&FileTarget>) =
-        files.iter().partition(|file| !is_shared && is_in(FOLDER, &file.path));
+        files.iter().partition(|file| !is_shared && is_within(FOLDER, &file.path));
     let mut mounts = Vec::new();
     if !in_folder.is_empty() {
         mounts.push(VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None });
@@ -152,13 +157,16 @@ mod tests {
 
     use super::*;
 
-    fn mounted(targets: &[&str], others: &[&str]) -> Vec<String> {
-        let files: Vec<_> = targets.iter().map(|text| FileTarget::of(text).unwrap()).collect();
+    fn mounted(targets: &[&str], other_mounts: &[&str]) -> Vec<String> {
+        let files: Vec<_> = targets.iter().map(|text| FileTarget::parse(text).unwrap()).collect();
         let line = |mount: VolumeMount| match mount.file {
             Some(file) => format!("{file} at {}", mount.path),
             None => mount.path,
         };
-        volumes("v", &files.iter().collect::<Vec<_>>(), others).into_iter().map(line).collect()
+        volumes("v", &files.iter().collect::<Vec<_>>(), other_mounts)
+            .into_iter()
+            .map(line)
+            .collect()
     }
 
     #[test]
@@ -170,7 +178,7 @@ mod tests {
             assert_eq!(mounted(&["a"], &[other]), ["a at /run/secrets/a"], "{other}");
         }
         for wrong in ["/", "/etc/", "/etc/../k", "../k", ""] {
-            assert!(FileTarget::of(wrong).is_err(), "{wrong}");
+            assert!(FileTarget::parse(wrong).is_err(), "{wrong}");
         }
     }
 

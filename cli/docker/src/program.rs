@@ -14,11 +14,11 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
 /// Set in the docker command's environment, to detect recursion.
-const INSIDE: &str = "_KEYHOLE_DOCKER";
+const NESTED_VARIABLE: &str = "_KEYHOLE_DOCKER";
 
 /// Whether another `keyhole docker` started this process through a wrapper script named `docker`.
 pub(crate) fn is_nested() -> bool {
-    std::env::var_os(INSIDE).is_some()
+    std::env::var_os(NESTED_VARIABLE).is_some()
 }
 
 /// The docker command. Scripts do not see aliases, so users may put a wrapper script named `docker`
@@ -26,7 +26,7 @@ pub(crate) fn is_nested() -> bool {
 pub(crate) fn docker() -> Command {
     let behind_wrapper = if is_nested() { second_docker_in_path() } else { None };
     let mut command = Command::new(behind_wrapper.unwrap_or_else(|| "docker".into()));
-    command.env(INSIDE, "1");
+    command.env(NESTED_VARIABLE, "1");
     command
 }
 
@@ -37,15 +37,15 @@ fn second_docker_in_path() -> Option<PathBuf> {
 
 /// Replaces this process with the docker command. Returns only on failure.
 pub(crate) fn exec_docker(arguments: Vec<OsString>) -> Failure {
-    not_started(&docker().args(arguments).as_std_mut().exec())
+    spawn_error(&docker().args(arguments).as_std_mut().exec())
 }
 
 /// Runs a docker command as a child, and forwards signals to it. A non-zero exit code is an error.
-pub(crate) async fn run_to_end(
+pub(crate) async fn run_to_completion(
     command: &mut Command,
     signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
-    let mut child = command.spawn().map_err(|error| not_started(&error))?;
+    let mut child = command.spawn().map_err(|error| spawn_error(&error))?;
     let status = loop {
         tokio::select! {
                     status = child.wait() => break status,
@@ -65,18 +65,18 @@ pub(crate) async fn run_to_end(
 }
 
 /// Runs a docker command, and returns its standard output without trailing whitespace.
-pub(crate) async fn ask(arguments: &[OsString]) -> Result<String, Failure> {
+pub(crate) async fn output(arguments: &[OsString]) -> Result<String, Failure> {
     let mut command = docker();
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
-    let child = command.spawn().map_err(|error| not_started(&error))?;
-    let output = child.wait_with_output().await.map_err(|error| not_started(&error))?;
+    let child = command.spawn().map_err(|error| spawn_error(&error))?;
+    let output = child.wait_with_output().await.map_err(|error| spawn_error(&error))?;
     match exit_code(output.status) {
         0 => Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned()),
         code => Err(Failure::ended(code)),
     }
 }
 
-pub(crate) fn not_started(error: &io::Error) -> Failure {
+pub(crate) fn spawn_error(error: &io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::NotFound => Failure::command_not_found(
             "docker: command not found in PATH; install Docker's client (Debian: docker.io or docker-cli)",

@@ -17,7 +17,7 @@ use tonic::Code;
 
 use crate::compose::containers;
 use crate::compose::project::ComposeProject;
-use crate::http::{reply, segments};
+use crate::http::{json_response, segments};
 use crate::run::RunSecrets;
 use crate::session::DockerSession;
 use crate::{launcher, secrets, services};
@@ -48,7 +48,7 @@ impl Proxy {
         })?;
         listener.set_nonblocking(true).map_err(|error| failed(&error))?;
         let listener = UnixListener::from_std(listener).map_err(|error| failed(&error))?;
-        let router = Router::new().fallback(answer).with_state(self.clone());
+        let router = Router::new().fallback(handle).with_state(self.clone());
         Ok(tokio::spawn(async move {
             // It serves until the task is aborted.
             let _ = axum::serve(listener, router).await;
@@ -59,7 +59,7 @@ impl Proxy {
         let session = &self.session;
         let path = request.uri().path().to_owned();
         match (request.method(), segments(&path).as_slice(), &self.project) {
-            (_, ["secrets", rest @ ..], _) => secrets::answer(session, rest, request).await,
+            (_, ["secrets", rest @ ..], _) => secrets::handle(session, rest, request).await,
             (&Method::POST, ["services", "create"], _) => services::create(session, request).await,
             (&Method::POST, ["services", id, "update"], _) => {
                 services::update(session, id, request).await
@@ -90,7 +90,7 @@ impl Proxy {
     }
 }
 
-async fn answer(State(proxy): State<Proxy>, request: Request) -> Response {
+async fn handle(State(proxy): State<Proxy>, request: Request) -> Response {
     proxy.route(request).await.unwrap_or_else(|failure| {
         if let Some(dry_run) = &proxy.session.dry_run
             && failure.grpc_code() != Some(Code::NotFound)
@@ -105,14 +105,14 @@ async fn answer(State(proxy): State<Proxy>, request: Request) -> Response {
             Some(Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        reply(status, &json!({"message": failure.to_string()}))
+        json_response(status, &json!({"message": failure.to_string()}))
     })
 }
 
 /// Every Docker client pings first. Answering in the engine's place lets `docker secret` work on
 /// machines without an engine.
 fn ping() -> Response {
-    let mut answer = Response::new(Body::from("OK"));
-    answer.headers_mut().insert("api-version", HeaderValue::from_static("1.41"));
-    answer
+    let mut response = Response::new(Body::from("OK"));
+    response.headers_mut().insert("api-version", HeaderValue::from_static("1.41"));
+    response
 }

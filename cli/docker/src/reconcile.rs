@@ -445,8 +445,8 @@ fn was_overtaken(failure: &Failure) -> bool {
 }
 
 /// An ambiguous id prefix also counts as not found.
-fn if_found<T>(answer: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
-    match answer {
+fn if_found<T>(response: Result<Response<T>, Status>) -> Result<Option<T>, Status> {
+    match response {
         Ok(found) => Ok(Some(found.into_inner())),
         Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(None),
         Err(status) => Err(status),

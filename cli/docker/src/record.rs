@@ -21,7 +21,7 @@ impl FileAccess {
     /// Swarm's default.
     pub(crate) const DEFAULT: Self = Self { uid: 0, gid: 0, mode: 0o444 };
 
-    pub(crate) fn of(grant: &v1::GrantInfo) -> Self {
+    pub(crate) fn from_grant(grant: &v1::GrantInfo) -> Self {
         Self { uid: grant.uid, gid: grant.gid, mode: grant.mode }
     }
 
@@ -145,7 +145,7 @@ pub(crate) struct ServiceRecord {
 }
 
 impl ServiceRecord {
-    pub(crate) fn of(service: &v1::ServiceInfo) -> Option<Self> {
+    pub(crate) fn from_service(service: &v1::ServiceInfo) -> Option<Self> {
         serde_json::from_str(service.spec.as_ref()?.labels.get(RECORD_LABEL)?).ok()
     }
 

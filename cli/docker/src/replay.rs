@@ -33,18 +33,19 @@ impl ReplayedFiles {
             if !std::fs::metadata(&path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
                 continue;
             }
-            match args.iter().position(|arg| names(arg, &path)) {
-                Some(at) => named_pipes.push((at, path)),
+            match args.iter().position(|arg| refers_to(arg, &path)) {
+                Some(index) => named_pipes.push((index, path)),
                 None => can_repeat = false,
             }
         }
         let mut others = Vec::new();
-        for (at, pipe) in named_pipes {
+        for (index, pipe) in named_pipes {
             let copy = MemoryFile::new(File::open(&pipe).map_err(Failure::new)?)?;
-            args[at] = args[at].to_string_lossy().replace(&pipe, &copy.path()).into();
+            args[index] = args[index].to_string_lossy().replace(&pipe, &copy.path()).into();
             others.push(copy);
         }
-        let reads_stdin = args.iter().any(|arg| names(arg, "-") || names(arg, "/dev/stdin"));
+        let reads_stdin =
+            args.iter().any(|arg| refers_to(arg, "-") || refers_to(arg, "/dev/stdin"));
         let stdin = if reads_stdin { Some(MemoryFile::new(std::io::stdin())?) } else { None };
         Ok(Self { stdin, _others: others, can_repeat })
     }
@@ -84,6 +85,6 @@ impl ReplayedFiles {
 }
 
 /// Whether an argument is this path, alone or as the value of an option.
-fn names(arg: &OsString, path: &str) -> bool {
+fn refers_to(arg: &OsString, path: &str) -> bool {
     arg.to_string_lossy().trim_start_matches("-c").rsplit('=').next() == Some(path)
 }

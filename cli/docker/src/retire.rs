@@ -27,8 +27,8 @@ pub(crate) async fn retire_unused(
     }
     let has_volume =
         |all: &[String], service: &str| all.iter().any(|volume| is_volume_of(volume, service));
-    let mut keyhole = Reconciler::for_project(session).await?;
-    retire(&mut keyhole, project, |service| {
+    let mut reconciler = Reconciler::for_project(session).await?;
+    retire(&mut reconciler, project, |service| {
         has_volume(&others, service) && !has_volume(&used, service)
     })
     .await
@@ -61,11 +61,11 @@ pub(crate) async fn remove_volumes(
 
 /// Reconciles the project's services for which `is_gone` reports that no container is left.
 pub(crate) async fn retire(
-    keyhole: &mut Reconciler<'_>,
+    reconciler: &mut Reconciler<'_>,
     project: &String,
     is_gone: impl Fn(&str) -> bool,
 ) -> Result<(), Failure> {
-    let all = keyhole.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let all = reconciler.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
     let names: BTreeSet<String> = all
         .into_iter()
         .filter(|service| {
@@ -78,7 +78,7 @@ pub(crate) async fn retire(
         .collect();
     let mut services = Vec::new();
     for name in names.into_iter().filter(|name| is_gone(name)) {
-        keyhole.has_ended(&name).await?;
+        reconciler.has_ended(&name).await?;
         services.push(WantedService {
             name,
             wanted: ServiceRecord::default(),
@@ -88,5 +88,5 @@ pub(crate) async fn retire(
     }
     let request =
         DockerRequest { owner: Owner::Project(project.clone()), secrets: Vec::new(), services };
-    keyhole.reconcile(&request, &SecretValues::new()).await.map(drop)
+    reconciler.reconcile(&request, &SecretValues::new()).await.map(drop)
 }

@@ -30,7 +30,7 @@ const PROJECT: &str = "docker run";
 #[derive(Debug, Default)]
 pub(crate) struct RunSecrets {
     files: Vec<WantedFile>,
-    places: Vec<FileTarget>,
+    locations: Vec<FileTarget>,
     environment: Environment,
 }
 
@@ -57,8 +57,8 @@ impl RunSecrets {
             }
         }
         let grant: GrantSpec = fields.join(",").parse().map_err(Failure::usage)?;
-        let invalid = |why: &dyn ToString| {
-            Failure::usage(format!("--secret {}: {}", grant.source, why.to_string()))
+        let invalid = |reason: &dyn ToString| {
+            Failure::usage(format!("--secret {}: {}", grant.source, reason.to_string()))
         };
         if grant.pinned.is_some() {
             return Err(invalid(
@@ -66,26 +66,29 @@ impl RunSecrets {
             ));
         }
         let target = target.unwrap_or(grant.target.as_str());
-        let place =
-            if kind == "env" { FileTarget::for_variable(target) } else { FileTarget::of(target) };
-        let place = place.map_err(|error| invalid(&error))?;
+        let location = if kind == "env" {
+            FileTarget::for_variable(target)
+        } else {
+            FileTarget::parse(target)
+        };
+        let location = location.map_err(|error| invalid(&error))?;
         match kind {
             "mount" => {}
             "env" => {
                 let variable =
-                    Variable::new(target, &place.path).map_err(|error| invalid(&error))?;
+                    Variable::new(target, &location.path).map_err(|error| invalid(&error))?;
                 self.environment.variables.push(variable);
             }
-            "env-file" => self.environment.files.push(place.path.clone()),
+            "env-file" => self.environment.files.push(location.path.clone()),
             _ => return Err(invalid(&"type must be mount, env or env-file")),
         }
         let access = FileAccess { uid: grant.uid, gid: grant.gid, mode: grant.mode.bits().into() };
         self.files.push(WantedFile {
             field: grant.field,
             reads: Some(grant.reads.record()).filter(|reads| !reads.is_empty()),
-            ..WantedFile::new(grant.source.to_string(), place.target.to_string(), access)
+            ..WantedFile::new(grant.source.to_string(), location.target.to_string(), access)
         });
-        self.places.push(place);
+        self.locations.push(location);
         Ok(())
     }
 
@@ -98,7 +101,7 @@ impl RunSecrets {
         let (mut parts, body) = request.into_parts();
         let mut container = read_json(body).await?;
         for name in self.environment.variables.iter().map(Variable::name) {
-            if launcher::set_names(&container).any(|set| set == name) {
+            if launcher::env_names(&container).any(|set| set == name) {
                 return Err(refused(&format!(
                     "both --env and --secret set {name}: remove the --env"
                 )));
@@ -118,15 +121,15 @@ impl RunSecrets {
             secrets: Vec::new(),
             services: vec![service],
         };
-        let mut keyhole = Reconciler::for_project(session).await?;
-        keyhole.warn_of_loopback(&container, &self.files).await;
-        let before = keyhole.reconcile(&request, &SecretValues::new()).await?;
+        let mut reconciler = Reconciler::for_project(session).await?;
+        reconciler.warn_of_loopback(&container, &self.files).await;
+        let before = reconciler.reconcile(&request, &SecretValues::new()).await?;
         let body = replace_body(&mut parts.headers, &container);
-        let answer = session.forward(Request::from_parts(parts, body)).await;
-        if !answer.as_ref().is_ok_and(|answer| answer.status().is_success()) {
-            keyhole.undo(before).await?;
+        let response = session.forward(Request::from_parts(parts, body)).await;
+        if !response.as_ref().is_ok_and(|response| response.status().is_success()) {
+            reconciler.undo(before).await?;
         }
-        answer
+        response
     }
 
     fn add_volumes(&self, host: &mut Value, service: &str) {
@@ -136,7 +139,7 @@ impl RunSecrets {
         let others: Vec<&str> =
             mounts.iter().map(|mount| text(&mount["Target"])).chain(binds).chain(tmpfs).collect();
         for volume in
-            layout::volumes(&project_volume(service), &Vec::from_iter(&self.places), &others)
+            layout::volumes(&project_volume(service), &Vec::from_iter(&self.locations), &others)
         {
             mounts.push(volume.engine_mount(service, json!({PROJECT_LABEL: PROJECT})));
         }

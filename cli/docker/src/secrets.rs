@@ -21,7 +21,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::http::{empty_reply, read_json, refused, reply, text};
+use crate::http::{empty_response, json_response, read_json, refused, text};
 use crate::plan::{DockerRequest, Owner, SecretKind, ValueOccasion, WantedSecret};
 use crate::reconcile::Reconciler;
 use crate::record::FileAccess;
@@ -29,7 +29,7 @@ use crate::session::DockerSession;
 use crate::{spec, templates};
 
 /// `rest` is the path after `/secrets`.
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     session: &DockerSession,
     rest: &[&str],
     request: Request,
@@ -39,8 +39,8 @@ pub(crate) async fn answer(
         (Method::POST, ["create"]) => create(session, request.into_body()).await,
         (Method::GET, [secret]) => {
             let found =
-                find(&mut session.manager().await?, secret, session.takes_short_ids).await?;
-            Ok(reply(StatusCode::OK, &shown(&found)))
+                find(&mut session.manager().await?, secret, session.accepts_short_ids).await?;
+            Ok(json_response(StatusCode::OK, &to_docker_json(&found)))
         }
         (Method::POST, [secret, "update"]) => update(session, secret, request.into_body()).await,
         (Method::DELETE, [secret]) => {
@@ -49,9 +49,9 @@ pub(crate) async fn answer(
                 .remove_secret(secret)
                 .await
                 .map_err(about(secret))?;
-            Ok(empty_reply(StatusCode::NO_CONTENT))
+            Ok(empty_response(StatusCode::NO_CONTENT))
         }
-        _ => Ok(reply(StatusCode::NOT_FOUND, &json!({"message": "page not found"}))),
+        _ => Ok(json_response(StatusCode::NOT_FOUND, &json!({"message": "page not found"}))),
     }
 }
 
@@ -60,9 +60,9 @@ pub(crate) async fn answer(
 async fn find(
     manager: &mut ManagerClient,
     name_or_id: &str,
-    takes_short_ids: bool,
+    accepts_short_ids: bool,
 ) -> Result<v1::SecretInfo, Failure> {
-    let allows_prefix = takes_short_ids || name_or_id.len() >= SHORT_ID_LEN;
+    let allows_prefix = accepts_short_ids || name_or_id.len() >= SHORT_ID_LEN;
     let not_found = || Status::not_found(format!("secret {name_or_id} not found"));
     let found = match manager.api.inspect_secret(object(name_or_id)).await {
         Ok(found) if allows_prefix || found.get_ref().name == name_or_id => Ok(found.into_inner()),
@@ -77,7 +77,7 @@ async fn find(
 
 async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
     let filters = filters(query)?;
-    templates::write_waiting(session).await?;
+    templates::write_deferred(session).await?;
     let mut secrets =
         session.manager().await?.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.retain(|secret| {
@@ -90,7 +90,10 @@ async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure>
         Filter::admit(&filters, &subject)
     });
     let simulated = session.dry_run.iter().flat_map(|dry_run| dry_run.objects("secrets"));
-    Ok(reply(StatusCode::OK, &secrets.iter().map(shown).chain(simulated).collect()))
+    Ok(json_response(
+        StatusCode::OK,
+        &secrets.iter().map(to_docker_json).chain(simulated).collect(),
+    ))
 }
 
 /// The filters of a query. Docker's clients write them as `{"label":["a=b"]}` or as
@@ -101,7 +104,7 @@ fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
     };
     let text = text.replace('+', " ");
     let bytes: Vec<u8> = percent_decode_str(&text).collect();
-    let invalid = |why: &dyn std::fmt::Display| refused(&format!("invalid filters: {why}"));
+    let invalid = |reason: &dyn std::fmt::Display| refused(&format!("invalid filters: {reason}"));
     let value: Value = serde_json::from_slice(&bytes).map_err(|error| invalid(&error))?;
     let mut filters = Vec::new();
     for (key, values) in value.as_object().ok_or_else(|| invalid(&"not an object"))? {
@@ -111,10 +114,13 @@ fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
             _ => return Err(invalid(key)),
         };
         for text in texts {
-            filters.push(format!("{key}={text}").parse::<Filter>().map_err(|why| invalid(&why))?);
+            filters.push(
+                format!("{key}={text}").parse::<Filter>().map_err(|reason| invalid(&reason))?,
+            );
         }
     }
-    Filter::check(&filters, &["id", "name", "names", "label"]).map_err(|why| refused(&why))?;
+    Filter::check(&filters, &["id", "name", "names", "label"])
+        .map_err(|reason| refused(&reason))?;
     Ok(filters)
 }
 
@@ -122,13 +128,13 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     let mut spec = read_json(body).await?;
     let name = text(&spec["Name"]).to_owned();
     name.parse::<SecretName>().map_err(|error| refused(&error.to_string()))?;
-    let labels = labels_of(&spec)?;
-    let value = value(&mut spec)?;
+    let labels = parse_labels(&spec)?;
+    let value = take_value(&mut spec)?;
     if !spec["Templating"].is_null() {
-        let id = templates::take(session, &spec, labels, value).await?;
+        let id = templates::submit(session, &spec, labels, value).await?;
         return Ok(match &session.dry_run {
             Some(dry_run) => dry_run.create("secrets", &spec),
-            None => reply(StatusCode::CREATED, &json!({"ID": id.unwrap_or_default()})),
+            None => json_response(StatusCode::CREATED, &json!({"ID": id.unwrap_or_default()})),
         });
     }
     // In a dry run, a value from standard input is empty.
@@ -139,23 +145,23 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     let value =
         value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
     let created = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
-    Ok(reply(StatusCode::CREATED, &json!({"ID": created.id})))
+    Ok(json_response(StatusCode::CREATED, &json!({"ID": created.id})))
 }
 
 /// Changes the labels. A new value rotates the secret; Docker itself would refuse it. So the second
 /// `docker stack deploy` after a change of a secret's file works, and no container restarts.
 async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Response, Failure> {
     let mut spec = read_json(body).await?;
-    let labels = labels_of(&spec)?;
-    let mut keyhole = Reconciler::connect(session).await?;
-    let old = find(&mut keyhole.manager, secret, false).await?;
+    let labels = parse_labels(&spec)?;
+    let mut reconciler = Reconciler::connect(session).await?;
+    let old = find(&mut reconciler.manager, secret, false).await?;
     if ![old.name.as_str(), ""].contains(&text(&spec["Name"])) {
         return Err(refused(&format!(
             "secret {} cannot get another name: create a new secret",
             old.name
         )));
     }
-    match (spec::owner(&spec), value(&mut spec)?) {
+    match (spec::owner(&spec), take_value(&mut spec)?) {
         (owner, Some(value)) if !spec["Templating"].is_null() => {
             if matches!(owner, Owner::Stack(_)) && !super::plan::owns_secret(&owner, &old) {
                 return Err(refused(&format!(
@@ -164,7 +170,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
                 )));
             }
             spec["Name"] = old.name.into();
-            templates::take(session, &spec, labels, Some(value)).await?;
+            templates::submit(session, &spec, labels, Some(value)).await?;
         }
         (owner @ Owner::Stack(_), Some(value)) => {
             let wanted = WantedSecret {
@@ -176,16 +182,16 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
             };
             let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };
             let values = [(old.name, value)].into();
-            keyhole.reconcile(&request, &values).await?;
+            reconciler.reconcile(&request, &values).await?;
             if session.dry_run.is_some() {
                 let values = values.into_iter().map(|(name, value)| (name, Some(value)));
                 session.templates.lock().simulated.extend(values);
             }
         }
         _ if session.dry_run.is_some() => {}
-        (_, value) => replace(&mut keyhole.manager, old, labels, value).await?,
+        (_, value) => replace(&mut reconciler.manager, old, labels, value).await?,
     }
-    Ok(empty_reply(StatusCode::OK))
+    Ok(empty_response(StatusCode::OK))
 }
 
 /// Sets the value and the labels directly, without the ownership rules of a stack.
@@ -212,7 +218,7 @@ async fn replace(
     Ok(())
 }
 
-fn labels_of(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
+fn parse_labels(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
     if !spec["Driver"].is_null() {
         let name = text(&spec["Name"]);
         return Err(refused(&format!(
@@ -229,7 +235,7 @@ fn labels_of(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
 }
 
 /// Takes the value out of a spec. The program's allocator wipes the intermediate buffers.
-fn value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
+fn take_value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
     let Value::String(text) = spec["Data"].take() else {
         return Ok(None);
     };
@@ -248,7 +254,7 @@ fn value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
 }
 
 /// A secret as Docker describes it.
-fn shown(secret: &v1::SecretInfo) -> Value {
+fn to_docker_json(secret: &v1::SecretInfo) -> Value {
     json!({
         "ID": secret.id,
         "Version": {"Index": secret.index},
@@ -276,11 +282,11 @@ mod tests {
 
     #[test]
     fn values_are_decoded_and_never_repeated() {
-        let value = |text: &str| value(&mut json!({"Data": text}));
+        let value = |text: &str| take_value(&mut json!({"Data": text}));
         assert_eq!(value("/wB2").unwrap().unwrap().as_slice(), b"\xff\0v");
         assert_eq!(value("_wB2").unwrap().unwrap().as_slice(), b"\xff\0v");
         assert!(value("").unwrap().is_none());
-        assert!(super::value(&mut json!({})).unwrap().is_none());
+        assert!(super::take_value(&mut json!({})).unwrap().is_none());
         assert_eq!(value("hunter2!").unwrap_err().to_string(), "Data is not in Base64");
     }
 }

@@ -18,7 +18,7 @@ use keyhole_terminal::failure::Failure;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::http::{edit_answer, items, read_json, refused, replace_body, text};
+use crate::http::{edit_response, items, read_json, refused, replace_body, text};
 use crate::plan::{ContainerStage, DockerRequest, WantedService};
 use crate::reconcile::{Reconciler, SecretValues};
 use crate::record::ServiceRecord;
@@ -39,8 +39,8 @@ struct SwarmSpec {
 }
 
 impl SwarmSpec {
-    fn of(mut spec: Value) -> Self {
-        let secrets = spec::take(&mut spec);
+    fn new(mut spec: Value) -> Self {
+        let secrets = spec::take_secrets(&mut spec);
         Self { spec, secrets }
     }
 
@@ -71,7 +71,7 @@ impl SwarmSpec {
     /// The client's request, with the volumes of the Keyhole service `name` in place of the secrets.
     fn for_engine(&self, name: &str, mut parts: Parts) -> Result<Request, Failure> {
         let mut spec = self.spec.clone();
-        spec::put(&mut spec, name, &self.secrets)?;
+        spec::insert_volumes(&mut spec, name, &self.secrets)?;
         let body = replace_body(&mut parts.headers, &spec);
         Ok(Request::from_parts(parts, body))
     }
@@ -80,7 +80,7 @@ impl SwarmSpec {
 /// Creates a service. It is refused if Keyhole does not have its secrets.
 pub(crate) async fn create(session: &DockerSession, request: Request) -> Result<Response, Failure> {
     let (parts, body) = request.into_parts();
-    let mut wanted = SwarmSpec::of(read_json(body).await?);
+    let mut wanted = SwarmSpec::new(read_json(body).await?);
     if wanted.secrets.is_empty() {
         return session.forward(wanted.for_engine("", parts)?).await;
     }
@@ -91,16 +91,16 @@ pub(crate) async fn create(session: &DockerSession, request: Request) -> Result<
     }
     let name = wanted.name().to_owned();
     name.parse::<ServiceName>().map_err(|error| refused(&error.to_string()))?;
-    let _changing = session.changing.lock().await;
-    let mut keyhole = Reconciler::connect(session).await?;
-    check(session, &mut keyhole, &mut wanted).await?;
+    let _guard = session.change_lock.lock().await;
+    let mut reconciler = Reconciler::connect(session).await?;
+    resolve_secrets(session, &mut reconciler, &mut wanted).await?;
     let for_engine = wanted.for_engine(&name, parts)?;
-    if named(session, &name).await?.is_some() {
+    if find_by_name(session, &name).await?.is_some() {
         // The engine refuses the request, and the other service keeps its secrets.
         return session.forward(for_engine).await;
     }
     let request = wanted.request(&name, None, ContainerStage::Replacing)?;
-    change_both(session, keyhole, request, for_engine, warnings(&name, &wanted, None)).await
+    change_both(session, reconciler, request, for_engine, warnings(&name, &wanted, None)).await
 }
 
 /// Changes a service, or rolls it back.
@@ -113,18 +113,18 @@ pub(crate) async fn update(
         return session.forward(request).await;
     };
     let (parts, body) = request.into_parts();
-    let old = SwarmSpec::of(service["Spec"].take());
-    let mut previous = SwarmSpec::of(service["PreviousSpec"].take());
-    let mut sent = SwarmSpec::of(read_json(body).await?);
+    let old = SwarmSpec::new(service["Spec"].take());
+    let mut previous = SwarmSpec::new(service["PreviousSpec"].take());
+    let mut sent = SwarmSpec::new(read_json(body).await?);
     // For a rollback, the Swarm takes its own previous spec, and not the one of the request.
     let is_rollback = parts.uri.query().unwrap_or_default().contains("rollback=previous");
     let next = if is_rollback { &mut previous } else { &mut sent };
     if old.secrets.is_empty() && next.secrets.is_empty() {
         return session.forward(sent.for_engine(old.name(), parts)?).await;
     }
-    let _changing = session.changing.lock().await;
-    let mut keyhole = Reconciler::connect(session).await?;
-    check(session, &mut keyhole, next).await?;
+    let _guard = session.change_lock.lock().await;
+    let mut reconciler = Reconciler::connect(session).await?;
+    resolve_secrets(session, &mut reconciler, next).await?;
     let request = next.request(
         old.name(),
         Some(old.record().unwrap_or_default()),
@@ -134,20 +134,20 @@ pub(crate) async fn update(
     if !is_rollback {
         session.may_roll_back.lock().await.insert(text(&service["ID"]).to_owned());
     }
-    change_both(session, keyhole, request, sent.for_engine(old.name(), parts)?, warnings).await
+    change_both(session, reconciler, request, sent.for_engine(old.name(), parts)?, warnings).await
 }
 
 /// The Swarm's service with exactly this name. The engine would also match an id prefix.
-async fn named(session: &DockerSession, name: &str) -> Result<Option<Value>, Failure> {
+async fn find_by_name(session: &DockerSession, name: &str) -> Result<Option<Value>, Failure> {
     let all = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
     Ok(items(&all).iter().find(|service| service["Spec"]["Name"] == name).cloned())
 }
 
 /// Refuses what Keyhole cannot deliver, and gives each secret the id and the name that it has in Keyhole.
 /// So a service whose secrets the Swarm had itself can move to Keyhole.
-async fn check(
+async fn resolve_secrets(
     session: &DockerSession,
-    keyhole: &mut Reconciler<'_>,
+    reconciler: &mut Reconciler<'_>,
     wanted: &mut SwarmSpec,
 ) -> Result<(), Failure> {
     session.templates.lock().check_targets(&wanted.secrets)?;
@@ -156,9 +156,9 @@ async fn check(
             continue;
         }
         let name = text(&secret["SecretName"]);
-        let found = match keyhole.secret(text(&secret["SecretID"])).await? {
+        let found = match reconciler.secret(text(&secret["SecretID"])).await? {
             Some(found) => Some(found),
-            None => keyhole.secret(name).await?,
+            None => reconciler.secret(name).await?,
         };
         let found = found.ok_or_else(|| {
             refused(&format!("Keyhole has no secret {name}: create it with 'keyhole docker secret create {name} FILE'"))
@@ -186,7 +186,7 @@ async fn check_configs(session: &DockerSession, spec: &Value) -> Result<(), Fail
                 session.engine.get(&format!("/configs/{}", text(id))).await?.unwrap_or_default()
             }
         };
-        if asks_for_secret(&config["Spec"]) {
+        if references_secret(&config["Spec"]) {
             return Err(refused(&format!(
                 "config {} is a template that asks the Swarm for a secret, but the Swarm has none of Keyhole's: move it from \
                  'configs' to 'secrets', with its 'template_driver'",
@@ -198,7 +198,7 @@ async fn check_configs(session: &DockerSession, spec: &Value) -> Result<(), Fail
 }
 
 /// Whether a config is a template with an action such as `{{ secret "pw" }}`.
-fn asks_for_secret(config: &Value) -> bool {
+fn references_secret(config: &Value) -> bool {
     let data = STANDARD.decode(text(&config["Data"])).unwrap_or_default();
     let template = String::from_utf8_lossy(&data);
     let actions = template.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
@@ -210,9 +210,10 @@ fn asks_for_secret(config: &Value) -> bool {
 fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String> {
     let mut warnings = Vec::new();
     let secrets_changed = old.is_some_and(|old| old.secrets != next.secrets);
-    let foreign = spec::foreign(&next.spec);
+    let foreign = spec::unsupported_constraints(&next.spec);
     if !foreign.is_empty()
-        && (secrets_changed || old.is_none_or(|old| spec::foreign(&old.spec) != foreign))
+        && (secrets_changed
+            || old.is_none_or(|old| spec::unsupported_constraints(&old.spec) != foreign))
     {
         warnings.push(format!(
             "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of \
@@ -232,24 +233,24 @@ fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String
 /// Changes Keyhole's service, and then the Swarm's.
 async fn change_both(
     session: &DockerSession,
-    mut keyhole: Reconciler<'_>,
+    mut reconciler: Reconciler<'_>,
     mut request: DockerRequest,
     for_engine: Request,
     warnings: Vec<String>,
 ) -> Result<Response, Failure> {
-    let before = keyhole.reconcile(&request, &SecretValues::new()).await?;
-    let answer = match session.forward(for_engine).await {
-        Ok(answer) if answer.status().is_success() => answer,
-        refused => return keyhole.undo(before).await.and(refused),
+    let before = reconciler.reconcile(&request, &SecretValues::new()).await?;
+    let response = match session.forward(for_engine).await {
+        Ok(response) if response.status().is_success() => response,
+        refused => return reconciler.undo(before).await.and(refused),
     };
     for service in &mut request.services {
         service.stage = ContainerStage::Replaced;
     }
-    keyhole.reconcile(&request, &SecretValues::new()).await?;
+    reconciler.reconcile(&request, &SecretValues::new()).await?;
     if warnings.is_empty() {
-        return Ok(answer);
+        return Ok(response);
     }
-    edit_answer(answer, |value| {
+    edit_response(response, |value| {
         let all = items(&value["Warnings"]).iter().cloned();
         value["Warnings"] = all.chain(warnings.into_iter().map(Value::from)).collect();
     })
@@ -259,21 +260,21 @@ async fn change_both(
 /// Forwards a read of services or tasks, and shows Keyhole's volumes as secrets in the response.
 pub(crate) async fn show(session: &DockerSession, request: Request) -> Result<Response, Failure> {
     let mut rolled_back = None;
-    let answer = edit_answer(session.forward(request).await?, |value| {
+    let response = edit_response(session.forward(request).await?, |value| {
         if text(&value["UpdateStatus"]["State"]).starts_with("rollback") {
             rolled_back = Some(value.clone());
         }
-        spec::show(value);
+        spec::restore_secrets(value);
     })
     .await?;
     // The engine reports an automatic rollback only to a client that waits for the update.
     if let Some(mut service) = rolled_back
         && session.may_roll_back.lock().await.remove(text(&service["ID"]))
     {
-        let restored = SwarmSpec::of(service["Spec"].take());
-        session.warn_if_failed(follow_engine(session, &restored).await);
+        let restored = SwarmSpec::new(service["Spec"].take());
+        session.warn_if_failed(sync_from_engine(session, &restored).await);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Removes a service. Its containers keep their files until they have stopped.
@@ -283,8 +284,8 @@ pub(crate) async fn remove(
     request: Request,
 ) -> Result<Response, Failure> {
     let service = session.engine.get(&format!("/services/{id}")).await?;
-    let answer = session.forward(request).await?;
-    let is_removed = answer.status().is_success() && session.dry_run.is_none();
+    let response = session.forward(request).await?;
+    let is_removed = response.status().is_success() && session.dry_run.is_none();
     if is_removed
         && let Some(service) = service
         && has_secrets(&service)
@@ -294,13 +295,13 @@ pub(crate) async fn remove(
             shared.warn_if_failed(remove_after_containers(&shared, &service).await);
         });
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn has_secrets(service: &Value) -> bool {
     ["Spec", "PreviousSpec"]
         .iter()
-        .any(|key| !SwarmSpec::of(service[key].clone()).secrets.is_empty())
+        .any(|key| !SwarmSpec::new(service[key].clone()).secrets.is_empty())
 }
 
 async fn remove_after_containers(session: &DockerSession, service: &Value) -> Result<(), Failure> {
@@ -314,33 +315,34 @@ async fn remove_after_containers(session: &DockerSession, service: &Value) -> Re
         }
         sleep(POLL_INTERVAL).await;
     }
-    follow_engine(session, &SwarmSpec::of(service["Spec"].clone())).await
+    sync_from_engine(session, &SwarmSpec::new(service["Spec"].clone())).await
 }
 
 /// Updates Keyhole's service from the Swarm's service of the same name, which may be a successor of
 /// `last`. Another command may create one at any moment, so this checks again after a removal.
-async fn follow_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(), Failure> {
-    let _changing = session.changing.lock().await;
-    let mut keyhole = Reconciler::connect(session).await?;
+async fn sync_from_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(), Failure> {
+    let _guard = session.change_lock.lock().await;
+    let mut reconciler = Reconciler::connect(session).await?;
     let name = last.name();
-    let mut service = named(session, name).await?.filter(has_secrets);
+    let mut service = find_by_name(session, name).await?.filter(has_secrets);
     if service.is_none() {
         let request = last.request(name, last.record().ok(), ContainerStage::Removed)?;
-        keyhole.reconcile(&request, &SecretValues::new()).await?;
-        service = named(session, name).await?.filter(has_secrets);
+        reconciler.reconcile(&request, &SecretValues::new()).await?;
+        service = find_by_name(session, name).await?.filter(has_secrets);
     }
     if let Some(mut service) = service {
-        let current = SwarmSpec::of(service["Spec"].take());
+        let current = SwarmSpec::new(service["Spec"].take());
         let request = current.request(name, last.record().ok(), ContainerStage::Replaced)?;
-        keyhole.reconcile(&request, &SecretValues::new()).await?;
+        reconciler.reconcile(&request, &SecretValues::new()).await?;
     }
     Ok(())
 }
 
 /// Whether a task may still have a container that runs.
 fn is_alive(task: &Value) -> bool {
-    const ENDED: [&str; 6] = ["complete", "failed", "shutdown", "rejected", "orphaned", "remove"];
-    task["Status"]["State"].as_str().is_some_and(|state| !ENDED.contains(&state))
+    const TERMINAL_STATES: [&str; 6] =
+        ["complete", "failed", "shutdown", "rejected", "orphaned", "remove"];
+    task["Status"]["State"].as_str().is_some_and(|state| !TERMINAL_STATES.contains(&state))
 }
 
 #[cfg(test)]
@@ -352,7 +354,7 @@ mod tests {
     #[test]
     fn only_new_foreign_constraints_give_a_warning() {
         let spec = |text: &str| {
-            SwarmSpec::of(json!({"TaskTemplate": {"Placement": {"Constraints": [text]}}}))
+            SwarmSpec::new(json!({"TaskTemplate": {"Placement": {"Constraints": [text]}}}))
         };
         let foreign = spec("node.role==manager");
         assert!(warnings("web", &spec("node.hostname==a"), None).is_empty());
@@ -364,7 +366,7 @@ mod tests {
     #[test]
     fn only_a_template_with_the_function_secret_asks_for_one() {
         let asks = |text: &str, templating: Value| {
-            asks_for_secret(&json!({"Data": STANDARD.encode(text), "Templating": templating}))
+            references_secret(&json!({"Data": STANDARD.encode(text), "Templating": templating}))
         };
         let golang = || json!({"Name": "golang"});
         assert!(

@@ -25,13 +25,13 @@ pub(crate) struct DockerSession {
     /// `Some` if nothing may be changed.
     pub(crate) dry_run: Option<DryRun>,
     /// Whether a short id prefix finds a secret, as users of `docker secret inspect` expect.
-    pub(crate) takes_short_ids: bool,
+    pub(crate) accepts_short_ids: bool,
     /// Whether secrets are removed as part of removing their stack.
     pub(crate) removes_stack: bool,
     /// The ids of the services that the Swarm may roll back by itself after this command's update.
     pub(crate) may_roll_back: tokio::sync::Mutex<BTreeSet<String>>,
     /// Held from a change in Keyhole until the engine has responded to the matching request.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
     /// Removed services whose containers are still stopping.
     pub(crate) cleanups: PendingCleanups,
     /// The templates of the stack that is being deployed.
@@ -47,10 +47,10 @@ impl DockerSession {
             engine,
             global: global.clone(),
             dry_run: None,
-            takes_short_ids: false,
+            accepts_short_ids: false,
             removes_stack: false,
             may_roll_back: tokio::sync::Mutex::default(),
-            changing: tokio::sync::Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
             cleanups: PendingCleanups::default(),
             templates: Mutex::default(),
             launcher_volume: OnceCell::new(),

@@ -22,13 +22,13 @@ fn container(spec: &mut Value) -> Option<&mut Map<String, Value>> {
 }
 
 /// The secrets that a volume of ours stands for.
-fn kept(mount: &Value) -> Option<Vec<Value>> {
+fn stored_secrets(mount: &Value) -> Option<Vec<Value>> {
     let text = mount.get("VolumeOptions")?.get("Labels")?.get(LABEL)?.as_str()?;
     serde_json::from_str(text).ok()
 }
 
 /// Removes the secrets from a spec, and returns them, sorted by their files.
-pub(crate) fn take(spec: &mut Value) -> Vec<Value> {
+pub(crate) fn take_secrets(spec: &mut Value) -> Vec<Value> {
     let Some(container) = container(spec) else {
         return Vec::new();
     };
@@ -37,7 +37,7 @@ pub(crate) fn take(spec: &mut Value) -> Vec<Value> {
         _ => Vec::new(),
     };
     if let Some(Value::Array(mounts)) = container.get_mut("Mounts") {
-        mounts.retain(|mount| match kept(mount) {
+        mounts.retain(|mount| match stored_secrets(mount) {
             Some(more) => {
                 secrets.extend(more);
                 false
@@ -58,14 +58,18 @@ pub(crate) fn volumes(
     let container = &spec["TaskTemplate"]["ContainerSpec"];
     let mounts = items(&container["Mounts"]).iter().map(|mount| text(&mount["Target"]));
     let configs = items(&container["Configs"]).iter().map(|config| text(&config["File"]["Name"]));
-    let places: Vec<FileTarget> = secrets.iter().map(place).collect::<Result<_, _>>()?;
+    let locations: Vec<FileTarget> = secrets.iter().map(file_target).collect::<Result<_, _>>()?;
     let others: Vec<&str> = mounts.chain(configs).collect();
     // A volume with the service's own name may have its data.
-    Ok(layout::volumes(&format!("keyhole.{service}"), &Vec::from_iter(&places), &others))
+    Ok(layout::volumes(&format!("keyhole.{service}"), &Vec::from_iter(&locations), &others))
 }
 
 /// Puts the volumes of the Keyhole service `service` into a spec, in place of the secrets.
-pub(crate) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<(), Failure> {
+pub(crate) fn insert_volumes(
+    spec: &mut Value,
+    service: &str,
+    secrets: &[Value],
+) -> Result<(), Failure> {
     let volumes = volumes(spec, service, secrets)?;
     if volumes.is_empty() {
         return Ok(());
@@ -82,18 +86,18 @@ pub(crate) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<
 }
 
 /// Shows the secrets in place of our volumes, wherever a response of the engine describes containers.
-pub(crate) fn show(value: &mut Value) {
+pub(crate) fn restore_secrets(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(show),
+        Value::Array(items) => items.iter_mut().for_each(restore_secrets),
         Value::Object(fields) => {
             let Some(Value::Array(mounts)) = fields.get_mut("Mounts") else {
-                return fields.values_mut().for_each(show);
+                return fields.values_mut().for_each(restore_secrets);
             };
-            let secrets: Vec<Value> = mounts.iter().filter_map(kept).flatten().collect();
+            let secrets: Vec<Value> = mounts.iter().filter_map(stored_secrets).flatten().collect();
             if secrets.is_empty() {
                 return;
             }
-            mounts.retain(|mount| kept(mount).is_none());
+            mounts.retain(|mount| stored_secrets(mount).is_none());
             if mounts.is_empty() {
                 fields.remove("Mounts");
             }
@@ -115,7 +119,7 @@ pub(crate) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, F
     let labels = [&spec["Labels"], &spec["TaskTemplate"]["ContainerSpec"]["Labels"]];
     Ok(ServiceRecord {
         files: secrets.iter().map(file).collect::<Result<_, _>>()?,
-        constraints: constraints(spec).filter_map(hostname).collect(),
+        constraints: constraints(spec).filter_map(hostname_constraint).collect(),
         on_rotate: labels
             .iter()
             .find_map(|labels| labels[OnRotate::LABEL].as_str())
@@ -129,8 +133,8 @@ pub(crate) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, F
 }
 
 /// The constraints of a service that mean nothing to Keyhole.
-pub(crate) fn foreign(spec: &Value) -> Vec<&str> {
-    constraints(spec).filter(|text| hostname(text).is_none()).collect()
+pub(crate) fn unsupported_constraints(spec: &Value) -> Vec<&str> {
+    constraints(spec).filter(|text| hostname_constraint(text).is_none()).collect()
 }
 
 fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
@@ -138,14 +142,14 @@ fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// A constraint about host names. Ids and labels of the Swarm's nodes are unknown to Keyhole.
-fn hostname(text: &str) -> Option<String> {
+fn hostname_constraint(text: &str) -> Option<String> {
     let constraint: Constraint = text.parse().ok()?;
     Some(constraint.to_string()).filter(|text| text.starts_with("node.hostname"))
 }
 
-fn place(secret: &Value) -> Result<FileTarget, Failure> {
+fn file_target(secret: &Value) -> Result<FileTarget, Failure> {
     let name = text(&secret["SecretName"]);
-    FileTarget::of(secret["File"]["Name"].as_str().unwrap_or(name))
+    FileTarget::parse(secret["File"]["Name"].as_str().unwrap_or(name))
         .map_err(|error| refused(&format!("secret {name}: {error}")))
 }
 
@@ -165,7 +169,7 @@ fn file(secret: &Value) -> Result<WantedFile, Failure> {
         mode => mode.as_u64().and_then(|mode| u32::try_from(mode).ok()).unwrap_or(u32::MAX),
     };
     let access = FileAccess { uid: id("UID")?, gid: id("GID")?, mode };
-    Ok(WantedFile::new(name.to_owned(), place(secret)?.target.to_string(), access))
+    Ok(WantedFile::new(name.to_owned(), file_target(secret)?.target.to_string(), access))
 }
 
 #[cfg(test)]
@@ -191,8 +195,8 @@ mod tests {
                 given["TaskTemplate"]["ContainerSpec"]["Mounts"] = mounts.clone();
             }
             let mut spec = given.clone();
-            let taken = take(&mut spec);
-            put(&mut spec, "web", &taken).unwrap();
+            let taken = take_secrets(&mut spec);
+            insert_volumes(&mut spec, "web", &taken).unwrap();
             let stored = &spec["TaskTemplate"]["ContainerSpec"];
             assert_eq!(stored["Secrets"], Value::Null);
             let [.., folder, file] = items(&stored["Mounts"]) else { panic!("{stored}") };
@@ -200,19 +204,19 @@ mod tests {
             assert_eq!(folder["VolumeOptions"]["DriverConfig"], driver(json!({"service": "web"})));
             let options = json!({"service": "web", "file": ".elsewhere/etc/key"});
             assert_eq!(file["VolumeOptions"]["DriverConfig"], driver(options));
-            assert_eq!(take(&mut spec.clone()), taken);
-            let mut answer =
+            assert_eq!(take_secrets(&mut spec.clone()), taken);
+            let mut response =
                 json!([{"Spec": spec, "PreviousSpec": service(json!({"Image": "bb"}))}]);
-            show(&mut answer);
-            assert_eq!(answer[0]["Spec"], given);
+            restore_secrets(&mut response);
+            assert_eq!(response[0]["Spec"], given);
         }
     }
 
     #[test]
     fn a_spec_without_secrets_stays_as_it_is() {
         let mut spec = service(json!({"Image": "bb"}));
-        assert_eq!(take(&mut spec), Vec::<Value>::new());
-        put(&mut spec, "web", &[]).unwrap();
+        assert_eq!(take_secrets(&mut spec), Vec::<Value>::new());
+        insert_volumes(&mut spec, "web", &[]).unwrap();
         assert_eq!(spec, service(json!({"Image": "bb"})));
     }
 
@@ -230,6 +234,6 @@ mod tests {
         let constraints = ["node.hostname == a", "node.labels.disk==ssd", "node.role==manager"];
         let spec = json!({"TaskTemplate": {"Placement": {"Constraints": constraints}}});
         assert_eq!(record(&spec, &[]).unwrap().constraints, ["node.hostname==a"]);
-        assert_eq!(foreign(&spec), constraints[1..]);
+        assert_eq!(unsupported_constraints(&spec), constraints[1..]);
     }
 }

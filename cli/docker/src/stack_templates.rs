@@ -13,7 +13,7 @@ use crate::plan::Owner;
 #[derive(Debug, Default)]
 pub(crate) struct StackTemplates {
     /// Templates deferred until all other secrets of the stack exist.
-    pub(crate) waiting: Vec<SwarmTemplate>,
+    pub(crate) deferred: Vec<SwarmTemplate>,
     /// The stack of each template, and the secrets as its text names them.
     pub(crate) inputs: BTreeMap<String, (String, Vec<String>)>,
     /// The secrets that a dry run would have written. It does not see a value from standard input.

@@ -21,7 +21,7 @@ use crate::spec;
 use crate::stack_templates::SwarmTemplate;
 
 /// Validates and writes a template, and returns its id. `None` if the write is deferred or simulated.
-pub(crate) async fn take(
+pub(crate) async fn submit(
     session: &DockerSession,
     spec: &Value,
     labels: BTreeMap<String, String>,
@@ -43,13 +43,13 @@ pub(crate) async fn take(
     let Owner::Stack(stack) = &template.owner else { return template.write(session).await };
     let mut templates = session.templates.lock();
     templates.inputs.insert(template.name.clone(), (stack.to_string(), template.inputs.clone()));
-    templates.waiting.push(template);
+    templates.deferred.push(template);
     Ok(None)
 }
 
-pub(crate) async fn write_waiting(session: &DockerSession) -> Result<(), Failure> {
-    let waiting = std::mem::take(&mut session.templates.lock().waiting);
-    for template in waiting {
+pub(crate) async fn write_deferred(session: &DockerSession) -> Result<(), Failure> {
+    let deferred = std::mem::take(&mut session.templates.lock().deferred);
+    for template in deferred {
         template.write(session).await?;
     }
     Ok(())
@@ -57,13 +57,13 @@ pub(crate) async fn write_waiting(session: &DockerSession) -> Result<(), Failure
 
 impl SwarmTemplate {
     async fn write(self, session: &DockerSession) -> Result<Option<String>, Failure> {
-        let mut keyhole = Reconciler::connect(session).await?;
+        let mut reconciler = Reconciler::connect(session).await?;
         let mut input_names = BTreeMap::new();
         if let Owner::Stack(stack) = &self.owner {
             for input in &self.inputs {
                 let own = format!("{stack}_{input}");
                 let is_simulated = session.templates.lock().simulated.contains_key(&own);
-                if is_simulated || keyhole.secret(&own).await?.is_some() {
+                if is_simulated || reconciler.secret(&own).await?.is_some() {
                     input_names.insert(input.clone(), own);
                 }
             }
@@ -74,7 +74,7 @@ impl SwarmTemplate {
                 .iter()
                 .map(|input| input_names.get(input).unwrap_or(input).as_str())
                 .collect();
-            self.check_rendering(session, &mut keyhole, &names).await?;
+            self.check_rendering(session, &mut reconciler, &names).await?;
             return Ok(None);
         }
         let request = v1::ApplySecretsRequest {
@@ -83,9 +83,9 @@ impl SwarmTemplate {
             input_names,
             ..Default::default()
         };
-        let applied = apply(&mut keyhole.manager, [Ok((self.name, self.text))], request).await?;
+        let applied = apply(&mut reconciler.manager, [Ok((self.name, self.text))], request).await?;
         for result in &applied {
-            keyhole.report(result);
+            reconciler.report(result);
         }
         Ok(Some(applied.into_iter().map(|result| result.secret.id).collect()))
     }
@@ -95,15 +95,15 @@ impl SwarmTemplate {
     async fn check_rendering(
         &self,
         session: &DockerSession,
-        keyhole: &mut Reconciler<'_>,
+        reconciler: &mut Reconciler<'_>,
         names: &[&str],
     ) -> Result<(), Failure> {
         let name = &self.name;
         for input in names {
             let is_simulated = session.templates.lock().simulated.contains_key(*input);
-            if !is_simulated && keyhole.secret(input).await?.is_none() {
-                let why = format!("template {name}: secret {input} not found: create it first");
-                return Err(refused(&why));
+            if !is_simulated && reconciler.secret(input).await?.is_none() {
+                let reason = format!("template {name}: secret {input} not found: create it first");
+                return Err(refused(&reason));
             }
         }
         let templates = session.templates.lock();

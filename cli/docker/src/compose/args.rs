@@ -108,7 +108,7 @@ impl ComposeArgs {
         self.has_flag(&["--help", "-h"])
     }
 
-    pub(crate) fn makes_containers(&self) -> bool {
+    pub(crate) fn creates_containers(&self) -> bool {
         ["up", "create", "run", "scale", "watch"].contains(&self.verb.as_str())
     }
 }

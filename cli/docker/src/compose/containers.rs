@@ -58,21 +58,21 @@ pub(crate) async fn create(
     let body = replace_body(&mut parts.headers, &container);
     let request = Request::from_parts(parts, body);
     let Some(service) = service else { return session.forward(request).await };
-    let _changing = session.changing.lock().await;
-    let mut keyhole = Reconciler::for_project(session).await?;
-    keyhole.warn_of_loopback(&container, &service.record.files).await;
-    let before = project.before_create(&mut keyhole, session, &name).await?;
-    let answer = session.forward(request).await;
+    let _guard = session.change_lock.lock().await;
+    let mut reconciler = Reconciler::for_project(session).await?;
+    reconciler.warn_of_loopback(&container, &service.record.files).await;
+    let before = project.before_create(&mut reconciler, session, &name).await?;
+    let response = session.forward(request).await;
     match before {
-        Some(before) if !answer.as_ref().is_ok_and(|answer| answer.status().is_success()) => {
-            keyhole.undo(before).await?
+        Some(before) if !response.as_ref().is_ok_and(|response| response.status().is_success()) => {
+            reconciler.undo(before).await?
         }
-        Some(before) if is_one_off(&container["Labels"]) && keyhole.can_retain() => {
-            project.borrowed.lock().await.insert(name, before);
+        Some(before) if is_one_off(&container["Labels"]) && reconciler.can_retain() => {
+            project.pending_restores.lock().await.insert(name, before);
         }
         _ => {}
     }
-    answer
+    response
 }
 
 /// Docker Compose before 2.18 does not know `!reset`, and would mount the files by itself.
@@ -106,15 +106,15 @@ pub(crate) async fn start(
         .ok()
         .flatten()
         .unwrap_or_default();
-    let answer = start_with_values(session, project, &container, request).await?;
+    let response = start_with_values(session, project, &container, request).await?;
     let database =
         project.and_then(|project| project.model.database_in(&container["Config"]["Labels"]));
     if let Some(database) = database
-        && answer.status().is_success()
+        && response.status().is_success()
     {
         database.set_up(session, id).await?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn start_with_values(
@@ -137,7 +137,7 @@ async fn start_with_values(
     if let Some(project) = project
         && wanted.is_some_and(|service| service.databases().next().is_some())
     {
-        let _changing = session.changing.lock().await;
+        let _guard = session.change_lock.lock().await;
         project.prepare_once(session, &name.to_owned()).await?;
     }
     let is_current = wanted.is_some_and(|service| labels[FILES_LABEL] == service.files_label())
@@ -150,13 +150,13 @@ async fn start_with_values(
         session
             .warn(&format!("the containers of {service} start with the stored values: {failure}"));
     }
-    let answer = session.forward(request).await;
+    let response = session.forward(request).await;
     if let Some(project) = project
         && is_one_off(labels)
     {
         session.warn_if_failed(project.restore_all(session).await);
     }
-    answer
+    response
 }
 
 /// Updates a service's secrets from the current contents, owners and modes of their files.
@@ -166,10 +166,10 @@ async fn refresh(
     labels: &Value,
     stage: ContainerStage,
 ) -> Result<(), Failure> {
-    let _changing = session.changing.lock().await;
-    let mut keyhole = Reconciler::for_project(session).await?;
-    let Some(found) = keyhole.service(service).await? else { return Ok(()) };
-    let wanted = ServiceRecord::of(&found).ok_or_else(|| {
+    let _guard = session.change_lock.lock().await;
+    let mut reconciler = Reconciler::for_project(session).await?;
+    let Some(found) = reconciler.service(service).await? else { return Ok(()) };
+    let wanted = ServiceRecord::from_service(&found).ok_or_else(|| {
         Failure::new("Keyhole learns where their files are at the next 'keyhole docker compose up'")
     })?;
     let owner = Owner::Project(text(&labels[PROJECT_LABEL]).to_owned());
@@ -177,12 +177,12 @@ async fn refresh(
     let mut values = SecretValues::new();
     for file in &wanted.files {
         let name = &file.secret;
-        let Some(mut secret) = keyhole.secret(name).await? else { continue };
+        let Some(mut secret) = reconciler.secret(name).await? else { continue };
         let Some(path) = secret.labels.remove(FILE_LABEL) else { continue };
         if path.is_empty() || !owns_secret(&owner, &secret) {
             continue;
         }
-        if !is_confirmed(&path, labels) {
+        if !is_trusted_path(&path, labels) {
             session.warn(&format!("secret {name} keeps its value, because the container was not made with the file {path}"));
             continue;
         }
@@ -203,12 +203,12 @@ async fn refresh(
     }
     let services = vec![WantedService { name: service.to_owned(), wanted, before: None, stage }];
     let request = DockerRequest { owner, secrets: secrets.into_values().collect(), services };
-    keyhole.reconcile(&request, &values).await.map(drop)
+    reconciler.reconcile(&request, &values).await.map(drop)
 }
 
 /// Whether the engine agrees that a container's secret may come from this path. Otherwise, an operator who
 /// may write a label could get any file of the user who restarts the container.
-fn is_confirmed(path: &str, labels: &Value) -> bool {
+fn is_trusted_path(path: &str, labels: &Value) -> bool {
     let listed: Vec<String> = serde_json::from_str(text(&labels[PATHS_LABEL])).unwrap_or_default();
     let folder = Path::new(text(&labels[FOLDER_LABEL]));
     let is_below = folder.parent().is_some()
@@ -223,13 +223,13 @@ pub(crate) async fn remove(
     project: &Arc<ComposeProject>,
     request: Request,
 ) -> Result<Response, Failure> {
-    let answer = session.forward(request).await?;
+    let response = session.forward(request).await?;
     let shared = Arc::clone(session);
     let project = Arc::clone(project);
     session
         .cleanups
         .add(async move { shared.warn_if_failed(project.retire_others(&shared).await) });
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -240,12 +240,12 @@ mod tests {
     fn a_label_in_keyhole_alone_makes_no_file_a_secret() {
         let labels = json!({FOLDER_LABEL: "/srv/shop", PATHS_LABEL: r#"["/etc/tls/key"]"#});
         for path in ["/srv/shop/pw", "/etc/tls/key"] {
-            assert!(is_confirmed(path, &labels), "{path}");
+            assert!(is_trusted_path(path, &labels), "{path}");
         }
         for path in ["/etc/shadow", "/srv/shop/../../etc/shadow", "/srv/shop2/pw", "pw"] {
-            assert!(!is_confirmed(path, &labels), "{path}");
+            assert!(!is_trusted_path(path, &labels), "{path}");
         }
-        assert!(!is_confirmed("/etc/shadow", &json!({})));
-        assert!(!is_confirmed("/etc/shadow", &json!({FOLDER_LABEL: "/"})));
+        assert!(!is_trusted_path("/etc/shadow", &json!({})));
+        assert!(!is_trusted_path("/etc/shadow", &json!({FOLDER_LABEL: "/"})));
     }
 }

@@ -21,12 +21,13 @@ pub(super) fn parse(
     let service = settings
         .text("database")?
         .ok_or_else(|| settings.error("database", "every and at need it"))?;
-    let dialect = check_server(config, service).map_err(|why| settings.error("database", why))?;
+    let dialect =
+        check_server(config, service).map_err(|reason| settings.error("database", reason))?;
     let every =
         settings.parsed::<humantime::Duration>("every")?.map_or(DEFAULT_INTERVAL, Duration::from);
     let at = settings.text("at")?;
     Schedule::new(Duration::from_secs(every.as_secs()), at)
-        .map_err(|why| format!("{KEY}: {why}"))?;
+        .map_err(|reason| format!("{KEY}: {reason}"))?;
     Ok(Database {
         project: text(&config["name"]).to_owned(),
         secret: secret.parse::<SecretName>().map_err(|error| error.to_string())?,

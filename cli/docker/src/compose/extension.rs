@@ -16,7 +16,7 @@ pub(super) struct Settings<'a> {
 
 impl<'a> Settings<'a> {
     /// The settings of a service, of a secret, or of a service's use of a secret.
-    pub(super) fn below(parent: &'a Value, known: &[&str]) -> Result<Self, String> {
+    pub(super) fn from_parent(parent: &'a Value, known: &[&str]) -> Result<Self, String> {
         if let Some(key) = misspelt_key(parent) {
             return Err(format!("unknown key {key:?}: write {KEY}"));
         }
@@ -71,8 +71,8 @@ impl<'a> Settings<'a> {
         }
     }
 
-    pub(super) fn error(&self, key: &str, why: &str) -> String {
-        format!("{}.{key}: {why}", self.path)
+    pub(super) fn error(&self, key: &str, reason: &str) -> String {
+        format!("{}.{key}: {reason}", self.path)
     }
 }
 

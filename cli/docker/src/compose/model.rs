@@ -38,7 +38,7 @@ pub(super) fn is_one_off(labels: &Value) -> bool {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ComposeService {
     /// The name of its service in Keyhole.
-    pub(super) keyhole: String,
+    pub(super) name_in_keyhole: String,
     pub(super) record: ServiceRecord,
     /// Its secrets, by Docker's names.
     pub(super) sources: BTreeMap<String, ValueSource>,
@@ -72,7 +72,7 @@ struct SecretUse {
 }
 
 impl ProjectModel {
-    pub(super) fn of(config: &Value) -> Self {
+    pub(super) fn from_config(config: &Value) -> Self {
         Self::with_added(config, &AddedTargets::new())
     }
 
@@ -82,8 +82,8 @@ impl ProjectModel {
         let mut names = BTreeMap::new();
         let all = config["services"].as_object().into_iter().flatten();
         for (key, service) in all {
-            let keyhole = keyhole_name(&name, key);
-            let added = added.get(&keyhole).map_or(&[][..], Vec::as_slice);
+            let name_in_keyhole = keyhole_name(&name, key);
+            let added = added.get(&name_in_keyhole).map_or(&[][..], Vec::as_slice);
             if items(&service["secrets"]).is_empty()
                 && added.is_empty()
                 && service.get(extension::KEY).is_none()
@@ -91,14 +91,18 @@ impl ProjectModel {
             {
                 continue;
             }
-            let other = *names.entry(keyhole.clone()).or_insert(key);
+            let other = *names.entry(name_in_keyhole.clone()).or_insert(key);
             let service = if other == key {
-                check_volumes_from(service, &config["services"])
-                    .and_then(|()| ComposeService::from_config(keyhole, service, config, added))
+                check_volumes_from(service, &config["services"]).and_then(|()| {
+                    ComposeService::from_config(name_in_keyhole, service, config, added)
+                })
             } else {
-                Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
+                Err(format!(
+                    "both it and {other} would be {name_in_keyhole} in Keyhole: rename one"
+                ))
             };
-            services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
+            services
+                .insert(key.clone(), service.map_err(|reason| format!("service {key}: {reason}")));
         }
         Self { name, services }
     }
@@ -106,7 +110,7 @@ impl ProjectModel {
     /// The service with this name, if it has secrets. It is an error if Keyhole refuses it.
     pub(super) fn service(&self, name: &str) -> Result<Option<&ComposeService>, Failure> {
         let service = self.services.get(name).map(Result::as_ref);
-        service.transpose().map_err(|why| refused(why))
+        service.transpose().map_err(|reason| refused(reason))
     }
 
     /// A compose file that puts volumes in place of the secrets. Only builds still get theirs from Docker Compose.
@@ -116,7 +120,7 @@ impl ProjectModel {
         for (key, service) in &self.services {
             let Ok(service) = service else { continue };
             for volume in &service.volumes {
-                let options = volume.options(&service.keyhole);
+                let options = volume.options(&service.name_in_keyhole);
                 volumes[&volume.name] =
                     json!({"name": volume.name, "driver": "keyhole", "driver_opts": options});
             }
@@ -154,7 +158,7 @@ pub(super) fn keyhole_name(project: &str, service: &str) -> String {
 
 impl ComposeService {
     fn from_config(
-        keyhole: String,
+        name_in_keyhole: String,
         service: &Value,
         config: &Value,
         added: &[FileTarget],
@@ -164,19 +168,19 @@ impl ComposeService {
         let mut sources = BTreeMap::new();
         let mut files = Vec::new();
         for used in uses {
-            let with_context = |why: String| format!("secret {}: {why}", used.source);
+            let with_context = |reason: String| format!("secret {}: {reason}", used.source);
             let name = secret_name(config, &used.source).map_err(with_context)?;
             sources.insert(
                 name.clone(),
                 ValueSource::parse(config, service, &used.source).map_err(with_context)?,
             );
-            let place = FileTarget::of(used.target.as_ref().unwrap_or(&used.source))
+            let location = FileTarget::parse(used.target.as_ref().unwrap_or(&used.source))
                 .map_err(|error| with_context(error.to_string()))?;
-            files.push((used.file(&name, &place).map_err(with_context)?, place));
+            files.push((used.file(&name, &location).map_err(with_context)?, location));
         }
-        let settings = Settings::below(service, &["env", "env-file", "on-rotate"])?;
+        let settings = Settings::from_parent(service, &["env", "env-file", "on-rotate"])?;
         let environment = variables::environment(config, service, &mut files)?;
-        let (files, places): (_, Vec<_>) = files.into_iter().unzip();
+        let (files, locations): (_, Vec<_>) = files.into_iter().unzip();
         let update = &service["deploy"]["update_config"];
         let record = ServiceRecord {
             files,
@@ -191,14 +195,20 @@ impl ComposeService {
         };
         let added = added
             .iter()
-            .filter(|added| !places.iter().any(|own| own.target.conflicts_with(&added.target)));
+            .filter(|added| !locations.iter().any(|own| own.target.conflicts_with(&added.target)));
         let volumes = layout::volumes(
-            &project_volume(&keyhole),
-            &Vec::from_iter(places.iter().chain(added)),
+            &project_volume(&name_in_keyhole),
+            &Vec::from_iter(locations.iter().chain(added)),
             &other_mounts(service),
         );
-        let mut this =
-            Self { keyhole, record, sources, volumes, environment, dependencies: Vec::new() };
+        let mut this = Self {
+            name_in_keyhole,
+            record,
+            sources,
+            volumes,
+            environment,
+            dependencies: Vec::new(),
+        };
         let servers = this.databases().map(|database| database.service.clone());
         this.dependencies =
             servers.filter(|server| service["depends_on"][server].is_null()).collect();
@@ -282,7 +292,7 @@ fn other_mounts(service: &Value) -> Vec<&str> {
 }
 
 impl SecretUse {
-    fn file(&self, secret: &str, place: &FileTarget) -> Result<WantedFile, String> {
+    fn file(&self, secret: &str, location: &FileTarget) -> Result<WantedFile, String> {
         let given =
             [parse_owner(self.uid.as_deref())?, parse_owner(self.gid.as_deref())?, self.mode()?];
         let inherits = given.map(|value| value.is_none());
@@ -298,7 +308,7 @@ impl SecretUse {
             field: settings.text("field")?.map(str::to_owned),
             reads: reads.map(ReadPattern::record),
             secret: secret.to_owned(),
-            target: place.target.to_string(),
+            target: location.target.to_string(),
             access,
             inherits,
         })
@@ -312,7 +322,9 @@ impl SecretUse {
             Some(Value::Number(number)) => {
                 let octal = u32::from_str_radix(&number.to_string(), 8).ok();
                 let number = number.as_u64().and_then(|number| u32::try_from(number).ok());
-                FileMode::new(octal.filter(|mode| is_usual(*mode)).or(number).unwrap_or(u32::MAX))
+                FileMode::new(
+                    octal.filter(|mode| is_plausible_mode(*mode)).or(number).unwrap_or(u32::MAX),
+                )
             }
             Some(text) => text.as_str().unwrap_or_default().parse(),
         };
@@ -330,7 +342,7 @@ fn parse_owner(id: Option<&str>) -> Result<Option<u32>, String> {
 /// Whether this is a plausible mode: the owner may do as much as the group, and the group as much as
 /// others. Whoever may do something may also read. Of these modes, only 0764 has a decimal number with the
 /// digits of another one, which is 0500.
-fn is_usual(mode: u32) -> bool {
+fn is_plausible_mode(mode: u32) -> bool {
     let [owner, group, others] = [mode >> 6, mode >> 3 & 7, mode & 7];
     let is_sorted = owner & group == group && group & others == others;
     is_sorted
@@ -343,7 +355,7 @@ mod tests {
     use super::*;
 
     fn refusal(config: &Value) -> String {
-        ProjectModel::of(config).services.remove("web.1").unwrap().unwrap_err()
+        ProjectModel::from_config(config).services.remove("web.1").unwrap().unwrap_err()
     }
 
     fn shop() -> Value {
@@ -374,7 +386,7 @@ mod tests {
     /// Labels and volumes are those of Keyhole 0.2. With others, `up` would replace the containers.
     #[test]
     fn a_volume_is_in_the_place_of_the_secrets() {
-        let model = ProjectModel::of(&shop());
+        let model = ProjectModel::from_config(&shop());
         let web = model.services["web.1"].as_ref().unwrap();
         let source = ValueSource::File("/shop/pw.txt".into());
         let sources =
@@ -407,7 +419,7 @@ mod tests {
             refusal(&config)
                 .starts_with("service web.1: secret token: only a stack can have template_driver")
         );
-        assert!(ProjectModel::of(&config).services["tools"].is_ok());
+        assert!(ProjectModel::from_config(&config).services["tools"].is_ok());
     }
 
     #[test]
@@ -416,7 +428,7 @@ mod tests {
         config["services"]["web.1"]["volumes_from"] = json!(["cache", "tools:ro"]);
         assert!(refusal(&config).contains("'volumes_from: tools'"));
         config["services"]["tools"]["secrets"][0]["target"] = "/run/secrets/pw".into();
-        assert!(ProjectModel::of(&config).services["web.1"].is_ok());
+        assert!(ProjectModel::from_config(&config).services["web.1"].is_ok());
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub(super) async fn added_targets(
     session: &DockerSession,
     config: &Value,
 ) -> Result<AddedTargets, Failure> {
-    let listed: Vec<String> = ProjectModel::of(config)
+    let listed: Vec<String> = ProjectModel::from_config(config)
         .services
         .into_values()
         .flatten()
@@ -31,21 +31,27 @@ pub(super) async fn added_targets(
         .collect();
     let present = volumes(session, text(&config["name"])).await.unwrap_or_default();
     if present.iter().any(|volume| !listed.contains(volume)) {
-        return ask(session, config).await;
+        return fetch_added_targets(session, config).await;
     }
-    match tokio::time::timeout(MANAGER_TIMEOUT, ask(session, config)).await {
+    match tokio::time::timeout(MANAGER_TIMEOUT, fetch_added_targets(session, config)).await {
         Ok(Ok(added)) => Ok(added),
         _ => Ok(AddedTargets::new()),
     }
 }
 
-async fn ask(session: &DockerSession, config: &Value) -> Result<AddedTargets, Failure> {
+async fn fetch_added_targets(
+    session: &DockerSession,
+    config: &Value,
+) -> Result<AddedTargets, Failure> {
     let project = text(&config["name"]);
-    let mut keyhole = Reconciler::connect(session).await?;
+    let mut reconciler = Reconciler::connect(session).await?;
     let mut added = AddedTargets::new();
     for (key, _) in config["services"].as_object().into_iter().flatten() {
-        let Some(service) = keyhole.service(&keyhole_name(project, key)).await? else { continue };
-        let (Some(record), Some(mut spec)) = (ServiceRecord::of(&service), service.spec) else {
+        let Some(service) = reconciler.service(&keyhole_name(project, key)).await? else {
+            continue;
+        };
+        let (Some(record), Some(mut spec)) = (ServiceRecord::from_service(&service), service.spec)
+        else {
             continue;
         };
         if spec.labels.get(PROJECT_LABEL).is_some_and(|owner| owner == project) {
@@ -53,7 +59,8 @@ async fn ask(session: &DockerSession, config: &Value) -> Result<AddedTargets, Fa
                 !record.files.iter().chain(&record.leaving).any(|file| file.is_at(grant))
             });
             spec.grants.sort_by(|first, second| first.target.cmp(&second.target));
-            let targets = spec.grants.iter().filter_map(|grant| FileTarget::of(&grant.target).ok());
+            let targets =
+                spec.grants.iter().filter_map(|grant| FileTarget::parse(&grant.target).ok());
             added.insert(service.name, targets.collect());
         }
     }

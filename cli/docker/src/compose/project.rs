@@ -40,7 +40,7 @@ pub(crate) struct ComposeProject {
     /// The stage of each service that this command has prepared.
     stages: Mutex<BTreeMap<String, ContainerStage>>,
     /// The specs to restore once each service's one-off container has started.
-    pub(super) borrowed: Mutex<BTreeMap<String, ServicesBefore>>,
+    pub(super) pending_restores: Mutex<BTreeMap<String, ServicesBefore>>,
 }
 
 impl ComposeProject {
@@ -49,12 +49,12 @@ impl ComposeProject {
         session: &DockerSession,
         mut resolver: ComposeResolver,
     ) -> Result<Self, Failure> {
-        let whole = resolver.whole().await??;
-        let config = parse(&whole)?;
+        let full_config = resolver.full_config().await??;
+        let config = parse(&full_config)?;
         let model = ProjectModel::with_added(&config, &added_targets(session, &config).await?);
         let mut override_file = None;
         if !model.services.is_empty() {
-            resolver.find_files(&whole).await?;
+            resolver.find_files(&full_config).await?;
             override_file = Some(MemoryFile::new(model.override_file().as_bytes())?);
         }
         Ok(Self {
@@ -62,7 +62,7 @@ impl ComposeProject {
             model,
             override_file,
             stages: Mutex::default(),
-            borrowed: Mutex::default(),
+            pending_restores: Mutex::default(),
         })
     }
 
@@ -84,8 +84,8 @@ impl ComposeProject {
         if command_line.has_flag(&["--dry-run"]) {
             return Ok(());
         }
-        let selected = parse(&self.resolver.selected().await??)?;
-        let mut names: Vec<&String> = selected["services"]
+        let selected_config = parse(&self.resolver.selected_config().await??)?;
+        let mut names: Vec<&String> = selected_config["services"]
             .as_object()
             .into_iter()
             .flat_map(|services| services.keys())
@@ -167,7 +167,7 @@ impl ComposeProject {
     /// Sets a service's grants for its new containers. Returns its previous spec if this may have changed it.
     pub(super) async fn before_create(
         &self,
-        keyhole: &mut Reconciler<'_>,
+        reconciler: &mut Reconciler<'_>,
         session: &DockerSession,
         name: &String,
     ) -> Result<Option<ServicesBefore>, Failure> {
@@ -179,7 +179,7 @@ impl ComposeProject {
         let values = SecretValues::new();
         let request =
             self.request(&[(service, ContainerStage::Replacing)], &values, ValueOccasion::Taken)?;
-        keyhole.reconcile(&request, &values).await.map(Some)
+        reconciler.reconcile(&request, &values).await.map(Some)
     }
 
     fn request(
@@ -214,7 +214,7 @@ impl ComposeProject {
         let services = services
             .iter()
             .map(|(service, stage)| WantedService {
-                name: service.keyhole.clone(),
+                name: service.name_in_keyhole.clone(),
                 wanted: service.record.clone(),
                 before: None,
                 stage: *stage,
@@ -225,8 +225,8 @@ impl ComposeProject {
 
     /// Restores the grants that were changed for one-off containers.
     pub(crate) async fn restore_all(&self, session: &DockerSession) -> Result<(), Failure> {
-        let borrowed = std::mem::take(&mut *self.borrowed.lock().await);
-        for before in borrowed.into_values() {
+        let pending_restores = std::mem::take(&mut *self.pending_restores.lock().await);
+        for before in pending_restores.into_values() {
             Reconciler::for_project(session).await?.undo(before).await?;
         }
         Ok(())
@@ -247,8 +247,8 @@ pub(crate) async fn after_down(
     resolver: &ComposeResolver,
 ) -> Result<(), Failure> {
     let command_line = &resolver.command_line;
-    let config = resolver.whole().await?.ok().map(|text| parse(&text)).transpose()?;
-    let model = config.as_ref().map(ProjectModel::of);
+    let config = resolver.full_config().await?.ok().map(|text| parse(&text)).transpose()?;
+    let model = config.as_ref().map(ProjectModel::from_config);
     if command_line.has_flag(&["--dry-run"]) {
         return Ok(());
     }
@@ -271,17 +271,17 @@ pub(crate) async fn after_down(
     }
     // The engine keeps a volume that a container still uses, for example after `down SERVICE`.
     let used = remove_volumes(session, &volumes).await?;
-    let mut keyhole = Reconciler::for_project(session).await.map_err(|failure| {
+    let mut reconciler = Reconciler::for_project(session).await.map_err(|failure| {
         Failure::new(format!(
             "the project stays in Keyhole until you repeat this command: {failure}"
         ))
     })?;
-    retire(&mut keyhole, &project, |service| {
+    retire(&mut reconciler, &project, |service| {
         !used.iter().any(|volume| is_volume_of(volume, service))
     })
     .await?;
     if removes_secrets {
-        remove_secrets(session, &mut keyhole, &project, config.as_ref()).await?;
+        remove_secrets(session, &mut reconciler, &project, config.as_ref()).await?;
     }
     Ok(())
 }
@@ -289,11 +289,11 @@ pub(crate) async fn after_down(
 /// Removes the secrets that a project owns, and the rotations of its databases.
 async fn remove_secrets(
     session: &DockerSession,
-    keyhole: &mut Reconciler<'_>,
+    reconciler: &mut Reconciler<'_>,
     project: &str,
     config: Option<&Value>,
 ) -> Result<(), Failure> {
-    let all = keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let all = reconciler.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     let mut secrets = Vec::from_iter(&all);
     secrets.retain(|secret| {
         secret.labels.get(PROJECT_LABEL).is_some_and(|owner| owner == project)
@@ -302,7 +302,7 @@ async fn remove_secrets(
     // A template has to be removed before its inputs.
     secrets.sort_by_key(|secret| !secret.templates.is_empty());
     for secret in secrets {
-        session.warn_if_failed(keyhole.remove_secret(&secret.id).await);
+        session.warn_if_failed(reconciler.remove_secret(&secret.id).await);
     }
     database::remove_unused(session, project, &all).await
 }

@@ -44,17 +44,17 @@ impl From<ComposeError> for Failure {
 #[derive(Debug)]
 pub(crate) struct ComposeResolver {
     /// The options of docker that precede `compose`.
-    engine: Vec<OsString>,
+    docker_options: Vec<OsString>,
     pub(crate) command_line: ComposeArgs,
     /// The files that Docker Compose finds by itself. Empty if the line names files.
-    found: Vec<String>,
+    discovered_files: Vec<String>,
     /// Keeps the copies open that `command_line` has in place of pipes.
     _copies: Vec<MemoryFile>,
 }
 
 impl ComposeResolver {
     pub(crate) fn new(
-        engine: Vec<OsString>,
+        docker_options: Vec<OsString>,
         mut command_line: ComposeArgs,
     ) -> Result<Self, Failure> {
         let mut copies = Vec::new();
@@ -79,68 +79,71 @@ impl ComposeResolver {
             let folder = Path::new(&first).with_file_name(".");
             command_line.options.push((FOLDER.to_owned(), Some(folder.display().to_string())));
         }
-        Ok(Self { engine, command_line, found: Vec::new(), _copies: copies })
+        Ok(Self { docker_options, command_line, discovered_files: Vec::new(), _copies: copies })
     }
 
     /// The command as it was typed.
-    pub(crate) fn typed(&self) -> Command {
+    pub(crate) fn original_command(&self) -> Command {
         let mut command = program::docker();
-        self.add_arguments(command.args(&self.engine), None);
+        self.add_arguments(command.args(&self.docker_options), None);
         command
     }
 
-    /// Appends `compose` and its arguments to a command. `more` is loaded after the project's files.
-    pub(crate) fn add_arguments(&self, command: &mut Command, more: Option<&MemoryFile>) {
-        self.add_options(command, more);
+    /// Appends `compose` and its arguments to a command. `extra_file` is loaded after the project's files.
+    pub(crate) fn add_arguments(&self, command: &mut Command, extra_file: Option<&MemoryFile>) {
+        self.add_options(command, extra_file);
         command.arg(&self.command_line.verb).args(&self.command_line.rest);
     }
 
-    fn add_options(&self, command: &mut Command, more: Option<&MemoryFile>) {
+    fn add_options(&self, command: &mut Command, extra_file: Option<&MemoryFile>) {
         command.arg("compose").args(self.command_line.options_without(&[]));
-        if self.found.is_empty() {
-            command.args(more.map(|file| format!("{FILE}={}", file.path())));
+        if self.discovered_files.is_empty() {
+            command.args(extra_file.map(|file| format!("{FILE}={}", file.path())));
             return;
         }
         // With an option, Docker Compose would no longer read the file `.env` of the current folder.
         let files: Vec<String> =
-            self.found.iter().cloned().chain(more.map(MemoryFile::path)).collect();
+            self.discovered_files.iter().cloned().chain(extra_file.map(MemoryFile::path)).collect();
         command.env("COMPOSE_FILE", files.join("\n")).env("COMPOSE_PATH_SEPARATOR", "\n");
     }
 
     /// The output of `docker compose ARGS`.
-    async fn print(
+    async fn capture(
         &self,
-        more: Option<&MemoryFile>,
+        extra_file: Option<&MemoryFile>,
         args: &[&str],
     ) -> Result<Result<String, ComposeError>, Failure> {
         let mut command = program::docker();
-        self.add_options(command.args(&self.engine), more);
+        self.add_options(command.args(&self.docker_options), extra_file);
         output(command.args(args)).await
     }
 
     /// The project with the services of all profiles, because the command may name any of them.
-    pub(super) async fn whole(&self) -> Result<Result<String, ComposeError>, Failure> {
-        match self.print(None, &["--profile=*", "config"]).await? {
+    pub(super) async fn full_config(&self) -> Result<Result<String, ComposeError>, Failure> {
+        match self.capture(None, &["--profile=*", "config"]).await? {
             Ok(project) => Ok(Ok(project)),
             // A file of an unused profile may be missing.
-            Err(_) => self.selected().await,
+            Err(_) => self.selected_config().await,
         }
     }
 
     /// The project with the services that the command names, and those that they need.
-    pub(super) async fn selected(&self) -> Result<Result<String, ComposeError>, Failure> {
+    pub(super) async fn selected_config(&self) -> Result<Result<String, ComposeError>, Failure> {
         let services = self.command_line.services.iter().map(String::as_str);
-        self.print(None, &["config"].into_iter().chain(services).collect::<Vec<_>>()).await
+        self.capture(None, &["config"].into_iter().chain(services).collect::<Vec<_>>()).await
     }
 
-    /// Finds the project's files, so that one can be added. `whole` is the output of [`Self::whole`].
-    pub(super) async fn find_files(&mut self, whole: &str) -> Result<(), Failure> {
+    /// Finds the project's files, so that one can be added. `full_config` is the output of [`Self::full_config`].
+    pub(super) async fn find_files(&mut self, full_config: &str) -> Result<(), Failure> {
         if self.command_line.value(FILE).is_some() {
             return Ok(());
         }
-        self.found = self.listed_files().await?.unwrap_or_else(|| self.default_files());
-        if !self.found.is_empty()
-            && self.whole().await?.is_ok_and(|config| sorted_lines(&config) == sorted_lines(whole))
+        self.discovered_files = self.listed_files().await?.unwrap_or_else(|| self.default_files());
+        if !self.discovered_files.is_empty()
+            && self
+                .full_config()
+                .await?
+                .is_ok_and(|config| sorted_lines(&config) == sorted_lines(full_config))
         {
             return Ok(());
         }
@@ -164,12 +167,12 @@ impl ComposeResolver {
         if !has_variables {
             return Ok(None);
         }
-        let mut project = question(&names);
+        let mut project = variable_probe(&names);
         project["services"] = json!({"ask": {"image": "none"}});
         let project = MemoryFile::new(project.to_string().as_bytes())?;
         let mut command = program::docker();
         command
-            .args(&self.engine)
+            .args(&self.docker_options)
             .arg("compose")
             .args(self.command_line.options_without(&[FOLDER, PROJECT]));
         command.arg(FOLDER).arg(self.folder()).args([
@@ -181,7 +184,7 @@ impl ComposeResolver {
         ]);
         let config = parse(&output(&mut command).await??)?;
         let [files, separator] =
-            names.map(|name| answered(&config, name).filter(|value| !value.is_empty()));
+            names.map(|name| probed_value(&config, name).filter(|value| !value.is_empty()));
         Ok(files.map(|files| {
             files.split(separator.as_deref().unwrap_or(":")).map(str::to_owned).collect()
         }))
@@ -200,9 +203,9 @@ impl ComposeResolver {
 
     /// The value of a variable that may be in the file `.env` or in one of `--env-file`. `None` if it is not set.
     pub(super) async fn variable(&self, name: &str) -> Result<Option<String>, Failure> {
-        let probe = MemoryFile::new(question(&[name]).to_string().as_bytes())?;
-        let config = parse(&self.print(Some(&probe), &["config"]).await??)?;
-        Ok(answered(&config, name))
+        let probe = MemoryFile::new(variable_probe(&[name]).to_string().as_bytes())?;
+        let config = parse(&self.capture(Some(&probe), &["config"]).await??)?;
+        Ok(probed_value(&config, name))
     }
 }
 
@@ -219,13 +222,13 @@ fn sorted_lines(text: &str) -> Vec<&str> {
 }
 
 /// A compose file that interpolates these variables: to `=VALUE` if set, and to nothing otherwise.
-fn question(names: &[&str]) -> Value {
+fn variable_probe(names: &[&str]) -> Value {
     let expressions =
         names.iter().map(|name| ((*name).to_owned(), format!("${{{name}+=}}${{{name}-}}")));
     json!({"x-keyhole": expressions.collect::<Value>()})
 }
 
-fn answered(config: &Value, name: &str) -> Option<String> {
+fn probed_value(config: &Value, name: &str) -> Option<String> {
     Some(config["x-keyhole"][name].as_str()?.strip_prefix('=')?.to_owned())
 }
 
@@ -234,7 +237,7 @@ async fn output(command: &mut Command) -> Result<Result<String, ComposeError>, F
         .stdin(Stdio::null())
         .output()
         .await
-        .map_err(|error| program::not_started(&error))?;
+        .map_err(|error| program::spawn_error(&error))?;
     Ok(match exit_code(output.status) {
         0 => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         code => Err(ComposeError { stderr: output.stderr, code }),
@@ -248,19 +251,19 @@ pub(super) fn parse(text: &str) -> Result<Value, Failure> {
         let line = error.marker().line();
         Failure::new(format!("cannot read line {line} of what 'docker compose config' prints"))
     })?;
-    Ok(documents.into_iter().next().map_or(Value::Null, json_of))
+    Ok(documents.into_iter().next().map_or(Value::Null, yaml_to_json))
 }
 
-fn json_of(yaml: Yaml) -> Value {
+fn yaml_to_json(yaml: Yaml) -> Value {
     match yaml {
         // Docker Compose prints each `$` twice, so that it can read its own output.
         Yaml::String(text) => text.replace("$$", "$").into(),
         Yaml::Integer(number) => number.into(),
         Yaml::Boolean(flag) => flag.into(),
-        Yaml::Array(items) => items.into_iter().map(json_of).collect(),
+        Yaml::Array(items) => items.into_iter().map(yaml_to_json).collect(),
         Yaml::Hash(entries) => entries
             .into_iter()
-            .filter_map(|(key, value)| Some((key.into_string()?, json_of(value))))
+            .filter_map(|(key, value)| Some((key.into_string()?, yaml_to_json(value))))
             .collect(),
         Yaml::Real(text) => text.into(),
         Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,

@@ -58,7 +58,7 @@ impl ValueSource {
     pub(super) fn parse(config: &Value, service: &Value, key: &str) -> Result<Self, String> {
         let secret = &config["secrets"][key];
         let settings =
-            Settings::below(secret, &["at", "database", "every", "generate", "template"])?;
+            Settings::from_parent(secret, &["at", "database", "every", "generate", "template"])?;
         for key in ["database", "every", "at"] {
             settings.allow_one_of(&["generate", "template", key])?;
         }
@@ -67,7 +67,8 @@ impl ValueSource {
         } else if settings.is_true("generate")? {
             Self::Generated
         } else if let Some(text) = settings.text("template")? {
-            Self::template(config, service, text).map_err(|why| settings.error("template", &why))?
+            Self::template(config, service, text)
+                .map_err(|reason| settings.error("template", &reason))?
         } else if has_settings(secret) {
             Self::Database(database_settings::parse(config, &secret_name(config, key)?, &settings)?)
         } else {

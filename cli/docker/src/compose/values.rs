@@ -36,8 +36,9 @@ async fn read_variable(
     name: &str,
     variable: &str,
 ) -> Result<SecretBytes, Failure> {
-    let failed =
-        |why: &dyn std::fmt::Display| unread(name, &format!("the variable {variable}"), why);
+    let failed = |reason: &dyn std::fmt::Display| {
+        read_error(name, &format!("the variable {variable}"), reason)
+    };
     let value = match std::env::var_os(variable) {
         Some(value) => Some(value.into_vec()),
         None => resolver.variable(variable).await?.map(String::into_bytes),
@@ -50,23 +51,25 @@ async fn read_variable(
 }
 
 pub(super) fn read_file(name: &str, path: &str) -> Result<SecretBytes, Failure> {
-    let file = File::open(path).map_err(|error| unread(name, path, &error))?;
+    let file = File::open(path).map_err(|error| read_error(name, path, &error))?;
     if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
-        return Err(unread(name, path, &"it is a folder: make a secret of each file in it"));
+        return Err(read_error(name, path, &"it is a folder: make a secret of each file in it"));
     }
-    read_value(file.as_fd()).map_err(|error| unread(name, path, &error))
+    read_value(file.as_fd()).map_err(|error| read_error(name, path, &error))
 }
 
 /// Owner and mode with which Docker Compose would show the value.
 pub(super) fn access(name: &str, source: &ValueSource) -> Result<FileAccess, Failure> {
     let ValueSource::File(path) = source else { return Ok(FileAccess::DEFAULT) };
-    std::fs::metadata(path).map(|file| access_of(&file)).map_err(|error| unread(name, path, &error))
+    std::fs::metadata(path)
+        .map(|file| file_access(&file))
+        .map_err(|error| read_error(name, path, &error))
 }
 
-pub(super) fn access_of(file: &Metadata) -> FileAccess {
+pub(super) fn file_access(file: &Metadata) -> FileAccess {
     FileAccess { uid: file.uid(), gid: file.gid(), mode: file.mode() & 0o777 }
 }
 
-fn unread(name: &str, what: &str, why: &dyn std::fmt::Display) -> Failure {
-    Failure::new(format!("secret {name}: cannot read {what}: {why}")).about(name)
+fn read_error(name: &str, what: &str, reason: &dyn std::fmt::Display) -> Failure {
+    Failure::new(format!("secret {name}: cannot read {what}: {reason}")).about(name)
 }

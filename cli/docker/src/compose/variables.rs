@@ -26,7 +26,9 @@ pub(super) fn environment(
     for key in env_files {
         let secret = listed_name(config, service, text(key));
         let listed = files.iter_mut().find(|(file, _)| secret.as_ref() == Some(&file.secret));
-        environment.files.push(share(listed.ok_or(format!("{KEY}.env-file: {UNLISTED}"))?));
+        environment
+            .files
+            .push(use_for_variable(listed.ok_or(format!("{KEY}.env-file: {UNLISTED}"))?));
     }
     let Some(variables) = service[KEY].get("env") else { return Ok(environment) };
     let variables = variables
@@ -34,7 +36,7 @@ pub(super) fn environment(
         .ok_or(format!("{KEY}.env must be a mapping, as in 'API_KEY: api_key'"))?;
     for (name, source) in variables {
         let path = format!("{KEY}.env.{}", name.split('=').next().unwrap_or_default());
-        let with_context = |why: String| format!("{path}: {why}");
+        let with_context = |reason: String| format!("{path}: {reason}");
         if !service["environment"][name].is_null() {
             return Err(with_context(
                 "'environment' or 'env_file' sets it too: remove it there".to_owned(),
@@ -67,21 +69,21 @@ fn file_for(
     if let Some(same) =
         files.iter_mut().find(|(file, _)| file.secret == secret && file.field.as_deref() == field)
     {
-        return Ok(share(same));
+        return Ok(use_for_variable(same));
     }
     let (listed, _) = files.iter().find(|(file, _)| file.secret == secret).ok_or(UNLISTED)?;
-    let place = FileTarget::for_variable(name).map_err(|_| "this is not a valid name")?;
-    let mut file = WantedFile::new(secret.to_owned(), place.target.to_string(), listed.access);
+    let location = FileTarget::for_variable(name).map_err(|_| "this is not a valid name")?;
+    let mut file = WantedFile::new(secret.to_owned(), location.target.to_string(), listed.access);
     file.field = field.map(str::to_owned);
     file.reads.clone_from(&listed.reads);
-    let path = place.path.clone();
-    files.push((file, place));
+    let path = location.path.clone();
+    files.push((file, location));
     Ok(path)
 }
 
 /// Returns the file's path. Every user of a container sees its variables, so the file stops inheriting
 /// its owner and mode from the host.
-fn share((file, place): &mut (WantedFile, FileTarget)) -> String {
+fn use_for_variable((file, location): &mut (WantedFile, FileTarget)) -> String {
     file.inherits = [false; 3];
-    place.path.clone()
+    location.path.clone()
 }

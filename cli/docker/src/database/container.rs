@@ -42,7 +42,7 @@ port=${MYSQL_TCP_PORT:-3306}
 client() { MYSQL_PWD=$(first '' MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD) "$(command -v mariadb || echo mysql)" -h localhost -u root; }"#;
 
 /// The settings in the container's environment.
-pub(super) struct ServerNames {
+pub(super) struct ServerSettings {
     pub(super) user: String,
     pub(super) dbname: String,
     pub(super) port: u16,
@@ -55,7 +55,7 @@ pub(super) struct DatabaseContainer<'a> {
 }
 
 impl DatabaseContainer<'_> {
-    pub(super) async fn names(&self) -> Result<ServerNames, Failure> {
+    pub(super) async fn server_settings(&self) -> Result<ServerSettings, Failure> {
         let service = &self.database.service;
         let output = self.run(r#"printf '%s\n' "$user" "$dbname" "$port""#, "").await?;
         match String::from_utf8_lossy(&output.stdout).lines().collect::<Vec<_>>()[..] {
@@ -66,7 +66,7 @@ impl DatabaseContainer<'_> {
                 let port = port.parse().map_err(|_| {
                     Failure::new(format!("the port of service {service} is not a number"))
                 })?;
-                Ok(ServerNames { user: user.to_owned(), dbname: dbname.to_owned(), port })
+                Ok(ServerSettings { user: user.to_owned(), dbname: dbname.to_owned(), port })
             }
             _ => {
                 self.inspect_running().await?;
@@ -81,8 +81,8 @@ impl DatabaseContainer<'_> {
     /// Waits until the administrator can log in. The temporary server of the first start does not listen on the network.
     pub(super) async fn wait_for_server(&self, address: SocketAddr) -> Result<(), Failure> {
         let service = &self.database.service;
-        let began = Instant::now();
-        while began.elapsed() < START_TIMEOUT {
+        let started = Instant::now();
+        while started.elapsed() < START_TIMEOUT {
             self.inspect_running().await?;
             let is_listening =
                 matches!(timeout(4 * POLL_INTERVAL, TcpStream::connect(address)).await, Ok(Ok(_)));
@@ -95,7 +95,7 @@ impl DatabaseContainer<'_> {
                     return Err(self.login_failure(&login));
                 }
             }
-            if began.elapsed() > NOTICE_DELAY {
+            if started.elapsed() > NOTICE_DELAY {
                 self.session.warn(&format!(
                     "still waiting for service {service} to accept connections at {address}"
                 ));
@@ -161,7 +161,7 @@ impl DatabaseContainer<'_> {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let mut child = command.spawn().map_err(|error| program::not_started(&error))?;
+        let mut child = command.spawn().map_err(|error| program::spawn_error(&error))?;
         if let Some(mut stdin) = child.stdin.take() {
             let _exited_early = stdin.write_all(input.as_bytes()).await;
         }

@@ -43,7 +43,7 @@ impl PrivateNetwork {
         if found["NetworkSettings"]["Networks"][&name].is_null() {
             let request = json!({"Container": container, "EndpointConfig": {"IPAMConfig": {"IPv4Address": address}}});
             engine
-                .change(Method::POST, &format!("/networks/{name}/connect"), request.to_string())
+                .request(Method::POST, &format!("/networks/{name}/connect"), request.to_string())
                 .await?;
         }
         Ok(Self { bridge, address })
@@ -60,7 +60,7 @@ impl PrivateNetwork {
         }
         let path = format!("/networks/{name}");
         if engine.get(&path).await?.is_some() {
-            engine.change(Method::DELETE, &path, ()).await?;
+            engine.request(Method::DELETE, &path, ()).await?;
         }
         Ok(true)
     }
@@ -93,6 +93,6 @@ async fn create(engine: &DockerEngine, name: &str, bridge: &str) -> Result<Ipv4A
         "IPAM": {"Config": [{"Subnet": format!("{free}/30")}]},
         "Options": {"com.docker.network.bridge.name": bridge},
     });
-    engine.change(Method::POST, "/networks/create", request.to_string()).await?;
+    engine.request(Method::POST, "/networks/create", request.to_string()).await?;
     Ok(free)
 }

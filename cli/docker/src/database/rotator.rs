@@ -142,17 +142,17 @@ async fn wait_for_version(
     secret: &SecretName,
     old: u64,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let known = rotation(manager, secret).await?;
         if known.current != old {
             return Ok(());
         }
-        if began.elapsed() > CREDENTIAL_TIMEOUT {
-            let why =
+        if started.elapsed() > CREDENTIAL_TIMEOUT {
+            let reason =
                 if known.problem.is_empty() { "it reports no problem" } else { &known.problem };
             return Err(Failure::new(format!(
-                "the rotator has created no credential ({why}): see 'journalctl -u {UNIT}'"
+                "the rotator has created no credential ({reason}): see 'journalctl -u {UNIT}'"
             )));
         }
         sleep(POLL_INTERVAL).await;

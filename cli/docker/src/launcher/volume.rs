@@ -18,7 +18,7 @@ const MARKER: &str = "complete";
 
 /// Uploads the launcher, and returns the volume's name. The engine accepts files only through a container, so this
 /// creates one from `image` and never starts it.
-pub(super) async fn provide(engine: &DockerEngine, image: &Value) -> Result<String, Failure> {
+pub(super) async fn ensure(engine: &DockerEngine, image: &Value) -> Result<String, Failure> {
     check_architecture(engine).await?;
     let name = format!("keyhole_launcher_{}", digest(LAUNCHER_EXECUTABLE));
     // Without `NoCopy`, an image could put a launcher of its own into the shared volume.
@@ -29,10 +29,10 @@ pub(super) async fn provide(engine: &DockerEngine, image: &Value) -> Result<Stri
         "User": "0:0",
         "HostConfig": {"NetworkMode": "none", "Mounts": [mount]},
     });
-    let created = engine.change(Method::POST, "/containers/create", request.to_string()).await?;
+    let created = engine.request(Method::POST, "/containers/create", request.to_string()).await?;
     let container = format!("/containers/{}", text(&created["Id"]));
     let uploaded = upload(engine, &container).await;
-    engine.change(Method::DELETE, &format!("{container}?v=1"), ()).await?;
+    engine.request(Method::DELETE, &format!("{container}?v=1"), ()).await?;
     uploaded.map(|()| name)
 }
 
@@ -53,8 +53,8 @@ async fn check_architecture(engine: &DockerEngine) -> Result<(), Failure> {
 
 async fn upload(engine: &DockerEngine, container: &str) -> Result<(), Failure> {
     let directory = format!("{container}/archive?path={DIRECTORY}");
-    if !engine.has(&format!("{directory}/{MARKER}")).await? {
-        engine.change(Method::PUT, &directory, archive().map_err(Failure::new)?).await?;
+    if !engine.exists(&format!("{directory}/{MARKER}")).await? {
+        engine.request(Method::PUT, &directory, archive().map_err(Failure::new)?).await?;
     }
     Ok(())
 }

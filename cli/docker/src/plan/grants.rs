@@ -28,7 +28,7 @@ pub(super) fn merge(
         match (old, current) {
             (Some(old), Some(current)) if file.is_at(current) => {
                 let changed = old.access.differences(file.access);
-                let access = FileAccess::of(current).mixed(file.access, changed);
+                let access = FileAccess::from_grant(current).mixed(file.access, changed);
                 if !access.has_readers_of(file.access) {
                     merged.warnings.push(other_readers(service, file, current, access));
                 }
@@ -94,7 +94,7 @@ pub(super) fn assume_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> 
 
 pub(super) fn file_of(grant: &v1::GrantInfo) -> WantedFile {
     let v1::GrantInput { source, target, field, .. } = input_of(grant);
-    WantedFile { field, ..WantedFile::new(source, target, FileAccess::of(grant)) }
+    WantedFile { field, ..WantedFile::new(source, target, FileAccess::from_grant(grant)) }
 }
 
 pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {

@@ -174,7 +174,7 @@ fn was_written_by_0_2(
     facts
         .services
         .values()
-        .filter(|service| ServiceRecord::of(service).is_none())
+        .filter(|service| ServiceRecord::from_service(service).is_none())
         .filter_map(|service| service.spec.as_ref())
         .filter(|spec| spec.labels.get(PROJECT_LABEL) == Some(project))
         .any(|spec| spec.grants.iter().any(|grant| grant.secret_id == secret.id))
@@ -253,13 +253,13 @@ fn update(
         ValueOccasion::Taken => false,
         ValueOccasion::Deploy => true,
         ValueOccasion::OneOff | ValueOccasion::Start if !facts.knows_origins => {
-            let why = if facts.is_read_only {
+            let reason = if facts.is_read_only {
                 "you may not change secrets"
             } else {
                 "the manager is older than 0.3 and cannot tell whether it has changed"
             };
             changes.push(PlanStep::Warn(format!(
-                "secret {name} keeps its value until the next 'up', because {why}"
+                "secret {name} keeps its value until the next 'up', because {reason}"
             )));
             false
         }

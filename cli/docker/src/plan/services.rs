@@ -33,7 +33,7 @@ pub(super) fn plan(
     if service.stage != ContainerStage::Removed {
         check_machine(found, facts)?;
     }
-    if ServiceRecord::of(found).is_none()
+    if ServiceRecord::from_service(found).is_none()
         && service.stage != ContainerStage::Removed
         && service.before.as_ref() == Some(&service.wanted)
     {
@@ -41,10 +41,12 @@ pub(super) fn plan(
         return Ok(());
     }
     let before =
-        ServiceRecord::of(found).or(service.before.take()).unwrap_or_else(|| ServiceRecord {
-            files: grants::assume_files(&service.wanted.files, &spec.grants),
-            is_adopted: true,
-            ..ServiceRecord::default()
+        ServiceRecord::from_service(found).or(service.before.take()).unwrap_or_else(|| {
+            ServiceRecord {
+                files: grants::assume_files(&service.wanted.files, &spec.grants),
+                is_adopted: true,
+                ..ServiceRecord::default()
+            }
         });
     match service.stage {
         ContainerStage::Undecided => {}
@@ -64,7 +66,7 @@ pub(super) fn plan(
 
 /// Refuses what the manager would refuse, because that would come after other changes.
 fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
-    let refuse = |why: String| Err(PlanRefusal(format!("service {}: {why}", service.name)));
+    let refuse = |reason: String| Err(PlanRefusal(format!("service {}: {reason}", service.name)));
     if let Some(Err(error)) =
         service.wanted.on_rotate.as_ref().map(|action| action.parse::<OnRotate>())
     {
@@ -104,7 +106,7 @@ fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), 
     let Some(hostname) = &facts.machine.node else { return Ok(()) };
     let node =
         NodeFacts { id: NodeId::from_entropy([0; 16]), hostname, labels: &Labels::default() };
-    let from_docker = ServiceRecord::of(service).unwrap_or_default().constraints;
+    let from_docker = ServiceRecord::from_service(service).unwrap_or_default().constraints;
     for constraint in service.spec.iter().flat_map(|spec| &spec.constraints) {
         if !from_docker.contains(constraint)
             && let Ok(parsed) = constraint.parse::<Constraint>()
@@ -165,9 +167,9 @@ fn create(
     changes: &mut Vec<PlanStep>,
 ) {
     if let Owner::Project(project) = owner {
-        let unrestricted_warning = |why: &str| {
+        let unrestricted_warning = |reason: &str| {
             PlanStep::Warn(format!(
-                "each node can get the secrets of project {project}, because {why}"
+                "each node can get the secrets of project {project}, because {reason}"
             ))
         };
         service.wanted.constraints.clear();
@@ -298,10 +300,10 @@ fn retire(
         record.constraints = vec![list];
     } else if matches!(owner, Owner::Project(_)) && found.running > 0 {
         let name = &found.name;
-        let why = format!(
+        let reason = format!(
             "service {name} stays in Keyhole, because it still has tasks; see 'keyhole service ps {name}'"
         );
-        changes.push(PlanStep::Warn(why));
+        changes.push(PlanStep::Warn(reason));
         return;
     } else {
         let was_retired = std::mem::replace(&mut record.is_retired, true);
@@ -334,7 +336,7 @@ fn drop_dockers_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
 
 fn is_unmodified(grant: &v1::GrantInfo, file: &WantedFile, is_adopted: bool) -> bool {
     let adopted = file.access.mixed(FileAccess::DEFAULT, file.inherits);
-    let access = FileAccess::of(grant);
+    let access = FileAccess::from_grant(grant);
     let same_access = access == file.access || (is_adopted && access == adopted);
     file.is_at(grant) && same_access && grant.pinned == 0 && file.has_reads_of(grant)
 }
@@ -353,7 +355,8 @@ fn has_operators_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
 
 /// Revokes a secret from a retired service, so that the secret can be removed. Other services keep it.
 pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<PlanStep> {
-    let Some(mut record) = ServiceRecord::of(service).filter(|record| record.is_retired) else {
+    let Some(mut record) = ServiceRecord::from_service(service).filter(|record| record.is_retired)
+    else {
         return Vec::new();
     };
     let mut spec = service.spec.clone().unwrap_or_default();
@@ -370,7 +373,7 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
         }
         let is_modified = record.files.iter().any(|file| {
             file.is_at(&grant)
-                && (file.access != FileAccess::of(&grant) || !file.has_reads_of(&grant))
+                && (file.access != FileAccess::from_grant(&grant) || !file.has_reads_of(&grant))
         });
         if is_modified {
             record.saved.push(WantedFile { reads: Some(grant.reads.clone()), ..file_of(&grant) });
