@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_before_the_verb_are_told_apart() {
+    fn connection_options_are_split_from_other_global_options() {
         let split = |text: &str| {
             let args = DockerArgs::new(text.split_whitespace().map(OsString::from).collect());
             let joined = |list: &[OsString]| list.join(" ".as_ref()).into_string().unwrap();

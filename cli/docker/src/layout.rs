@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_gets_a_valid_one_of_its_own() {
+    fn unique_names_are_valid_and_distinct() {
         let long = "x".repeat(200);
         let names = ["pw_", "_pw", "p w", "p.w", "é", "", &long, &format!("{long}y")];
         let mut all = std::collections::BTreeSet::new();

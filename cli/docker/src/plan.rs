@@ -21,10 +21,10 @@ pub(crate) use types::*;
 /// Computes the steps that bring Keyhole to the state that Docker wants, in order.
 pub(crate) fn plan(
     request: &DockerRequest,
-    facts: &KeyholeFacts,
+    facts: &ClusterFacts,
 ) -> Result<Vec<PlanStep>, PlanRefusal> {
-    let mut changes = Vec::new();
-    let names = secrets::plan(request, facts, &mut changes)?;
+    let mut steps = Vec::new();
+    let names = secrets::plan(request, facts, &mut steps)?;
     for service in &request.services {
         let mut service = service.clone();
         for file in &mut service.wanted.files {
@@ -35,12 +35,12 @@ pub(crate) fn plan(
                 }
                 continue;
             };
-            file.access = file.access.mixed(secret.access, file.inherits);
+            file.access = file.access.overlay(secret.access, file.inherits);
             file.secret.clone_from(&names[&secret.name]);
         }
-        services::plan(request, service, facts, &mut changes)?;
+        services::plan(request, service, facts, &mut steps)?;
     }
     // The sort is stable. A comparison can still refuse the command, so all of them come first.
-    changes.sort_by_key(|change| !matches!(change, PlanStep::RequireSameValue { .. }));
-    Ok(changes)
+    steps.sort_by_key(|change| !matches!(change, PlanStep::RequireSameValue { .. }));
+    Ok(steps)
 }

@@ -20,15 +20,15 @@ use tonic::{Code, Response, Status};
 use crate::http::{items, refused, text};
 use crate::layout::is_volume_of;
 use crate::plan::{
-    self, DockerRequest, EngineMachine, FILE_LABEL, KeyholeFacts, Owner, PROJECT_LABEL, PlanStep,
+    self, ClusterFacts, DockerRequest, EngineMachine, FILE_LABEL, Owner, PROJECT_LABEL, PlanStep,
 };
 use crate::record::WantedFile;
 use crate::session::DockerSession;
 
 /// How often to plan and execute when concurrent changes conflict.
-const ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 /// How long a task may outlive its container.
-const TASK_END_TIMEOUT: Duration = Duration::from_secs(5);
+const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The values of a request's secrets, by Docker's names.
@@ -39,18 +39,18 @@ pub(crate) struct Reconciler<'a> {
     session: &'a DockerSession,
     pub(crate) manager: ManagerClient,
     /// Without secrets and services, which are fetched for each request.
-    facts: KeyholeFacts,
+    facts: ClusterFacts,
 }
 
 /// The services before a change. `None` stands for one that did not exist.
 #[derive(Debug, Default)]
-pub(crate) struct ServicesBefore(BTreeMap<String, Option<v1::SpecInfo>>);
+pub(crate) struct ServicesSnapshot(BTreeMap<String, Option<v1::SpecInfo>>);
 
 impl<'a> Reconciler<'a> {
     /// Connects for a Swarm.
     pub(crate) async fn connect(session: &'a DockerSession) -> Result<Self, Failure> {
         let mut manager = session.manager().await?;
-        let mut facts = KeyholeFacts::default();
+        let mut facts = ClusterFacts::default();
         match manager.receiver().await {
             Ok(receiver) => {
                 facts.level = receiver.level;
@@ -73,7 +73,7 @@ impl<'a> Reconciler<'a> {
         let nodes = this.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
         this.facts.machine = EngineMachine {
             name: name.to_owned(),
-            node: node_named(name, nodes.iter().map(|node| node.hostname.as_str())),
+            node: matching_node(name, nodes.iter().map(|node| node.hostname.as_str())),
             shares_tasks: !info["BuildahVersion"].is_null(),
         };
         Ok(this)
@@ -88,18 +88,18 @@ impl<'a> Reconciler<'a> {
         &mut self,
         request: &DockerRequest,
         values: &SecretValues,
-    ) -> Result<ServicesBefore, Failure> {
+    ) -> Result<ServicesSnapshot, Failure> {
         let mut attempt = 1;
         loop {
             let facts = self.facts_for(request).await?;
-            let changes = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
+            let steps = plan::plan(request, &facts).map_err(|refusal| refused(&refusal.0))?;
             let before = request.services.iter().map(|service| {
                 let spec = facts.services.get(&service.name).and_then(|found| found.spec.clone());
                 (service.name.clone(), spec)
             });
-            match self.make_all(&request.owner, changes, values).await {
-                Err(failure) if was_overtaken(&failure) && attempt < ATTEMPTS => attempt += 1,
-                outcome => return outcome.map(|()| ServicesBefore(before.collect())),
+            match self.execute_all(&request.owner, steps, values).await {
+                Err(failure) if is_conflict(&failure) && attempt < MAX_ATTEMPTS => attempt += 1,
+                outcome => return outcome.map(|()| ServicesSnapshot(before.collect())),
             }
         }
     }
@@ -133,11 +133,11 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Rolls back the changes to services.
-    pub(crate) async fn undo(&mut self, before: ServicesBefore) -> Result<(), Failure> {
+    pub(crate) async fn undo(&mut self, before: ServicesSnapshot) -> Result<(), Failure> {
         for (name, spec) in before.0 {
             let Some(current) = self.service(&name).await? else { continue };
             let change = plan::restore(&current, spec.as_ref(), self.can_retain());
-            self.make_all(&Owner::Swarm, Vec::from_iter(change), &SecretValues::new()).await?;
+            self.execute_all(&Owner::Swarm, Vec::from_iter(change), &SecretValues::new()).await?;
         }
         Ok(())
     }
@@ -168,13 +168,13 @@ impl<'a> Reconciler<'a> {
     /// Removes the references to a secret from its stack's templates and from retired services.
     async fn release_secret(&mut self, secret: &str) -> Result<(), Failure> {
         let secret = self.manager.api.inspect_secret(object(secret)).await?.into_inner();
-        let owner = plan::named_owner(&secret.labels);
+        let owner = plan::describe_owner(&secret.labels);
         // Docker's client removes the secrets of a stack in the order of their names, so an input may come first.
         for name in &secret.templates {
             let template = self.secret(name).await?;
             if self.session.removes_stack
                 && owner.is_some()
-                && template.is_some_and(|template| plan::named_owner(&template.labels) == owner)
+                && template.is_some_and(|template| plan::describe_owner(&template.labels) == owner)
             {
                 Box::pin(self.remove_secret(name)).await?;
             }
@@ -182,8 +182,8 @@ impl<'a> Reconciler<'a> {
         for name in &secret.services {
             let service = self.wait_for(name, |service| !retains(service, &secret.id)).await?;
             if let Some(service) = service {
-                let changes = plan::release_secret(&service, &secret.name);
-                self.make_all(&Owner::Swarm, changes, &SecretValues::new()).await?;
+                let steps = plan::release_secret(&service, &secret.name);
+                self.execute_all(&Owner::Swarm, steps, &SecretValues::new()).await?;
             }
         }
         Ok(())
@@ -202,7 +202,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Waits a moment for the tasks of containers that have just stopped. Returns whether none is left.
-    pub(crate) async fn has_ended(&mut self, service: &str) -> Result<bool, Failure> {
+    pub(crate) async fn wait_for_tasks_to_exit(&mut self, service: &str) -> Result<bool, Failure> {
         let service = self.wait_for(service, |service| service.running == 0).await?;
         Ok(service.is_none_or(|service| service.running == 0))
     }
@@ -213,7 +213,7 @@ impl<'a> Reconciler<'a> {
         name: &str,
         is_done: impl Fn(&v1::ServiceInfo) -> bool,
     ) -> Result<Option<v1::ServiceInfo>, Failure> {
-        let deadline = Instant::now() + TASK_END_TIMEOUT;
+        let deadline = Instant::now() + TASK_EXIT_TIMEOUT;
         loop {
             let service = self.service(name).await?;
             if service.as_ref().is_none_or(&is_done) || Instant::now() > deadline {
@@ -223,7 +223,7 @@ impl<'a> Reconciler<'a> {
         }
     }
 
-    async fn facts_for(&mut self, request: &DockerRequest) -> Result<KeyholeFacts, Failure> {
+    async fn facts_for(&mut self, request: &DockerRequest) -> Result<ClusterFacts, Failure> {
         let mut facts = self.facts.clone();
         let own = request
             .secrets
@@ -247,22 +247,22 @@ impl<'a> Reconciler<'a> {
         Ok(facts)
     }
 
-    async fn make_all(
+    async fn execute_all(
         &mut self,
         owner: &Owner,
-        changes: Vec<PlanStep>,
+        steps: Vec<PlanStep>,
         values: &SecretValues,
     ) -> Result<(), Failure> {
-        for change in changes {
+        for change in steps {
             if self.session.dry_run.is_none() || matches!(change, PlanStep::RequireSameValue { .. })
             {
-                self.make(owner, change, values).await?;
+                self.execute(owner, change, values).await?;
             }
         }
         Ok(())
     }
 
-    async fn make(
+    async fn execute(
         &mut self,
         owner: &Owner,
         change: PlanStep,
@@ -272,8 +272,8 @@ impl<'a> Reconciler<'a> {
         match change {
             PlanStep::Warn(text) => self.session.warn(&text),
             PlanStep::RequireSameValue { value, secret, only_if_used, refusal } => {
-                let request = v1::ApplySecretsRequest { dry_run: true, ..self.taking() };
-                let item = (secret.id.clone(), value_of(values, &value)?);
+                let request = v1::ApplySecretsRequest { dry_run: true, ..self.apply_request() };
+                let item = (secret.id.clone(), required_value(values, &value)?);
                 let applied = apply(&mut self.manager, [Ok(item)], request).await?;
                 let has_changed =
                     applied.iter().any(|result| result.change == secrets::SecretChange::Rotated);
@@ -282,7 +282,8 @@ impl<'a> Reconciler<'a> {
                 }
             }
             PlanStep::CreateSecret { value, name, labels } => {
-                let secret = self.create_secret(&name, labels, value_of(values, &value)?).await?;
+                let secret =
+                    self.create_secret(&name, labels, required_value(values, &value)?).await?;
                 self.report(&AppliedSecret {
                     secret,
                     change: secrets::SecretChange::Created,
@@ -290,10 +291,10 @@ impl<'a> Reconciler<'a> {
                 });
             }
             PlanStep::WriteTemplate { value, name, request } => {
-                self.write_template(name, value_of(values, &value)?, request).await?;
+                self.write_template(name, required_value(values, &value)?, request).await?;
             }
             PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
-            PlanStep::TakeValues(secrets) => self.take_values(secrets, values).await?,
+            PlanStep::ApplyValues(secrets) => self.apply_values(secrets, values).await?,
             PlanStep::CreateService(request) => drop(api.create_service(request).await?),
             PlanStep::UpdateService(request) => drop(api.update_service(request).await?),
             PlanStep::RemoveService { id } => {
@@ -310,7 +311,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Docker delivers each file as it is, so a key that does not match its certificate is only a warning.
-    fn taking(&self) -> v1::ApplySecretsRequest {
+    fn apply_request(&self) -> v1::ApplySecretsRequest {
         let origin = self.origin().to_owned();
         v1::ApplySecretsRequest { origin, force: true, allow_empty: true, ..Default::default() }
     }
@@ -322,7 +323,7 @@ impl<'a> Reconciler<'a> {
         mut labels: BTreeMap<String, String>,
         value: &SecretBytes,
     ) -> Result<v1::SecretChanged, Failure> {
-        if self.facts.knows_origins && plan::named_owner(&labels).is_some() {
+        if self.facts.knows_origins && plan::describe_owner(&labels).is_some() {
             let taken =
                 TakenVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
             labels.insert(TakenVersions::LABEL.to_owned(), taken.to_string());
@@ -359,7 +360,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Sends as many values together as fit, so that a certificate and its key change at the same moment.
-    async fn take_values(
+    async fn apply_values(
         &mut self,
         secrets: BTreeMap<String, String>,
         values: &SecretValues,
@@ -367,12 +368,12 @@ impl<'a> Reconciler<'a> {
         let mut batches: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         let mut bytes = 0;
         for (value, id) in secrets {
-            let value = value_of(values, &value)?;
+            let value = required_value(values, &value)?;
             bytes += value.len();
             batches.entry(bytes / (MAX_REQUEST_BYTES / 2)).or_default().push(Ok((id, value)));
         }
         for batch in batches.into_values() {
-            let request = self.taking();
+            let request = self.apply_request();
             for applied in apply(&mut self.manager, batch, request).await? {
                 self.report(&applied);
             }
@@ -417,7 +418,7 @@ impl<'a> Reconciler<'a> {
                 .filter(|container| is_variable || container["State"] == "running")
                 .flat_map(|container| items(&container["Mounts"]))
                 .any(|mount| is_volume_of(text(&mount["Name"]), name));
-            if is_mounted || !self.has_ended(name).await? {
+            if is_mounted || !self.wait_for_tasks_to_exit(name).await? {
                 return Ok(true);
             }
         }
@@ -434,13 +435,13 @@ fn retains(service: &v1::ServiceInfo, secret_id: &str) -> bool {
         .any(|grant| grant.secret_id == secret_id)
 }
 
-fn value_of<'v>(values: &'v SecretValues, name: &str) -> Result<&'v SecretBytes, Failure> {
+fn required_value<'v>(values: &'v SecretValues, name: &str) -> Result<&'v SecretBytes, Failure> {
     values.get(name).ok_or_else(|| {
         Failure::new(format!("secret {name} was removed during this command: repeat the command"))
     })
 }
 
-fn was_overtaken(failure: &Failure) -> bool {
+fn is_conflict(failure: &Failure) -> bool {
     matches!(failure.grpc_code(), Some(Code::Aborted | Code::AlreadyExists))
 }
 
@@ -454,7 +455,7 @@ fn if_found<T>(response: Result<Response<T>, Status>) -> Result<Option<T>, Statu
 }
 
 /// Matches an engine's host name to a node's. One of the two may omit the domain, if that is unambiguous.
-fn node_named<'n>(engine: &str, nodes: impl Iterator<Item = &'n str>) -> Option<String> {
+fn matching_node<'n>(engine: &str, nodes: impl Iterator<Item = &'n str>) -> Option<String> {
     let engine = engine.to_ascii_lowercase();
     let nodes: BTreeSet<String> = nodes.map(str::to_ascii_lowercase).collect();
     let is_short_for = |short: &str, long: &str| long.split('.').next() == Some(short);
@@ -474,7 +475,7 @@ mod tests {
     #[test]
     fn an_engine_finds_its_node_with_or_without_the_domain() {
         let nodes = ["web", "DB.example.org", "app.eu", "app.us"];
-        let found = |engine| node_named(engine, nodes.into_iter());
+        let found = |engine| matching_node(engine, nodes.into_iter());
         assert_eq!(found("web.example.org").as_deref(), Some("web"));
         assert_eq!(found("db").as_deref(), Some("db.example.org"));
         assert_eq!(found("app.us").as_deref(), Some("app.us"));

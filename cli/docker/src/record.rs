@@ -26,7 +26,7 @@ impl FileAccess {
     }
 
     /// Takes uid, gid and mode from `other` where `mask` is true.
-    pub(crate) fn mixed(self, other: Self, mask: [bool; 3]) -> Self {
+    pub(crate) fn overlay(self, other: Self, mask: [bool; 3]) -> Self {
         let [own, other] = [self, other].map(<[u32; 3]>::from);
         std::array::from_fn(|index| if mask[index] { other[index] } else { own[index] }).into()
     }
@@ -37,7 +37,7 @@ impl FileAccess {
     }
 
     /// Whether the same users can read both files.
-    pub(crate) fn has_readers_of(self, other: Self) -> bool {
+    pub(crate) fn same_readers(self, other: Self) -> bool {
         let readers = |access: Self| match access.mode & 0o444 {
             0o444 => [0, 0, 0o444],
             mode => [access.uid, if mode & 0o044 == 0 { 0 } else { access.gid }, mode],
@@ -82,7 +82,7 @@ impl WantedFile {
     }
 
     /// Whether the grant has this secret or field, at any target.
-    pub(crate) fn has_content_of(&self, grant: &v1::GrantInfo) -> bool {
+    pub(crate) fn same_source(&self, grant: &v1::GrantInfo) -> bool {
         match self.field {
             Some(_) => self.secret == grant.field_source && self.field == grant.field,
             None => self.secret == grant.secret_name,
@@ -90,11 +90,11 @@ impl WantedFile {
     }
 
     /// Whether the grant has this secret at this target.
-    pub(crate) fn is_at(&self, grant: &v1::GrantInfo) -> bool {
-        self.has_content_of(grant) && self.target == grant.target
+    pub(crate) fn matches(&self, grant: &v1::GrantInfo) -> bool {
+        self.same_source(grant) && self.target == grant.target
     }
 
-    pub(crate) fn has_reads_of(&self, grant: &v1::GrantInfo) -> bool {
+    pub(crate) fn same_reads(&self, grant: &v1::GrantInfo) -> bool {
         self.reads.as_deref().unwrap_or_default() == grant.reads
     }
 

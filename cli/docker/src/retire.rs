@@ -78,7 +78,7 @@ pub(crate) async fn retire(
         .collect();
     let mut services = Vec::new();
     for name in names.into_iter().filter(|name| is_gone(name)) {
-        reconciler.has_ended(&name).await?;
+        reconciler.wait_for_tasks_to_exit(&name).await?;
         services.push(WantedService {
             name,
             wanted: ServiceRecord::default(),

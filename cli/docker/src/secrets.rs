@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::http::{empty_response, json_response, read_json, refused, text};
-use crate::plan::{DockerRequest, Owner, SecretKind, ValueOccasion, WantedSecret};
+use crate::plan::{DockerRequest, Owner, SecretKind, UpdateTrigger, WantedSecret};
 use crate::reconcile::Reconciler;
 use crate::record::FileAccess;
 use crate::session::DockerSession;
@@ -178,7 +178,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
                 labels,
                 access: FileAccess::DEFAULT,
                 kind: SecretKind::Value { is_empty: false },
-                occasion: ValueOccasion::Deploy,
+                trigger: UpdateTrigger::Deploy,
             };
             let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };
             let values = [(old.name, value)].into();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_decoded_and_never_repeated() {
+    fn values_are_decoded_and_kept_out_of_errors() {
         let value = |text: &str| take_value(&mut json!({"Data": text}));
         assert_eq!(value("/wB2").unwrap().unwrap().as_slice(), b"\xff\0v");
         assert_eq!(value("_wB2").unwrap().unwrap().as_slice(), b"\xff\0v");

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_comes_back_as_it_was_given() {
+    fn a_spec_round_trips() {
         let data = json!({"Type": "volume", "Source": "web", "Target": "/data"});
         let secrets = json!([secret("c", "/etc/key"), secret("a", "x"), secret("b", "y")]);
         for mounts in [None, Some(json!([data]))] {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_have_numbers_and_files_below_the_folder() {
+    fn grants_have_numeric_owners_and_relative_targets() {
         let file = file(&secret("a", "/run/secrets/x/y")).unwrap();
         assert_eq!((file.secret.as_str(), file.target.as_str()), ("a", "x/y"));
         assert_eq!(file.access, FileAccess { uid: 1000, gid: 0, mode: 0o400 });
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn only_host_names_mean_the_same_to_both() {
+    fn only_hostname_constraints_are_supported() {
         let constraints = ["node.hostname == a", "node.labels.disk==ssd", "node.role==manager"];
         let spec = json!({"TaskTemplate": {"Placement": {"Constraints": constraints}}});
         assert_eq!(record(&spec, &[]).unwrap().constraints, ["node.hostname==a"]);

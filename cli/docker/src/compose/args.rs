@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_found_among_the_words_after_the_verb() {
+    fn service_names_are_parsed_after_the_verb() {
         for (text, services, only_shows) in [
             ("up -d", "", false),
             ("up -d --attach db web", "web", false),

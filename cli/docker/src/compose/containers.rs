@@ -18,7 +18,7 @@ use crate::http::{items, read_json, refused, replace_body, text};
 use crate::launcher;
 use crate::layout::is_volume_of;
 use crate::plan::{
-    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, UpdateTrigger,
     WantedSecret, WantedService, owns_secret,
 };
 use crate::reconcile::{Reconciler, SecretValues};
@@ -196,7 +196,7 @@ async fn refresh(
             labels: BTreeMap::new(),
             access: values::access(name, &ValueSource::File(path))?,
             kind: SecretKind::Value { is_empty: value.is_empty() },
-            occasion: ValueOccasion::Start,
+            trigger: UpdateTrigger::Start,
         };
         secrets.insert(name.clone(), secret);
         values.insert(name.clone(), value);
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_in_keyhole_alone_makes_no_file_a_secret() {
+    fn a_path_is_trusted_only_if_the_container_confirms_it() {
         let labels = json!({FOLDER_LABEL: "/srv/shop", PATHS_LABEL: r#"["/etc/tls/key"]"#});
         for path in ["/srv/shop/pw", "/etc/tls/key"] {
             assert!(is_trusted_path(path, &labels), "{path}");

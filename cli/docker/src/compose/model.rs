@@ -297,7 +297,7 @@ impl SecretUse {
             [parse_owner(self.uid.as_deref())?, parse_owner(self.gid.as_deref())?, self.mode()?];
         let inherits = given.map(|value| value.is_none());
         let access = FileAccess::from(given.map(Option::unwrap_or_default))
-            .mixed(FileAccess::DEFAULT, inherits);
+            .overlay(FileAccess::DEFAULT, inherits);
         let settings =
             Settings::new(extension::KEY.to_owned(), &self.settings, &["field", "reads"])?;
         let reads =
@@ -385,7 +385,7 @@ mod tests {
 
     /// Labels and volumes are those of Keyhole 0.2. With others, `up` would replace the containers.
     #[test]
-    fn a_volume_is_in_the_place_of_the_secrets() {
+    fn the_override_replaces_secrets_with_a_volume() {
         let model = ProjectModel::from_config(&shop());
         let web = model.services["web.1"].as_ref().unwrap();
         let source = ValueSource::File("/shop/pw.txt".into());
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_to_list_the_secrets_that_docker_would_take_from_another_one() {
+    fn secrets_inherited_through_volumes_from_must_be_listed() {
         let mut config = shop();
         config["services"]["web.1"]["volumes_from"] = json!(["cache", "tools:ro"]);
         assert!(refusal(&config).contains("'volumes_from: tools'"));
@@ -444,7 +444,7 @@ mod tests {
 
     /// What Docker Compose 2.26 prints for `0400`, `0644`, `"0440"` and `"0500"`, and a newer one for `0440`.
     #[test]
-    fn modes_are_read_as_they_were_meant() {
+    fn octal_and_decimal_modes_are_parsed() {
         for (printed, mode) in [
             (json!(256), 0o400),
             (json!(420), 0o644),

@@ -56,7 +56,7 @@ async fn fetch_added_targets(
         };
         if spec.labels.get(PROJECT_LABEL).is_some_and(|owner| owner == project) {
             spec.grants.retain(|grant| {
-                !record.files.iter().chain(&record.leaving).any(|file| file.is_at(grant))
+                !record.files.iter().chain(&record.leaving).any(|file| file.matches(grant))
             });
             spec.grants.sort_by(|first, second| first.target.cmp(&second.target));
             let targets =

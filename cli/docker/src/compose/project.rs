@@ -22,11 +22,11 @@ use crate::database;
 use crate::http::items;
 use crate::layout::is_volume_of;
 use crate::plan::{
-    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, UpdateTrigger,
     WantedSecret, WantedService,
 };
 use crate::program::MemoryFile;
-use crate::reconcile::{Reconciler, SecretValues, ServicesBefore};
+use crate::reconcile::{Reconciler, SecretValues, ServicesSnapshot};
 use crate::retire::{remove_volumes, retire, retire_unused, volumes};
 use crate::session::DockerSession;
 
@@ -40,7 +40,7 @@ pub(crate) struct ComposeProject {
     /// The stage of each service that this command has prepared.
     stages: Mutex<BTreeMap<String, ContainerStage>>,
     /// The specs to restore once each service's one-off container has started.
-    pub(super) pending_restores: Mutex<BTreeMap<String, ServicesBefore>>,
+    pub(super) pending_restores: Mutex<BTreeMap<String, ServicesSnapshot>>,
 }
 
 impl ComposeProject {
@@ -144,8 +144,8 @@ impl ComposeProject {
             services.push((service, stage));
         }
         if !services.is_empty() {
-            let occasion = if is_run { ValueOccasion::OneOff } else { ValueOccasion::Deploy };
-            let request = self.request(&services, &values, occasion)?;
+            let trigger = if is_run { UpdateTrigger::OneOff } else { UpdateTrigger::Deploy };
+            let request = self.request(&services, &values, trigger)?;
             Reconciler::for_project(session).await?.reconcile(&request, &values).await?;
         }
         self.stages.lock().await.extend(stages);
@@ -170,15 +170,18 @@ impl ComposeProject {
         reconciler: &mut Reconciler<'_>,
         session: &DockerSession,
         name: &String,
-    ) -> Result<Option<ServicesBefore>, Failure> {
+    ) -> Result<Option<ServicesSnapshot>, Failure> {
         let Some(service) = self.model.service(name)? else { return Ok(None) };
         self.prepare_once(session, name).await?;
         if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
             return Ok(None);
         }
         let values = SecretValues::new();
-        let request =
-            self.request(&[(service, ContainerStage::Replacing)], &values, ValueOccasion::Taken)?;
+        let request = self.request(
+            &[(service, ContainerStage::Replacing)],
+            &values,
+            UpdateTrigger::AlreadyApplied,
+        )?;
         reconciler.reconcile(&request, &values).await.map(Some)
     }
 
@@ -186,7 +189,7 @@ impl ComposeProject {
         &self,
         services: &[(&ComposeService, ContainerStage)],
         values: &SecretValues,
-        occasion: ValueOccasion,
+        trigger: UpdateTrigger,
     ) -> Result<DockerRequest, Failure> {
         let sources: BTreeMap<_, _> =
             services.iter().flat_map(|(service, _)| &service.sources).collect();
@@ -208,7 +211,7 @@ impl ComposeProject {
                 labels: [(FILE_LABEL.to_owned(), path)].into(),
                 access: values::access(name, source)?,
                 kind,
-                occasion,
+                trigger,
             });
         }
         let services = services

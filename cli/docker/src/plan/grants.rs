@@ -23,17 +23,17 @@ pub(super) fn merge(
 ) -> MergedGrants {
     let mut merged = MergedGrants::default();
     for file in wanted {
-        let old = before.iter().find(|old| old.is_at(&file.grant()));
+        let old = before.iter().find(|old| old.matches(&file.grant()));
         let current = present.iter().find(|grant| grant.target == file.target);
         match (old, current) {
-            (Some(old), Some(current)) if file.is_at(current) => {
+            (Some(old), Some(current)) if file.matches(current) => {
                 let changed = old.access.differences(file.access);
-                let access = FileAccess::from_grant(current).mixed(file.access, changed);
-                if !access.has_readers_of(file.access) {
-                    merged.warnings.push(other_readers(service, file, current, access));
+                let access = FileAccess::from_grant(current).overlay(file.access, changed);
+                if !access.same_readers(file.access) {
+                    merged.warnings.push(access_warning(service, file, current, access));
                 }
                 let mut grant = with_access(current.clone(), access);
-                if file.reads != old.reads && (file.reads.is_some() || old.has_reads_of(current)) {
+                if file.reads != old.reads && (file.reads.is_some() || old.same_reads(current)) {
                     grant.reads = file.grant().reads;
                 }
                 merged.grants.push(grant);
@@ -47,7 +47,7 @@ pub(super) fn merge(
             )),
             (None, current) => {
                 // A pin belongs to the secret, also at another target. `reads=` describes the program.
-                let same = current.into_iter().chain(present).find(|grant| file.has_content_of(grant));
+                let same = current.into_iter().chain(present).find(|grant| file.same_source(grant));
                 let reads = file.reads.as_ref().or(current.or(same).map(|grant| &grant.reads));
                 merged.grants.push(v1::GrantInfo {
                     pinned: same.map_or(0, |grant| grant.pinned),
@@ -58,13 +58,13 @@ pub(super) fn merge(
         }
     }
     for grant in present {
-        let is_dockers = before.iter().any(|file| file.is_at(grant));
+        let is_from_docker = before.iter().any(|file| file.matches(grant));
         let is_free = !wanted.iter().any(|file| conflicts(&file.target, &grant.target));
-        match (is_dockers, is_free) {
+        match (is_from_docker, is_free) {
             (true, true) => merged.dropped.push(grant.clone()),
             (false, true) => merged.grants.push(grant.clone()),
-(_, false) if (is_dockers && grant.pinned == 0) => {}
-(_, false) if merged.grants.iter().any(|kept| file_of(kept).has_content_of(grant)) => {}
+(_, false) if (is_from_docker && grant.pinned == 0) => {}
+(_, false) if merged.grants.iter().any(|kept| to_wanted_file(kept).same_source(grant)) => {}
             (_, false) => merged.warnings.push(format!(
                 "service {service} gets another secret at {}, in place of an operator's grant of {}",
                 grant.target, grant.secret_name
@@ -75,14 +75,14 @@ pub(super) fn merge(
 }
 
 /// Infers Docker's previous list for a service that Keyhole 0.2 created, which has no record.
-pub(super) fn assume_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> Vec<WantedFile> {
+pub(super) fn infer_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> Vec<WantedFile> {
     let mut files = Vec::new();
     for grant in present {
-        let mut file = file_of(grant);
-        match wanted.iter().find(|wanted| wanted.is_at(grant)) {
+        let mut file = to_wanted_file(grant);
+        match wanted.iter().find(|wanted| wanted.matches(grant)) {
             // Inherited settings count as unchanged, because containers may depend on the present owner and mode.
             Some(wanted) => {
-                file.access = file.access.mixed(wanted.access, wanted.inherits);
+                file.access = file.access.overlay(wanted.access, wanted.inherits);
                 file.inherits = wanted.inherits;
             }
             None => file.inherits = [true; 3],
@@ -92,12 +92,12 @@ pub(super) fn assume_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> 
     files
 }
 
-pub(super) fn file_of(grant: &v1::GrantInfo) -> WantedFile {
-    let v1::GrantInput { source, target, field, .. } = input_of(grant);
+pub(super) fn to_wanted_file(grant: &v1::GrantInfo) -> WantedFile {
+    let v1::GrantInput { source, target, field, .. } = to_grant_input(grant);
     WantedFile { field, ..WantedFile::new(source, target, FileAccess::from_grant(grant)) }
 }
 
-pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {
+pub(super) fn to_grant_input(grant: &v1::GrantInfo) -> v1::GrantInput {
     // A field can be pinned only under its own name.
     let (source, field) = if grant.field_source.is_empty() || grant.pinned != 0 {
         (grant.secret_name.clone(), None)
@@ -131,7 +131,7 @@ fn with_access(grant: v1::GrantInfo, FileAccess { uid, gid, mode }: FileAccess) 
     v1::GrantInfo { uid, gid, mode, ..grant }
 }
 
-fn other_readers(
+fn access_warning(
     service: &str,
     file: &WantedFile,
     grant: &v1::GrantInfo,

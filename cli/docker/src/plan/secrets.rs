@@ -38,8 +38,8 @@ pub(crate) fn owns_secret(owner: &Owner, secret: &v1::SecretInfo) -> bool {
 /// Plans the secrets of a request. Returns Keyhole's name for each of them.
 pub(super) fn plan(
     request: &DockerRequest,
-    facts: &KeyholeFacts,
-    changes: &mut Vec<PlanStep>,
+    facts: &ClusterFacts,
+    steps: &mut Vec<PlanStep>,
 ) -> Result<BTreeMap<String, String>, PlanRefusal> {
     let mut names = BTreeMap::new();
     let mut to_apply = BTreeMap::new();
@@ -47,7 +47,7 @@ pub(super) fn plan(
     for wanted in &request.secrets {
         if wanted.kind == SecretKind::External {
             check_external(&wanted.name, facts)?;
-            changes.extend(detach_from_file(&request.owner, &facts.secrets[&wanted.name]));
+            steps.extend(detach_from_file(&request.owner, &facts.secrets[&wanted.name]));
             names.insert(wanted.name.clone(), wanted.name.clone());
             continue;
         }
@@ -63,7 +63,7 @@ pub(super) fn plan(
         let free = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
         let name = match (own, free) {
             (Some(secret), _) if wanted.kind == SecretKind::Generated => {
-                changes.extend(detach_from_file(&request.owner, secret));
+                steps.extend(detach_from_file(&request.owner, secret));
                 &secret.name
             }
             // Data may depend on the value that an operator has put there, so a second one would be wrong.
@@ -77,43 +77,47 @@ pub(super) fn plan(
                 )));
             }
             (Some(secret), _) => {
-                if update(&request.owner, wanted, secret, facts, changes) {
+                if update(&request.owner, wanted, secret, facts, steps) {
                     to_apply.insert(wanted.name.clone(), secret.id.clone());
                 }
                 &secret.name
             }
             (None, Some(name)) => {
-                create(&request.owner, wanted, name, facts, changes);
+                create(&request.owner, wanted, name, facts, steps);
                 name
             }
             (None, None) => {
-                changes.push(share(&request.owner, wanted, facts)?);
+                steps.push(share(&request.owner, wanted, facts)?);
                 &wanted.name
             }
         };
         if let SecretKind::Template { inputs } = &wanted.kind
-            && wanted.occasion != ValueOccasion::Taken
+            && wanted.trigger != UpdateTrigger::AlreadyApplied
         {
             templates.push((wanted, inputs, own.is_some()));
         }
         names.insert(wanted.name.clone(), name.clone());
     }
     if !to_apply.is_empty() {
-        changes.push(PlanStep::TakeValues(to_apply));
+        steps.push(PlanStep::ApplyValues(to_apply));
     }
     for (wanted, inputs, exists) in templates {
         let request = v1::ApplySecretsRequest {
             template: true,
-            labels: if exists { BTreeMap::new() } else { marked_labels(&request.owner, wanted) },
+            labels: if exists {
+                BTreeMap::new()
+            } else {
+                labels_with_owner(&request.owner, wanted)
+            },
             input_names: inputs
                 .iter()
                 .map(|(key, name)| (key.clone(), names[name].clone()))
                 .collect(),
-            dry_run: exists && wanted.occasion == ValueOccasion::OneOff,
+            dry_run: exists && wanted.trigger == UpdateTrigger::OneOff,
             ..Default::default()
         };
         let name = names[&wanted.name].clone();
-        changes.push(PlanStep::WriteTemplate { value: wanted.name.clone(), name, request });
+        steps.push(PlanStep::WriteTemplate { value: wanted.name.clone(), name, request });
     }
     Ok(names)
 }
@@ -122,7 +126,7 @@ pub(super) fn plan(
 fn find_owned<'a>(
     request: &DockerRequest,
     candidates: &[String],
-    facts: &'a KeyholeFacts,
+    facts: &'a ClusterFacts,
 ) -> Option<&'a v1::SecretInfo> {
     let mut existing = candidates
         .iter()
@@ -152,7 +156,7 @@ fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> 
     }))
 }
 
-pub(super) fn check_external(name: &str, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
+pub(super) fn check_external(name: &str, facts: &ClusterFacts) -> Result<(), PlanRefusal> {
     if facts.secrets.contains_key(name) {
         return Ok(());
     }
@@ -165,10 +169,10 @@ pub(super) fn check_external(name: &str, facts: &KeyholeFacts) -> Result<(), Pla
 fn was_written_by_0_2(
     request: &DockerRequest,
     secret: &v1::SecretInfo,
-    facts: &KeyholeFacts,
+    facts: &ClusterFacts,
 ) -> bool {
     let Owner::Project(project) = &request.owner else { return false };
-    if owner_of(secret).is_some() {
+    if describe_secret_owner(secret).is_some() {
         return false;
     }
     facts
@@ -180,12 +184,12 @@ fn was_written_by_0_2(
         .any(|spec| spec.grants.iter().any(|grant| grant.secret_id == secret.id))
 }
 
-fn owner_of(secret: &v1::SecretInfo) -> Option<String> {
-    named_owner(&secret.labels)
+fn describe_secret_owner(secret: &v1::SecretInfo) -> Option<String> {
+    describe_owner(&secret.labels)
         .or_else(|| secret.labels.get(ADOPTED_LABEL).map(|name| format!("project {name}")))
 }
 
-fn marked_labels(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
+fn labels_with_owner(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
     let mut labels = wanted.labels.clone();
     if let Owner::Project(project) = owner {
         if wanted.kind == SecretKind::Generated {
@@ -200,20 +204,20 @@ fn create(
     owner: &Owner,
     wanted: &WantedSecret,
     name: &str,
-    facts: &KeyholeFacts,
-    changes: &mut Vec<PlanStep>,
+    facts: &ClusterFacts,
+    steps: &mut Vec<PlanStep>,
 ) {
     if let Some(other) = facts.secrets.get(&wanted.name) {
-        changes.push(PlanStep::Warn(format!(
+        steps.push(PlanStep::Warn(format!(
             "secret {} belongs to {}, so this project's value is in {name}; to use the other one, write \
              'external: true'",
             wanted.name,
-            owner_of(other).unwrap_or_else(|| "an operator".to_owned())
+            describe_secret_owner(other).unwrap_or_else(|| "an operator".to_owned())
         )));
     }
     if let SecretKind::Value { .. } | SecretKind::Generated = wanted.kind {
-        let labels = marked_labels(owner, wanted);
-        changes.push(PlanStep::CreateSecret {
+        let labels = labels_with_owner(owner, wanted);
+        steps.push(PlanStep::CreateSecret {
             value: wanted.name.clone(),
             name: name.to_owned(),
             labels,
@@ -226,8 +230,8 @@ fn update(
     owner: &Owner,
     wanted: &WantedSecret,
     secret: &v1::SecretInfo,
-    facts: &KeyholeFacts,
-    changes: &mut Vec<PlanStep>,
+    facts: &ClusterFacts,
+    steps: &mut Vec<PlanStep>,
 ) -> bool {
     let mut label_add = wanted.labels.clone();
     if let Owner::Project(project) = owner
@@ -243,35 +247,35 @@ fn update(
             label_rm: vec![],
             origin_rm: false,
         };
-        changes.push(PlanStep::LabelSecret(request));
+        steps.push(PlanStep::LabelSecret(request));
     }
     if !matches!(wanted.kind, SecretKind::Value { .. }) {
         return false;
     }
     let name = &secret.name;
-    match wanted.occasion {
-        ValueOccasion::Taken => false,
-        ValueOccasion::Deploy => true,
-        ValueOccasion::OneOff | ValueOccasion::Start if !facts.knows_origins => {
+    match wanted.trigger {
+        UpdateTrigger::AlreadyApplied => false,
+        UpdateTrigger::Deploy => true,
+        UpdateTrigger::OneOff | UpdateTrigger::Start if !facts.knows_origins => {
             let reason = if facts.is_read_only {
                 "you may not change secrets"
             } else {
                 "the manager is older than 0.3 and cannot tell whether it has changed"
             };
-            changes.push(PlanStep::Warn(format!(
+            steps.push(PlanStep::Warn(format!(
                 "secret {name} keeps its value until the next 'up', because {reason}"
             )));
             false
         }
-        ValueOccasion::Start => true,
-        ValueOccasion::OneOff => {
+        UpdateTrigger::Start => true,
+        UpdateTrigger::OneOff => {
             let refusal = PlanRefusal(format!(
                 "secret {name} has another value now, and 'run' would give it to the other containers, too: type \
                  'keyhole docker compose up -d' if they should get it, or run it in a project of its own with -p NAME"
             ));
             let value = wanted.name.clone();
             let secret = Box::new(secret.clone());
-            changes.push(PlanStep::RequireSameValue { value, secret, only_if_used: true, refusal });
+            steps.push(PlanStep::RequireSameValue { value, secret, only_if_used: true, refusal });
             true
         }
     }
@@ -281,11 +285,11 @@ fn update(
 fn share(
     owner: &Owner,
     wanted: &WantedSecret,
-    facts: &KeyholeFacts,
+    facts: &ClusterFacts,
 ) -> Result<PlanStep, PlanRefusal> {
     let name = &wanted.name;
     let secret = facts.secrets.get(name).filter(|secret| secret.name == *name);
-    match (owner, secret, secret.and_then(owner_of)) {
+    match (owner, secret, secret.and_then(describe_secret_owner)) {
         (Owner::Stack(stack), Some(secret), None) => {
             let refusal = PlanRefusal(format!(
                 "secret {name} was not made by stack {stack}, and may have another value: write 'external: true', or \

@@ -6,25 +6,25 @@ use keyhole_domain::{Constraint, Labels, NodeFacts, NodeId, OnRotate, UpdateConf
 use keyhole_proto::v1;
 use keyhole_wire::records::{update_config, update_config_record};
 
-use super::grants::{self, MergedGrants, file_of, input_of};
+use super::grants::{self, MergedGrants, to_grant_input, to_wanted_file};
 use super::types::*;
 use crate::record::{FileAccess, RECORD_LABEL, ServiceRecord, WantedFile};
 
 /// The label with the name of a Swarm's service.
 const SWARM_LABEL: &str = "com.docker.swarm.service.name";
 /// The prefix of the constraint that lists a project's machines.
-const MACHINES: &str = "node.hostname in ";
+const MACHINES_PREFIX: &str = "node.hostname in ";
 
 pub(super) fn plan(
     request: &DockerRequest,
     mut service: WantedService,
-    facts: &KeyholeFacts,
-    changes: &mut Vec<PlanStep>,
+    facts: &ClusterFacts,
+    steps: &mut Vec<PlanStep>,
 ) -> Result<(), PlanRefusal> {
     check_wanted(&service, facts)?;
     let Some(found) = facts.services.get(&service.name) else {
         if service.stage != ContainerStage::Removed {
-            create(&request.owner, service, facts, changes);
+            create(&request.owner, service, facts, steps);
         }
         return Ok(());
     };
@@ -43,29 +43,29 @@ pub(super) fn plan(
     let before =
         ServiceRecord::from_service(found).or(service.before.take()).unwrap_or_else(|| {
             ServiceRecord {
-                files: grants::assume_files(&service.wanted.files, &spec.grants),
+                files: grants::infer_files(&service.wanted.files, &spec.grants),
                 is_adopted: true,
                 ..ServiceRecord::default()
             }
         });
     match service.stage {
         ContainerStage::Undecided => {}
-        ContainerStage::Removed => retire(&request.owner, found, before, facts, changes),
+        ContainerStage::Removed => retire(&request.owner, found, before, facts, steps),
         ContainerStage::Replacing | ContainerStage::Replaced => {
             if let Owner::Project(_) = request.owner {
                 service.wanted.constraints = with_machine(&before, &spec, &facts.machine);
             }
-            spec.labels.extend(marks(&request.owner, &service.name));
+            spec.labels.extend(owner_labels(&request.owner, &service.name));
             let warnings = merge(&service, &before, &mut spec, facts);
-            changes.extend(warnings.into_iter().map(PlanStep::Warn));
-            changes.extend(update(found, &spec, facts.can_retain()));
+            steps.extend(warnings.into_iter().map(PlanStep::Warn));
+            steps.extend(update(found, &spec, facts.can_retain()));
         }
     }
     Ok(())
 }
 
 /// Refuses what the manager would refuse, because that would come after other changes.
-fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
+fn check_wanted(service: &WantedService, facts: &ClusterFacts) -> Result<(), PlanRefusal> {
     let refuse = |reason: String| Err(PlanRefusal(format!("service {}: {reason}", service.name)));
     if let Some(Err(error)) =
         service.wanted.on_rotate.as_ref().map(|action| action.parse::<OnRotate>())
@@ -102,7 +102,7 @@ fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), Pla
 }
 
 /// Refuses a project whose machine an operator has excluded. Docker would stop the old container first.
-fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
+fn check_machine(service: &v1::ServiceInfo, facts: &ClusterFacts) -> Result<(), PlanRefusal> {
     let Some(hostname) = &facts.machine.node else { return Ok(()) };
     let node =
         NodeFacts { id: NodeId::from_entropy([0; 16]), hostname, labels: &Labels::default() };
@@ -124,7 +124,7 @@ fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), 
 }
 
 /// The labels that identify a service's owner. The first one is authoritative.
-fn marks(owner: &Owner, service: &str) -> Vec<(String, String)> {
+fn owner_labels(owner: &Owner, service: &str) -> Vec<(String, String)> {
     let swarm = (SWARM_LABEL.to_owned(), service.to_owned());
     match owner {
         Owner::Project(project) => vec![(PROJECT_LABEL.to_owned(), project.clone())],
@@ -139,32 +139,33 @@ fn check_owner(
     spec: &v1::SpecInfo,
 ) -> Result<(), PlanRefusal> {
     let name = &service.name;
-    let marks = marks(owner, name);
-    let is_marked = marks.first().is_some_and(|(key, value)| spec.labels.get(key) == Some(value));
+    let owner_labels = owner_labels(owner, name);
+    let has_owner_label =
+        owner_labels.first().is_some_and(|(key, value)| spec.labels.get(key) == Some(value));
     // Service `b_c` of stack `a` and service `c` of stack `a_b` have the same name.
     let belongs_to_other_stack = service.before.is_none()
         && spec.labels.get(STACK_LABEL).is_some_and(|stack| *owner != Owner::Stack(stack.clone()));
-    if is_marked && !belongs_to_other_stack {
+    if has_owner_label && !belongs_to_other_stack {
         return Ok(());
     }
-    let mut actual_owner = named_owner(&spec.labels);
+    let mut actual_owner = describe_owner(&spec.labels);
     if actual_owner.is_none() && spec.labels.contains_key(SWARM_LABEL) {
         actual_owner = Some("a Swarm".to_owned());
     }
-    let whose = match actual_owner {
+    let ownership = match actual_owner {
         Some(other) => format!("belongs to {other}"),
         None => "was not made by 'keyhole docker'".to_owned(),
     };
     Err(PlanRefusal(format!(
-        "Keyhole's service {name} {whose}: choose another name, or remove it with 'keyhole service rm {name}'"
+        "Keyhole's service {name} {ownership}: choose another name, or remove it with 'keyhole service rm {name}'"
     )))
 }
 
 fn create(
     owner: &Owner,
     mut service: WantedService,
-    facts: &KeyholeFacts,
-    changes: &mut Vec<PlanStep>,
+    facts: &ClusterFacts,
+    steps: &mut Vec<PlanStep>,
 ) {
     if let Owner::Project(project) = owner {
         let unrestricted_warning = |reason: &str| {
@@ -174,24 +175,24 @@ fn create(
         };
         service.wanted.constraints.clear();
         match &facts.machine.node {
-            _ if facts.level < 2 => changes.push(unrestricted_warning(
+            _ if facts.level < 2 => steps.push(unrestricted_warning(
                 "a limit to its machines needs cluster level 2; raise it with 'keyhole cluster update --level 2'",
             )),
-            Some(node) => service.wanted.constraints.push(format!("{MACHINES}{node}")),
-            None => changes.push(unrestricted_warning(&format!(
+            Some(node) => service.wanted.constraints.push(format!("{MACHINES_PREFIX}{node}")),
+            None => steps.push(unrestricted_warning(&format!(
                 "no node has the engine's host name {}; limit its services with 'keyhole service update SERVICE \
                  --constraint-add node.hostname==NAME'",
                 facts.machine.name
             ))),
         }
     }
-    let labels = marks(owner, &service.name).into_iter().collect();
+    let labels = owner_labels(owner, &service.name).into_iter().collect();
     let mut spec = v1::SpecInfo { labels, ..v1::SpecInfo::default() };
     merge(&service, &ServiceRecord::default(), &mut spec, facts);
-    changes.push(PlanStep::CreateService(v1::CreateServiceRequest {
+    steps.push(PlanStep::CreateService(v1::CreateServiceRequest {
         name: service.name,
         labels: spec.labels,
-        grants: spec.grants.iter().map(input_of).collect(),
+        grants: spec.grants.iter().map(to_grant_input).collect(),
         constraints: spec.constraints,
         pods: Vec::new(),
         update: spec.update,
@@ -202,7 +203,7 @@ fn create(
 fn machines<'a>(record: &'a ServiceRecord, spec: &v1::SpecInfo) -> Option<Vec<&'a str>> {
     let list =
         record.constraints.iter().find(|constraint| spec.constraints.contains(constraint))?;
-    Some(list.strip_prefix(MACHINES)?.split(',').collect())
+    Some(list.strip_prefix(MACHINES_PREFIX)?.split(',').collect())
 }
 
 /// Adds this machine to the constraints of a project's service.
@@ -213,7 +214,7 @@ fn with_machine(
 ) -> Vec<String> {
     match (machines(before, spec), &machine.node) {
         (Some(all), Some(node)) if !all.contains(&node.as_str()) => {
-            vec![format!("{MACHINES}{},{node}", all.join(","))]
+            vec![format!("{MACHINES_PREFIX}{},{node}", all.join(","))]
         }
         _ => before.constraints.clone(),
     }
@@ -224,7 +225,7 @@ fn merge(
     service: &WantedService,
     before: &ServiceRecord,
     spec: &mut v1::SpecInfo,
-    facts: &KeyholeFacts,
+    facts: &ClusterFacts,
 ) -> Vec<String> {
     let mut record = ServiceRecord { is_adopted: before.is_adopted, ..service.wanted.clone() };
     let files = [before.files.as_slice(), &before.leaving].concat();
@@ -232,13 +233,13 @@ fn merge(
         .saved
         .iter()
         .map(WantedFile::grant)
-        .filter(|grant| record.files.iter().any(|file| file.is_at(grant)));
+        .filter(|grant| record.files.iter().any(|file| file.matches(grant)));
     let present: Vec<_> = spec.grants.iter().cloned().chain(saved).collect();
     let MergedGrants { mut grants, dropped, warnings } =
         grants::merge(&service.name, &files, &record.files, &present);
     record.leaving.clear();
     if service.stage == ContainerStage::Replacing && !facts.can_retain() {
-        record.leaving = dropped.iter().map(file_of).collect();
+        record.leaving = dropped.iter().map(to_wanted_file).collect();
         grants.extend(dropped);
     }
     spec.grants = grants;
@@ -287,14 +288,14 @@ fn retire(
     owner: &Owner,
     found: &v1::ServiceInfo,
     mut record: ServiceRecord,
-    facts: &KeyholeFacts,
-    changes: &mut Vec<PlanStep>,
+    facts: &ClusterFacts,
+    steps: &mut Vec<PlanStep>,
 ) {
     let mut spec = found.spec.clone().unwrap_or_default();
     let mut others = machines(&record, &spec).unwrap_or_default();
     others.retain(|machine| facts.machine.node.as_deref().is_some_and(|own| own != *machine));
     if !others.is_empty() {
-        let list = format!("{MACHINES}{}", others.join(","));
+        let list = format!("{MACHINES_PREFIX}{}", others.join(","));
         spec.constraints.retain(|constraint| !record.constraints.contains(constraint));
         spec.constraints.push(list.clone());
         record.constraints = vec![list];
@@ -303,29 +304,29 @@ fn retire(
         let reason = format!(
             "service {name} stays in Keyhole, because it still has tasks; see 'keyhole service ps {name}'"
         );
-        changes.push(PlanStep::Warn(reason));
+        steps.push(PlanStep::Warn(reason));
         return;
     } else {
         let was_retired = std::mem::replace(&mut record.is_retired, true);
-        drop_dockers_grants(&mut record, &mut spec);
-        if !has_operators_settings(&record, &spec) {
-            changes.push(PlanStep::RemoveService { id: found.id.clone() });
+        drop_unmodified_grants(&mut record, &mut spec);
+        if !has_operator_settings(&record, &spec) {
+            steps.push(PlanStep::RemoveService { id: found.id.clone() });
             return;
         }
         if !was_retired {
-            changes.push(PlanStep::Warn(format!(
+            steps.push(PlanStep::Warn(format!(
                 "service {0} stays in Keyhole with what an operator has set; 'keyhole service rm {0}' removes it",
                 found.name
             )));
         }
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
-    changes.extend(update(found, &spec, false));
+    steps.extend(update(found, &spec, false));
 }
 
 /// Removes the grants that no operator has modified, from both the spec and the record.
-fn drop_dockers_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
-    spec.grants.retain(|grant| !record.leaving.iter().any(|file| file.is_at(grant)));
+fn drop_unmodified_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
+    spec.grants.retain(|grant| !record.leaving.iter().any(|file| file.matches(grant)));
     record.leaving.clear();
     record.files.retain(|file| {
         let count = spec.grants.len();
@@ -335,13 +336,13 @@ fn drop_dockers_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
 }
 
 fn is_unmodified(grant: &v1::GrantInfo, file: &WantedFile, is_adopted: bool) -> bool {
-    let adopted = file.access.mixed(FileAccess::DEFAULT, file.inherits);
+    let adopted = file.access.overlay(FileAccess::DEFAULT, file.inherits);
     let access = FileAccess::from_grant(grant);
     let same_access = access == file.access || (is_adopted && access == adopted);
-    file.is_at(grant) && same_access && grant.pinned == 0 && file.has_reads_of(grant)
+    file.matches(grant) && same_access && grant.pinned == 0 && file.same_reads(grant)
 }
 
-fn has_operators_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
+fn has_operator_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
     let ours = [PROJECT_LABEL, STACK_LABEL, SWARM_LABEL, RECORD_LABEL, OnRotate::LABEL];
     let update =
         UpdateConfig { parallelism: record.parallelism, monitor_millis: record.monitor_millis };
@@ -360,38 +361,40 @@ pub(crate) fn release_secret(service: &v1::ServiceInfo, secret: &str) -> Vec<Pla
         return Vec::new();
     };
     let mut spec = service.spec.clone().unwrap_or_default();
-    let mut changes = Vec::new();
+    let mut steps = Vec::new();
     for grant in spec
         .grants
         .extract_if(.., |grant| grant.secret_name == secret || grant.field_source == secret)
     {
         if grant.pinned != 0 {
             let name = &service.name;
-            changes.push(PlanStep::Warn(format!(
+            steps.push(PlanStep::Warn(format!(
                 "the pin of service {name} goes with secret {secret}"
             )));
         }
         let is_modified = record.files.iter().any(|file| {
-            file.is_at(&grant)
-                && (file.access != FileAccess::from_grant(&grant) || !file.has_reads_of(&grant))
+            file.matches(&grant)
+                && (file.access != FileAccess::from_grant(&grant) || !file.same_reads(&grant))
         });
         if is_modified {
-            record.saved.push(WantedFile { reads: Some(grant.reads.clone()), ..file_of(&grant) });
+            record
+                .saved
+                .push(WantedFile { reads: Some(grant.reads.clone()), ..to_wanted_file(&grant) });
         }
     }
     record.files.retain(|file| {
-        file.secret != secret || record.saved.iter().any(|saved| file.is_at(&saved.grant()))
+        file.secret != secret || record.saved.iter().any(|saved| file.matches(&saved.grant()))
     });
-    if !has_operators_settings(&record, &spec) {
-        changes.push(PlanStep::RemoveService { id: service.id.clone() });
-        return changes;
+    if !has_operator_settings(&record, &spec) {
+        steps.push(PlanStep::RemoveService { id: service.id.clone() });
+        return steps;
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
     // The second update makes the previous spec forget the secret, even if it was pinned.
     let again = v1::UpdateServiceRequest { service: service.id.clone(), ..Default::default() };
-    changes.extend(update(service, &spec, false));
-    changes.push(PlanStep::UpdateService(again));
-    changes
+    steps.extend(update(service, &spec, false));
+    steps.push(PlanStep::UpdateService(again));
+    steps
 }
 
 /// Undoes a change of a service. `before` is `None` if the change created it.
@@ -428,9 +431,9 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
         ..unchanged.clone()
     };
     request.label_add.retain(|key, value| spec.labels.get(key) != Some(value));
-    let grants: Vec<v1::GrantInput> = next.grants.iter().map(input_of).collect();
+    let grants: Vec<v1::GrantInput> = next.grants.iter().map(to_grant_input).collect();
     if grants.len() != spec.grants.len()
-        || !spec.grants.iter().all(|grant| grants.contains(&input_of(grant)))
+        || !spec.grants.iter().all(|grant| grants.contains(&to_grant_input(grant)))
     {
         // Every secret is revoked and granted in one step. A grant that is the same afterwards stays.
         // A secret outside the operator's scope has no id, and its grant stays as it is.
@@ -442,7 +445,9 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
         let secrets: BTreeSet<_> = revoked.map(|grant| grant.secret_id.clone()).collect();
         request.secret_rm = secrets.into_iter().collect();
         request.secret_add = grants;
-        request.secret_add.retain(|grant| !hidden.iter().any(|hidden| input_of(hidden) == *grant));
+        request
+            .secret_add
+            .retain(|grant| !hidden.iter().any(|hidden| to_grant_input(hidden) == *grant));
         request.keep_running = can_retain;
     }
     (request != unchanged).then_some(PlanStep::UpdateService(request))

@@ -9,14 +9,14 @@ const PRIVATE: FileAccess = FileAccess { uid: 999, gid: 999, mode: 0o600 };
 
 /// A fake cluster that applies the plan steps that these tests inspect.
 struct Keyhole {
-    facts: KeyholeFacts,
+    facts: ClusterFacts,
     warnings: Vec<String>,
 }
 
 impl Keyhole {
     fn new(level: u32) -> Self {
         let mut keyhole = Self {
-            facts: KeyholeFacts { level, knows_origins: true, ..KeyholeFacts::default() },
+            facts: ClusterFacts { level, knows_origins: true, ..ClusterFacts::default() },
             warnings: Vec::new(),
         };
         keyhole.on("a");
@@ -52,11 +52,11 @@ impl Keyhole {
 
     /// Plans and applies a request. Returns the steps other than warnings.
     fn run(&mut self, request: &DockerRequest) -> Vec<PlanStep> {
-        let mut changes = plan(request, &self.facts).unwrap();
+        let mut steps = plan(request, &self.facts).unwrap();
         self.warnings.clear();
-        changes.iter().cloned().for_each(|change| self.apply(change));
-        changes.retain(|change| !matches!(change, PlanStep::Warn(_)));
-        changes
+        steps.iter().cloned().for_each(|change| self.apply(change));
+        steps.retain(|change| !matches!(change, PlanStep::Warn(_)));
+        steps
     }
 
     fn apply(&mut self, change: PlanStep) {
@@ -105,7 +105,7 @@ impl Keyhole {
             }
             PlanStep::RemoveService { id } => drop(self.facts.services.remove(&id)),
             PlanStep::RequireSameValue { .. }
-            | PlanStep::TakeValues(_)
+            | PlanStep::ApplyValues(_)
             | PlanStep::WriteTemplate { .. } => {}
         }
     }
@@ -158,7 +158,7 @@ fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
         labels: [].into(),
         access: PRIVATE,
         kind: SecretKind::Value { is_empty: false },
-        occasion: ValueOccasion::Deploy,
+        trigger: UpdateTrigger::Deploy,
     };
     let file = |name: &&str| WantedFile {
         secret: (*name).to_owned(),
@@ -231,10 +231,10 @@ fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
     keyhole.secret("pw", []);
     keyhole.made_by_0_2("pw");
     for _ in 0..2 {
-        let changes = keyhole.run(&up(&["pw"]));
+        let steps = keyhole.run(&up(&["pw"]));
         assert!(
-            changes.contains(&PlanStep::TakeValues([("pw".into(), "pw".into())].into())),
-            "{changes:?}"
+            steps.contains(&PlanStep::ApplyValues([("pw".into(), "pw".into())].into())),
+            "{steps:?}"
         );
         assert_eq!(keyhole.grants(), ["pw=pw 0 444"]);
         assert!(keyhole.spec().constraints.is_empty());
@@ -251,16 +251,16 @@ fn a_secret_of_another_project_is_never_adopted() {
     let mut keyhole = Keyhole::new(2);
     keyhole.secret("pw", project_labels("blog"));
     keyhole.made_by_0_2("pw");
-    let changes = keyhole.run(&up(&["pw"]));
-    let [PlanStep::CreateSecret { name, .. }, PlanStep::UpdateService(_)] = &changes[..] else {
-        panic!("{changes:?}")
+    let steps = keyhole.run(&up(&["pw"]));
+    let [PlanStep::CreateSecret { name, .. }, PlanStep::UpdateService(_)] = &steps[..] else {
+        panic!("{steps:?}")
     };
     assert_eq!(keyhole.grants(), [format!("pw={name} 999 600")]);
     // The project keeps its own name when the first one is free again.
     keyhole.facts.secrets.remove("pw");
     assert_eq!(
         keyhole.run(&up(&["pw"])),
-        [PlanStep::TakeValues([("pw".into(), name.clone())].into())]
+        [PlanStep::ApplyValues([("pw".into(), name.clone())].into())]
     );
 }
 
@@ -286,9 +286,9 @@ fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_
             keyhole.run(&shop(&["new"], ContainerStage::Replacing));
             assert_eq!(keyhole.grants(), ["new=new 999 600", "old=old 999 600"]);
         }
-        let changes = keyhole.run(&up(&["new"]));
+        let steps = keyhole.run(&up(&["new"]));
         assert!(
-            matches!(changes.last(), Some(PlanStep::UpdateService(request)) if !request.keep_running)
+            matches!(steps.last(), Some(PlanStep::UpdateService(request)) if !request.keep_running)
         );
         assert_eq!(keyhole.grants(), ["new=new 999 600"]);
     }
@@ -299,9 +299,9 @@ fn an_older_manager_is_never_asked_to_compare_a_value() {
     let mut keyhole = Keyhole::new(0);
     keyhole.facts.knows_origins = false;
     keyhole.run(&up(&["pw"]));
-    for occasion in [ValueOccasion::OneOff, ValueOccasion::Start] {
+    for trigger in [UpdateTrigger::OneOff, UpdateTrigger::Start] {
         let mut request = up(&["pw"]);
-        request.secrets[0].occasion = occasion;
+        request.secrets[0].trigger = trigger;
         assert_eq!(keyhole.run(&request), [], "it would take the value");
     }
 }
@@ -315,8 +315,8 @@ fn an_operators_owner_and_mode_outlive_the_secret() {
     grant.mode = 0o400;
     grant.pinned = 1;
     keyhole.run(&shop(&[], ContainerStage::Removed));
-    let changes = release_secret(&keyhole.facts.services["shop_web"], "pw");
-    changes.into_iter().for_each(|change| keyhole.apply(change));
+    let steps = release_secret(&keyhole.facts.services["shop_web"], "pw");
+    steps.into_iter().for_each(|change| keyhole.apply(change));
     assert_eq!(keyhole.grants(), [""; 0]);
     assert_eq!(keyhole.warnings.last().unwrap(), "the pin of service shop_web goes with secret pw");
     keyhole.facts.secrets.clear();

@@ -40,7 +40,7 @@ pub(crate) struct WantedSecret {
     /// Owner and mode of its file.
     pub(crate) access: FileAccess,
     pub(crate) kind: SecretKind,
-    pub(crate) occasion: ValueOccasion,
+    pub(crate) trigger: UpdateTrigger,
 }
 
 /// What the request supplies for a secret.
@@ -61,7 +61,7 @@ pub(crate) enum SecretKind {
 
 /// The event that may update a secret's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ValueOccasion {
+pub(crate) enum UpdateTrigger {
     /// `compose up`, `stack deploy` and similar commands.
     Deploy,
     /// `compose run`, which must not change what other containers read.
@@ -69,7 +69,7 @@ pub(crate) enum ValueOccasion {
     /// A container starts.
     Start,
     /// This command has already applied the value.
-    Taken,
+    AlreadyApplied,
 }
 
 /// A service of Docker that has secrets, or had some.
@@ -109,7 +109,7 @@ pub(crate) struct EngineMachine {
 
 /// The part of the cluster's state that a plan depends on.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct KeyholeFacts {
+pub(crate) struct ClusterFacts {
     pub(crate) level: u32,
     /// Whether the manager can tell that a file has changed.
     pub(crate) knows_origins: bool,
@@ -121,7 +121,7 @@ pub(crate) struct KeyholeFacts {
     pub(crate) services: BTreeMap<String, v1::ServiceInfo>,
 }
 
-impl KeyholeFacts {
+impl ClusterFacts {
     /// Whether running containers can keep their grants while the service gets others.
     pub(crate) fn can_retain(&self) -> bool {
         self.level >= 2 && !self.machine.shares_tasks
@@ -152,7 +152,7 @@ pub(crate) enum PlanStep {
     },
     LabelSecret(v1::UpdateSecretRequest),
     /// Rotates together the secrets whose values have changed. Maps Docker's names to secret ids.
-    TakeValues(BTreeMap<String, String>),
+    ApplyValues(BTreeMap<String, String>),
     CreateService(v1::CreateServiceRequest),
     UpdateService(v1::UpdateServiceRequest),
     RemoveService {
@@ -165,7 +165,7 @@ pub(crate) enum PlanStep {
 pub(crate) struct PlanRefusal(pub(crate) String);
 
 /// The owner in these labels, for messages: `project shop`.
-pub(crate) fn named_owner(labels: &BTreeMap<String, String>) -> Option<String> {
+pub(crate) fn describe_owner(labels: &BTreeMap<String, String>) -> Option<String> {
     let project = labels.get(PROJECT_LABEL).map(|name| format!("project {name}"));
     project.or_else(|| labels.get(STACK_LABEL).map(|name| format!("stack {name}")))
 }
