@@ -38,10 +38,8 @@ pub fn role_word(role: v1::OperatorRole) -> &'static str {
 #[derive(Serialize, Deserialize)]
 pub struct CredentialBundle {
     format: u32,
-    /// A description for people.
     #[serde(default)]
     pub description: String,
-    /// The operator's name.
     pub operator: String,
     pub id: String,
     /// The operator's role when the file was written. It is only for display, because the cluster
@@ -70,7 +68,7 @@ impl Drop for CredentialBundle {
 }
 
 impl CredentialBundle {
-    /// Combines a manager's answer with the operator's private key, which never left this machine.
+    /// Combines a manager's response with the operator's private key, which never left this machine.
     pub fn new(answer: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
         let operator = answer.operator.clone().unwrap_or_default();
         Self {
@@ -139,7 +137,7 @@ impl CredentialBundle {
         }
     }
 
-    /// Replaces the file at `path` in one step. If `path` is a link, it stays one.
+    /// Replaces the file at `path` atomically. A symbolic link at `path` is preserved.
     pub fn replace(&self, path: &Path) -> Result<(), Failure> {
         // Only one link is followed, because another user may own the folder to which it leads.
         let target = fs::read_link(path).map(|target| path.with_file_name(target));
@@ -200,25 +198,27 @@ pub struct NewFile {
 impl NewFile {
     /// Creates the file with mode 0600. Returns an error if there is already a file at `path`.
     pub fn create(path: &Path) -> Result<Self, Failure> {
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        let file = file.map_err(|error| {
-            let mend = match error.kind() {
-                io::ErrorKind::AlreadyExists => {
-                    "; it is not overwritten: remove it, or give another name"
-                }
-                _ => "",
-            };
-            Failure::new(format!("cannot make {}: {error}{mend}", path.display()))
-        })?;
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(
+            |error| {
+                let mend = match error.kind() {
+                    io::ErrorKind::AlreadyExists => {
+                        "; it is not overwritten: remove it, or give another name"
+                    }
+                    _ => "",
+                };
+                Failure::new(format!("cannot make {}: {error}{mend}", path.display()))
+            },
+        )?;
         Ok(Self { path: path.to_owned(), file, kept: false })
     }
 
     /// Writes the credentials and syncs them to the disk.
     pub fn write(&mut self, bundle: &CredentialBundle) -> Result<(), Failure> {
-        let shown = self.path.display().to_string();
         let text = bundle.to_text()?;
-        let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
-        written.map_err(|error| Failure::new(format!("cannot write {shown}: {error}")))
+        self.file
+            .write_all(text.as_bytes())
+            .and_then(|()| self.file.sync_all())
+            .map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
     }
 
     /// Prevents the deletion of the file. Call this when the file is complete.
@@ -295,8 +295,7 @@ mod tests {
         assert!(newer.contains("format 2"), "{newer}");
     }
 
-    /// Cuts the file at each byte and flips bits, as a fuzzer would. The fuzz targets cannot call
-    /// this code, because the CLI is a program and not a library.
+    /// Truncates the file and flips bits, as a fuzzer would.
     #[test]
     fn a_bundle_that_was_cut_or_changed_is_taken_as_a_whole_or_refused_without_its_key() {
         let folder = tempfile::tempdir_in("/dev/shm").unwrap();

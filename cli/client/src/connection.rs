@@ -24,15 +24,15 @@ use tonic::transport::{Channel, Endpoint};
 use crate::options::host::MANAGER_SOCKET;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for an answer. A manager that cannot reach a majority of the managers answers
-/// earlier, with an error.
+/// How long to wait for a response. A manager without a quorum responds earlier, with an error.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Connects to the manager at a unix socket.
 pub async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
     manager_over_unix_for(path, Duration::ZERO).await
 }
 
-/// As [`manager_over_unix`], but an answer may take longer than usual, by the time `wait`.
+/// As [`manager_over_unix`], but extends the response timeout by `wait`.
 pub async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channel, Failure> {
     unix(path, ANSWER_TIMEOUT.saturating_add(wait)).await.map_err(|error| {
         let mend = match error.kind() {
@@ -55,7 +55,6 @@ pub async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channe
 /// Why a manager cannot be used.
 #[derive(Debug)]
 pub enum UnusableManager {
-    /// The connection failed.
     Connect(ConnectError),
     /// The manager refuses all requests at the moment; the text is its message.
     Cannot(String),
@@ -72,7 +71,6 @@ impl fmt::Display for UnusableManager {
 
 /// A connection to a manager that accepts requests.
 pub struct ManagerConnection {
-    /// The gRPC channel.
     pub channel: Channel,
     /// The TLS exporter: bytes that only the two ends of this connection know.
     pub exporter: Exporter,
@@ -89,27 +87,27 @@ pub async fn manager_over_tls(
     live: &LiveTls,
 ) -> Result<ManagerConnection, Vec<UnusableManager>> {
     const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(300);
-    let mut trying = JoinSet::new();
+    let mut attempts = JoinSet::new();
     let mut failed = Vec::new();
-    let mut next = addresses.iter().cloned();
+    let mut remaining = addresses.iter().cloned();
     loop {
-        if let Some(address) = next.next() {
-            trying.spawn(serving(address, live.clone()));
+        if let Some(address) = remaining.next() {
+            attempts.spawn(serving(address, live.clone()));
         }
         tokio::select! {
-            done = trying.join_next() => match done {
-                Some(Ok(Ok(serving))) => return Ok(serving),
+            done = attempts.join_next() => match done {
+                Some(Ok(Ok(connection))) => return Ok(connection),
                 Some(Ok(Err(error))) => failed.push(error),
                 Some(Err(_)) => {}
                 None => return Err(failed),
             },
-            () = sleep(NEXT_MANAGER_DELAY), if next.len() > 0 => {}
+            () = sleep(NEXT_MANAGER_DELAY), if remaining.len() > 0 => {}
         }
     }
 }
 
-/// Connects and makes a first call, which changes nothing. Every operator may make this call. A
-/// manager refuses the call if it is cut off from the others, was demoted or is still joining.
+/// Connects and probes the manager with a read-only call that every operator may make. A manager
+/// refuses the call if it is partitioned from the others, was demoted or is still joining.
 ///
 /// The real request must not be sent twice. So it is sent only to a manager that can answer.
 async fn serving(address: String, live: LiveTls) -> Result<ManagerConnection, UnusableManager> {
@@ -133,7 +131,7 @@ pub async fn node(path: &Path) -> Result<ControlClient<Channel>, Failure> {
     node_for(path, Duration::ZERO).await
 }
 
-/// Connects to the node. An answer may take longer than usual, by the time `wait`.
+/// As [`node`], but extends the response timeout by `wait`.
 pub async fn node_for(path: &Path, wait: Duration) -> Result<ControlClient<Channel>, Failure> {
     let patience = ANSWER_TIMEOUT.saturating_add(wait);
     let channel = unix(path, patience).await.map_err(|error| {
@@ -150,8 +148,7 @@ pub async fn node_for(path: &Path, wait: Duration) -> Result<ControlClient<Chann
     Ok(ControlClient::new(channel))
 }
 
-/// Connects to a unix socket. This code makes the connection itself, and does not leave it to the
-/// gRPC library. So an error is the operating system's own.
+/// Connects to a unix socket without the gRPC library, which would hide the operating system's error.
 async fn unix(path: &Path, patience: Duration) -> io::Result<Channel> {
     let stream =
         timeout(CONNECT_TIMEOUT, UnixStream::connect(path)).await.map_err(|_| silence())??;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::time;
@@ -17,8 +17,7 @@ use keyhole_wire::tls::{ConnectError, Exporter};
 use tonic::transport::Channel;
 
 use crate::bundle::{CredentialBundle, NewFile};
-use crate::connection;
-use crate::connection::UnusableManager;
+use crate::connection::{self, UnusableManager};
 use crate::options::global::GlobalOptions;
 use crate::options::host::has_manager;
 
@@ -32,29 +31,28 @@ const MANAGERS: &str = "managers";
 /// The file with the name of the current context.
 const CURRENT: &str = ".current";
 
-/// The folder of contexts, and the context that this command was told to use.
+/// The stored contexts, and the one that this command selects.
 pub struct ContextStore {
     folder: PathBuf,
-    /// The context that this command was told to use. `None` if this command uses the current
-    /// context.
-    meant: Option<String>,
+    /// The context from `--context` or `--host`. `None` selects the current context.
+    requested: Option<String>,
 }
 
 impl ContextStore {
     /// Finds the folder of contexts: `--context-dir`, or `.keyhole/contexts` in the home folder.
     pub fn of(global: &GlobalOptions) -> Result<Self, Failure> {
-        let meant = match &global.host {
+        let requested = match &global.host {
             Some(_) => Some(DEFAULT.to_owned()),
             None => global.context.clone(),
         };
         if let Some(folder) = &global.context_dir {
-            return Ok(Self { folder: folder.clone(), meant });
+            return Ok(Self { folder: folder.clone(), requested });
         }
         // Without HOME, as under a systemd timer, this asks the user database.
         let home = std::env::home_dir().filter(|home| home.is_absolute()).ok_or_else(|| {
             Failure::new("the directory of contexts is unknown: set HOME or KEYHOLE_CONTEXT_DIR")
         })?;
-        Ok(Self { folder: home.join(".keyhole/contexts"), meant })
+        Ok(Self { folder: home.join(".keyhole/contexts"), requested })
     }
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
@@ -88,7 +86,10 @@ impl ContextStore {
 
     /// The name of the context that this command uses.
     pub fn meant(&self) -> Result<String, Failure> {
-        self.meant.clone().map_or_else(|| self.current(), Ok)
+        match &self.requested {
+            Some(name) => Ok(name.clone()),
+            None => self.current(),
+        }
     }
 
     /// The name of the current context, which `context use` has set.
@@ -124,9 +125,10 @@ impl ContextStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(self.failed("list", "", &error)),
         };
-        let name = |entry: io::Result<fs::DirEntry>| entry.ok()?.file_name().into_string().ok();
-        let mut names: Vec<String> =
-            entries.filter_map(name).filter(|n| check(n).is_ok()).collect();
+        let mut names: Vec<String> = entries
+            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+            .filter(|name| check(name).is_ok())
+            .collect();
         names.sort();
         Ok(names)
     }
@@ -157,21 +159,20 @@ impl ContextStore {
     pub fn create(&self, name: &str, bundle: &CredentialBundle) -> Result<(), Failure> {
         check(name)?;
         let folder = self.folder.join(name);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
-        made.map_err(|error| self.failed("make", "", &error))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.folder)
+            .map_err(|error| self.failed("make", "", &error))?;
         DirBuilder::new().mode(0o700).create(&folder).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
                 Failure::new(format!("context {name} already exists")).about(name)
             }
             _ => self.failed("make", name, &error),
         })?;
-        let write = || {
-            let mut file = NewFile::create(&folder.join(FILE))?;
-            file.write(bundle)?;
-            file.keep();
-            Ok(())
-        };
-        write().inspect_err(|_: &Failure| drop(fs::remove_dir(&folder)))
+        write_new_bundle(&folder.join(FILE), bundle).inspect_err(|_| {
+            let _ = fs::remove_dir(&folder);
+        })
     }
 
     /// Replaces the credentials file of a context.
@@ -195,15 +196,23 @@ impl ContextStore {
         })
     }
 
-    fn failed(&self, doing: &str, what: &str, error: &io::Error) -> Failure {
-        Failure::new(format!("cannot {doing} {}: {error}", self.folder.join(what).display()))
+    fn failed(&self, action: &str, entry: &str, error: &io::Error) -> Failure {
+        Failure::new(format!("cannot {action} {}: {error}", self.folder.join(entry).display()))
     }
 }
 
+fn write_new_bundle(path: &Path, bundle: &CredentialBundle) -> Result<(), Failure> {
+    let mut file = NewFile::create(path)?;
+    file.write(bundle)?;
+    file.keep();
+    Ok(())
+}
+
 fn check(name: &str) -> Result<(), Failure> {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(&byte);
-    let fits = name.len() <= 64 && name.bytes().all(known);
-    if fits && name != DEFAULT && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+    let is_valid = name.len() <= 64
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.+-".contains(&byte));
+    if is_valid && name != DEFAULT {
         return Ok(());
     }
     Err(Failure::new(match name {
@@ -222,53 +231,58 @@ pub struct Context {
     pub name: String,
     /// The folder that has the context's files.
     pub folder: PathBuf,
-    /// The operator's credentials.
     pub bundle: CredentialBundle,
 }
 
 impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
     pub async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
-        let unusable =
-            |why: String| Failure::new(format!("context {} is unusable: {why}", self.name));
-        let live = self.bundle.live().map_err(unusable)?;
-        let end = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
+        let live = self.bundle.live().map_err(|why| self.unusable(&why))?;
+        let expires_at = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
         let now = time::now();
-        if end < now {
+        if expires_at < now {
             return Err(Failure::new(format!(
                 "the certificate of context {} expired {}; ask an administrator to remove operator {} and create it again \
                  (or is this machine's clock wrong?)",
                 self.name,
-                time::until(end, now).to_lowercase(),
+                time::until(expires_at, now).to_lowercase(),
                 self.bundle.operator
             )));
         }
-        let serving = connection::manager_over_tls(&self.bundle.managers, &live).await;
-        let serving = serving.map_err(|failed| {
-            let is_of_other_ca = |unfit: &UnusableManager| match unfit {
-                UnusableManager::Connect(why) => {
-                    matches!(why, ConnectError::Foreign { .. } | ConnectError::Forgotten { .. })
-                }
-                _ => false,
-            };
-            let mend = if failed.iter().any(is_of_other_ca) {
-                "; if the cluster's root CA has changed, ask an administrator for a new file"
-            } else {
-                ""
-            };
-            let each: Vec<_> = failed.iter().map(ToString::to_string).collect();
-            let each = each.join("; ");
-            Failure::new(format!("no manager of context {} serves: {each}{mend}", self.name))
-        })?;
-        self.learn(&serving.managers);
-        Ok((serving.channel, serving.exporter))
+        let connection = connection::manager_over_tls(&self.bundle.managers, &live)
+            .await
+            .map_err(|errors| self.no_manager_available(&errors))?;
+        self.learn(&connection.managers);
+        Ok((connection.channel, connection.exporter))
+    }
+
+    pub(crate) fn unusable(&self, why: &str) -> Failure {
+        Failure::new(format!("context {} is unusable: {why}", self.name))
+    }
+
+    fn no_manager_available(&self, errors: &[UnusableManager]) -> Failure {
+        let has_other_ca = errors.iter().any(|error| {
+            matches!(
+                error,
+                UnusableManager::Connect(
+                    ConnectError::Foreign { .. } | ConnectError::Forgotten { .. }
+                )
+            )
+        });
+        let mend = if has_other_ca {
+            "; if the cluster's root CA has changed, ask an administrator for a new file"
+        } else {
+            ""
+        };
+        let reasons = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        Failure::new(format!("no manager of context {} serves: {reasons}{mend}", self.name))
     }
 
     /// Saves the managers' current addresses for later commands.
     fn learn(&self, managers: &[String]) {
-        let set = |list: &[String]| list.iter().cloned().collect::<BTreeSet<_>>();
-        let known = set(managers) == set(&self.bundle.managers);
-        if known || managers.is_empty() || self.bundle.managers_given {
+        let is_unchanged =
+            BTreeSet::from_iter(managers) == BTreeSet::from_iter(&self.bundle.managers);
+        if is_unchanged || managers.is_empty() || self.bundle.managers_given {
             return;
         }
         let new = self.folder.join(format!("{MANAGERS}.{}", std::process::id()));
@@ -276,7 +290,9 @@ impl Context {
             .and_then(|()| fs::rename(&new, self.folder.join(MANAGERS)));
         // Ignore an error. This command can run without the file, and the next command tries to
         // write the file again.
-        let _ = written.or_else(|_| fs::remove_file(&new));
+        if written.is_err() {
+            let _ = fs::remove_file(&new);
+        }
     }
 }
 

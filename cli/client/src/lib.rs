@@ -1,6 +1,6 @@
 //! Talks to managers and nodes: connections, stored contexts, credentials, sealing and requests.
 //!
-//! Invariant: nothing here prints or asks, so that a caller without a terminal can use it.
+//! Invariant: nothing here prints or prompts, so that a caller without a terminal can use it.
 
 pub mod bundle;
 pub mod connection;

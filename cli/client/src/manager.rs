@@ -19,13 +19,12 @@ use crate::options::global::GlobalOptions;
 use crate::options::host::{self, ManagerAddress};
 use crate::seal::SealRecipient;
 
-/// Largest accepted answer, in bytes. Answers grow with the number of objects in the cluster.
+/// Largest accepted response. Responses grow with the number of objects in the cluster.
 const MAX_ANSWER: usize = 1 << 30;
 
 /// A connection to a manager. Clones share it.
 #[derive(Clone)]
 pub struct ManagerClient {
-    /// The gRPC client.
     pub api: OperatorClient<Channel>,
     exporter: Option<[u8; 32]>,
     /// The options that chose the manager.
@@ -48,16 +47,20 @@ impl ManagerClient {
         }
     }
 
-    /// As [`Self::connect`], but an answer may take longer than usual, by the time `wait`.
+    /// As [`Self::connect`], but extends the response timeout by `wait`.
     pub async fn connect_for(global: &GlobalOptions, wait: Duration) -> Result<Self, Failure> {
-        let over_unix = |path| connection::manager_over_unix_for(path, wait);
         if let Some(context) = ContextStore::chosen(global)? {
             return Self::of_context(&context).await;
         }
         let (channel, exporter) = match &global.host {
             None if !host::has_manager() => return Err(no_manager_here(global)),
-            None => (over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
-            Some(ManagerAddress::Unix(path)) => (over_unix(path).await?, None),
+            None => {
+                let path = Path::new(host::MANAGER_SOCKET);
+                (connection::manager_over_unix_for(path, wait).await?, None)
+            }
+            Some(ManagerAddress::Unix(path)) => {
+                (connection::manager_over_unix_for(path, wait).await?, None)
+            }
             Some(ManagerAddress::Tcp(address)) => {
                 let live = match &global.pod_token {
                     Some(file) => credentials::log_in(global, address, file).await?,
@@ -83,13 +86,13 @@ impl ManagerClient {
         Self { api, exporter, origin: None }
     }
 
-    /// Refuses `what` below a cluster level. An older manager would silently drop it from the request.
-    pub async fn require_level(&mut self, level: u32, what: &str) -> Result<(), Failure> {
+    /// Refuses `feature` below a cluster level. An older manager would silently drop it from the request.
+    pub async fn require_level(&mut self, level: u32, feature: &str) -> Result<(), Failure> {
         if self.receiver().await?.level >= level {
             return Ok(());
         }
         Err(Failure::new(format!(
-            "{what} needs cluster level {level}: upgrade all managers to 0.{}, then run 'keyhole cluster update --level {level}'",
+            "{feature} needs cluster level {level}: upgrade all managers to 0.{}, then run 'keyhole cluster update --level {level}'",
             level + 1
         )))
     }
@@ -106,8 +109,8 @@ pub fn object(text: &str) -> v1::ObjectRequest {
     v1::ObjectRequest { object: text.to_owned() }
 }
 
-/// The name of a removed object. Managers of older versions do not send the name. In that case, the
-/// result is the typed text. It may be an id.
+/// The name of a removed object. Older managers do not send it, so this falls back to the user's
+/// argument, which may be an id.
 pub fn removed_name(removed: v1::Removed, typed: &str) -> String {
     if removed.name.is_empty() { typed.to_owned() } else { removed.name }
 }
@@ -117,19 +120,15 @@ pub fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
     move |error| error.into().about(name)
 }
 
-/// Gets a new certificate for a context, and does not save it.
+/// Renews a context's certificate without saving it. Also returns its expiry time.
 pub async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure> {
     let mut manager = ManagerClient::of_context(context).await?;
-    let unusable =
-        |why: String| Failure::new(format!("context {} is unusable: {why}", context.name));
-    let key = context.bundle.key().map_err(unusable)?;
+    let key = context.bundle.key().map_err(|why| context.unusable(&why))?;
     let request = v1::RenewOperatorRequest { csr: csr_of(&key).map_err(Failure::new)?.into() };
     let renewed = manager.api.renew_operator(request).await?.into_inner();
     let mut bundle = CredentialBundle::new(&renewed, &key);
     bundle.follow(&context.bundle);
-    let name = context.name.clone();
-    let folder = context.folder.clone();
-    let context = Context { name, folder, bundle };
+    let context = Context { name: context.name.clone(), folder: context.folder.clone(), bundle };
     Ok((context, renewed.operator.unwrap_or_default().expires_at))
 }
 

@@ -51,15 +51,14 @@ pub struct SealRecipient {
     key: EdgePublicKey,
     info: SealInfo,
     sequences: bool,
-    /// Whether the manager remembers from where a value was taken.
+    /// Whether the manager records the origin of each value.
     pub knows_origins: bool,
-    /// The cluster level, or 0 if the manager does not tell it.
+    /// The cluster level, or 0 if the manager does not report it.
     pub level: u32,
 }
 
 impl SealRecipient {
-    /// Makes a receiver from a manager's key. `exporter` has bytes that only the two ends of the
-    /// TLS connection know. It is `None` on a unix socket.
+    /// `exporter` binds the values to a TLS connection. It is `None` on a unix socket.
     pub fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
         let odd =
             |what: String| Failure::new(format!("the manager's seal key is unusable: {what}"));
@@ -123,9 +122,9 @@ impl SealSequence<'_> {
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
         let aad = Aad::new().text(self.operation.label()).text(name);
         let SealRecipient { key, info, sequences, .. } = self.receiver;
-        let (mut context, enc) = match self.context.take().filter(|_| *sequences) {
-            Some(context) => (context, Vec::new()),
-            None => StreamSealer::new(key, info)?,
+        let (mut context, enc) = match self.context.take() {
+            Some(context) if *sequences => (context, Vec::new()),
+            _ => StreamSealer::new(key, info)?,
         };
         let ciphertext = context.seal(&aad, value)?.into();
         self.context = Some(context);

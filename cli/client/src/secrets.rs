@@ -90,13 +90,13 @@ impl fmt::Display for AppliedSecret {
     }
 }
 
-/// A line for each new version that templates have made from these secrets.
+/// A line for each new version that templates have rendered from these secrets.
 pub fn result_lines(changed: &[v1::SecretChanged]) -> String {
     let results = changed.iter().flat_map(|secret| &secret.results);
     results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
 }
 
-/// The health of the services that have got these secrets. Managers before 0.4 have no rollouts.
+/// The health of the services that received these secrets. Managers before 0.4 have no rollouts.
 pub async fn rollouts(
     manager: &mut ManagerClient,
     changed: &[v1::SecretChanged],
@@ -112,7 +112,7 @@ pub async fn rollouts(
 
 /// Creates each secret that does not exist, and rotates each one that has another value. `items` are
 /// names and values, and `request` has everything else. The result has the order of `items`. Each value
-/// is sealed before the next one is taken.
+/// is sealed before the next one is read.
 pub async fn apply<V: Borrow<SecretBytes>>(
     manager: &mut ManagerClient,
     items: impl IntoIterator<Item = Result<(String, V), Failure>>,

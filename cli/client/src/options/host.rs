@@ -42,8 +42,8 @@ impl FromStr for ManagerAddress {
     }
 }
 
-/// Reads `HOST:PORT`, the address of a manager. An address without a port can never be reached, but the
-/// attempts look like those to a manager that is down. An IPv6 address may have no brackets.
+/// Validates `HOST:PORT`. Without this check, a missing port would look like a manager that is down.
+/// An IPv6 address may omit its brackets.
 pub fn host_and_port(text: &str) -> Result<String, String> {
     match text.rsplit_once(':') {
         Some((host, port))
@@ -69,7 +69,7 @@ impl fmt::Display for ManagerAddress {
 /// The data directory of the packaged manager.
 pub const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
 
-/// Whether this machine has a manager in the default places, even a stopped one.
+/// Whether this machine has a manager at the default paths, even a stopped one.
 pub fn has_manager() -> bool {
     [MANAGER_SOCKET, UNIT_DATA_DIR].iter().any(|path| std::path::Path::new(path).exists())
 }

@@ -6,7 +6,6 @@ use std::str::FromStr;
 use keyhole_domain::Labels;
 use keyhole_terminal::failure::Failure;
 
-/// One label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
     key: String,

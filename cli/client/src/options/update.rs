@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use keyhole_proto::v1;
 
-/// How errors call these options.
+/// The names of these options in error messages.
 pub const UPDATE_OPTIONS: &str = "--update-parallelism or --update-monitor";
 
 /// Options for the rollouts of a service.

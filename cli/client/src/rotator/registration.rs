@@ -38,7 +38,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Changes nothing.
+    /// Looks up this machine's node, and changes nothing.
     pub async fn new(
         global: &GlobalOptions,
         manager: &mut ManagerClient,
@@ -58,11 +58,12 @@ impl Registration {
         })
     }
 
-    /// The words before a program that runs with the rotator's secrets.
+    /// The command prefix that runs a program with the rotator's secrets.
     pub fn as_task(&self) -> Vec<OsString> {
-        let own =
-            ["/proc/self/exe".into(), "--node-socket".into(), self.node_socket.clone().into()];
-        own.into_iter().chain(["run", "--service", SERVICE, "--"].map(OsString::from)).collect()
+        let mut prefix =
+            vec!["/proc/self/exe".into(), "--node-socket".into(), self.node_socket.clone().into()];
+        prefix.extend(["run", "--service", SERVICE, "--"].map(OsString::from));
+        prefix
     }
 
     /// The login for the SQL of `setup`. If the rotator has one for the same user, the SQL gets its password.
@@ -80,22 +81,26 @@ impl Registration {
         }
         // Only a task can read a value.
         let task = self.as_task();
-        let read =
-            Command::new(&task[0]).args(&task[1..]).arg("cat").arg(&self.login_path).output().await;
-        let mut read = read.map_err(Failure::new)?;
-        if !read.status.success() {
-            let why = String::from_utf8_lossy(&read.stderr);
+        let mut output = Command::new(&task[0])
+            .args(&task[1..])
+            .arg("cat")
+            .arg(&self.login_path)
+            .output()
+            .await
+            .map_err(Failure::new)?;
+        if !output.status.success() {
+            let why = String::from_utf8_lossy(&output.stderr);
             return Err(Failure::new(format!(
                 "cannot read the rotator's login {}: {}",
                 self.login,
                 why.trim()
             )));
         }
-        let stored = SecretBytes::copy_from(&mut read.stdout).map_err(Failure::new)?;
+        let stored = SecretBytes::copy_from(&mut output.stdout).map_err(Failure::new)?;
         if setup.keep_password(&stored) { Ok(stored) } else { setup.login().map_err(Failure::new) }
     }
 
-    /// Stores the login with these labels, and gives the rotator its rights. It can be repeated.
+    /// Stores the login with these labels, and grants the rotator its permissions. Idempotent.
     pub async fn store(
         &self,
         manager: &mut ManagerClient,
@@ -129,14 +134,14 @@ impl Registration {
 }
 
 /// Gives this machine's rotator an operator that may rotate the secret. A scope cannot change, so an
-/// operator with too small a one is replaced.
+/// operator whose scope is too narrow is replaced.
 async fn extend_operator(
     secret: &SecretName,
     manager: &mut ManagerClient,
     path: &Path,
     hostname: &str,
 ) -> Result<(), Failure> {
-    let old = path.exists().then(|| CredentialBundle::read(path)).transpose()?;
+    let old = if path.exists() { Some(CredentialBundle::read(path)?) } else { None };
     let all = manager.api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
     let known = old.as_ref().and_then(|old| all.iter().find(|operator| operator.id == old.id));
     let secret = secret.to_string();
@@ -154,21 +159,20 @@ async fn extend_operator(
         }
         _ => {}
     }
-    let is_free =
-        |name: &String| all.iter().all(|other| other.name != *name || Some(other) == known);
-    let names = old
+    let name = old
         .iter()
         .map(|old| old.operator.clone())
-        .chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")]);
-    let name = names.into_iter().find(is_free).ok_or_else(|| {
+.chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")]).find(|name| all.iter().all(|other| other.name != *name || Some(other) == known)).ok_or_else(|| {
         Failure::new(format!(
             "operator {SERVICE}@{hostname} exists, but {} does not have it: remove the operator",
             path.display()
         ))
     })?;
     let mut secrets = old.as_ref().map(|old| old.secrets.clone()).unwrap_or_default();
-    secrets.extend((!secrets.contains(&secret)).then_some(secret));
-    let file = old.is_none().then(|| NewFile::create(path)).transpose()?;
+    if !secrets.contains(&secret) {
+        secrets.push(secret);
+    }
+    let file = if old.is_none() { Some(NewFile::create(path)?) } else { None };
     let (key, csr) = key_and_csr().map_err(Failure::new)?;
     if let Some(known) = known {
         manager.api.remove_operator(object(&known.id)).await?;
@@ -183,31 +187,28 @@ async fn extend_operator(
         recipients: Vec::new(),
         pods: None,
     };
-    let mut bundle = CredentialBundle::new(
-        manager.api.create_operator(request).await.map_err(about(&name))?.get_ref(),
-        &key,
-    );
-    old.iter().for_each(|old| bundle.follow(old));
+    let issued = manager.api.create_operator(request).await.map_err(about(&name))?;
+    let mut bundle = CredentialBundle::new(issued.get_ref(), &key);
+    if let Some(old) = &old {
+        bundle.follow(old);
+    }
     match file {
         Some(mut file) => file.write(&bundle).map(|()| file.keep()),
         None => bundle.replace(path),
     }
 }
 
-/// Gives the service of the rotator a login. A new service runs only on this machine.
+/// Grants a login to the rotator's service. A new service is constrained to this machine.
 async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Result<(), Failure> {
     // Only the rotator's task sees the file, and its user has another id on each machine.
     let grants =
         vec![v1::GrantInput { source: admin.to_owned(), mode: 0o444, ..Default::default() }];
     match manager.api.inspect_service(object(SERVICE)).await {
-        Ok(found)
-            if found
-                .get_ref()
-                .spec
-                .iter()
-                .flat_map(|spec| &spec.grants)
-                .any(|grant| grant.secret_name == admin) => {}
-        Ok(_) => {
+        Ok(service) => {
+            let spec = service.into_inner().spec.unwrap_or_default();
+            if spec.grants.iter().any(|grant| grant.secret_name == admin) {
+                return Ok(());
+            }
             let request = v1::UpdateServiceRequest {
                 service: SERVICE.to_owned(),
                 secret_add: grants,

@@ -1,4 +1,4 @@
-//! Writes sections for the rotator. Its own user has to read them, whatever the umask is.
+//! Writes the rotator's configuration files, readable by its user whatever the umask is.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
@@ -11,9 +11,10 @@ use keyhole_terminal::failure::Failure;
 
 /// The text of a section with those settings that have a value.
 pub fn text(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> String {
-    let lines =
-        settings.iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value.as_ref()?)));
-    let lines: String = lines.collect();
+    let lines: String = settings
+        .iter()
+        .filter_map(|(key, value)| Some(format!("{key} = {}\n", value.as_ref()?)))
+        .collect();
     if secret.as_str().contains('.') {
         format!("[\"{secret}\"]\n{lines}")
     } else {
@@ -21,7 +22,7 @@ pub fn text(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> St
     }
 }
 
-/// The library would write 30 days as `30days`, and 60 as months, days, hours and minutes.
+/// Formats with a single unit. `humantime` would write 60 days as months, days, hours and minutes.
 pub fn interval(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [(24 * 60 * 60, 'd'), (60 * 60, 'h'), (60, 'm')];
