@@ -134,7 +134,7 @@ fn parse(argv: &[OsString]) -> Result<Cli, ParseFailure> {
         return Ok(cli);
     }
     let mut layered = layered(argv).map_err(ParseFailure::Config)?;
-    layered.command = global::listed_once(layered.command);
+    layered.command = global::hide_in_subcommands(layered.command);
     parse_with(layered, argv)
 }
 

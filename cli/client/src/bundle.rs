@@ -69,8 +69,8 @@ impl Drop for CredentialBundle {
 
 impl CredentialBundle {
     /// Combines a manager's response with the operator's private key, which never left this machine.
-    pub fn new(answer: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
-        let operator = answer.operator.clone().unwrap_or_default();
+    pub fn new(response: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
+        let operator = response.operator.clone().unwrap_or_default();
         Self {
             format: FORMAT,
             description: String::new(),
@@ -79,11 +79,11 @@ impl CredentialBundle {
             id: operator.id,
             secrets: operator.secrets,
             services: operator.services,
-            cluster: answer.cluster.clone(),
-            managers: answer.managers.clone(),
+            cluster: response.cluster.clone(),
+            managers: response.managers.clone(),
             managers_given: false,
-            certificate: answer.chain.iter().map(|der| encode("CERTIFICATE", der)).collect(),
-            ca: answer.roots.iter().map(|der| encode("CERTIFICATE", der)).collect(),
+            certificate: response.chain.iter().map(|der| encode("CERTIFICATE", der)).collect(),
+            ca: response.roots.iter().map(|der| encode("CERTIFICATE", der)).collect(),
             key: encode("PRIVATE KEY", key.as_slice()),
         }
     }
@@ -200,13 +200,13 @@ impl NewFile {
     pub fn create(path: &Path) -> Result<Self, Failure> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(
             |error| {
-                let mend = match error.kind() {
+                let advice = match error.kind() {
                     io::ErrorKind::AlreadyExists => {
                         "; it is not overwritten: remove it, or give another name"
                     }
                     _ => "",
                 };
-                Failure::new(format!("cannot make {}: {error}{mend}", path.display()))
+                Failure::new(format!("cannot make {}: {error}{advice}", path.display()))
             },
         )?;
         Ok(Self { path: path.to_owned(), file, kept: false })
@@ -244,17 +244,17 @@ mod tests {
     use crate::testing::bundle;
 
     #[test]
-    fn a_bundle_is_the_same_after_it_was_written_and_read() {
+    fn a_bundle_round_trips() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ann.toml");
-        let made = bundle("ann", 4_000_000_000);
+        let original = bundle("ann", 4_000_000_000);
         let mut file = NewFile::create(&path).unwrap();
-        file.write(&made).unwrap();
+        file.write(&original).unwrap();
         file.keep();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         let read = CredentialBundle::read(&path).unwrap();
         assert_eq!((&*read.operator, &*read.role), ("ann", "writer"));
-        assert_eq!((&read.managers, &read.secrets), (&made.managers, &made.secrets));
+        assert_eq!((&read.managers, &read.secrets), (&original.managers, &original.secrets));
         assert_eq!(read.identity().unwrap().subject().not_after, 4_000_000_000);
         read.live().unwrap();
         let taken = NewFile::create(&path).err().unwrap().to_string();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_that_the_owner_named_stay_and_others_are_learned() {
+    fn renewal_keeps_only_explicit_manager_addresses() {
         let mut before = bundle("ann", 4_000_000_000);
         before.managers = vec!["jump.example.org:7070".to_owned()];
         for given in [true, false] {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_read_or_that_is_none_is_refused_without_its_content() {
+    fn exposed_or_invalid_files_are_refused_without_leaking_content() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("x");
         fs::write(&path, "format = 1\nkey = \"canary").unwrap();
@@ -297,13 +297,13 @@ mod tests {
 
     /// Truncates the file and flips bits, as a fuzzer would.
     #[test]
-    fn a_bundle_that_was_cut_or_changed_is_taken_as_a_whole_or_refused_without_its_key() {
+    fn a_corrupt_bundle_never_leaks_its_key() {
         let folder = tempfile::tempdir_in("/dev/shm").unwrap();
         let path = folder.path().join("ann.toml");
-        let made = bundle("ann", 4_000_000_000);
-        made.replace(&path).unwrap();
+        let original = bundle("ann", 4_000_000_000);
+        original.replace(&path).unwrap();
         let text = fs::read(&path).unwrap();
-        let secret = made.key.lines().nth(1).unwrap();
+        let secret = original.key.lines().nth(1).unwrap();
         let read = |bytes: &[u8]| {
             fs::write(&path, bytes).unwrap();
             let read = CredentialBundle::read(&path).map_err(|failure| failure.to_string());

@@ -25,17 +25,17 @@ use crate::options::host::MANAGER_SOCKET;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a response. A manager without a quorum responds earlier, with an error.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects to the manager at a unix socket.
 pub async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
-    manager_over_unix_for(path, Duration::ZERO).await
+    manager_over_unix_waiting(path, Duration::ZERO).await
 }
 
 /// As [`manager_over_unix`], but extends the response timeout by `wait`.
-pub async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channel, Failure> {
-    unix(path, ANSWER_TIMEOUT.saturating_add(wait)).await.map_err(|error| {
-        let mend = match error.kind() {
+pub async fn manager_over_unix_waiting(path: &Path, wait: Duration) -> Result<Channel, Failure> {
+    unix(path, RESPONSE_TIMEOUT.saturating_add(wait)).await.map_err(|error| {
+        let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => {
                 "run this as root or as a member of the group keyhole"
             }
@@ -45,7 +45,7 @@ pub async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channe
             _ => "is it running? set --host or KEYHOLE_HOST if it is elsewhere",
         };
         Failure::new(format!(
-            "cannot reach the manager at unix://{}: {}; {mend}",
+            "cannot reach the manager at unix://{}: {}; {advice}",
             path.display(),
             without_error_number(&error)
         ))
@@ -57,14 +57,14 @@ pub async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channe
 pub enum UnusableManager {
     Connect(ConnectError),
     /// The manager refuses all requests at the moment; the text is its message.
-    Cannot(String),
+    Unavailable(String),
 }
 
 impl fmt::Display for UnusableManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connect(error) => error.fmt(f),
-            Self::Cannot(why) => f.write_str(why),
+            Self::Unavailable(reason) => f.write_str(reason),
         }
     }
 }
@@ -92,7 +92,7 @@ pub async fn manager_over_tls(
     let mut remaining = addresses.iter().cloned();
     loop {
         if let Some(address) = remaining.next() {
-            attempts.spawn(serving(address, live.clone()));
+            attempts.spawn(connect_and_probe(address, live.clone()));
         }
         tokio::select! {
             done = attempts.join_next() => match done {
@@ -110,17 +110,20 @@ pub async fn manager_over_tls(
 /// refuses the call if it is partitioned from the others, was demoted or is still joining.
 ///
 /// The real request must not be sent twice. So it is sent only to a manager that can answer.
-async fn serving(address: String, live: LiveTls) -> Result<ManagerConnection, UnusableManager> {
+async fn connect_and_probe(
+    address: String,
+    live: LiveTls,
+) -> Result<ManagerConnection, UnusableManager> {
     let (channel, exporter) =
         tls::connect(&address, &live).await.map_err(UnusableManager::Connect)?;
     let request = v1::FindManagersRequest {};
     match OperatorClient::new(channel.clone()).find_managers(request).await {
         Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {
-            Err(UnusableManager::Cannot(format!("{address}: {}", Failure::from(status))))
+            Err(UnusableManager::Unavailable(format!("{address}: {}", Failure::from(status))))
         }
         // Ignore any other refusal here. The real request will get the same refusal and report it.
-        answer => {
-            let managers = answer.map_or(Vec::new(), |found| found.into_inner().managers);
+        response => {
+            let managers = response.map_or(Vec::new(), |found| found.into_inner().managers);
             Ok(ManagerConnection { channel, exporter, managers })
         }
     }
@@ -133,14 +136,14 @@ pub async fn node(path: &Path) -> Result<ControlClient<Channel>, Failure> {
 
 /// As [`node`], but extends the response timeout by `wait`.
 pub async fn node_for(path: &Path, wait: Duration) -> Result<ControlClient<Channel>, Failure> {
-    let patience = ANSWER_TIMEOUT.saturating_add(wait);
-    let channel = unix(path, patience).await.map_err(|error| {
-        let mend = match error.kind() {
+    let response_timeout = RESPONSE_TIMEOUT.saturating_add(wait);
+    let channel = unix(path, response_timeout).await.map_err(|error| {
+        let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => "run this as root",
             _ => "is 'keyhole node run' running? set --node-socket or KEYHOLE_NODE_SOCKET if it is elsewhere",
         };
         Failure::new(format!(
-            "cannot reach the node at {}: {}; {mend}",
+            "cannot reach the node at {}: {}; {advice}",
             path.display(),
             without_error_number(&error)
         ))
@@ -149,18 +152,19 @@ pub async fn node_for(path: &Path, wait: Duration) -> Result<ControlClient<Chann
 }
 
 /// Connects to a unix socket without the gRPC library, which would hide the operating system's error.
-async fn unix(path: &Path, patience: Duration) -> io::Result<Channel> {
-    let stream =
-        timeout(CONNECT_TIMEOUT, UnixStream::connect(path)).await.map_err(|_| silence())??;
-    let endpoint = Endpoint::from_static("http://keyhole.invalid").timeout(patience);
-    let spoken = timeout(CONNECT_TIMEOUT, http2::speak(endpoint, stream)).await;
-    spoken.map_err(|_| silence())?.map_err(|error| match error {
+async fn unix(path: &Path, response_timeout: Duration) -> io::Result<Channel> {
+    let stream = timeout(CONNECT_TIMEOUT, UnixStream::connect(path))
+        .await
+        .map_err(|_| connect_timed_out())??;
+    let endpoint = Endpoint::from_static("http://keyhole.invalid").timeout(response_timeout);
+    let handshake = timeout(CONNECT_TIMEOUT, http2::speak(endpoint, stream)).await;
+    handshake.map_err(|_| connect_timed_out())?.map_err(|error| match error {
         SpeakError::Stream(error) => error,
         other => io::Error::other(other),
     })
 }
 
-fn silence() -> io::Error {
+fn connect_timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "no answer within 5 seconds")
 }
 
@@ -178,7 +182,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_missing_socket_is_named_with_the_mend() {
+    async fn a_missing_socket_is_reported_with_advice() {
         let path = Path::new("/nonexistent/manager.sock");
         let error = manager_over_unix(path).await.unwrap_err().to_string();
         assert_eq!(

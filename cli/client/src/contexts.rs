@@ -24,12 +24,12 @@ use crate::options::host::has_manager;
 /// The context that always exists. It uses the manager's socket on this machine.
 pub const DEFAULT: &str = "default";
 /// The operator's credentials, in a context's folder.
-const FILE: &str = "operator.toml";
+const CREDENTIALS_FILE: &str = "operator.toml";
 /// The managers' current addresses, one on each line. This file is created in the context's folder
 /// when the addresses first differ from those in the credentials file.
-const MANAGERS: &str = "managers";
+const MANAGERS_FILE: &str = "managers";
 /// The file with the name of the current context.
-const CURRENT: &str = ".current";
+const CURRENT_FILE: &str = ".current";
 
 /// The stored contexts, and the one that this command selects.
 pub struct ContextStore {
@@ -94,20 +94,20 @@ impl ContextStore {
 
     /// The name of the current context, which `context use` has set.
     pub fn current(&self) -> Result<String, Failure> {
-        match fs::read_to_string(self.folder.join(CURRENT)) {
+        match fs::read_to_string(self.folder.join(CURRENT_FILE)) {
             Ok(name) => Ok(name.trim().to_owned()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DEFAULT.to_owned()),
-            Err(error) => Err(self.failed("read", CURRENT, &error)),
+            Err(error) => Err(self.io_failure("read", CURRENT_FILE, &error)),
         }
     }
 
     /// Makes a context the current one.
     pub fn choose(&self, name: &str) -> Result<(), Failure> {
-        let file = self.folder.join(CURRENT);
+        let file = self.folder.join(CURRENT_FILE);
         if name == DEFAULT {
             return match fs::remove_file(file) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(self.failed("remove", CURRENT, &error))
+                    Err(self.io_failure("remove", CURRENT_FILE, &error))
                 }
                 _ => Ok(()),
             };
@@ -115,7 +115,7 @@ impl ContextStore {
         self.read(name)?;
         let new = self.folder.join(".current.new");
         let written = fs::write(&new, format!("{name}\n")).and_then(|()| fs::rename(&new, file));
-        written.map_err(|error| self.failed("write", CURRENT, &error))
+        written.map_err(|error| self.io_failure("write", CURRENT_FILE, &error))
     }
 
     /// The names of all contexts except `default`, sorted.
@@ -123,11 +123,11 @@ impl ContextStore {
         let entries = match fs::read_dir(&self.folder) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(self.failed("list", "", &error)),
+            Err(error) => return Err(self.io_failure("list", "", &error)),
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-            .filter(|name| check(name).is_ok())
+            .filter(|name| validate_name(name).is_ok())
             .collect();
         names.sort();
         Ok(names)
@@ -136,9 +136,9 @@ impl ContextStore {
     /// Reads a context, with the newest addresses of its managers. Returns an error if there is no
     /// context with this name.
     pub fn read(&self, name: &str) -> Result<Context, Failure> {
-        check(name)?;
+        validate_name(name)?;
         let folder = self.folder.join(name);
-        let path = folder.join(FILE);
+        let path = folder.join(CREDENTIALS_FILE);
         if !path.exists() {
             let failure = Failure::new(format!(
                 "context {name} not found; make it with 'keyhole context create {name} --from FILE'"
@@ -148,7 +148,7 @@ impl ContextStore {
         let mut bundle = CredentialBundle::read(&path)?;
         // If the file `managers` cannot be read, use the addresses in the credentials file. The
         // next connection writes `managers` again if necessary.
-        let learned = fs::read_to_string(folder.join(MANAGERS)).unwrap_or_default();
+        let learned = fs::read_to_string(folder.join(MANAGERS_FILE)).unwrap_or_default();
         if !bundle.managers_given && !learned.is_empty() {
             bundle.managers = learned.lines().map(str::to_owned).collect();
         }
@@ -157,46 +157,46 @@ impl ContextStore {
 
     /// Stores a new context. Returns an error if the name is taken or not allowed.
     pub fn create(&self, name: &str, bundle: &CredentialBundle) -> Result<(), Failure> {
-        check(name)?;
+        validate_name(name)?;
         let folder = self.folder.join(name);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.folder)
-            .map_err(|error| self.failed("make", "", &error))?;
+            .map_err(|error| self.io_failure("make", "", &error))?;
         DirBuilder::new().mode(0o700).create(&folder).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
                 Failure::new(format!("context {name} already exists")).about(name)
             }
-            _ => self.failed("make", name, &error),
+            _ => self.io_failure("make", name, &error),
         })?;
-        write_new_bundle(&folder.join(FILE), bundle).inspect_err(|_| {
+        write_new_bundle(&folder.join(CREDENTIALS_FILE), bundle).inspect_err(|_| {
             let _ = fs::remove_dir(&folder);
         })
     }
 
     /// Replaces the credentials file of a context.
     pub fn replace(&self, context: &Context) -> Result<(), Failure> {
-        context.bundle.replace(&self.folder.join(&context.name).join(FILE))
+        context.bundle.replace(&self.folder.join(&context.name).join(CREDENTIALS_FILE))
     }
 
     /// Deletes a context with its credentials. Returns an error if there is no context with this
     /// name.
     pub fn remove(&self, name: &str) -> Result<(), Failure> {
-        check(name)?;
+        validate_name(name)?;
         // Do not delete a folder that is not a context.
-        if !self.folder.join(name).join(FILE).exists() {
+        if !self.folder.join(name).join(CREDENTIALS_FILE).exists() {
             return Err(Failure::new(format!("context {name} not found")).about(name));
         }
         fs::remove_dir_all(self.folder.join(name)).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 Failure::new(format!("context {name} not found")).about(name)
             }
-            _ => self.failed("remove", name, &error),
+            _ => self.io_failure("remove", name, &error),
         })
     }
 
-    fn failed(&self, action: &str, entry: &str, error: &io::Error) -> Failure {
+    fn io_failure(&self, action: &str, entry: &str, error: &io::Error) -> Failure {
         Failure::new(format!("cannot {action} {}: {error}", self.folder.join(entry).display()))
     }
 }
@@ -208,7 +208,7 @@ fn write_new_bundle(path: &Path, bundle: &CredentialBundle) -> Result<(), Failur
     Ok(())
 }
 
-fn check(name: &str) -> Result<(), Failure> {
+fn validate_name(name: &str) -> Result<(), Failure> {
     let is_valid = name.len() <= 64
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.+-".contains(&byte));
@@ -237,7 +237,7 @@ pub struct Context {
 impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
     pub async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
-        let live = self.bundle.live().map_err(|why| self.unusable(&why))?;
+        let live = self.bundle.live().map_err(|reason| self.unusable(&reason))?;
         let expires_at = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
         let now = time::now();
         if expires_at < now {
@@ -252,12 +252,12 @@ impl Context {
         let connection = connection::manager_over_tls(&self.bundle.managers, &live)
             .await
             .map_err(|errors| self.no_manager_available(&errors))?;
-        self.learn(&connection.managers);
+        self.save_managers(&connection.managers);
         Ok((connection.channel, connection.exporter))
     }
 
-    pub(crate) fn unusable(&self, why: &str) -> Failure {
-        Failure::new(format!("context {} is unusable: {why}", self.name))
+    pub(crate) fn unusable(&self, reason: &str) -> Failure {
+        Failure::new(format!("context {} is unusable: {reason}", self.name))
     }
 
     fn no_manager_available(&self, errors: &[UnusableManager]) -> Failure {
@@ -269,25 +269,25 @@ impl Context {
                 )
             )
         });
-        let mend = if has_other_ca {
+        let advice = if has_other_ca {
             "; if the cluster's root CA has changed, ask an administrator for a new file"
         } else {
             ""
         };
         let reasons = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        Failure::new(format!("no manager of context {} serves: {reasons}{mend}", self.name))
+        Failure::new(format!("no manager of context {} serves: {reasons}{advice}", self.name))
     }
 
     /// Saves the managers' current addresses for later commands.
-    fn learn(&self, managers: &[String]) {
+    fn save_managers(&self, managers: &[String]) {
         let is_unchanged =
             BTreeSet::from_iter(managers) == BTreeSet::from_iter(&self.bundle.managers);
         if is_unchanged || managers.is_empty() || self.bundle.managers_given {
             return;
         }
-        let new = self.folder.join(format!("{MANAGERS}.{}", std::process::id()));
+        let new = self.folder.join(format!("{MANAGERS_FILE}.{}", std::process::id()));
         let written = fs::write(&new, managers.join("\n") + "\n")
-            .and_then(|()| fs::rename(&new, self.folder.join(MANAGERS)));
+            .and_then(|()| fs::rename(&new, self.folder.join(MANAGERS_FILE)));
         // Ignore an error. This command can run without the file, and the next command tries to
         // write the file again.
         if written.is_err() {
@@ -303,10 +303,10 @@ mod tests {
     #[test]
     fn names_are_file_names() {
         for name in ["a", "prod-eu.1+x_y", &"a".repeat(64)] {
-            assert!(check(name).is_ok(), "{name}");
+            assert!(validate_name(name).is_ok(), "{name}");
         }
         for name in ["", ".", "..", ".a", "a/b", "-a", "default", "a b", &"a".repeat(65)] {
-            assert!(check(name).is_err(), "{name}");
+            assert!(validate_name(name).is_err(), "{name}");
         }
     }
 }

@@ -15,10 +15,10 @@ use crate::options::global::GlobalOptions;
 
 /// Reads the files of `--cert`, `--key` and `--ca`. All three are required.
 pub fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
-    let cert_file = needed("cert", &global.cert)?;
+    let cert_file = required("cert", &global.cert)?;
     let chain = certificates(cert_file)?;
-    let roots = certificates(needed("ca", &global.ca)?)?;
-    let key_file = needed("key", &global.key)?;
+    let roots = certificates(required("ca", &global.ca)?)?;
+    let key_file = required("key", &global.key)?;
     expect_file("key", key_file)?;
     let identity = Identity::new(chain, private_key(key_file)?).map_err(|error| match error {
         IdentityError::Key(_) => unusable(key_file, error),
@@ -33,9 +33,9 @@ pub async fn log_in(
     address: &str,
     token_file: &Path,
 ) -> Result<LiveTls, Failure> {
-    let mut roots = certificates(needed("ca", &global.ca)?)?;
+    let mut roots = certificates(required("ca", &global.ca)?)?;
     expect_file("pod-token", token_file)?;
-    let token = String::from_utf8_lossy(text(token_file)?.trim_ascii()).into_owned();
+    let token = String::from_utf8_lossy(read_file(token_file)?.trim_ascii()).into_owned();
     let anonymous = LiveTls::new(None, roots.clone()).map_err(Failure::new)?;
     let (channel, _) = connect(address, &anonymous)
         .await
@@ -49,7 +49,7 @@ pub async fn log_in(
         .map_err(Failure::new)
 }
 
-fn needed<'a>(option: &str, path: &'a Option<PathBuf>) -> Result<&'a Path, Failure> {
+fn required<'a>(option: &str, path: &'a Option<PathBuf>) -> Result<&'a Path, Failure> {
     path.as_deref().ok_or_else(|| {
         Failure::usage(format!(
             "--{option} FILE is required with tcp://: a manager's port requires an operator's --cert, --key and --ca"
@@ -74,13 +74,13 @@ fn unusable(path: &Path, error: impl std::fmt::Display) -> Failure {
 }
 
 fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, Failure> {
-    pem::certificates(&text(path)?).map_err(|error| unusable(path, error))
+    pem::certificates(&read_file(path)?).map_err(|error| unusable(path, error))
 }
 
 fn private_key(path: &Path) -> Result<SecretBytes, Failure> {
-    pem::private_key(&text(path)?).map_err(|error| unusable(path, error))
+    pem::private_key(&read_file(path)?).map_err(|error| unusable(path, error))
 }
 
-fn text(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
+fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
     std::fs::read(path).map(Zeroizing::new).map_err(|error| unusable(path, error))
 }

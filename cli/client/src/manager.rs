@@ -20,7 +20,7 @@ use crate::options::host::{self, ManagerAddress};
 use crate::seal::SealRecipient;
 
 /// Largest accepted response. Responses grow with the number of objects in the cluster.
-const MAX_ANSWER: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// A connection to a manager. Clones share it.
 #[derive(Clone)]
@@ -28,19 +28,19 @@ pub struct ManagerClient {
     pub api: OperatorClient<Channel>,
     exporter: Option<[u8; 32]>,
     /// The options that chose the manager.
-    origin: Option<Arc<GlobalOptions>>,
+    options: Option<Arc<GlobalOptions>>,
 }
 
 impl ManagerClient {
     /// Connects to the manager of the current context or of `--host`.
     pub async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
         let client = Self::connect_for(global, Duration::ZERO).await?;
-        Ok(Self { origin: Some(Arc::new(global.clone())), ..client })
+        Ok(Self { options: Some(Arc::new(global.clone())), ..client })
     }
 
     /// Replaces a broken connection. If no manager answers, the next request fails as the last one did.
     pub async fn reconnect(&mut self) {
-        if let Some(global) = &self.origin
+        if let Some(global) = &self.options
             && let Ok(client) = Self::connect(global).await
         {
             *self = client;
@@ -50,16 +50,16 @@ impl ManagerClient {
     /// As [`Self::connect`], but extends the response timeout by `wait`.
     pub async fn connect_for(global: &GlobalOptions, wait: Duration) -> Result<Self, Failure> {
         if let Some(context) = ContextStore::chosen(global)? {
-            return Self::of_context(&context).await;
+            return Self::connect_to_context(&context).await;
         }
         let (channel, exporter) = match &global.host {
             None if !host::has_manager() => return Err(no_manager_here(global)),
             None => {
                 let path = Path::new(host::MANAGER_SOCKET);
-                (connection::manager_over_unix_for(path, wait).await?, None)
+                (connection::manager_over_unix_waiting(path, wait).await?, None)
             }
             Some(ManagerAddress::Unix(path)) => {
-                (connection::manager_over_unix_for(path, wait).await?, None)
+                (connection::manager_over_unix_waiting(path, wait).await?, None)
             }
             Some(ManagerAddress::Tcp(address)) => {
                 let live = match &global.pod_token {
@@ -72,18 +72,18 @@ impl ManagerClient {
                 (channel, Some(exporter))
             }
         };
-        Ok(Self::on(channel, exporter))
+        Ok(Self::from_channel(channel, exporter))
     }
 
     /// Connects to a manager of the context.
-    pub async fn of_context(context: &Context) -> Result<Self, Failure> {
+    pub async fn connect_to_context(context: &Context) -> Result<Self, Failure> {
         let (channel, exporter) = context.connect().await?;
-        Ok(Self::on(channel, Some(exporter)))
+        Ok(Self::from_channel(channel, Some(exporter)))
     }
 
-    fn on(channel: Channel, exporter: Option<[u8; 32]>) -> Self {
-        let api = OperatorClient::new(channel).max_decoding_message_size(MAX_ANSWER);
-        Self { api, exporter, origin: None }
+    fn from_channel(channel: Channel, exporter: Option<[u8; 32]>) -> Self {
+        let api = OperatorClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        Self { api, exporter, options: None }
     }
 
     /// Refuses `feature` below a cluster level. An older manager would silently drop it from the request.
@@ -122,8 +122,8 @@ pub fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
 
 /// Renews a context's certificate without saving it. Also returns its expiry time.
 pub async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure> {
-    let mut manager = ManagerClient::of_context(context).await?;
-    let key = context.bundle.key().map_err(|why| context.unusable(&why))?;
+    let mut manager = ManagerClient::connect_to_context(context).await?;
+    let key = context.bundle.key().map_err(|reason| context.unusable(&reason))?;
     let request = v1::RenewOperatorRequest { csr: csr_of(&key).map_err(Failure::new)?.into() };
     let renewed = manager.api.renew_operator(request).await?.into_inner();
     let mut bundle = CredentialBundle::new(&renewed, &key);
@@ -135,7 +135,7 @@ pub async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure
 /// The advice depends on what this machine has instead of a manager.
 fn no_manager_here(global: &GlobalOptions) -> Failure {
     let remote = "a context ('keyhole context create --help'), --host or KEYHOLE_HOST";
-    let why = if global.node_socket.exists() || Path::new("/var/lib/keyhole/node").exists() {
+    let reason = if global.node_socket.exists() || Path::new("/var/lib/keyhole/node").exists() {
         format!(
             "this machine has only a node. Run the command on a manager's machine, or use {remote}"
         )
@@ -144,5 +144,5 @@ fn no_manager_here(global: &GlobalOptions) -> Failure {
             "this machine has none. Create a cluster with 'keyhole cluster init', or reach one with {remote}"
         )
     };
-    Failure::new(format!("cannot reach the manager at unix://{}: {why}", host::MANAGER_SOCKET))
+    Failure::new(format!("cannot reach the manager at unix://{}: {reason}", host::MANAGER_SOCKET))
 }

@@ -60,11 +60,11 @@ pub struct SealRecipient {
 impl SealRecipient {
     /// `exporter` binds the values to a TLS connection. It is `None` on a unix socket.
     pub fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
-        let odd =
+        let unusable =
             |what: String| Failure::new(format!("the manager's seal key is unusable: {what}"));
-        let cluster: ClusterId = key.cluster.parse().map_err(|e| odd(format!("{e}")))?;
-        let public =
-            EdgePublicKey::try_from(key.public_key.as_ref()).map_err(|e| odd(e.to_string()))?;
+        let cluster: ClusterId = key.cluster.parse().map_err(|e| unusable(format!("{e}")))?;
+        let public = EdgePublicKey::try_from(key.public_key.as_ref())
+            .map_err(|e| unusable(e.to_string()))?;
         let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", &key.manager);
         Ok(Self {
             key: public,
@@ -82,23 +82,23 @@ impl SealRecipient {
     /// the value is.
     pub fn seal(
         &self,
-        operation: SealPurpose,
+        purpose: SealPurpose,
         name: &str,
         value: &SecretBytes,
     ) -> Result<v1::SealedInput, Failure> {
-        self.sequence(operation).seal(name, value)
+        self.sequence(purpose).seal(name, value)
     }
 
     /// Seals the values of one request, which has them in this order.
-    pub fn sequence(&self, operation: SealPurpose) -> SealSequence<'_> {
-        SealSequence { receiver: self, operation, context: None }
+    pub fn sequence(&self, purpose: SealPurpose) -> SealSequence<'_> {
+        SealSequence { recipient: self, purpose, context: None }
     }
 }
 
 /// Seals several values with one key agreement, if the manager's version can open them.
 pub struct SealSequence<'a> {
-    receiver: &'a SealRecipient,
-    operation: SealPurpose,
+    recipient: &'a SealRecipient,
+    purpose: SealPurpose,
     context: Option<StreamSealer>,
 }
 
@@ -106,8 +106,8 @@ impl SealSequence<'_> {
     /// Seals the next value. `name` is as for [`SealRecipient::seal`].
     pub fn seal(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, Failure> {
         self.seal_next(name, value).map_err(|error| {
-            let operation = self.operation;
-            let what = match operation {
+            let purpose = self.purpose;
+            let what = match purpose {
                 SealPurpose::Create | SealPurpose::Rotate | SealPurpose::Apply => {
                     format!("secret {name}: cannot seal its value")
                 }
@@ -120,8 +120,8 @@ impl SealSequence<'_> {
     }
 
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
-        let aad = Aad::new().text(self.operation.label()).text(name);
-        let SealRecipient { key, info, sequences, .. } = self.receiver;
+        let aad = Aad::new().text(self.purpose.label()).text(name);
+        let SealRecipient { key, info, sequences, .. } = self.recipient;
         let (mut context, enc) = match self.context.take() {
             Some(context) if *sequences => (context, Vec::new()),
             _ => StreamSealer::new(key, info)?,
@@ -151,11 +151,11 @@ mod tests {
             ..Default::default()
         };
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
-        let receiver = SealRecipient::new(&key, None).unwrap();
-        let sealed = receiver.seal(SealPurpose::Rotate, "db", &value).unwrap();
+        let recipient = SealRecipient::new(&key, None).unwrap();
+        let sealed = recipient.seal(SealPurpose::Rotate, "db", &value).unwrap();
         let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
-        let open = |operation: &str, name: &str| {
-            let aad = Aad::new().text(operation).text(name);
+        let open = |purpose: &str, name: &str| {
+            let aad = Aad::new().text(purpose).text(name);
             pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext)
         };
         assert_eq!(open("rotate", "db").unwrap().as_slice(), b"hunter2");
@@ -176,8 +176,8 @@ mod tests {
                 sequences,
                 ..Default::default()
             };
-            let receiver = SealRecipient::new(&key, None).unwrap();
-            let mut sequence = receiver.sequence(SealPurpose::Rotate);
+            let recipient = SealRecipient::new(&key, None).unwrap();
+            let mut sequence = recipient.sequence(SealPurpose::Rotate);
             let agreements =
                 ["a", "b", "c"].map(|name| !sequence.seal(name, &value).unwrap().enc.is_empty());
             assert_eq!(agreements, [true, !sequences, !sequences]);

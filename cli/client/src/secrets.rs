@@ -106,7 +106,7 @@ pub async fn rollouts(
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             Ok(v1::RolloutList::default().into())
         }
-        answer => answer,
+        response => response,
     }
 }
 
@@ -131,14 +131,14 @@ pub async fn apply<V: Borrow<SecretBytes>>(
 /// after the request is full.
 pub fn seal<V: Borrow<SecretBytes>>(
     receiver: &SealRecipient,
-    operation: SealPurpose,
+    purpose: SealPurpose,
     values: impl IntoIterator<Item = Result<(String, V), Failure>>,
 ) -> Result<Vec<SealedItem>, Failure> {
     // The encoding adds at most this many bytes to each item.
     const FRAME_BYTES: usize = 32;
     let values = values.into_iter();
     let (count, _) = values.size_hint();
-    let mut sequence = receiver.sequence(operation);
+    let mut sequence = receiver.sequence(purpose);
     let mut sealed = Vec::new();
     let mut bytes = 0;
     for value in values {
@@ -147,7 +147,7 @@ pub fn seal<V: Borrow<SecretBytes>>(
         bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
         if bytes > MAX_REQUEST_BYTES {
             return Err(Failure::new(format!(
-                "cannot {operation} {count} secrets in one command, which takes at most {} MiB: {operation} the first \
+                "cannot {purpose} {count} secrets in one command, which takes at most {} MiB: {purpose} the first \
                  {}, then the others",
                 MAX_REQUEST_BYTES >> 20,
                 sealed.len()

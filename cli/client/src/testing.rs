@@ -28,12 +28,12 @@ pub fn bundle(name: &str, not_after: u64) -> CredentialBundle {
         secrets: vec!["web-*".to_owned()],
         ..Default::default()
     };
-    let answer = v1::OperatorCertificate {
+    let response = v1::OperatorCertificate {
         operator: Some(operator),
         cluster: cluster.to_string(),
         chain: vec![leaf.der().to_vec().into()],
         roots: vec![root.der().to_vec().into()],
         managers: vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()],
     };
-    CredentialBundle::new(&answer, &key)
+    CredentialBundle::new(&response, &key)
 }

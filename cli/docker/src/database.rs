@@ -140,10 +140,10 @@ impl Database {
             ("roles", Some(roles_like(&server_settings.user).to_vec().into())),
             ("admin", Some(registration.login_path.display().to_string().into())),
             ("format", Some("json".into())),
-            ("every", Some(sections::interval(self.every).into())),
+            ("every", Some(sections::format_interval(self.every).into())),
             ("at", self.at.as_deref().map(toml::Value::from)),
         ];
-        let section = sections::text(&self.secret, &settings);
+        let section = sections::format_section(&self.secret, &settings);
         format!(
             "# Each 'keyhole docker compose up' of project {} replaces this file.\n{section}",
             self.project

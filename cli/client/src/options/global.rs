@@ -72,22 +72,23 @@ pub struct GlobalOptions {
 }
 
 /// Last line in the help of every command.
-const ELSEWHERE: &str = "Options of every command, such as --host and --output: keyhole --help";
+const GLOBAL_OPTIONS_FOOTER: &str =
+    "Options of every command, such as --host and --output: keyhole --help";
 
 /// Shows the global options only in the help of `keyhole` itself, and not in the help of its
 /// commands.
-pub fn listed_once(command: Command) -> Command {
+pub fn hide_in_subcommands(command: Command) -> Command {
     let global = command.get_arguments().filter(|arg| arg.is_global_set());
     let hidden: Vec<Arg> = global.map(|arg| arg.clone().hide(true)).collect();
-    command.mut_subcommands(|noun| named(noun.args(&hidden)))
+    command.mut_subcommands(|noun| add_footer(noun.args(&hidden)))
 }
 
-fn named(command: Command) -> Command {
+fn add_footer(command: Command) -> Command {
     let help = match command.get_after_help() {
-        Some(examples) => format!("{examples}\n\n{ELSEWHERE}"),
-        None => ELSEWHERE.to_owned(),
+        Some(examples) => format!("{examples}\n\n{GLOBAL_OPTIONS_FOOTER}"),
+        None => GLOBAL_OPTIONS_FOOTER.to_owned(),
     };
-    command.after_help(help).mut_subcommands(named)
+    command.after_help(help).mut_subcommands(add_footer)
 }
 
 impl GlobalOptions {

@@ -54,14 +54,14 @@ mod tests {
     }
 
     #[test]
-    fn labels_may_lack_a_value() {
+    fn label_values_are_optional() {
         let labels = check(&["b=2=3", "a", "b=4"]).unwrap();
         assert_eq!(pairs(&labels), ["a=", "b=4"]);
         assert_eq!(joined(&labels), "a=,b=4");
     }
 
     #[test]
-    fn bad_keys_are_named() {
+    fn invalid_keys_are_reported() {
         for text in ["a b=c", "=x", ""] {
             assert!(check(&[text]).is_err(), "{text:?}");
         }

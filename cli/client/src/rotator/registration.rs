@@ -59,7 +59,7 @@ impl Registration {
     }
 
     /// The command prefix that runs a program with the rotator's secrets.
-    pub fn as_task(&self) -> Vec<OsString> {
+    pub fn task_prefix(&self) -> Vec<OsString> {
         let mut prefix =
             vec!["/proc/self/exe".into(), "--node-socket".into(), self.node_socket.clone().into()];
         prefix.extend(["run", "--service", SERVICE, "--"].map(OsString::from));
@@ -80,7 +80,7 @@ impl Registration {
             Err(status) => return Err(status.into()),
         }
         // Only a task can read a value.
-        let task = self.as_task();
+        let task = self.task_prefix();
         let mut output = Command::new(&task[0])
             .args(&task[1..])
             .arg("cat")
@@ -89,11 +89,11 @@ impl Registration {
             .await
             .map_err(Failure::new)?;
         if !output.status.success() {
-            let why = String::from_utf8_lossy(&output.stderr);
+            let reason = String::from_utf8_lossy(&output.stderr);
             return Err(Failure::new(format!(
                 "cannot read the rotator's login {}: {}",
                 self.login,
-                why.trim()
+                reason.trim()
             )));
         }
         let stored = SecretBytes::copy_from(&mut output.stdout).map_err(Failure::new)?;
@@ -150,12 +150,12 @@ async fn extend_operator(
             return Ok(());
         }
         Some(known) if known.role() != v1::OperatorRole::Rotator => {
-            let why = format!(
+            let reason = format!(
                 "{} has operator {}, who is no rotator: name another file with --operator",
                 path.display(),
                 known.name
             );
-            return Err(Failure::new(why));
+            return Err(Failure::new(reason));
         }
         _ => {}
     }

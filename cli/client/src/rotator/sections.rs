@@ -10,7 +10,7 @@ use keyhole_domain::SecretName;
 use keyhole_terminal::failure::Failure;
 
 /// The text of a section with those settings that have a value.
-pub fn text(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> String {
+pub fn format_section(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> String {
     let lines: String = settings
         .iter()
         .filter_map(|(key, value)| Some(format!("{key} = {}\n", value.as_ref()?)))
@@ -23,7 +23,7 @@ pub fn text(secret: &SecretName, settings: &[(&str, Option<toml::Value>)]) -> St
 }
 
 /// Formats with a single unit. `humantime` would write 60 days as months, days, hours and minutes.
-pub fn interval(time: Duration) -> String {
+pub fn format_interval(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [(24 * 60 * 60, 'd'), (60 * 60, 'h'), (60, 'm')];
     let (length, unit) =
@@ -42,7 +42,7 @@ pub fn create_directory(path: &Path) -> Result<(), Failure> {
     create_parent(path)?;
     fs::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)))
-        .map_err(|error| unwritten(path, &error))
+        .map_err(|error| write_error(path, &error))
 }
 
 pub fn append(path: &Path, text: &str) -> Result<(), Failure> {
@@ -51,7 +51,7 @@ pub fn append(path: &Path, text: &str) -> Result<(), Failure> {
     }
     let file = fs::File::options().append(true).open(path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
-        .map_err(|error| unwritten(path, &error))
+        .map_err(|error| write_error(path, &error))
 }
 
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
@@ -62,9 +62,9 @@ pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
         file.sync_all()?;
         fs::rename(&new, path)
     });
-    written.map_err(|error| unwritten(path, &error))
+    written.map_err(|error| write_error(path, &error))
 }
 
-pub fn unwritten(path: &Path, error: &io::Error) -> Failure {
+pub fn write_error(path: &Path, error: &io::Error) -> Failure {
     Failure::new(format!("cannot write {}: {error}", path.display()))
 }

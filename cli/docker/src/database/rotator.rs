@@ -53,7 +53,7 @@ impl LocalRotator {
         })
         .await
         .map_err(Failure::new)?;
-        Ok(Self { _lock: locked.map_err(|error| sections::unwritten(&directory(), &error))? })
+        Ok(Self { _lock: locked.map_err(|error| sections::write_error(&directory(), &error))? })
     }
 
     /// `shop`, if the secret's section has the roles `shop_a` and `shop_b`.
@@ -92,7 +92,7 @@ impl LocalRotator {
         if let Err(error) = fs::remove_file(path(secret))
             && error.kind() != ErrorKind::NotFound
         {
-            return Err(sections::unwritten(&path(secret), &error));
+            return Err(sections::write_error(&path(secret), &error));
         }
         let action: &[&str] =
             if read_all()?.names().is_empty() { &["disable", "--now"] } else { &["try-restart"] };
@@ -126,7 +126,7 @@ async fn accepts_current(
     section: &Section,
     known: &v1::RotationInfo,
 ) -> Result<bool, Failure> {
-    let sources = SourcePaths::default().run_by(registration.as_task());
+    let sources = SourcePaths::default().run_by(registration.task_prefix());
     let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
     let request = ListRequest { known: ids, settings: section.settings.clone() };
     let listed = source::call(&sources, &section.source, &request)

@@ -156,7 +156,7 @@ impl RotatorAddArgs {
             ("roles", Some(setup::roles_like(&self.like).to_vec().into())),
             ("old-role", Some(self.like.as_str().into())),
             ("admin", Some(admin.display().to_string().into())),
-            ("every", Some(sections::interval(self.every).into())),
+            ("every", Some(sections::format_interval(self.every).into())),
             ("format", self.url.then(|| "url".into())),
             ("format", self.json.then(|| "json".into())),
             ("at", self.at.as_deref().map(toml::Value::from)),
@@ -164,7 +164,7 @@ impl RotatorAddArgs {
             ("sslrootcert", self.sslrootcert.as_deref().map(toml::Value::from)),
         ];
         let name = self.secret.as_str();
-        let text = sections::text(&self.secret, &settings);
+        let text = sections::format_section(&self.secret, &settings);
         let file = self.files.file.display();
         let parse = |text: &str| {
             config::parse(text)

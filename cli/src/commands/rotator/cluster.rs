@@ -77,7 +77,7 @@ impl RotatorClient {
                     context = renewed(context, path).await?;
                     kept.renew_at = Instant::now() + until_renewal(&context)?;
                 }
-                ManagerClient::of_context(&context).await?
+                ManagerClient::connect_to_context(&context).await?
             }
             None => {
                 kept.renew_at = Instant::now() + LOGIN_INTERVAL;
