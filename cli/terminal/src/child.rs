@@ -9,19 +9,19 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::failure::Failure;
 
-/// Why a command should end.
+/// Why a child should stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndRequest {
     /// Ctrl-C or Ctrl-\ was typed.
     Interrupt(Signal),
     /// SIGTERM was sent, or the terminal was closed.
     End(Signal),
-    /// The command did not end in time.
+    /// The child did not exit in time, and has to be killed.
     Now,
 }
 
 impl EndRequest {
-    /// The exit code for a command that a signal has ended, as in a shell.
+    /// The exit code of a process that this signal killed, as a shell reports it.
     pub fn exit_code(self) -> u8 {
         let signal = match self {
             Self::Interrupt(signal) | Self::End(signal) => signal,
@@ -31,8 +31,7 @@ impl EndRequest {
     }
 }
 
-/// The signals that this process handles itself. Without such handling, each of them would end the
-/// process at once.
+/// Handlers for the signals that would otherwise terminate this process at once.
 pub struct HandledSignals {
     interrupt: unix::Signal,
     quit: unix::Signal,
@@ -42,15 +41,15 @@ pub struct HandledSignals {
 
 impl HandledSignals {
     pub fn take() -> Result<Self, Failure> {
-        let take = |kind| {
+        let listen = |kind| {
             unix::signal(kind)
                 .map_err(|error| Failure::new(format!("cannot wait for signals: {error}")))
         };
         Ok(Self {
-            interrupt: take(SignalKind::interrupt())?,
-            quit: take(SignalKind::quit())?,
-            terminate: take(SignalKind::terminate())?,
-            hangup: take(SignalKind::hangup())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            quit: listen(SignalKind::quit())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup())?,
         })
     }
 
@@ -70,7 +69,7 @@ pub fn ends_a_group(signal: i32) -> bool {
     [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].map(Signal::as_raw).contains(&signal)
 }
 
-/// The exit code as shells give it: 128 plus the signal's number if a signal ended the process.
+/// The exit code as shells report it: 128 plus the signal's number if a signal killed the process.
 pub fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
     u8::try_from(code).unwrap_or(u8::MAX)

@@ -29,7 +29,7 @@ const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Console {
     out: Box<dyn Write>,
     err: Box<dyn Write>,
-    terminal: bool,
+    is_terminal: bool,
     colours: bool,
     now: fn() -> u64,
     next_wait_report: Duration,
@@ -43,7 +43,7 @@ impl Console {
         Self {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
-            terminal: io::stderr().is_terminal(),
+            is_terminal: io::stderr().is_terminal(),
             colours: colours(&io::stderr()),
             now: time::now,
             next_wait_report: FIRST_WAIT_REPORT,
@@ -56,7 +56,7 @@ impl Console {
         Self {
             out,
             err,
-            terminal: false,
+            is_terminal: false,
             colours: false,
             now,
             next_wait_report: FIRST_WAIT_REPORT,
@@ -85,7 +85,7 @@ impl Console {
         let text = crate::text::printable(text);
         let line = match self.output {
             OutputFormat::Text => {
-                format!("{}: {}: {text}", self.bold("keyhole"), self.painted(YELLOW, "warning"))
+                format!("{}: {}: {text}", self.bold("keyhole"), self.styled(YELLOW, "warning"))
             }
             OutputFormat::Json => serde_json::json!({ "warning": text }).to_string(),
         };
@@ -95,7 +95,7 @@ impl Console {
 
     /// Shows on a terminal what the command is waiting for. The next call overwrites the text.
     pub fn progress(&mut self, text: &str) {
-        if self.terminal {
+        if self.is_terminal {
             let text = crate::text::printable(text);
             let _ = write!(self.err, "\r\x1b[K{text}");
             let _ = self.err.flush();
@@ -106,7 +106,7 @@ impl Console {
     /// from time to time, so that the log of a script shows what it waits for.
     pub fn waiting(&mut self, text: &str, waited: Duration) {
         self.progress(text);
-        if !self.terminal && waited >= self.next_wait_report {
+        if !self.is_terminal && waited >= self.next_wait_report {
             self.next_wait_report = waited + WAIT_REPORT_INTERVAL;
             self.note(&format!("still waiting after {} s: {text}", waited.as_secs()));
         }
@@ -122,11 +122,11 @@ impl Console {
     /// Whether a person can answer a question: standard input and standard error are terminals, and
     /// the output is not meant for a program.
     pub fn can_ask(&self) -> bool {
-        self.terminal && self.output == OutputFormat::Text && io::stdin().is_terminal()
+        self.is_terminal && self.output == OutputFormat::Text && io::stdin().is_terminal()
     }
 
-    /// Writes a line about the answer to standard error, so that programs do not read it. Programs that
-    /// expect JSON there get nothing.
+    /// Writes a remark to standard error, where it stays out of piped output. With JSON output, it is
+    /// omitted.
     pub fn note(&mut self, text: &str) {
         if self.output == OutputFormat::Text {
             let _ = writeln!(self.err, "{}", crate::text::printable(text));
@@ -135,12 +135,14 @@ impl Console {
 
     /// Shows the error output of another program beside a failure, as a [note](Self::note).
     pub fn quote(&mut self, lines: &[String]) {
-        lines.iter().for_each(|line| self.note(&format!("  | {line}")));
+        for line in lines {
+            self.note(&format!("  | {line}"));
+        }
     }
 
     /// Writes a hint to standard error, if it is a terminal.
     pub fn hint(&mut self, text: &str) {
-        if self.terminal {
+        if self.is_terminal {
             let _ = writeln!(self.err, "{text}");
         }
     }
@@ -148,23 +150,23 @@ impl Console {
     /// Awaits `work`. If `work` takes longer than 500 ms, a terminal shows what the command waits
     /// for. It also shows for how many seconds the command has waited.
     pub async fn while_waiting<T>(&mut self, what: &str, work: impl Future<Output = T>) -> T {
-        if !self.terminal {
+        if !self.is_terminal {
             return work.await;
         }
         let mut work = std::pin::pin!(work);
-        let began = Instant::now();
-        let mut ticks = tokio::time::interval_at(began + MESSAGE_INTERVAL, MESSAGE_INTERVAL);
-        let mut told = false;
+        let started = Instant::now();
+        let mut ticks = tokio::time::interval_at(started + MESSAGE_INTERVAL, MESSAGE_INTERVAL);
+        let mut showed_progress = false;
         let done = loop {
             tokio::select! {
                 done = &mut work => break done,
                 _ = ticks.tick() => {
-                    told = true;
-                    self.progress(&format!("waiting for {what} ({} s)", began.elapsed().as_secs()));
+                    showed_progress = true;
+                    self.progress(&format!("waiting for {what} ({} s)", started.elapsed().as_secs()));
                 }
             }
         };
-        if told {
+        if showed_progress {
             self.progress("");
         }
         done
@@ -176,18 +178,20 @@ impl Console {
             return;
         }
         let line = match self.output {
-            OutputFormat::Text => format!("{}: {failure}", self.painted(RED, "keyhole")),
+            OutputFormat::Text => format!("{}: {failure}", self.styled(RED, "keyhole")),
             OutputFormat::Json => failure.json(exit).to_string(),
         };
         let _ = writeln!(self.err, "{line}");
-        failure.details().iter().for_each(|line| self.note(&format!("  {line}")));
+        for line in failure.details() {
+            self.note(&format!("  {line}"));
+        }
     }
 
     fn bold(&self, text: &str) -> String {
-        self.painted(BOLD, text)
+        self.styled(BOLD, text)
     }
 
-    fn painted(&self, code: &str, text: &str) -> String {
+    fn styled(&self, code: &str, text: &str) -> String {
         if self.colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 }
@@ -202,8 +206,8 @@ const MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
 /// Whether to write colours: the stream is a terminal, and neither `NO_COLOR` nor `TERM=dumb` is
 /// set.
 pub fn colours(stream: &impl IsTerminal) -> bool {
-    let said = |name: &str| std::env::var_os(name).unwrap_or_default();
-    stream.is_terminal() && said("NO_COLOR").is_empty() && said("TERM") != "dumb"
+    let variable = |name: &str| std::env::var_os(name).unwrap_or_default();
+    stream.is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb"
 }
 
 /// Calls `work` for each name, and returns the results. If a call fails, its error is printed, and

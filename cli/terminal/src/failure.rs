@@ -21,9 +21,9 @@ use crate::text::redact::without_keys;
 pub struct Failure {
     kind: Kind,
     message: String,
-    /// Whether the request may have been carried out although no answer came.
+    /// Whether the request may have been executed although no response arrived.
     is_outcome_unknown: bool,
-    /// Further lines, for an answer that is too long for one.
+    /// Further lines, printed below the message.
     details: Vec<String>,
     name: Option<String>,
 }
@@ -45,42 +45,42 @@ enum Kind {
     CannotExecute,
     /// `run`: the command was not found.
     CommandNotFound,
-    /// The command ended with this exit code, and has printed its own errors.
-    Ended(u8),
+    /// A child exited with this code, and has printed its own errors.
+    Exited(u8),
 }
 
 impl Failure {
     /// The command line is wrong.
     pub fn usage(message: impl fmt::Display) -> Self {
-        Self::of(Kind::Usage, message)
+        Self::with_kind(Kind::Usage, message)
     }
 
     /// A request was refused, or something did not work.
     pub fn new(message: impl fmt::Display) -> Self {
-        Self::of(Kind::Failed, message)
+        Self::with_kind(Kind::Failed, message)
     }
 
     /// At least one of several operations failed, and each error was already printed.
     pub fn reported() -> Self {
-        Self::of(Kind::Reported, "")
+        Self::with_kind(Kind::Reported, "")
     }
 
     /// The command of `run` exists but cannot be executed.
     pub fn cannot_execute(message: impl fmt::Display) -> Self {
-        Self::of(Kind::CannotExecute, message)
+        Self::with_kind(Kind::CannotExecute, message)
     }
 
     /// The command of `run` was not found.
     pub fn command_not_found(message: impl fmt::Display) -> Self {
-        Self::of(Kind::CommandNotFound, message)
+        Self::with_kind(Kind::CommandNotFound, message)
     }
 
-    /// The command of `dev` ended with this exit code.
+    /// Exits with this code and no message, usually on behalf of a child.
     pub fn ended(code: u8) -> Self {
-        Self::of(Kind::Ended(code), "")
+        Self::with_kind(Kind::Exited(code), "")
     }
 
-    fn of(kind: Kind, message: impl fmt::Display) -> Self {
+    fn with_kind(kind: Kind, message: impl fmt::Display) -> Self {
         let message = printable(&message.to_string());
         Self {
             kind,
@@ -117,14 +117,16 @@ impl Failure {
 
     /// The failure as JSON: message, code, exit code, and the object's name if there is one.
     pub fn json(&self, exit: u8) -> serde_json::Value {
-        let details = self.details.iter().map(|line| line.trim());
-        let message = self.to_string();
-        let error = Vec::from_iter([message.as_str()].into_iter().chain(details)).join("; ");
-        let mut said = serde_json::json!({"error": error, "code": self.code(), "exit": exit});
-        if let Some(name) = &self.name {
-            said["name"] = name.as_str().into();
+        let mut error = self.to_string();
+        for line in &self.details {
+            error.push_str("; ");
+            error.push_str(line.trim());
         }
-        said
+        let mut json = serde_json::json!({"error": error, "code": self.code(), "exit": exit});
+        if let Some(name) = &self.name {
+            json["name"] = name.as_str().into();
+        }
+        json
     }
 
     /// The exit code of all commands except `run` and `dev`: 1 for a failure, 2 for a wrong command
@@ -134,7 +136,7 @@ impl Failure {
         match self.kind {
             Kind::BrokenPipe => 0,
             Kind::Usage => 2,
-            Kind::Ended(code) => code,
+            Kind::Exited(code) => code,
             _ => 1,
         }
     }
@@ -145,14 +147,14 @@ impl Failure {
         match self.kind {
             Kind::CannotExecute => 126,
             Kind::CommandNotFound => 127,
-            Kind::Ended(code) => code,
+            Kind::Exited(code) => code,
             _ => 125,
         }
     }
 
     /// Whether there is a message to print.
     pub fn has_message(&self) -> bool {
-        !matches!(self.kind, Kind::Reported | Kind::BrokenPipe | Kind::Ended(_))
+        !matches!(self.kind, Kind::Reported | Kind::BrokenPipe | Kind::Exited(_))
     }
 
     /// The status code, if a manager or the node refused the request.
@@ -188,12 +190,12 @@ impl fmt::Display for Failure {
 impl Failure {
     /// The failure of a request that only waits. The change itself was already made. So the message
     /// must not make the operator repeat the change.
-    pub fn while_waiting(done: &str, look: &str, status: &Status) -> Self {
+    pub fn while_waiting(done: &str, status_command: &str, status: &Status) -> Self {
         let message = format!(
-            "{done}; waiting for it failed ({}): see how far it is with 'keyhole {look}'",
-            why(status)
+            "{done}; waiting for it failed ({}): see how far it is with 'keyhole {status_command}'",
+            status_message(status)
         );
-        Self::of(Kind::Status(status.code()), message)
+        Self::with_kind(Kind::Status(status.code()), message)
     }
 
     /// The failure to tell the managers that the operator has seen the unlock key.
@@ -201,37 +203,40 @@ impl Failure {
         let message = format!(
             "the key was shown, but the managers could not be told ({}), so their stores keep the old keys: run \
              'keyhole cluster unlock-key' again",
-            why(status)
+            status_message(status)
         );
-        Self::of(Kind::Status(status.code()), message)
+        Self::with_kind(Kind::Status(status.code()), message)
     }
 }
 
 /// The message from the manager or the node, or the name of the status code if there is no message.
-fn why(status: &Status) -> &str {
+fn status_message(status: &Status) -> &str {
     match status.message() {
         "" => code_name(status.code()),
-        why => why,
+        message => message,
     }
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let kind = Kind::Status(status.code());
-        match missing_answer(&status) {
-            Some(cause) => Self { is_outcome_unknown: true, ..Self::of(kind, cause) },
-            None => Self::of(kind, wording(&status)),
+        match lost_response_cause(&status) {
+            Some(cause) => Self { is_outcome_unknown: true, ..Self::with_kind(kind, cause) },
+            None => Self::with_kind(kind, describe_status(&status)),
         }
     }
 }
 
-/// Why no answer came to a request that was sent.
-fn missing_answer(status: &Status) -> Option<String> {
+/// Why a request that was sent got no response.
+fn lost_response_cause(status: &Status) -> Option<String> {
     if http2::never_sent(status) {
         return None;
     }
     if let Some(cause) = status.source() {
-        return Some(format!("the connection was lost before an answer came ({})", root(cause)));
+        return Some(format!(
+            "the connection was lost before an answer came ({})",
+            root_cause(cause)
+        ));
     }
     // tonic has no code of its own for this.
     let is_timeout = status.code() == Code::Cancelled && status.message() == "Timeout expired";
@@ -240,7 +245,7 @@ fn missing_answer(status: &Status) -> Option<String> {
 
 /// The text of an error for the operator. It says what happened to the connection, or repeats the
 /// message from the manager or the node.
-fn wording(status: &Status) -> String {
+fn describe_status(status: &Status) -> String {
     if http2::never_sent(status) {
         return "the other side closed the connection before the request was sent, perhaps because it is stopping; \
                 nothing was done: try again"
@@ -257,7 +262,7 @@ fn wording(status: &Status) -> String {
     }
 }
 
-fn root<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(source) = error.source() {
         error = source;
     }
@@ -269,7 +274,7 @@ fn root<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Self::of(Kind::BrokenPipe, ""),
+            io::ErrorKind::BrokenPipe => Self::with_kind(Kind::BrokenPipe, ""),
             _ => Self::new(format!("cannot write the answer: {error}")),
         }
     }

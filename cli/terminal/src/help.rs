@@ -7,12 +7,15 @@ use crate::render::listing::Columns;
 
 /// The end of the help of a list.
 pub fn list(examples: &str, columns: &Columns) -> String {
-    let field = |(name, _): &(&str, &str)| match *name {
-        "Label" => ".Label \"KEY\"".to_owned(),
-        name => format!(".{name}"),
-    };
-    let fields = Vec::from_iter(columns.headings.iter().map(field)).join(" ");
-    format!("{examples}\n\nFields: {fields}\nFilters: {}", columns.filters.join(" "))
+    let fields: Vec<_> = columns
+        .headings
+        .iter()
+        .map(|(name, _)| match *name {
+            "Label" => ".Label \"KEY\"".to_owned(),
+            name => format!(".{name}"),
+        })
+        .collect();
+    format!("{examples}\n\nFields: {}\nFilters: {}", fields.join(" "), columns.filters.join(" "))
 }
 
 /// The end of the help of a command that shows objects with `datum`.

@@ -1,4 +1,4 @@
-//! What a person or a script sees and types: output, errors, prompts and values.
+//! Terminal input and output for the CLI: formatting, errors, prompts and secret values.
 
 pub mod child;
 pub mod console;

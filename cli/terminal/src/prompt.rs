@@ -1,10 +1,10 @@
-//! Asks a person at a terminal: for a secret, without showing it, or whether to continue.
+//! Prompts at a terminal: for a secret, without echo, or for confirmation.
 //!
 //! Invariant: a typed secret goes directly into locked memory. Afterwards the terminal shows typed
 //! text again, even after Ctrl-C.
 //!
-//! For a secret, this module turns off the terminal's line buffer, which holds only 4,095 bytes and drops the
-//! rest. So the module itself has to handle the keys that correct a line, such as Backspace.
+//! For a secret, this module turns off canonical mode, whose line buffer holds only 4,095 bytes and
+//! drops the rest. So it has to handle line-editing keys such as Backspace itself.
 
 use std::io;
 
@@ -18,7 +18,7 @@ use rustix::termios::{
 use crate::console::Console;
 use crate::failure::Failure;
 
-/// Says what a command is about to take away, and asks whether to continue. Enter alone means no.
+/// Describes a destructive change, and asks whether to continue. The default is no.
 ///
 /// The caller checks [`Console::can_ask`] first, because a script cannot answer.
 pub fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
@@ -65,38 +65,38 @@ pub fn hidden(
     limit: usize,
     until: EndKey,
 ) -> Result<SecretBytes, Failure> {
-    let odd = |error: &dyn std::fmt::Display| {
+    let terminal_error = |error: &dyn std::fmt::Display| {
         Failure::new(format!("cannot ask at the terminal: {error}; use standard input"))
     };
     let stdin = io::stdin();
-    let shown = tcgetattr(&stdin).map_err(|e| odd(&e))?;
-    let mut answer = Answer::new(limit).map_err(|e| odd(&e))?;
-    let mut hidden = shown.clone();
-    // Turn off ISIG too, so that keys such as Ctrl-C send no signal. A signal would end this
+    let original = tcgetattr(&stdin).map_err(|e| terminal_error(&e))?;
+    let mut answer = Answer::new(limit).map_err(|e| terminal_error(&e))?;
+    let mut raw = original.clone();
+    // Turn off ISIG too, so that keys such as Ctrl-C send no signal. A signal would kill this
     // process before it can restore the terminal.
-    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG | LocalModes::ICANON);
-    hidden.special_codes[SpecialCodeIndex::VMIN] = 1;
-    hidden.special_codes[SpecialCodeIndex::VTIME] = 0;
-    tcsetattr(&stdin, OptionalActions::Drain, &hidden).map_err(|e| odd(&e))?;
+    raw.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG | LocalModes::ICANON);
+    raw.special_codes[SpecialCodeIndex::VMIN] = 1;
+    raw.special_codes[SpecialCodeIndex::VTIME] = 0;
+    tcsetattr(&stdin, OptionalActions::Drain, &raw).map_err(|e| terminal_error(&e))?;
     // Print the question only now, so that even a very fast answer is hidden.
     console.ask(question);
-    let ended = answer.read(&stdin, |byte| key(&shown, until, byte));
-    if !matches!(ended, Ok(PromptEnd::Whole)) {
+    let outcome = answer.read(&stdin, |byte| key(&original, until, byte));
+    if !matches!(outcome, Ok(PromptOutcome::Complete)) {
         // Discard the rest of a long paste. Otherwise the shell would run this rest as commands,
         // and store it in its history.
         let _ = tcflush(&stdin, QueueSelector::IFlush);
     }
-    tcsetattr(&stdin, OptionalActions::Now, &shown).map_err(|e| odd(&e))?;
+    tcsetattr(&stdin, OptionalActions::Now, &original).map_err(|e| terminal_error(&e))?;
     console.ask("\n");
-    match ended.map_err(|e| odd(&e))? {
-        PromptEnd::Whole => Ok(answer.taken()),
-        PromptEnd::TooLong => Err(Failure::new(format!(
+    match outcome.map_err(|e| terminal_error(&e))? {
+        PromptOutcome::Complete => Ok(answer.into_bytes()),
+        PromptOutcome::TooLong => Err(Failure::new(format!(
             "more than {limit} bytes were typed or pasted, which is the limit; nothing was done"
         ))),
-        PromptEnd::Interrupted(signal) => {
+        PromptOutcome::Interrupted(signal) => {
             // Send the signal to the whole process group, as the terminal does, so that a calling
-            // script ends too.
-            kill_current_process_group(signal).map_err(|e| odd(&e))?;
+            // script stops too.
+            kill_current_process_group(signal).map_err(|e| terminal_error(&e))?;
             Err(Failure::new("no answer was given; nothing was done"))
         }
     }
@@ -124,9 +124,8 @@ fn key(terminal: &Termios, until: EndKey, byte: u8) -> Key {
     }
 }
 
-/// How reading an answer ended.
-enum PromptEnd {
-    Whole,
+enum PromptOutcome {
+    Complete,
     TooLong,
     Interrupted(Signal),
 }
@@ -150,52 +149,54 @@ impl Answer {
         &mut self,
         from: &impl std::os::fd::AsFd,
         key: impl Fn(u8) -> Key,
-    ) -> io::Result<PromptEnd> {
+    ) -> io::Result<PromptOutcome> {
         while self.length < self.bytes.len() {
-            let place = &mut self.bytes.as_mut_slice()[self.length..=self.length];
-            if rustix::io::retry_on_intr(|| rustix::io::read(from, &mut *place))? == 0 {
+            let slot = &mut self.bytes.as_mut_slice()[self.length..=self.length];
+            if rustix::io::retry_on_intr(|| rustix::io::read(from, &mut *slot))? == 0 {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it was closed"));
             }
-            match key(place[0]) {
+            match key(slot[0]) {
                 Key::Character => self.length += 1,
                 Key::EraseCharacter => self.erase_character(),
                 Key::EraseWord => self.erase_word(),
-                Key::EraseLine => self.length = self.line(),
+                Key::EraseLine => self.length = self.line_start(),
                 Key::Ignored => {}
-                Key::End => return Ok(PromptEnd::Whole),
-                Key::Interrupt(signal) => return Ok(PromptEnd::Interrupted(signal)),
+                Key::End => return Ok(PromptOutcome::Complete),
+                Key::Interrupt(signal) => return Ok(PromptOutcome::Interrupted(signal)),
             }
         }
-        Ok(PromptEnd::TooLong)
+        Ok(PromptOutcome::TooLong)
     }
 
     /// The start of the last line. As in any terminal, keys cannot erase text in earlier lines.
-    fn line(&self) -> usize {
+    fn line_start(&self) -> usize {
         let typed = &self.bytes.as_slice()[..self.length];
         typed.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1)
     }
 
     fn erase_character(&mut self) {
-        let line = self.line();
-        let continues = |byte: u8| byte & 0xc0 == 0x80;
-        while self.length > line {
+        let line_start = self.line_start();
+        while self.length > line_start {
             self.length -= 1;
-            if !continues(self.bytes.as_slice()[self.length]) {
+            let is_utf8_continuation = self.bytes.as_slice()[self.length] & 0xc0 == 0x80;
+            if !is_utf8_continuation {
                 return;
             }
         }
     }
 
     fn erase_word(&mut self) {
-        let line = self.line();
+        let line_start = self.line_start();
         for blanks in [true, false] {
-            while self.length > line && (self.bytes.as_slice()[self.length - 1] == b' ') == blanks {
+            while self.length > line_start
+                && (self.bytes.as_slice()[self.length - 1] == b' ') == blanks
+            {
                 self.length -= 1;
             }
         }
     }
 
-    fn taken(mut self) -> SecretBytes {
+    fn into_bytes(mut self) -> SecretBytes {
         self.bytes.truncate(self.length);
         self.bytes
     }
@@ -212,7 +213,7 @@ mod tests {
         writer.write_all(text.as_bytes()).unwrap();
         drop(writer);
         let mut answer = Answer::new(limit).unwrap();
-        let ended = answer.read(&reader, |byte| match byte {
+        let outcome = answer.read(&reader, |byte| match byte {
             b'<' => Key::EraseCharacter,
             b'{' => Key::EraseWord,
             b'[' => Key::EraseLine,
@@ -220,8 +221,8 @@ mod tests {
             b'$' => Key::End,
             _ => Key::Character,
         });
-        let whole = matches!(ended, Ok(PromptEnd::Whole))
-            .then(|| String::from_utf8(answer.taken().as_slice().to_vec()).unwrap());
+        let whole = matches!(outcome, Ok(PromptOutcome::Complete))
+            .then(|| String::from_utf8(answer.into_bytes().as_slice().to_vec()).unwrap());
         (whole, io::read_to_string(reader).unwrap())
     }
 

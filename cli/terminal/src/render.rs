@@ -1,4 +1,4 @@
-//! Formats answers: Docker's tables, filters, and Go-style templates.
+//! Formats output: Docker's tables, filters, and Go-style templates.
 //!
 //! These modules know nothing about managers or nodes. They turn a [`datum::Datum`] into text.
 

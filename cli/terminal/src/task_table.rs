@@ -57,22 +57,22 @@ impl<'a> TaskTable<'a> {
                 .then_with(|| a.id.cmp(&b.id))
         });
         tasks.dedup_by(|a, b| a.id == b.id);
-        let whole = self.options.no_trunc || self.options.list.quiet;
+        let no_trunc = self.options.no_trunc || self.options.list.quiet;
         let rows: Vec<_> = tasks
             .iter()
-            .filter(|task| self.admits(task))
-            .map(|task| row(task, whole, now))
+            .filter(|task| self.matches_filters(task))
+            .map(|task| row(task, no_trunc, now))
             .collect();
         self.listing.show(&rows)
     }
 
-    fn admits(&self, task: &v1::TaskInfo) -> bool {
+    fn matches_filters(&self, task: &v1::TaskInfo) -> bool {
         let others = [
             ("node", task.node_hostname.as_str()),
             ("node", task.node_id.as_str()),
             ("service", task.service_name.as_str()),
             ("service", task.service_id.as_str()),
-            ("desired-state", desired(task)),
+            ("desired-state", desired_state(task)),
             ("state", task.state.as_str()),
         ];
         let subject = FilterSubject {
@@ -87,35 +87,38 @@ impl<'a> TaskTable<'a> {
 
 /// The desired state that Docker would show. Keyhole never stops a task, so this is always the
 /// actual state.
-fn desired(task: &v1::TaskInfo) -> &'static str {
+fn desired_state(task: &v1::TaskInfo) -> &'static str {
     if task.ended_at == 0 { "Running" } else { "Shutdown" }
 }
 
-fn row(task: &v1::TaskInfo, whole: bool, now: u64) -> Datum {
+fn row(task: &v1::TaskInfo, no_trunc: bool, now: u64) -> Datum {
     let since = match task.ended_at {
         0 => task.claimed_at,
         ended => ended,
     };
     let node = match task.node_hostname.as_str() {
-        "" => short(&task.node_id, whole),
+        "" => short(&task.node_id, no_trunc),
         name => name,
     };
-    let id = short(&task.id, whole);
+    let id = short(&task.id, no_trunc);
     Datum::Record(vec![
         ("ID", cell(id)),
         ("Name", cell(&format!("{}.{id}", task.service_name))),
         ("Service", cell(&task.service_name)),
         ("Node", cell(node)),
-        ("DesiredState", desired(task).into()),
-        ("CurrentState", cell(&format!("{} {}", task.state, lowered(&time::ago(since, now))))),
+        ("DesiredState", desired_state(task).into()),
+        (
+            "CurrentState",
+            cell(&format!("{} {}", task.state, lowercase_first(&time::ago(since, now)))),
+        ),
         ("Error", cell(&task.reason)),
         ("Cgroup", cell(&task.cgroup)),
         ("Pod", cell(&task.pod)),
     ])
 }
 
-/// Makes the first letter small, for texts such as "Running less than a second ago".
-fn lowered(text: &str) -> String {
+/// For sentences such as "Running less than a second ago".
+fn lowercase_first(text: &str) -> String {
     let mut chars = text.chars();
     let first = chars.next();
     first.into_iter().flat_map(char::to_lowercase).chain(chars).collect()

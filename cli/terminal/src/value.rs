@@ -63,11 +63,11 @@ impl ValueOptions {
             return generate();
         }
         if source.as_os_str() == "-" && io::stdin().is_terminal() {
-            let question =
+            let prompt =
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
-            let mut value = hidden(console, &question, MAX_SECRET_BYTES, EndKey::CtrlD)?;
+            let mut value = hidden(console, &prompt, MAX_SECRET_BYTES, EndKey::CtrlD)?;
             trim_newline(&mut value);
-            return self.checked(name, value);
+            return self.reject_empty(name, value);
         }
         let mut value = self.read_bytes(name, source)?;
         if self.trim_newline {
@@ -82,11 +82,11 @@ impl ValueOptions {
                 "The value of {name} ends with a newline, which is kept; --trim-newline leaves it out."
             ));
         }
-        self.checked(name, value)
+        self.reject_empty(name, value)
     }
 
     /// An empty value usually comes from a pipe whose first command has failed.
-    fn checked(self, name: &str, value: SecretBytes) -> Result<SecretBytes, Failure> {
+    fn reject_empty(self, name: &str, value: SecretBytes) -> Result<SecretBytes, Failure> {
         if value.is_empty() && !self.allow_empty {
             return Err(Failure::new(format!("secret {name}: {}", empty_value())).about(name));
         }
@@ -114,14 +114,14 @@ impl ValueOptions {
         source: &str,
         fd: BorrowedFd<'_>,
     ) -> Result<SecretBytes, Failure> {
-        let why = match read_value(fd) {
+        let reason = match read_value(fd) {
             Ok(value) if value.is_empty() && !self.allow_empty => empty_value(),
             Ok(value) => return Ok(value),
             Err(ReadError::TooLarge { size, .. }) => ValueLenError::TooLarge { size }.to_string(),
             Err(ReadError::Io(error)) => format!("cannot read it: {error}"),
             Err(error) => error.to_string(),
         };
-        Err(Failure::new(format!("secret {name}: value from {source}: {why}")).about(name))
+        Err(Failure::new(format!("secret {name}: value from {source}: {reason}")).about(name))
     }
 }
 
@@ -151,15 +151,14 @@ fn empty_value() -> String {
 }
 
 fn trim_newline(value: &mut SecretBytes) {
-    let text = value.as_slice();
-    let text = text.strip_suffix(b"\n").map(|text| text.strip_suffix(b"\r").unwrap_or(text));
-    if let Some(length) = text.map(<[u8]>::len) {
+    if let Some(line) = value.as_slice().strip_suffix(b"\n") {
+        let length = line.strip_suffix(b"\r").unwrap_or(line).len();
         value.truncate(length);
     }
 }
 
 /// Reads a key or a token from the terminal, without showing it, or from standard input. `what` is its
-/// name in questions and errors.
+/// name in prompts and errors.
 pub fn typed_secret(
     console: &mut Console,
     what: &str,

@@ -8,19 +8,14 @@ use serde::ser::{SerializeMap, Serializer};
 
 use super::moment::TemplateTime;
 
-/// A value in an answer.
+/// A dynamically typed value in a command's output.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Datum {
-    /// No value.
     Null,
-    /// True or false.
     Bool(bool),
-    /// A whole number.
     Number(u64),
-    /// Text.
     Text(String),
     Time(TemplateTime),
-    /// A list of values.
     List(Vec<Datum>),
     /// Values with keys that users chose. An unknown key is no error.
     Map(BTreeMap<String, Datum>),
@@ -35,17 +30,15 @@ pub enum Datum {
 }
 
 impl Datum {
-    /// Makes a map of labels.
     pub fn labels(labels: &BTreeMap<String, String>) -> Self {
         Self::Map(labels.iter().map(|(key, value)| (key.clone(), Self::from(value))).collect())
     }
 
-    /// Makes a list of texts.
     pub fn texts(texts: &[String]) -> Self {
         Self::List(texts.iter().map(Self::from).collect())
     }
 
-    /// Makes a time from nanoseconds since 1970-01-01 UTC.
+    /// `nanos` counts from 1970-01-01 UTC.
     pub fn time(nanos: u64) -> Self {
         Self::Time(TemplateTime(nanos))
     }
@@ -65,7 +58,7 @@ impl Datum {
 
     /// The value as JSON on one line.
     pub fn json(&self) -> String {
-        // This cannot fail, because the keys of all maps are texts.
+        // This cannot fail, because all keys are strings.
         serde_json::to_string(self).unwrap_or_default()
     }
 }

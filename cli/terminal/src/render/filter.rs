@@ -4,10 +4,10 @@
 //! - all filters for labels,
 //! - at least one filter of each other key.
 //!
-//! The filters `id` and `name` compare the beginning of the text. The filter `names` compares the
-//! whole name, and `id` compares a whole version number. With `*` or `?`, a filter is a pattern for
-//! the whole text, as in the scope of an operator. Only labels are never compared with patterns,
-//! because their values can contain these characters.
+//! The filters `id` and `name` match a prefix. The filter `names` matches the whole name, and `id`
+//! matches a whole version number. With `*` or `?`, a filter is a glob for the whole text, as in
+//! the scope of an operator. Labels are never globs, because their values can contain these
+//! characters.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -66,12 +66,12 @@ impl Filter {
     /// Refuses a filter with this key that matches none of the values that the key can have.
     pub fn check_values(filters: &[Self], key: &'static str, known: &[&str]) -> Result<(), String> {
         for filter in filters.iter().filter(|filter| filter.key == key) {
-            let matches = |value: &&str| {
+            let is_known = known.iter().any(|value| {
                 let subject =
                     FilterSubject { id: "", name: "", labels: None, others: &[(key, value)] };
                 Self::admit(std::slice::from_ref(filter), &subject)
-            };
-            if !known.iter().any(matches) {
+            });
+            if !is_known {
                 return Err(format!(
                     "invalid {key} '{}'; known are {}",
                     filter.value,
@@ -84,16 +84,21 @@ impl Filter {
 
     /// Whether `subject` passes the filters.
     pub fn admit(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
-        let mut naming = filters.iter().filter(|f| f.is_naming()).peekable();
-        let named = naming.peek().is_none() || naming.any(|f| f.names(subject));
-        named && filters.iter().filter(|f| !f.is_naming()).all(|f| f.narrows_to(subject, filters))
+        let mut by_identity = filters.iter().filter(|f| f.is_identity_filter()).peekable();
+        let identity_matches =
+            by_identity.peek().is_none() || by_identity.any(|f| f.matches_identity(subject));
+        identity_matches
+            && filters
+                .iter()
+                .filter(|f| !f.is_identity_filter())
+                .all(|f| f.matches_property(subject, filters))
     }
 
-    fn is_naming(&self) -> bool {
+    fn is_identity_filter(&self) -> bool {
         matches!(self.key.as_str(), "id" | "name" | "names")
     }
 
-    fn names(&self, subject: &FilterSubject<'_>) -> bool {
+    fn matches_identity(&self, subject: &FilterSubject<'_>) -> bool {
         if let Some(pattern) = &self.pattern {
             return pattern.matches(if self.key == "id" { subject.id } else { subject.name });
         }
@@ -106,7 +111,7 @@ impl Filter {
         }
     }
 
-    fn narrows_to(&self, subject: &FilterSubject<'_>, all: &[Self]) -> bool {
+    fn matches_property(&self, subject: &FilterSubject<'_>, all: &[Self]) -> bool {
         if self.key == "label" || self.key == "node.label" {
             let (key, wanted) = match self.value.split_once('=') {
                 Some((key, value)) => (key, Some(value)),
@@ -117,8 +122,8 @@ impl Filter {
         }
         // Several values of one key are alternatives: `-f node=a -f node=b` shows objects on either
         // node.
-        let mut alike = all.iter().filter(|f| f.key == self.key);
-        alike.any(|filter| {
+        let mut same_key = all.iter().filter(|f| f.key == self.key);
+        same_key.any(|filter| {
             let mut others = subject.others.iter().filter(|(key, _)| *key == filter.key);
             others.any(|(_, value)| match &filter.pattern {
                 Some(pattern) => pattern.matches(&value.to_ascii_lowercase()),

@@ -69,12 +69,10 @@ impl InspectFormat {
         match self {
             Self::Array => Ok(array(objects.iter().map(datum).collect())),
             Self::ShortArray => Ok(Datum::List(objects.iter().map(datum).collect()).json() + "\n"),
-            Self::Lines(template) => {
-                let lines = objects.iter().map(|object| template.apply(&datum(object)));
-                let lines: Result<Vec<_>, _> = lines.collect();
-                let lines = lines.map_err(Failure::usage)?;
-                Ok(lines.into_iter().map(|line| line + "\n").collect())
-            }
+            Self::Lines(template) => objects
+                .iter()
+                .map(|object| Ok(template.apply(&datum(object)).map_err(Failure::usage)? + "\n"))
+                .collect(),
             Self::Pretty => Ok(objects.iter().map(pretty).collect::<Vec<_>>().join("\n")),
         }
     }
@@ -85,7 +83,7 @@ fn array(objects: Vec<Datum>) -> String {
     let mut bytes = Vec::new();
     let mut serializer =
         Serializer::with_formatter(&mut bytes, PrettyFormatter::with_indent(b"    "));
-    // This cannot fail: it writes to memory, and all keys are texts.
+    // This cannot fail: it writes to memory, and all keys are strings.
     let _ = Datum::List(objects).serialize(&mut serializer);
     bytes.push(b'\n');
     String::from_utf8(bytes).unwrap_or_default()

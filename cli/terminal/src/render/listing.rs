@@ -67,13 +67,12 @@ impl Listing {
     /// Checks the options, before any request is sent.
     pub fn new(columns: &'static Columns, options: &ListOptions) -> Result<Self, Failure> {
         Filter::check(&options.filters, columns.filters).map_err(Failure::usage)?;
-        let parse = |format: &str| Template::parse(format).map_err(Failure::usage);
         let style = match options.format() {
             None => Style::DefaultTable,
             Some("json") => Style::Json,
             Some(format) => match format.strip_prefix("table").map(str::trim) {
                 Some("") => Style::DefaultTable,
-                Some(format) => Style::Table(parse(format)?),
+                Some(format) => Style::Table(Template::parse(format).map_err(Failure::usage)?),
                 None => {
                     Style::Lines(Template::typed(format, "json, table").map_err(Failure::usage)?)
                 }
@@ -89,47 +88,51 @@ impl Listing {
 
     /// Formats the rows.
     pub fn show(&self, rows: &[Datum]) -> Result<String, Failure> {
-        let each = |template: &Template| -> Result<Vec<String>, Failure> {
-            let texts = rows.iter().map(|row| template.apply(row));
-            texts.collect::<Result<_, _>>().map_err(Failure::usage)
-        };
-        let table = |template: &Template| {
-            Ok(table::align(&[self.heading(template)?, each(template)?].concat()))
-        };
         match &self.style {
             Style::Json => Ok(rows.iter().map(|row| row.json() + "\n").collect()),
-            Style::Lines(template) => Ok(each(template)?.into_iter().map(|t| t + "\n").collect()),
-            Style::Table(template) => table(template),
-            Style::DefaultTable => table(&self.default_table(rows)?),
+            Style::Lines(template) => {
+                Ok(render_rows(template, rows)?.into_iter().map(|line| line + "\n").collect())
+            }
+            Style::Table(template) => self.render_table(template, rows),
+            Style::DefaultTable => self.render_table(&self.default_table(rows)?, rows),
         }
     }
 
+    fn render_table(&self, template: &Template, rows: &[Datum]) -> Result<String, Failure> {
+        let mut lines = vec![self.heading(template)?];
+        lines.extend(render_rows(template, rows)?);
+        Ok(table::align(&lines))
+    }
+
     fn default_table(&self, rows: &[Datum]) -> Result<Template, Failure> {
-        let has_value = |row: &Datum, field: &str| match row {
-            Datum::Record(cells) => cells.iter().any(|(name, cell)| {
-                *name == field && !matches!(cell, Datum::Text(text) if text.is_empty())
-            }),
-            _ => false,
-        };
-        let is_shown = |field: &&&str| {
-            !RARE_FIELDS.contains(field) || rows.iter().any(|row| has_value(row, field))
-        };
         let fields: Vec<_> = self
             .columns
             .table
             .iter()
-            .filter(is_shown)
+            .filter(|field| {
+                !RARE_FIELDS.contains(field) || rows.iter().any(|row| has_value(row, field))
+            })
             .map(|field| format!("{{{{.{field}}}}}"))
             .collect();
         Template::parse(&fields.join("\t")).map_err(Failure::usage)
     }
 
-    fn heading(&self, template: &Template) -> Result<Vec<String>, Failure> {
+    fn heading(&self, template: &Template) -> Result<String, Failure> {
         let headings = self.columns.headings.iter();
         let row = Datum::Record(headings.map(|(f, heading)| (*f, (*heading).into())).collect());
-        let line = template.apply_to_headings(&row).map_err(Failure::usage)?;
-        Ok(vec![line])
+        template.apply_to_headings(&row).map_err(Failure::usage)
     }
+}
+
+fn render_rows(template: &Template, rows: &[Datum]) -> Result<Vec<String>, Failure> {
+    rows.iter().map(|row| template.apply(row).map_err(Failure::usage)).collect()
+}
+
+fn has_value(row: &Datum, field: &str) -> bool {
+    let Datum::Record(cells) = row else { return false };
+    cells
+        .iter()
+        .any(|(name, cell)| *name == field && !matches!(cell, Datum::Text(text) if text.is_empty()))
 }
 
 /// Makes a table cell. Control characters are replaced, because they could move the cursor.
@@ -137,9 +140,9 @@ pub fn cell(text: &str) -> Datum {
     Datum::Text(printable(text))
 }
 
-/// Shortens an id to its first twelve characters, as Docker does, unless `whole` is set.
-pub fn short(id: &str, whole: bool) -> &str {
-    if whole { id } else { id.get(..12).unwrap_or(id) }
+/// Shortens an id to its first twelve characters, as Docker does, unless `no_trunc` is set.
+pub fn short(id: &str, no_trunc: bool) -> &str {
+    if no_trunc { id } else { id.get(..12).unwrap_or(id) }
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@
 pub fn align(lines: &[String]) -> String {
     let rows: Vec<Vec<&str>> = lines.iter().map(|line| line.split('\t').collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        (cells.map(|cell| cell.chars().count()).max().unwrap_or(0) + 3).max(10)
-    };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
+    let widths: Vec<usize> = (0..columns)
+        .map(|column| {
+            let cells = rows.iter().filter_map(|row| row.get(column));
+            (cells.map(|cell| cell.chars().count()).max().unwrap_or(0) + 3).max(10)
+        })
+        .collect();
     let mut text = String::new();
     for row in &rows {
         let mut line = String::new();

@@ -24,7 +24,7 @@ pub struct Template {
 enum Node {
     Text(String),
     Print(Pipeline),
-    /// Gives a value to the variable at this position. At the end of the list, the variable is new.
+    /// Assigns to the variable at this stack position, or declares one at the top of the stack.
     Set {
         variable: usize,
         value: Pipeline,
@@ -90,17 +90,16 @@ fn fail<T>(message: impl Into<String>) -> Result<T, TemplateError> {
 
 /// Words that other tools take as formats, and names of fields. As a template, such a word would
 /// print itself for each object.
-const WORDS: [&str; 24] = [
+const FORMAT_KEYWORDS: [&str; 24] = [
     "json", "jsonl", "yaml", "yml", "toml", "xml", "csv", "tsv", "html", "markdown", "table",
     "pretty", "raw", "plain", "text", "wide", "short", "long", "list", "id", "ids", "name",
     "names", "labels",
 ];
 
 impl Template {
-    /// Parses the text of `--format`. `formats` names the words that the command knows, for an
-    /// error.
+    /// Parses the value of `--format`. `formats` lists the command's keywords, for the error message.
     pub fn typed(format: &str, formats: &str) -> Result<Self, TemplateError> {
-        match WORDS.iter().find(|word| word.eq_ignore_ascii_case(format.trim())) {
+        match FORMAT_KEYWORDS.iter().find(|word| word.eq_ignore_ascii_case(format.trim())) {
             Some(word) => fail(format!(
                 "{word} is no format here; write {formats} or a text with fields, such as {{{{.ID}}}}"
             )),

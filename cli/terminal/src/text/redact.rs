@@ -5,18 +5,18 @@
 const PREFIXES: [&str; 5] = ["AGE-SECRET-KEY-", "KHKEY-1-", "KH-KEK-1-", "KH-1-", "-----BEGIN "];
 /// A prefix counts as the beginning of a key only if at least this many characters follow. A
 /// shorter text only names the format, as in "a token begins with KH-1-".
-const SHORTEST: usize = 12;
+const MIN_KEY_CHARS: usize = 12;
 
 /// Replaces all keys and join tokens in `text`.
 pub fn without_keys(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((at, length)) = first_key(rest) {
-        shown.push_str(&rest[..at]);
-        shown.push_str("[a key, not shown]");
+        redacted.push_str(&rest[..at]);
+        redacted.push_str("[a key, not shown]");
         rest = &rest[at + length..];
     }
-    shown + rest
+    redacted + rest
 }
 
 /// The position of the first key, and its length in bytes.
@@ -39,11 +39,10 @@ fn length(text: &str, prefix: &str) -> Option<usize> {
         let header = 11 + text[11..].find("-----").map_or(0, |at| at + 5);
         let content =
             text[header.min(end)..end].chars().filter(char::is_ascii_alphanumeric).count();
-        return (content >= SHORTEST).then_some(end);
+        return (content >= MIN_KEY_CHARS).then_some(end);
     }
-    let secret = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let end = text.find(|c| !secret(c)).unwrap_or(text.len());
-    (end - prefix.len() >= SHORTEST).then_some(end)
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '-').unwrap_or(text.len());
+    (end - prefix.len() >= MIN_KEY_CHARS).then_some(end)
 }
 
 #[cfg(test)]
@@ -57,9 +56,10 @@ mod tests {
         for secret in
             [&token, "AGE-SECRET-KEY-1QQPZRYT9X8GF2TVDW0", "KHKEY-1-0123456789abcdef", pem]
         {
-            let shown = without_keys(&format!("cannot read {secret}: no such file; see {secret}"));
+            let redacted =
+                without_keys(&format!("cannot read {secret}: no such file; see {secret}"));
             assert_eq!(
-                shown,
+                redacted,
                 "cannot read [a key, not shown]: no such file; see [a key, not shown]"
             );
         }

@@ -42,7 +42,7 @@ impl Scope {
         dot: &Datum,
         text: &mut String,
     ) -> Result<(), TemplateError> {
-        let outside = self.variables.len();
+        let outer_len = self.variables.len();
         for node in nodes {
             match node {
                 Node::Text(plain) => text.push_str(plain),
@@ -65,7 +65,7 @@ impl Scope {
                         (Branch::With, true) => self.write(then, &on, text)?,
                         (Branch::Range, true) => {
                             for (key, item) in self.items(on)? {
-                                self.set_last(*variables, key, &item);
+                                self.set_range_variables(*variables, key, &item);
                                 self.write(then, &item, text)?;
                             }
                         }
@@ -74,7 +74,7 @@ impl Scope {
                 }
             }
         }
-        self.variables.truncate(outside);
+        self.variables.truncate(outer_len);
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Scope {
     }
 
     /// Sets the one or two variables of a `range` for its next item.
-    fn set_last(&mut self, variables: usize, key: Datum, item: &Datum) {
+    fn set_range_variables(&mut self, variables: usize, key: Datum, item: &Datum) {
         match self.variables.as_mut_slice() {
             [.., last] if variables == 1 => *last = item.clone(),
             [.., first, last] if variables == 2 => (*first, *last) = (key, item.clone()),
@@ -133,7 +133,7 @@ impl Scope {
         }
         let value = self.operand(first, dot)?;
         match (value, arguments.as_slice()) {
-            (Datum::Lookup(texts), [Datum::Text(key)]) => Ok(looked_up(&texts, key)),
+            (Datum::Lookup(texts), [Datum::Text(key)]) => Ok(lookup(&texts, key)),
             (Datum::Lookup(_), _) => fail("this field takes one argument: {{.Label \"key\"}}"),
             (Datum::Layout(moment), [Datum::Text(layout)]) => Ok(moment.format(layout).into()),
             (Datum::Layout(_), _) => {
@@ -149,11 +149,13 @@ impl Scope {
 
     fn operand(&self, operand: &Operand, dot: &Datum) -> Result<Datum, TemplateError> {
         match operand {
-            Operand::Field(path) => self.follow(dot, path),
+            Operand::Field(path) => self.resolve_path(dot, path),
             Operand::Variable { variable, path } => {
-                self.follow(self.variables.get(*variable).unwrap_or(&Datum::Null), path)
+                self.resolve_path(self.variables.get(*variable).unwrap_or(&Datum::Null), path)
             }
-            Operand::Group { pipeline, path } => self.follow(&self.pipeline(pipeline, dot)?, path),
+            Operand::Group { pipeline, path } => {
+                self.resolve_path(&self.pipeline(pipeline, dot)?, path)
+            }
             Operand::Literal(value) => Ok(value.clone()),
             Operand::Function(function) => match self.mode {
                 TemplateMode::Values => call(*function, Vec::new()),
@@ -162,7 +164,7 @@ impl Scope {
         }
     }
 
-    fn follow(&self, from: &Datum, path: &[String]) -> Result<Datum, TemplateError> {
+    fn resolve_path(&self, from: &Datum, path: &[String]) -> Result<Datum, TemplateError> {
         let mut value = from;
         for (at, name) in path.iter().enumerate() {
             value = match value {
@@ -172,7 +174,9 @@ impl Scope {
                 },
                 Datum::Map(map) => map.get(name).unwrap_or(&Datum::Null),
                 Datum::Null | Datum::Unused => &Datum::Null,
-                Datum::Time(moment) => return self.follow(&part(*moment, name)?, &path[at + 1..]),
+                Datum::Time(moment) => {
+                    return self.resolve_path(&time_field(*moment, name)?, &path[at + 1..]);
+                }
                 heading @ Datum::Text(_) if self.mode == TemplateMode::Headings => heading,
                 other => return fail(format!("{} has no field {name:?}", kind(other))),
             };
@@ -182,7 +186,7 @@ impl Scope {
 }
 
 /// What a name after a time means, such as `Year` in `.CreatedAt.Year`.
-fn part(moment: TemplateTime, name: &str) -> Result<Datum, TemplateError> {
+fn time_field(moment: TemplateTime, name: &str) -> Result<Datum, TemplateError> {
     Ok(match name {
         // All times are in UTC.
         "UTC" => Datum::Time(moment),
@@ -201,7 +205,7 @@ fn unknown_field(name: &str, fields: &[(&'static str, Datum)]) -> Result<Datum, 
     fail(format!("field {name:?} is unknown; known here are {}", known.join(", ")))
 }
 
-fn looked_up(texts: &BTreeMap<String, String>, key: &str) -> Datum {
+fn lookup(texts: &BTreeMap<String, String>, key: &str) -> Datum {
     Datum::Text(texts.get(key).cloned().unwrap_or_default())
 }
 
@@ -215,7 +219,10 @@ fn label_heading(argument: &Datum) -> Datum {
 /// The heading for a function is its first argument that is not a literal. A literal is an option
 /// of the function, such as the separator of `join`.
 fn heading(operands: &[Operand], arguments: Vec<Datum>) -> Datum {
-    let literal = |at: usize| matches!(operands.get(at), Some(Operand::Literal(_)));
-    let mut named = arguments.into_iter().enumerate().filter(|(at, _)| !literal(*at));
-    named.next().map_or(Datum::Null, |(_, heading)| heading)
+    for (index, argument) in arguments.into_iter().enumerate() {
+        if !matches!(operands.get(index), Some(Operand::Literal(_))) {
+            return argument;
+        }
+    }
+    Datum::Null
 }

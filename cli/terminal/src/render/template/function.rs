@@ -7,7 +7,6 @@ use super::printf::printf;
 use super::{TemplateError, fail};
 use crate::render::datum::Datum;
 
-/// A function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Function {
     Json,
@@ -72,15 +71,14 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
             *argument = moment.to_string().into();
         }
     }
-    let text = |value: &Datum| value.to_string();
     let value = match (function, arguments.as_slice()) {
         (Function::Json, [value]) => Datum::Text(value.json()),
-        (Function::Upper, [value]) => Datum::Text(text(value).to_uppercase()),
-        (Function::Lower, [value]) => Datum::Text(text(value).to_lowercase()),
-        (Function::Title, [value]) => Datum::Text(title(&text(value))),
-        (Function::Join, [Datum::List(items), Datum::Text(between)]) => {
-            let items: Vec<_> = items.iter().map(text).collect();
-            Datum::Text(items.join(between))
+        (Function::Upper, [value]) => Datum::Text(value.to_string().to_uppercase()),
+        (Function::Lower, [value]) => Datum::Text(value.to_string().to_lowercase()),
+        (Function::Title, [value]) => Datum::Text(title(&value.to_string())),
+        (Function::Join, [Datum::List(items), Datum::Text(separator)]) => {
+            let items: Vec<_> = items.iter().map(Datum::to_string).collect();
+            Datum::Text(items.join(separator))
         }
         (Function::Split, [Datum::Text(whole), Datum::Text(at)]) => {
             Datum::List(whole.split(at.as_str()).map(Datum::from).collect())
@@ -90,7 +88,7 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
             printf(format, values, TemplateMode::Values)?.into()
         }
         (Function::Println, values) => {
-            let values: Vec<_> = values.iter().map(text).collect();
+            let values: Vec<_> = values.iter().map(Datum::to_string).collect();
             Datum::Text(values.join(" ") + "\n")
         }
         (Function::Len, [value]) => length(value)?,
@@ -107,7 +105,7 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
             let order = match (a, b) {
                 (Datum::Number(a), Datum::Number(b)) => a.cmp(b),
                 (Datum::Text(a), Datum::Text(b)) => a.cmp(b),
-                _ => return misuse(function, &arguments),
+                _ => return type_error(function, &arguments),
             };
             Datum::Bool(match function {
                 Function::Lt => order == Ordering::Less,
@@ -124,18 +122,18 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
             arguments.iter().find(|value| value.is_true()).unwrap_or(last).clone()
         }
         (Function::Pad, [value, Datum::Number(left), Datum::Number(right)]) => {
-            Datum::Text(pad(&text(value), *left, *right))
+            Datum::Text(pad(&value.to_string(), *left, *right))
         }
         (Function::Truncate, [value, Datum::Number(length)]) => {
             let length = usize::try_from(*length).unwrap_or(usize::MAX);
-            Datum::Text(text(value).chars().take(length).collect())
+            Datum::Text(value.to_string().chars().take(length).collect())
         }
-        _ => return misuse(function, &arguments),
+        _ => return type_error(function, &arguments),
     };
     Ok(value)
 }
 
-fn misuse(function: Function, arguments: &[Datum]) -> Result<Datum, TemplateError> {
+fn type_error(function: Function, arguments: &[Datum]) -> Result<Datum, TemplateError> {
     let name = Function::NAMES.iter().find(|(_, f)| *f == function).map_or("?", |(name, _)| *name);
     let given: Vec<_> = arguments.iter().map(kind).collect();
     fail(format!("{name} cannot take ({})", given.join(", ")))
@@ -187,19 +185,19 @@ fn length(value: &Datum) -> Result<Datum, TemplateError> {
         Datum::Text(text) => text.len(),
         Datum::List(items) => items.len(),
         Datum::Map(map) => map.len(),
-        other => return misuse(Function::Len, std::slice::from_ref(other)),
+        other => return type_error(Function::Len, std::slice::from_ref(other)),
     };
     Ok(Datum::Number(length as u64))
 }
 
 /// The part of a text or a list from one position to another. Without `to`, it goes to the end.
 fn slice(value: &Datum, from: u64, to: Option<u64>) -> Result<Datum, TemplateError> {
-    let place = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
-    let range = |length: usize| place(from)..to.map_or(length, place);
+    let to_index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
+    let range = |length: usize| to_index(from)..to.map_or(length, to_index);
     let part = match value {
         Datum::Text(text) => text.get(range(text.len())).map(Datum::from),
         Datum::List(items) => items.get(range(items.len())).map(|part| Datum::List(part.to_vec())),
-        other => return misuse(Function::Slice, std::slice::from_ref(other)),
+        other => return type_error(Function::Slice, std::slice::from_ref(other)),
     };
     match (part, length(value)?) {
         (Some(part), _) => Ok(part),
@@ -227,7 +225,7 @@ fn index(value: &Datum, keys: &[Datum]) -> Result<Datum, TemplateError> {
             (Datum::Map(map), Datum::Text(key)) => {
                 map.get(key).cloned().unwrap_or_else(|| "".into())
             }
-            (value, key) => return misuse(Function::Index, &[value.clone(), key.clone()]),
+            (value, key) => return type_error(Function::Index, &[value.clone(), key.clone()]),
         };
     }
     Ok(value)

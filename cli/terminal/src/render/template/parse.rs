@@ -1,8 +1,8 @@
 //! Parses the text of a template.
 //!
-//! A variable becomes its position in the list of all variables that exist at its place. The first
-//! one is `$`, the outermost value. Invariant: while a template is applied, each variable is at this
-//! position, too, because both ends of a block drop the variables of the block.
+//! A variable is resolved to its position in the stack of variables in scope. The first one is `$`,
+//! the outermost value. Invariant: evaluation finds each variable at the same position, because the
+//! parser and the evaluator both pop a block's variables at its end.
 
 use super::function::Function;
 use super::tokens::{Token, tokens};
@@ -15,7 +15,7 @@ const MAX_DEPTH: usize = 64;
 /// Parses a whole template.
 pub(super) fn template(format: &str) -> Result<Vec<Node>, TemplateError> {
     let variables = vec![String::new()];
-    let mut parser = Blocks { pieces: pieces(format)?.into_iter(), depth: 0, variables };
+    let mut parser = BlockParser { pieces: pieces(format)?.into_iter(), depth: 0, variables };
     match parser.nodes()? {
         (nodes, Stop::Finished) => Ok(nodes),
         (_, Stop::End) => fail("{{end}} without a block to end"),
@@ -92,17 +92,17 @@ enum Stop {
     Else(String),
 }
 
-struct Blocks {
+struct BlockParser {
     pieces: std::vec::IntoIter<Piece>,
     depth: usize,
-    /// The names of all variables that exist here.
+    /// The names of the variables in scope.
     variables: Vec<String>,
 }
 
-impl Blocks {
+impl BlockParser {
     /// Parses up to the end of the block. The variables of the block end there, too.
     fn nodes(&mut self) -> Result<(Vec<Node>, Stop), TemplateError> {
-        let outside = self.variables.len();
+        let outer_len = self.variables.len();
         let mut nodes = Vec::new();
         let mut stop = Stop::Finished;
         while let Some(piece) = self.pieces.next() {
@@ -130,7 +130,7 @@ impl Blocks {
                 }),
             }
         }
-        self.variables.truncate(outside);
+        self.variables.truncate(outer_len);
         Ok((nodes, stop))
     }
 
@@ -139,7 +139,7 @@ impl Blocks {
         if self.depth > MAX_DEPTH {
             return fail(format!("blocks are nested more than {MAX_DEPTH} deep"));
         }
-        let outside = self.variables.len();
+        let outer_len = self.variables.len();
         let mut tokens = tokens(on)?;
         let declared = declared(kind, &mut tokens)?;
         let variables = declared.len();
@@ -151,7 +151,7 @@ impl Blocks {
             Stop::Else(rest) => (vec![self.else_block(&rest)?], Stop::End),
             other => (Vec::new(), other),
         };
-        self.variables.truncate(outside);
+        self.variables.truncate(outer_len);
         self.depth -= 1;
         match stop {
             Stop::End => Ok(Node::Branch { kind, variables, on, then, otherwise }),
@@ -169,7 +169,7 @@ impl Blocks {
         }
     }
 
-    /// Parses an action that prints a value or gives a value to a variable.
+    /// Parses an action that prints a value or assigns to a variable.
     fn action(&mut self, action: &str) -> Result<Node, TemplateError> {
         let mut tokens = tokens(action)?;
         if let Some(name) = name_before(&Token::Declare, &mut tokens) {
@@ -211,17 +211,17 @@ fn declared(kind: Branch, tokens: &mut Vec<(Token, bool)>) -> Result<Vec<String>
     }
 }
 
-/// Takes `$name` and the sign after it from the beginning.
-fn name_before(sign: &Token, tokens: &mut Vec<(Token, bool)>) -> Option<String> {
+/// Consumes a leading `$name`, if `operator` follows it.
+fn name_before(operator: &Token, tokens: &mut Vec<(Token, bool)>) -> Option<String> {
     let name = match tokens.as_slice() {
-        [(Token::Variable(name), _), (found, _), ..] if found == sign => name.clone(),
+        [(Token::Variable(name), _), (found, _), ..] if found == operator => name.clone(),
         _ => return None,
     };
     tokens.drain(..2);
     Some(name)
 }
 
-/// The position of a variable. If several have this name, the last one counts.
+/// The position of a variable. An inner variable shadows an outer one.
 fn position(name: &str, variables: &[String]) -> Result<usize, TemplateError> {
     match variables.iter().rposition(|known| known == name) {
         Some(position) => Ok(position),
@@ -232,7 +232,7 @@ fn position(name: &str, variables: &[String]) -> Result<usize, TemplateError> {
 }
 
 fn pipeline(tokens: Vec<(Token, bool)>, variables: &[String]) -> Result<Pipeline, TemplateError> {
-    let mut tokens = Tokens { list: tokens.into_iter().peekable(), depth: 0, variables };
+    let mut tokens = PipelineParser { list: tokens.into_iter().peekable(), depth: 0, variables };
     let pipeline = tokens.pipeline()?;
     match tokens.list.next() {
         None => Ok(pipeline),
@@ -241,13 +241,13 @@ fn pipeline(tokens: Vec<(Token, bool)>, variables: &[String]) -> Result<Pipeline
 }
 
 /// The tokens of an action that are not yet parsed.
-struct Tokens<'a> {
+struct PipelineParser<'a> {
     list: std::iter::Peekable<std::vec::IntoIter<(Token, bool)>>,
     depth: usize,
     variables: &'a [String],
 }
 
-impl Tokens<'_> {
+impl PipelineParser<'_> {
     fn pipeline(&mut self) -> Result<Pipeline, TemplateError> {
         let mut commands = vec![self.command()?];
         while self.list.next_if(|(t, _)| *t == Token::Pipe).is_some() {
@@ -300,8 +300,7 @@ impl Tokens<'_> {
     /// The path directly after another operand, such as `.A` in `$.A`. Empty if there is no such
     /// path.
     fn joined_path(&mut self) -> Vec<String> {
-        let joined = |(token, joined): &(Token, bool)| *joined && matches!(token, Token::Path(_));
-        match self.list.next_if(joined) {
+        match self.list.next_if(|(token, joined)| *joined && matches!(token, Token::Path(_))) {
             Some((Token::Path(path), _)) => path,
             _ => Vec::new(),
         }

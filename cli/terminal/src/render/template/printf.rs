@@ -1,4 +1,4 @@
-//! `printf` of templates: the verbs of Go's `fmt` for texts, numbers and true or false.
+//! `printf` of templates: the verbs of Go's `fmt` for strings, numbers and booleans.
 
 use super::eval::TemplateMode;
 use super::function::kind;
@@ -10,7 +10,7 @@ const MAX_WIDTH: usize = 1_000;
 
 /// How a value is written: the part of `%-10.3s` between `%` and the verb.
 #[derive(Debug, Clone, Copy, Default)]
-struct Form {
+struct FormatSpec {
     left: bool,
     zeros: bool,
     width: usize,
@@ -29,15 +29,17 @@ pub(super) fn printf(
     let mut values = values.iter();
     while let Some((plain, after)) = rest.split_once('%') {
         text.push_str(plain);
-        let (form, after) = form(after);
+        let (spec, after) = parse_spec(after);
         let mut chars = after.chars();
         match chars.next() {
             Some('%') => text.push('%'),
             Some(verb) => match values.next() {
                 Some(heading) if mode == TemplateMode::Headings => {
-                    text.push_str(&form.fill(&heading.to_string()));
+                    text.push_str(&spec.pad(&heading.to_string()));
                 }
-                Some(value) => text.push_str(&form.fill(&written(verb, value, form.precision)?)),
+                Some(value) => {
+                    text.push_str(&spec.pad(&format_value(verb, value, spec.precision)?))
+                }
                 None => return fail(format!("printf has no value for %{verb}")),
             },
             None => return fail("printf: the text ends with an open %"),
@@ -50,18 +52,22 @@ pub(super) fn printf(
     }
 }
 
-fn form(text: &str) -> (Form, &str) {
+fn parse_spec(text: &str) -> (FormatSpec, &str) {
     let flags = text.find(|c| !matches!(c, '-' | '0')).unwrap_or(text.len());
     let (flags, rest) = text.split_at(flags);
     let (width, mut rest) = number(rest);
-    let mut form =
-        Form { left: flags.contains('-'), zeros: flags.contains('0'), width, precision: None };
+    let mut spec = FormatSpec {
+        left: flags.contains('-'),
+        zeros: flags.contains('0'),
+        width,
+        precision: None,
+    };
     if let Some(after) = rest.strip_prefix('.') {
         let (precision, after) = number(after);
-        form.precision = Some(precision);
+        spec.precision = Some(precision);
         rest = after;
     }
-    (form, rest)
+    (spec, rest)
 }
 
 fn number(text: &str) -> (usize, &str) {
@@ -70,8 +76,8 @@ fn number(text: &str) -> (usize, &str) {
     (digits.parse().unwrap_or(if digits.is_empty() { 0 } else { usize::MAX }), rest)
 }
 
-impl Form {
-    fn fill(self, text: &str) -> String {
+impl FormatSpec {
+    fn pad(self, text: &str) -> String {
         let width = self.width.min(MAX_WIDTH);
         match self {
             Self { left: true, .. } => format!("{text:<width$}"),
@@ -81,25 +87,29 @@ impl Form {
     }
 }
 
-fn written(verb: char, value: &Datum, precision: Option<usize>) -> Result<String, TemplateError> {
-    let cut = |text: String| match precision {
-        Some(most) => text.chars().take(most).collect(),
+fn format_value(
+    verb: char,
+    value: &Datum,
+    precision: Option<usize>,
+) -> Result<String, TemplateError> {
+    let truncate = |text: String| match precision {
+        Some(max_chars) => text.chars().take(max_chars).collect(),
         None => text,
     };
     Ok(match (verb, value) {
-        ('s' | 'v', value) => cut(value.to_string()),
+        ('s' | 'v', value) => truncate(value.to_string()),
         ('q', Datum::List(items)) => {
             let items: Result<Vec<_>, _> =
-                items.iter().map(|item| written(verb, item, precision)).collect();
+                items.iter().map(|item| format_value(verb, item, precision)).collect();
             format!("[{}]", items?.join(" "))
         }
-        ('q', value) => Datum::Text(cut(value.to_string())).json(),
+        ('q', value) => Datum::Text(truncate(value.to_string())).json(),
         ('d', Datum::Number(number)) => number.to_string(),
         // Lists have their numbers as texts.
         ('d', Datum::Text(text)) if text.parse::<u64>().is_ok() => text.clone(),
         ('x', Datum::Number(number)) => format!("{number:x}"),
         ('x', Datum::Text(text)) => {
-            cut(text.clone()).bytes().map(|byte| format!("{byte:02x}")).collect()
+            truncate(text.clone()).bytes().map(|byte| format!("{byte:02x}")).collect()
         }
         ('t', Datum::Bool(value)) => value.to_string(),
         ('d' | 'x' | 't', value) => {

@@ -3,7 +3,6 @@
 use super::{TemplateError, fail};
 use crate::render::datum::Datum;
 
-/// The smallest parts of an action.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Token {
     /// A function or a constant.
@@ -17,9 +16,9 @@ pub(super) enum Token {
     Open,
     Close,
     Comma,
-    /// `:=` makes a variable.
+    /// `:=`
     Declare,
-    /// `=` gives a variable another value.
+    /// `=`
     Assign,
 }
 
