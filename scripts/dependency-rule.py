@@ -74,7 +74,7 @@ ACYCLIC = {
     "cli": ["parse", "commands", "options"],
     "client": [""],
     "docker": ["compose", "database", "plan"],
-    "terminal": [""],
+    "terminal": ["", "render", "render/template"],
     "manager": ["", "raft"],
     "node-fs": [""],
 }
@@ -119,7 +119,7 @@ def circles(src: pathlib.Path, folder: str) -> list[str]:
     for source in root.rglob("*.rs"):
         module = source.relative_to(root).parts[0].removesuffix(".rs")
         if module not in ("lib", "mod"):
-            path = f"crate::{folder}::" if folder else "crate::"
+            path = f"crate::{folder.replace('/', '::')}::" if folder else "crate::"
             uses.setdefault(module, set()).update(neighbours(source, root, path) - {module})
     try:
         graphlib.TopologicalSorter(uses).prepare()

@@ -74,6 +74,15 @@ enum Operand {
     Literal(Datum),
 }
 
+/// What a template is applied to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TemplateMode {
+    /// Values. Functions work on them.
+    Values,
+    /// The headings of a table. All functions except `printf` return them unchanged.
+    Headings,
+}
+
 /// Why a template cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemplateError(String);
@@ -86,6 +95,22 @@ impl std::fmt::Display for TemplateError {
 
 fn fail<T>(message: impl Into<String>) -> Result<T, TemplateError> {
     Err(TemplateError(message.into()))
+}
+
+/// The type of a value, for error messages.
+fn type_name(value: &Datum) -> &'static str {
+    match value {
+        Datum::Null | Datum::Unused => "nothing",
+        Datum::Bool(_) => "true or false",
+        Datum::Number(_) => "a number",
+        Datum::Text(_) => "a text",
+        Datum::Time(_) => "a time",
+        Datum::List(_) => "a list",
+        Datum::Map(_) => "a map",
+        Datum::Record(_) => "an object",
+        Datum::Lookup(_) => "a field that takes a key",
+        Datum::Layout(_) => "a field that takes a layout",
+    }
 }
 
 /// Words that other tools take as formats, and names of fields. As a template, such a word would
@@ -115,12 +140,12 @@ impl Template {
 
     /// Formats `value`.
     pub fn apply(&self, value: &Datum) -> Result<String, TemplateError> {
-        eval::apply(&self.nodes, value, eval::TemplateMode::Values)
+        eval::apply(&self.nodes, value, TemplateMode::Values)
     }
 
     /// Formats the headings of a table. Functions leave headings unchanged.
     pub fn apply_to_headings(&self, headings: &Datum) -> Result<String, TemplateError> {
-        eval::apply(&self.nodes, headings, eval::TemplateMode::Headings)
+        eval::apply(&self.nodes, headings, TemplateMode::Headings)
     }
 }
 

@@ -2,20 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::function::{Function, call, kind};
+use super::function::{Function, call};
 use super::printf::printf;
-use super::{Branch, Command, Node, Operand, Pipeline, TemplateError, fail};
+use super::{
+    Branch, Command, Node, Operand, Pipeline, TemplateError, TemplateMode, fail, type_name,
+};
 use crate::render::datum::Datum;
 use crate::render::moment::{self, TemplateTime};
-
-/// What a template is applied to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TemplateMode {
-    /// Values. Functions work on them.
-    Values,
-    /// The headings of a table. All functions except `printf` return them unchanged.
-    Headings,
-}
 
 /// Formats `value` with a template's nodes.
 pub(super) fn apply(
@@ -85,7 +78,7 @@ impl Scope {
             Datum::Map(map) => Ok(map.into_iter().map(|(k, v)| (k.into(), v)).collect()),
             // A heading is always a text, even if the field's values are lists.
             heading if self.mode == TemplateMode::Headings => Ok(vec![("".into(), heading)]),
-            other => fail(format!("range needs a list, not {}", kind(&other))),
+            other => fail(format!("range needs a list, not {}", type_name(&other))),
         }
     }
 
@@ -143,7 +136,7 @@ impl Scope {
             // The argument of this field also gives the heading. For example, the label `zone`
             // gives ZONE.
             (_, [argument]) if self.mode == TemplateMode::Headings => Ok(label_heading(argument)),
-            (value, _) => fail(format!("{} takes no argument", kind(&value))),
+            (value, _) => fail(format!("{} takes no argument", type_name(&value))),
         }
     }
 
@@ -178,7 +171,7 @@ impl Scope {
                     return self.resolve_path(&time_field(*moment, name)?, &path[at + 1..]);
                 }
                 heading @ Datum::Text(_) if self.mode == TemplateMode::Headings => heading,
-                other => return fail(format!("{} has no field {name:?}", kind(other))),
+                other => return fail(format!("{} has no field {name:?}", type_name(other))),
             };
         }
         Ok(value.clone())

@@ -2,9 +2,8 @@
 
 use std::cmp::Ordering;
 
-use super::eval::TemplateMode;
 use super::printf::printf;
-use super::{TemplateError, fail};
+use super::{TemplateError, TemplateMode, fail, type_name};
 use crate::render::datum::Datum;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,24 +134,8 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
 
 fn type_error(function: Function, arguments: &[Datum]) -> Result<Datum, TemplateError> {
     let name = Function::NAMES.iter().find(|(_, f)| *f == function).map_or("?", |(name, _)| *name);
-    let given: Vec<_> = arguments.iter().map(kind).collect();
+    let given: Vec<_> = arguments.iter().map(type_name).collect();
     fail(format!("{name} cannot take ({})", given.join(", ")))
-}
-
-/// What kind of value it is, for an error.
-pub(super) fn kind(value: &Datum) -> &'static str {
-    match value {
-        Datum::Null | Datum::Unused => "nothing",
-        Datum::Bool(_) => "true or false",
-        Datum::Number(_) => "a number",
-        Datum::Text(_) => "a text",
-        Datum::Time(_) => "a time",
-        Datum::List(_) => "a list",
-        Datum::Map(_) => "a map",
-        Datum::Record(_) => "an object",
-        Datum::Lookup(_) => "a field that takes a key",
-        Datum::Layout(_) => "a field that takes a layout",
-    }
 }
 
 fn title(text: &str) -> String {

@@ -1,8 +1,6 @@
 //! `printf` of templates: the verbs of Go's `fmt` for strings, numbers and booleans.
 
-use super::eval::TemplateMode;
-use super::function::kind;
-use super::{TemplateError, fail};
+use super::{TemplateError, TemplateMode, fail, type_name};
 use crate::render::datum::Datum;
 
 /// The greatest width. A larger one is a mistake, and could use up the memory.
@@ -115,7 +113,7 @@ fn format_value(
         ('d' | 'x' | 't', value) => {
             return fail(format!(
                 "printf %{verb} cannot take {}; %v takes everything",
-                kind(value)
+                type_name(value)
             ));
         }
         _ => return fail(format!("printf %{verb} is unknown; known are %s %v %d %q %x %t and %%")),
