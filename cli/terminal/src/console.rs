@@ -30,7 +30,7 @@ pub struct Console {
     out: Box<dyn Write>,
     err: Box<dyn Write>,
     is_terminal: bool,
-    colours: bool,
+    use_colour: bool,
     now: fn() -> u64,
     next_wait_report: Duration,
     /// The format of error messages and of lists.
@@ -44,7 +44,7 @@ impl Console {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
             is_terminal: io::stderr().is_terminal(),
-            colours: colours(&io::stderr()),
+            use_colour: use_colour(&io::stderr()),
             now: time::now,
             next_wait_report: FIRST_WAIT_REPORT,
             output: OutputFormat::Text,
@@ -57,7 +57,7 @@ impl Console {
             out,
             err,
             is_terminal: false,
-            colours: false,
+            use_colour: false,
             now,
             next_wait_report: FIRST_WAIT_REPORT,
             output: OutputFormat::Text,
@@ -192,7 +192,7 @@ impl Console {
     }
 
     fn styled(&self, code: &str, text: &str) -> String {
-        if self.colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+        if self.use_colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 }
 
@@ -205,7 +205,7 @@ const MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether to write colours: the stream is a terminal, and neither `NO_COLOR` nor `TERM=dumb` is
 /// set.
-pub fn colours(stream: &impl IsTerminal) -> bool {
+pub fn use_colour(stream: &impl IsTerminal) -> bool {
     let variable = |name: &str| std::env::var_os(name).unwrap_or_default();
     stream.is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb"
 }

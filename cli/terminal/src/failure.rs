@@ -14,7 +14,7 @@ use keyhole_wire::status::code_name;
 use tonic::{Code, Status};
 
 use crate::text::printable;
-use crate::text::redact::without_keys;
+use crate::text::redact::redact_keys;
 
 /// Why a command failed.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Failure {
         let message = printable(&message.to_string());
         Self {
             kind,
-            message: without_keys(&message),
+            message: redact_keys(&message),
             is_outcome_unknown: false,
             details: Vec::new(),
             name: None,
@@ -93,7 +93,7 @@ impl Failure {
 
     /// Adds lines that are printed below the message.
     pub fn with_details(mut self, lines: impl IntoIterator<Item = String>) -> Self {
-        self.details.extend(lines.into_iter().map(|line| without_keys(&printable(&line))));
+        self.details.extend(lines.into_iter().map(|line| redact_keys(&printable(&line))));
         self
     }
 
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_speaks_with_its_own_words_on_one_line() {
+    fn a_status_message_is_shown_on_one_line() {
         let failure = Failure::from(Status::not_found("secret\nx \x1b[31mnot found"));
         assert_eq!(failure.to_string(), "secret x  [31mnot found");
         assert_eq!(failure.code(), "NOT_FOUND");
@@ -308,7 +308,7 @@ mod tests {
     /// In this example, the root CA was already replaced. The message has to say so. Otherwise the
     /// operator would repeat the command and replace the root CA again.
     #[test]
-    fn what_ends_while_something_is_waited_for_does_not_undo_it() {
+    fn a_failed_wait_reports_that_the_change_was_made() {
         let gone = Status::unavailable("connection closed");
         let failure = Failure::while_waiting("root CA 2 is made", "cluster status", &gone);
         assert_eq!(
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_left_is_no_failure() {
+    fn a_broken_pipe_is_not_a_failure() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert_eq!((failure.exit_code(), failure.has_message()), (0, false));
     }

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_can_be_corrected_and_nothing_after_the_end_is_taken() {
+    fn line_editing_works_and_later_input_is_left_unread() {
         for (keys, answer) in [
             ("abc$rest", "abc"),
             ("abd<c$rest", "abc"),

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_ids_widen() {
+    fn any_name_or_id_filter_may_match() {
         assert!(admits(&[]));
         assert!(admits(&["name=db"]));
         assert!(admits(&["id=abc"]));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_no_beginning_of_another() {
+    fn versions_do_not_match_by_prefix() {
         let filter = ["id=1".parse().unwrap()];
         let admits =
             |id| Filter::admit(&filter, &FilterSubject { id, name: "", labels: None, others: &[] });
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_narrow() {
+    fn all_label_filters_must_match() {
         assert!(admits(&["label=env"]));
         assert!(admits(&["label=env=prod", "label=bare"]));
         assert!(!admits(&["label=env=prod", "label=none"]));
@@ -193,13 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn other_keys_widen_among_themselves() {
+    fn filters_with_the_same_key_are_alternatives() {
         assert!(admits(&["node=beta", "node=ALPHA"]));
         assert!(!admits(&["node=beta"]));
     }
 
     #[test]
-    fn unknown_keys_and_bad_forms_are_named() {
+    fn unknown_keys_and_bad_syntax_are_reported() {
         let filters = ["colour=red".parse().unwrap()];
         let error = Filter::check(&filters, &["id", "name"]).unwrap_err();
         assert_eq!(error, "invalid filter 'colour'; known here are id, name");

@@ -56,7 +56,7 @@ impl InspectFormat {
     }
 
     fn lines(format: &str, formats: &str) -> Result<Self, Failure> {
-        Template::typed(format, formats).map(Self::Lines).map_err(Failure::usage)
+        Template::parse_option(format, formats).map(Self::Lines).map_err(Failure::usage)
     }
 
     /// Formats the objects. `pretty` formats one object for people.

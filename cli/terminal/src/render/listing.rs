@@ -73,9 +73,9 @@ impl Listing {
             Some(format) => match format.strip_prefix("table").map(str::trim) {
                 Some("") => Style::DefaultTable,
                 Some(format) => Style::Table(Template::parse(format).map_err(Failure::usage)?),
-                None => {
-                    Style::Lines(Template::typed(format, "json, table").map_err(Failure::usage)?)
-                }
+                None => Style::Lines(
+                    Template::parse_option(format, "json, table").map_err(Failure::usage)?,
+                ),
             },
         };
         let listing = Self { columns, style };
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_another_tool_is_no_format() {
+    fn format_keywords_of_other_tools_are_refused() {
         let error = show(Some("yaml"), false).unwrap_err();
         assert!(error.contains("yaml is no format here; write json, table or"), "{error}");
     }

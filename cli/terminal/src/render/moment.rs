@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn no_layout_is_a_crash() {
+    fn unusual_layouts_do_not_panic() {
         for (layout, text) in [
             (".00000000000", ".12000000000"),
             (",9999999999999999", ",12"),

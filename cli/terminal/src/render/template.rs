@@ -123,7 +123,7 @@ const FORMAT_KEYWORDS: [&str; 24] = [
 
 impl Template {
     /// Parses the value of `--format`. `formats` lists the command's keywords, for the error message.
-    pub fn typed(format: &str, formats: &str) -> Result<Self, TemplateError> {
+    pub fn parse_option(format: &str, formats: &str) -> Result<Self, TemplateError> {
         match FORMAT_KEYWORDS.iter().find(|word| word.eq_ignore_ascii_case(format.trim())) {
             Some(word) => fail(format!(
                 "{word} is no format here; write {formats} or a text with fields, such as {{{{.ID}}}}"
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_compare_and_follow_each_other() {
+    fn comparisons_and_else_chains_work() {
         for (format, text) in [
             ("{{if .PreviousSpec}}a{{else if .ID}}b{{else}}c{{end}}", "b"),
             (
@@ -307,18 +307,18 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_no_format_is_refused() {
+    fn unsupported_format_keywords_are_refused() {
         for word in ["yaml", "csv", "wide", "ID", "Name", " json "] {
-            let error = Template::typed(word, "json, table").unwrap_err().to_string();
+            let error = Template::parse_option(word, "json, table").unwrap_err().to_string();
             assert!(error.contains("write json, table or"), "{word}: {error}");
         }
         for text in ["x", "one per line", "{{.ID}} yaml", "yaml:"] {
-            assert!(Template::typed(text, "json").is_ok(), "{text}");
+            assert!(Template::parse_option(text, "json").is_ok(), "{text}");
         }
     }
 
     #[test]
-    fn mistakes_name_what_is_known() {
+    fn errors_list_the_valid_choices() {
         for (format, word) in [
             ("{{.Name}}", "ID, Spec, Services, Versions, PreviousSpec"),
             ("{{.Spec.Value}}", "Name, Labels"),

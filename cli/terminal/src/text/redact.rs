@@ -8,7 +8,7 @@ const PREFIXES: [&str; 5] = ["AGE-SECRET-KEY-", "KHKEY-1-", "KH-KEK-1-", "KH-1-"
 const MIN_KEY_CHARS: usize = 12;
 
 /// Replaces all keys and join tokens in `text`.
-pub fn without_keys(text: &str) -> String {
+pub fn redact_keys(text: &str) -> String {
     let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((at, length)) = first_key(rest) {
@@ -50,20 +50,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_taken_out_and_words_about_them_stay() {
+    fn keys_are_redacted_but_bare_prefixes_are_not() {
         let token = format!("KH-1-{}-{}", "a1".repeat(25), "b2".repeat(12));
         let pem = "-----BEGIN PRIVATE KEY----- MIIEvQIBADANBgkqhkiG9w0B -----END PRIVATE KEY-----";
         for secret in
             [&token, "AGE-SECRET-KEY-1QQPZRYT9X8GF2TVDW0", "KHKEY-1-0123456789abcdef", pem]
         {
             let redacted =
-                without_keys(&format!("cannot read {secret}: no such file; see {secret}"));
+                redact_keys(&format!("cannot read {secret}: no such file; see {secret}"));
             assert_eq!(
                 redacted,
                 "cannot read [a key, not shown]: no such file; see [a key, not shown]"
             );
         }
-        assert_eq!(without_keys(&pem[..50]), "[a key, not shown]", "it was cut off");
+        assert_eq!(redact_keys(&pem[..50]), "[a key, not shown]", "it was cut off");
         for words in [
             "not a join token: one begins with KH-1-; 'keyhole cluster join-token -q' prints it alone",
             "it has lines that begin with AGE-SECRET-KEY-1",
@@ -71,7 +71,7 @@ mod tests {
             "2 PEM blocks ('-----BEGIN'); give a file that has only the CA's certificate",
             "",
         ] {
-            assert_eq!(without_keys(words), words);
+            assert_eq!(redact_keys(words), words);
         }
     }
 }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_ahead_is_no_mistake() {
+    fn relative_times_tolerate_clock_skew() {
         assert_eq!(ago(2_000_000_000, 1_000_000_000), "Less than a second ago");
         assert_eq!(ago(0, 120_000_000_000), "2 minutes ago");
         assert_eq!(until(120_000_000_000, 0), "in 2 minutes");

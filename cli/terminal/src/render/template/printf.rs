@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_formats_are_reported() {
         for (format, values, words) in [
             ("%f", vec![Datum::from("a")], "%s %v %d"),
             ("%d", vec!["a".into()], "%d cannot take a text"),
