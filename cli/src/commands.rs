@@ -1,4 +1,4 @@
-//! One module for each top-level subcommand.
+//! One module for each top-level command.
 //!
 //! Authorization is up to the managers, so these modules check no permissions.
 

@@ -47,31 +47,14 @@ fn main() -> ExitCode {
     keyhole_secmem::harden::install_panic_hook();
     let argv = docker::apart(std::env::args_os().collect(), command_at);
     if let Some(shell) = std::env::var_os(complete::VARIABLE) {
-        return ExitCode::from(u8::from(!complete::answer(&shell, &argv, Cli::command)));
+        let succeeded = complete::answer(&shell, &argv, Cli::command);
+        return if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let mut console = Console::process();
-    let is_run = is_run(&argv);
     let failure = match parse(&argv) {
         Ok(cli) => {
             console.output = cli.global.output;
-            // Skip this check in a node's worker, the process that serves the files. The node's
-            // supervisor has already made the same check. Tasks cannot read their files until the
-            // worker has started, so the worker should start fast.
-            let mistyped = if is_worker(&argv) {
-                Vec::new()
-            } else {
-                config::mistyped_variables(Cli::command)
-            };
-            for (variable, meant) in mistyped {
-                console.warn(&format!(
-                    "the environment variable {variable} sets no option; did you mean {meant}?"
-                ));
-            }
-            if starts_unit(&argv) {
-                // An upgrade must not stop a service, so here a line without effect is only a warning.
-                let mistakes = UnitFile::read().unwrap_or_default().mistakes(Cli::command);
-                mistakes.iter().for_each(|mistake| console.warn(mistake));
-            }
+            warn_about_environment(&argv, &mut console);
             match dispatch(cli, &mut console) {
                 Ok(()) => return ExitCode::SUCCESS,
                 Err(failure) => failure,
@@ -80,7 +63,7 @@ fn main() -> ExitCode {
         Err(unparsed) => {
             console.output = output_of(&argv);
             match unparsed {
-                ParseFailure::Clap { error, place } => {
+                ParseFailure::Clap { error, source } => {
                     match (usage::ending(&error), console.output) {
                         (ParseEnding::Answer, _) => {
                             let _ = error.print();
@@ -90,16 +73,35 @@ fn main() -> ExitCode {
                             let _ = error.print();
                             return ExitCode::from(2);
                         }
-                        _ => usage::failure(*error, place.as_deref(), &argv),
+                        _ => usage::failure(*error, source.as_deref(), &argv),
                     }
                 }
                 ParseFailure::Config(failure) => failure,
             }
         }
     };
-    let exit = if is_run { failure.exit_code_of_run() } else { failure.exit_code() };
+    let exit = if is_run(&argv) { failure.exit_code_of_run() } else { failure.exit_code() };
     console.report(&failure, exit);
     ExitCode::from(exit)
+}
+
+/// Warns about variables and lines of the units' environment file that set no option.
+fn warn_about_environment(argv: &[OsString], console: &mut Console) {
+    // A node's worker skips this check, which its supervisor has already made. Tasks cannot read
+    // their files until the worker has started.
+    if !is_worker(argv) {
+        for (variable, intended) in config::mistyped_variables(Cli::command) {
+            console.warn(&format!(
+                "the environment variable {variable} sets no option; did you mean {intended}?"
+            ));
+        }
+    }
+    if starts_unit(argv) {
+        // An upgrade must not stop a service, so here a line without effect is only a warning.
+        for mistake in UnitFile::read().unwrap_or_default().mistakes(Cli::command) {
+            console.warn(&mistake);
+        }
+    }
 }
 
 /// The value of `--output` when the command line cannot be parsed.
@@ -107,23 +109,24 @@ fn output_of(argv: &[OsString]) -> OutputFormat {
     if let Some(word) = config::typed(argv, "--output") {
         return OutputFormat::from_str(&word.to_string_lossy(), true).unwrap_or_default();
     }
-    let layered = layered(&argv[..1]).ok();
-    let command = layered.map(|layered| layered.command.ignore_errors(true));
-    let matches = command.and_then(|command| command.try_get_matches_from(&argv[..1]).ok());
-    let output =
-        matches.as_ref().and_then(|m| m.try_get_one::<OutputFormat>("output").ok().flatten());
-    output.copied().unwrap_or_default()
+    configured_output(&argv[..1]).unwrap_or_default()
+}
+
+/// The value of `--output` from the environment or the options file.
+fn configured_output(argv: &[OsString]) -> Option<OutputFormat> {
+    let matches =
+        layered(argv).ok()?.command.ignore_errors(true).try_get_matches_from(argv).ok()?;
+    matches.try_get_one("output").ok()?.copied()
 }
 
 /// Why the command line gives no command to run.
 enum ParseFailure {
     /// Help was asked for, or the command line is wrong.
     Clap {
-        /// The error from clap.
         error: Box<clap::Error>,
         /// The variable, or the line of the file, that has the wrong value. `None` if the value was
         /// typed.
-        place: Option<String>,
+        source: Option<String>,
     },
     /// The options file cannot be used.
     Config(Failure),
@@ -138,7 +141,7 @@ fn parse(argv: &[OsString]) -> Result<Cli, ParseFailure> {
     parse_with(layered, argv)
 }
 
-/// Parses with only the typed command. Help, errors and an options file need all commands.
+/// The fast path, which builds only the invoked command. Help, errors and an options file need all commands.
 fn parse_quickly(argv: &[OsString]) -> Option<Cli> {
     if config::file_of(argv, std::env::var_os("KEYHOLE_CONFIG")).is_some() {
         return None;
@@ -154,7 +157,7 @@ fn parse_with(mut layered: LayeredCommand, argv: &[OsString]) -> Result<Cli, Par
         Ok((cli, matches))
     });
     let (mut cli, matches) = parsed.map_err(|error| ParseFailure::Clap {
-        place: layered.place_of(&error),
+        source: layered.place_of(&error),
         error: Box::new(error),
     })?;
     cli.global.choose_manager(&matches).map_err(ParseFailure::Config)?;
@@ -191,8 +194,7 @@ fn is_run(argv: &[OsString]) -> bool {
     matches!(command, Some("run" | "dev" | "docker"))
 }
 
-/// The position of the word that names the command, such as `secret`. It comes after the global
-/// options.
+/// The index of the command's name, such as `secret`, which follows the global options.
 fn command_at(argv: &[OsString]) -> Option<usize> {
     const WITH_VALUE: [&str; 11] = [
         "-H",
@@ -242,14 +244,17 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
     // would get no answer to a keepalive, and would close the connection.
     // Brief commands block only before and after their requests, and save that thread's time.
     let is_brief = matches!(&command, Command::Secret(secret) if secret.is_brief());
-    let mut runtime =
+    let mut builder =
         if is_brief { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    let runtime = runtime.worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(format!("cannot start: {error}")))?;
+    let runtime = builder
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::new(format!("cannot start: {error}")))?;
     runtime.block_on(ask(command, &global, console))
 }
 
-/// Runs the commands that send requests and show the answers.
+/// Runs the commands that need an async runtime.
 async fn ask(
     command: Command,
     global: &GlobalOptions,
@@ -311,34 +316,41 @@ mod tests {
 
     #[test]
     fn the_output_is_known_of_mistakes_too() {
-        let of = |words: &[&str]| output_of(&words.iter().map(OsString::from).collect::<Vec<_>>());
+        let format_for =
+            |words: &[&str]| output_of(&words.iter().map(OsString::from).collect::<Vec<_>>());
         assert_eq!(
-            of(&["keyhole", "secret", "--output", "json", "ls", "--bad"]),
+            format_for(&["keyhole", "secret", "--output", "json", "ls", "--bad"]),
             OutputFormat::Json
         );
-        assert_eq!(of(&["keyhole", "secret", "ls", "--bad", "--output=json"]), OutputFormat::Json);
-        assert_eq!(of(&["keyhole", "--output", "json"]), OutputFormat::Json);
-        assert_eq!(of(&["keyhole", "--output", "json", "nothing"]), OutputFormat::Json);
-        assert_eq!(of(&["keyhole", "secret", "ls", "--output", "xml"]), OutputFormat::Text);
-        assert_eq!(of(&["keyhole", "run", "--", "x", "--output", "json"]), OutputFormat::Text);
+        assert_eq!(
+            format_for(&["keyhole", "secret", "ls", "--bad", "--output=json"]),
+            OutputFormat::Json
+        );
+        assert_eq!(format_for(&["keyhole", "--output", "json"]), OutputFormat::Json);
+        assert_eq!(format_for(&["keyhole", "--output", "json", "nothing"]), OutputFormat::Json);
+        assert_eq!(format_for(&["keyhole", "secret", "ls", "--output", "xml"]), OutputFormat::Text);
+        assert_eq!(
+            format_for(&["keyhole", "run", "--", "x", "--output", "json"]),
+            OutputFormat::Text
+        );
     }
 
     #[test]
     fn every_verb_has_examples() {
-        fn visit(command: &clap::Command, path: &str, lacking: &mut Vec<String>) {
+        fn visit(command: &clap::Command, path: &str, missing: &mut Vec<String>) {
             for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
                 let path = format!("{path} {}", sub.get_name());
                 let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
                 if sub.has_subcommands() {
-                    visit(sub, &path, lacking);
+                    visit(sub, &path, missing);
                 } else if !help.starts_with("Examples:") || !help.contains(&path) {
-                    lacking.push(path);
+                    missing.push(path);
                 }
             }
         }
-        let mut lacking = Vec::new();
-        visit(&Cli::command(), "keyhole", &mut lacking);
-        assert!(lacking.is_empty(), "no examples in the help of {lacking:?}");
+        let mut missing = Vec::new();
+        visit(&Cli::command(), "keyhole", &mut missing);
+        assert!(missing.is_empty(), "no examples in the help of {missing:?}");
     }
 
     #[test]

@@ -30,13 +30,12 @@ pub(crate) use table::{intended_variable, known_variables, mistyped_variables};
 /// For example, `format` is ignored there when `--quiet` or `--pretty` is typed.
 const GIVES_WAY: [(&str, [&str; 2]); 1] = [("format", ["quiet", "pretty"])];
 
-/// Options that limit something. Without them, a command is about everything: an operator may use all
-/// secrets, a service may run on all nodes, a list has all objects, and a task has all rights of the
-/// caller. So an empty variable or list is an error here.
+/// Options that restrict something. Without them, an operator may use all secrets, a service may run
+/// on all nodes, a list has all objects, and a task has all rights of the caller. So an empty
+/// variable or list is an error for these options.
 const LIMITS: [&str; 6] = ["secrets", "services", "constraint", "constraint-add", "filter", "uid"];
 
-/// The typed value of a global option, found before clap parses the command line. If the option is
-/// typed twice, the last value counts.
+/// The value of a global option on the command line, before clap parses it. The last one wins.
 pub(crate) fn typed(argv: &[OsString], option: &str) -> Option<OsString> {
     let words: Vec<_> = argv.iter().skip(1).take_while(|word| *word != "--").collect();
     let mut found = None;
@@ -90,8 +89,8 @@ struct OptionDefault {
 }
 
 impl LayeredCommand {
-    /// Adds the defaults to `command`, the command line of `keyhole`. `argv` is used only to find the options file and the
-    /// typed options.
+    /// Adds the defaults from the environment and the options file to `command`. `argv` is used only
+    /// to find the options file and the explicit options.
     pub(crate) fn of(command: Command, argv: &[OsString]) -> Result<Self, Failure> {
         let options = match file_of(argv, std::env::var_os("KEYHOLE_CONFIG")) {
             Some(file) => OptionsFile::read(&file)?,
@@ -120,8 +119,8 @@ impl LayeredCommand {
         }
     }
 
-    /// The options that the command at `path` will have when it is started later with the options `words`. `unit`
-    /// has the variables of its systemd unit; without it, those of this process count.
+    /// Predicts the options that the command at `path` will have when it is started with `words`.
+    /// `unit` has the variables of its systemd unit; without it, those of this process apply.
     pub(crate) fn foresee<A: Args + FromArgMatches>(
         path: &[&str],
         words: &[&str],
@@ -158,8 +157,8 @@ impl LayeredCommand {
         })
     }
 
-    /// The place of a value that clap refuses: the name of a variable, or a line of the file.
-    /// `None` if the value was typed.
+    /// The source of a value that clap refuses: the name of a variable, or a line of the file.
+    /// `None` if the value is from the command line.
     pub(crate) fn place_of(&self, error: &clap::Error) -> Option<String> {
         let text = |kind| match error.get(kind) {
             Some(ContextValue::String(text)) => Some(text.as_str()),
@@ -187,14 +186,14 @@ struct Layers<'a> {
 impl Layers<'_> {
     /// Replaces `_` by `-` in keys, so that `node_socket` and `node-socket` mean the same option.
     fn normal(&mut self, path: &[String], table: Table) -> Table {
-        let mut normal = Table::new();
+        let mut normalized = Table::new();
         for (key, value) in table {
             let key = key.replace('_', "-");
-            if normal.insert(key.clone(), value).is_some() {
-                self.wrong(path, &key, &format!("{key:?}{} is set twice", place(path)));
+            if normalized.insert(key.clone(), value).is_some() {
+                self.wrong(path, &key, &format!("{key:?}{} is set twice", in_table(path)));
             }
         }
-        normal
+        normalized
     }
 
     fn wrong(&mut self, path: &[String], key: &str, why: &str) {
@@ -203,7 +202,7 @@ impl Layers<'_> {
 
     fn command(&mut self, command: Command, path: &[String], mut options: Table) -> Command {
         let known = keys(&command);
-        let outdone = self.outdone(&command);
+        let overridden = self.outdone(&command);
         let command = command.mut_args(|arg| {
             let long = arg.get_long().filter(|long| in_file(&arg, long));
             // The key `context` has two meanings. The table `[context.ls]` has options for a
@@ -212,10 +211,10 @@ impl Layers<'_> {
                 Some(Value::Table(_)) => None,
                 _ => options.remove(long),
             });
-            if arg.get_long().is_some_and(|long| outdone.iter().any(|name| name == long)) {
+            if arg.get_long().is_some_and(|long| overridden.iter().any(|name| name == long)) {
                 return arg.env(Resettable::Reset);
             }
-            self.arg(arg, path, value)
+            self.layer_arg(arg, path, value)
         });
         let command = command.mut_subcommands(|sub| {
             let name = sub.get_name().to_owned();
@@ -242,7 +241,7 @@ impl Layers<'_> {
                 None if known.is_empty() => "nothing can be set here".to_owned(),
                 None => format!("known here are {}", known.join(", ")),
             };
-            let why = format!("{key:?}{} is not an option or command; {mend}", place(path));
+            let why = format!("{key:?}{} is not an option or command; {mend}", in_table(path));
             self.wrong(path, key, &why);
         }
         command
@@ -251,20 +250,21 @@ impl Layers<'_> {
     /// The options that a typed option excludes. Their variables and their keys in the file are
     /// ignored.
     fn outdone(&self, command: &Command) -> Vec<String> {
-        let is_typed = |arg: &&Arg| arg.get_long().is_some_and(|long| self.is_typed(long));
-        let own = command.get_arguments().filter(|arg| !arg.is_global_set());
-        let (typed, others): (Vec<&Arg>, Vec<&Arg>) = own.partition(is_typed);
-        let excludes = |one: &Arg, other: &Arg| {
-            let excluded = command.get_arg_conflicts_with(one);
-            excluded.iter().any(|arg| arg.get_id() == other.get_id())
-        };
-        let outdone = others.into_iter().filter(|arg| {
-            let by = |typed: &&Arg| {
-                excludes(typed, arg) || excludes(arg, typed) || gives_way(arg, typed)
-            };
-            typed.iter().any(by)
-        });
-        outdone.filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
+        let (typed, others): (Vec<&Arg>, Vec<&Arg>) = command
+            .get_arguments()
+            .filter(|arg| !arg.is_global_set())
+            .partition(|arg| arg.get_long().is_some_and(|long| self.is_typed(long)));
+        others
+            .into_iter()
+            .filter(|arg| {
+                typed.iter().any(|typed| {
+                    excludes(command, typed, arg)
+                        || excludes(command, arg, typed)
+                        || gives_way(arg, typed)
+                })
+            })
+            .filter_map(|arg| arg.get_long().map(str::to_owned))
+            .collect()
     }
 
     fn is_named(&self, command: &Command) -> bool {
@@ -276,75 +276,92 @@ impl Layers<'_> {
         self.typed.iter().any(|typed| typed == long)
     }
 
-    fn arg(&mut self, arg: Arg, path: &[String], value: Option<Value>) -> Arg {
-        let Some(long) = arg.get_long().filter(|_| is_option(&arg)).map(str::to_owned) else {
-            return arg;
+    /// Gives an option its variable, and its default from `value` in the options file.
+    fn layer_arg(&mut self, mut arg: Arg, path: &[String], value: Option<Value>) -> Arg {
+        let long = match arg.get_long() {
+            Some(long) if is_option(&arg) => long.to_owned(),
+            _ => return arg,
         };
-        let valued = arg.get_action().takes_values();
-        let arg = if valued { arg } else { arg.value_parser(BoolishValueParser::new()) };
-        let typed = self.is_typed(&long);
-        let (arg, name) = match arg.get_env().map(|name| name.to_string_lossy().into_owned()) {
-            Some(name) => (arg, name),
+        if !arg.get_action().takes_values() {
+            arg = arg.value_parser(BoolishValueParser::new());
+        }
+        let name = match arg.get_env() {
+            Some(name) => name.to_string_lossy().into_owned(),
             None => {
                 let name = variable(path, &long);
-                (arg.env(name.clone()).hide_env(true), name)
+                arg = arg.env(name.clone()).hide_env(true);
+                name
             }
         };
-        let limits = LIMITS.contains(&long.as_str()) && !typed;
-        let arg = match std::env::var_os(&name) {
-            _ if self.unit.is_some() => {
-                let arg = arg.env(Resettable::Reset);
-                if let Some(text) = self.unit.and_then(|unit| unit.get(&name)) {
-                    self.given.push(OptionDefault { long, text: text.clone(), place: name });
-                    return arg.default_value(text.clone());
-                }
-                arg
+        if let Some(unit) = self.unit {
+            arg = arg.env(Resettable::Reset);
+            if let Some(text) = unit.get(&name) {
+                self.record_default(&long, text, &name);
+                return arg.default_value(text.clone());
             }
-            Some(text) if text.is_empty() && limits => {
-                self.given.push(OptionDefault {
-                    long: long.clone(),
-                    text: String::new(),
-                    place: name,
-                });
+        } else {
+            arg = self.layer_variable(arg, &long, &name);
+        }
+        match value {
+            Some(value) => self.layer_file_value(arg, path, &long, &value),
+            None => arg,
+        }
+    }
+
+    fn layer_variable(&mut self, arg: Arg, long: &str, name: &str) -> Arg {
+        match std::env::var_os(name) {
+            Some(text) if text.is_empty() && self.refuses_empty(long) => {
+                self.record_default(long, "", name);
                 arg.value_parser(refuse_empty)
             }
-            // An empty variable counts as unset. Scripts often set a variable to an empty text when
-            // they mean to unset it.
+            // An empty variable counts as unset, which is what scripts usually mean by it.
             Some(text) if text.is_empty() => arg.env(Resettable::Reset),
-            Some(text) if !typed => {
-                let text = text.to_string_lossy().into_owned();
-                self.given.push(OptionDefault { long: long.clone(), text, place: name });
+            Some(text) if !self.is_typed(long) => {
+                self.record_default(long, &text.to_string_lossy(), name);
                 arg
             }
             _ => arg,
+        }
+    }
+
+    fn layer_file_value(
+        &mut self,
+        mut arg: Arg,
+        path: &[String],
+        long: &str,
+        value: &Value,
+    ) -> Arg {
+        let Some(mut values) = texts(value) else {
+            let why = format!("{long:?} must be a text, a number, true or false, or a list");
+            self.wrong(path, long, &why);
+            return arg;
         };
-        match value.as_ref().map(texts) {
-            None => arg,
-            Some(Some(mut texts)) => {
-                let arg = if texts.is_empty() && limits {
-                    texts.push(String::new());
-                    arg.value_parser(refuse_empty)
-                } else {
-                    arg
-                };
-                if !typed {
-                    let place = self.options.place_of(path, &long);
-                    let given = |text: &String| OptionDefault {
-                        long: long.clone(),
-                        text: text.clone(),
-                        place: place.clone(),
-                    };
-                    self.given.extend(texts.iter().map(given));
-                }
-                let arg = arg.default_values(texts).required(false);
-                if valued { arg.hide_default_value(true) } else { arg }
-            }
-            Some(None) => {
-                let why = format!("{long:?} must be a text, a number, true or false, or a list");
-                self.wrong(path, &long, &why);
-                arg
+        if values.is_empty() && self.refuses_empty(long) {
+            values.push(String::new());
+            arg = arg.value_parser(refuse_empty);
+        }
+        if !self.is_typed(long) {
+            let place = self.options.place_of(path, long);
+            for value in &values {
+                self.record_default(long, value, &place);
             }
         }
+        if arg.get_action().takes_values() {
+            arg = arg.hide_default_value(true);
+        }
+        arg.default_values(values).required(false)
+    }
+
+    fn refuses_empty(&self, long: &str) -> bool {
+        LIMITS.contains(&long) && !self.is_typed(long)
+    }
+
+    fn record_default(&mut self, long: &str, text: &str, place: &str) {
+        self.given.push(OptionDefault {
+            long: long.to_owned(),
+            text: text.to_owned(),
+            place: place.to_owned(),
+        });
     }
 }
 
@@ -353,11 +370,13 @@ fn refuse_empty(_: &str) -> Result<String, &'static str> {
     Err("empty would mean no limit; give a value, or do not set it at all")
 }
 
-fn gives_way(arg: &Arg, to: &Arg) -> bool {
-    let names = arg.get_long().zip(to.get_long());
-    names.is_some_and(|(arg, to)| {
-        GIVES_WAY.iter().any(|(name, all)| *name == arg && all.contains(&to))
-    })
+fn excludes(command: &Command, arg: &Arg, other: &Arg) -> bool {
+    command.get_arg_conflicts_with(arg).iter().any(|conflict| conflict.get_id() == other.get_id())
+}
+
+fn gives_way(arg: &Arg, other: &Arg) -> bool {
+    let (Some(long), Some(other)) = (arg.get_long(), other.get_long()) else { return false };
+    GIVES_WAY.iter().any(|(name, overriding)| *name == long && overriding.contains(&other))
 }
 
 /// Whether the argument is an option that a variable can set.
@@ -385,25 +404,26 @@ fn settable(command: &Command) -> bool {
     command.get_arguments().any(is_option) || command.get_subcommands().any(settable)
 }
 
-/// The words that name a table of the file in a message, for example ` in [manager.run]`. They are
-/// empty for the top level.
-fn place(path: &[String]) -> String {
+/// A suffix for messages, such as ` in [manager.run]`. Empty for the top level.
+fn in_table(path: &[String]) -> String {
     if path.is_empty() { String::new() } else { format!(" in [{}]", path.join(".")) }
 }
 
 /// The known word that is most similar to the typed word. `None` if no known word is similar
 /// enough.
 fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let scored = known.map(|word| (strsim::jaro_winkler(typed, word), word));
-    let best = scored.max_by(|(a, _), (b, _)| a.total_cmp(b));
-    best.filter(|(score, _)| *score > 0.85).map(|(_, word)| word)
+    let (score, best) = known
+        .map(|word| (strsim::jaro_winkler(typed, word), word))
+        .max_by(|(a, _), (b, _)| a.total_cmp(b))?;
+    (score > 0.85).then_some(best)
 }
 
 /// The name of an option's variable, for example `KEYHOLE_MANAGER_RUN_LISTEN`.
 fn variable(path: &[String], long: &str) -> String {
-    let words = ["keyhole"].into_iter().chain(path.iter().map(String::as_str)).chain([long]);
-    let words: Vec<_> = words.map(|word| word.replace('-', "_").to_uppercase()).collect();
-    words.join("_")
+    let segments = ["keyhole"].into_iter().chain(path.iter().map(String::as_str)).chain([long]);
+    let segments: Vec<_> =
+        segments.map(|segment| segment.replace('-', "_").to_uppercase()).collect();
+    segments.join("_")
 }
 
 fn texts(value: &Value) -> Option<Vec<String>> {

@@ -61,16 +61,18 @@ impl UnitFile {
         variables
     }
 
-    /// A sentence for each line that does not do what its author has meant.
+    /// A message for each line that does not do what its author intended.
     pub(crate) fn mistakes(&self, command_line: CommandLine) -> Vec<String> {
         if self.0.iter().any(|line| line.name.contains('\0')) {
             return vec![format!("{UNIT_FILE} is probably saved as UTF-16; save it as UTF-8")];
         }
         let known = known_variables(&command_line());
-        let describe = |line: &Line| {
-            Some(format!("{UNIT_FILE}, line {}: {}", line.number, line.mistake(&known)?))
-        };
-        self.0.iter().filter_map(describe).collect()
+        self.0
+            .iter()
+            .filter_map(|line| {
+                Some(format!("{UNIT_FILE}, line {}: {}", line.number, line.mistake(&known)?))
+            })
+            .collect()
     }
 }
 
@@ -172,7 +174,7 @@ fn is_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// A value as it has to stand in the file.
+/// Quotes a value for the file, if necessary.
 pub(crate) fn quoted(value: &str) -> String {
     if value.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.:[]".contains(c)) {
         value.to_owned()

@@ -10,7 +10,7 @@ use crate::terminal::failure::Failure;
 
 /// Time between two attempts to reach a daemon that is starting.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time after which `--wait` tells a person why it still waits.
+/// Time after which `--wait` reports why it is still waiting.
 const EXPLAIN_DELAY: Duration = Duration::from_secs(1);
 
 /// How long `--wait` waits for a daemon. There is a default limit, because a daemon that failed to

@@ -61,18 +61,19 @@ pub(crate) struct CompletionArgs {
 impl CompletionArgs {
     /// Prints the shell's script.
     pub(crate) fn run(self, console: &mut Console) -> Result<(), Failure> {
-        let register = |shell: &dyn EnvCompleter| {
-            let mut script = Vec::new();
-            shell.write_registration(VARIABLE, "keyhole", "keyhole", "keyhole", &mut script)?;
-            Ok::<_, std::io::Error>(String::from_utf8_lossy(&script).into_owned())
-        };
         let script = match self.shell {
             Shell::Bash => include_str!("complete/keyhole.bash").to_owned(),
-            Shell::Zsh => register(&Zsh)?,
-            Shell::Fish => register(&Fish)?,
+            Shell::Zsh => registration_script(&Zsh)?,
+            Shell::Fish => registration_script(&Fish)?,
         };
         console.print(&script)
     }
+}
+
+fn registration_script(shell: &dyn EnvCompleter) -> std::io::Result<String> {
+    let mut script = Vec::new();
+    shell.write_registration(VARIABLE, "keyhole", "keyhole", "keyhole", &mut script)?;
+    Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
 /// The words typed so far, and a function that builds the clap command of `keyhole`.
@@ -163,8 +164,10 @@ impl ValueCompleter for Completer {
             Kind::Rotation => self.rotation(current),
             Kind::Secret => {
                 // In `source=NAME,target=…` only the part after `source=` can be completed.
-                let head = ["source=", "src="].into_iter().find(|head| current.starts_with(head));
-                let head = head.unwrap_or_default();
+                let head = ["source=", "src="]
+                    .into_iter()
+                    .find(|head| current.starts_with(head))
+                    .unwrap_or("");
                 let found = self.names(Kind::Secret, &current[head.len()..]);
                 found.into_iter().map(|name| name.add_prefix(head)).collect()
             }
@@ -184,15 +187,15 @@ impl Completer {
         }
         match self.before(current).as_slice() {
             [] => self.names(Kind::Secret, current),
-            [first, ..] if first.contains('=') => {
-                let found = self.names(Kind::Secret, current).into_iter();
-                let pair = |name: CompletionCandidate| {
+            [first, ..] if first.contains('=') => self
+                .names(Kind::Secret, current)
+                .into_iter()
+                .map(|name| {
                     let mut name = name.get_value().to_owned();
                     name.push("=");
                     CompletionCandidate::new(name)
-                };
-                found.map(pair).collect()
-            }
+                })
+                .collect(),
             [_] => files(current),
             _ => Vec::new(),
         }
@@ -202,21 +205,25 @@ impl Completer {
     fn before(&self, current: &str) -> Vec<String> {
         let at = self.line.typed.iter().rposition(|word| word == current);
         let words = &self.line.typed[..at.unwrap_or(self.line.typed.len())];
-        let matches = (self.line.command)().ignore_errors(true).try_get_matches_from(words).ok();
-        let verb =
-            matches.as_ref().and_then(|matches| matches.subcommand_matches("secret")?.subcommand());
-        let given = verb.and_then(|(_, verb)| verb.try_get_many::<String>("what").ok().flatten());
-        given.into_iter().flatten().cloned().collect()
+        let command = (self.line.command)().ignore_errors(true);
+        if let Ok(matches) = command.try_get_matches_from(words)
+            && let Some(secret) = matches.subcommand_matches("secret")
+            && let Some((_, verb)) = secret.subcommand()
+            && let Ok(Some(given)) = verb.try_get_many::<String>("what")
+        {
+            return given.cloned().collect();
+        }
+        Vec::new()
     }
 
     fn names(&self, kind: Kind, beginning: &str) -> Vec<CompletionCandidate> {
         let mut names = names(&self.line, kind).unwrap_or_default();
         names.retain(|(name, _)| name.starts_with(beginning));
         names.sort_by(|(a, _), (b, _)| crate::terminal::text::natural::compare(a, b));
-        let candidate = |(name, about): (String, String)| {
-            CompletionCandidate::new(name).help(Some(about.into()))
-        };
-        names.into_iter().map(candidate).collect()
+        names
+            .into_iter()
+            .map(|(name, about)| CompletionCandidate::new(name).help(Some(about.into())))
+            .collect()
     }
 }
 
@@ -252,17 +259,17 @@ async fn ask(global: &GlobalOptions, kind: Kind) -> Result<Vec<(String, String)>
     Ok(match kind {
         Kind::Secret | Kind::Rotation => {
             let secrets = api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-            let about = |secret: v1::SecretInfo| {
-                (secret.name, format!("secret, version {}", secret.current))
-            };
-            secrets.into_iter().map(about).collect()
+            secrets
+                .into_iter()
+                .map(|secret| (secret.name, format!("secret, version {}", secret.current)))
+                .collect()
         }
         Kind::Service | Kind::Task | Kind::Context => {
             let services = api.list_services(v1::ListRequest {}).await?.into_inner().services;
-            let about = |service: v1::ServiceInfo| {
-                (service.name, format!("service, {} tasks", service.running))
-            };
-            services.into_iter().map(about).collect()
+            services
+                .into_iter()
+                .map(|service| (service.name, format!("service, {} tasks", service.running)))
+                .collect()
         }
         Kind::Node => {
             let nodes = api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
@@ -270,14 +277,19 @@ async fn ask(global: &GlobalOptions, kind: Kind) -> Result<Vec<(String, String)>
         }
         Kind::Operator => {
             let found = api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
-            found.into_iter().map(|one| (one.name, format!("operator {}", one.id))).collect()
+            found
+                .into_iter()
+                .map(|operator| (operator.name, format!("operator {}", operator.id)))
+                .collect()
         }
         Kind::Manager => {
             let managers = api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
-            let about = |manager: v1::ManagerInfo| {
-                (manager.hostname, format!("manager {} at {}", manager.id, manager.address))
-            };
-            managers.into_iter().map(about).collect()
+            managers
+                .into_iter()
+                .map(|manager| {
+                    (manager.hostname, format!("manager {} at {}", manager.id, manager.address))
+                })
+                .collect()
         }
     })
 }

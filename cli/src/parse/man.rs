@@ -23,13 +23,13 @@ pub(crate) struct ManArgs {
 
 impl ManArgs {
     /// Writes the pages of all commands and prints the paths of the files.
-    pub(crate) fn run(self, line: Command, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) fn run(self, command: Command, console: &mut Console) -> Result<(), Failure> {
         let Self { folder } = self;
         let cannot = |path: &Path, error: std::io::Error| {
             Failure::new(format!("cannot write manual pages to {}: {error}", path.display()))
         };
         std::fs::create_dir_all(&folder).map_err(|error| cannot(&folder, error))?;
-        for page in pages(line) {
+        for page in pages(command) {
             let file = folder.join(&page.file);
             std::fs::write(&file, &page.text).map_err(|error| cannot(&file, error))?;
             console.line(&file.display().to_string())?;
@@ -38,7 +38,6 @@ impl ManArgs {
     }
 }
 
-/// A manual page.
 struct Page {
     file: String,
     text: Vec<u8>,

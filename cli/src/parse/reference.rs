@@ -19,8 +19,10 @@ fn after_help(command: &Command) -> String {
 
 fn item(arg: &Arg) -> String {
     let valued = arg.get_action().takes_values();
-    let value =
-        arg.get_value_names().filter(|_| valued).map_or(String::new(), |names| names.join(" "));
+    let value = match arg.get_value_names() {
+        Some(names) if valued => names.join(" "),
+        _ => String::new(),
+    };
     let many = if matches!(arg.get_action(), clap::ArgAction::Append) { "…" } else { "" };
     let short = arg.get_short().map_or(String::new(), |short| format!("-{short}, "));
     let name = match arg.get_long() {
@@ -36,7 +38,7 @@ fn item(arg: &Arg) -> String {
     if valued && !values.is_empty() && !arg.is_hide_possible_values_set() {
         text += &format!(" [one of: {}]", values.join(", "));
     }
-    if let Some(default) = arg.get_default_values().first().filter(|_| valued) {
+    if valued && let Some(default) = arg.get_default_values().first() {
         text += &format!(" [default: {}]", default.display());
     }
     if arg.is_required_set() && !arg.is_positional() {
@@ -59,11 +61,13 @@ fn section(path: &str, command: &Command) -> String {
         }
     }
     text += if is_list { " It has the [options of lists](#formats-and-filters).\n" } else { "\n" };
-    let of_lists =
-        |arg: &Arg| is_list && matches!(arg.get_long(), Some("quiet" | "filter" | "format"));
-    text.extend(
-        command.get_arguments().filter(|arg| !arg.is_hide_set() && !of_lists(arg)).map(item),
-    );
+    for arg in command.get_arguments() {
+        let is_list_option =
+            is_list && matches!(arg.get_long(), Some("quiet" | "filter" | "format"));
+        if !arg.is_hide_set() && !is_list_option {
+            text += &item(arg);
+        }
+    }
     text + &known
 }
 

@@ -1,5 +1,4 @@
-//! Turns each of clap's errors about the command line into one line. The errors themselves have
-//! several lines.
+//! Condenses clap's multi-line errors into one line.
 //!
 //! The code depends on the layout of these errors. First comes the mistake, then each tip on a line
 //! of its own, and then the usage.
@@ -23,7 +22,6 @@ pub(crate) enum ParseEnding {
     Mistake,
 }
 
-/// The kind of a clap error.
 pub(crate) fn ending(error: &clap::Error) -> ParseEnding {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ParseEnding::Answer,
@@ -32,8 +30,8 @@ pub(crate) fn ending(error: &clap::Error) -> ParseEnding {
     }
 }
 
-/// One line with the mistake, the tips, and the help to read. `place` says where the wrong value
-/// comes from. It is `None` if the value was typed. `argv` is the whole command line.
+/// One line with the error, the tips, and the help to read. `place` is the variable or file line
+/// that has the wrong value, or `None` if the value is from the command line.
 pub(crate) fn failure(mut error: clap::Error, place: Option<&str>, argv: &[OsString]) -> Failure {
     let page = page(&error.render().to_string()).unwrap_or_else(|| "keyhole".to_owned());
     if !matches!(ending(&error), ParseEnding::Mistake) {
@@ -41,7 +39,7 @@ pub(crate) fn failure(mut error: clap::Error, place: Option<&str>, argv: &[OsStr
     }
     let hint = hints::improve(&mut error, &page, argv);
     let hidden = hide_values(&mut error).map(str::to_owned);
-    let said = line(&error.render().to_string(), hint.or(hidden));
+    let said = single_line(&error.render().to_string(), hint.or(hidden));
     match place {
         Some(place) => Failure::usage(format!("{place}: {said}")),
         None => Failure::usage(said),
@@ -49,7 +47,7 @@ pub(crate) fn failure(mut error: clap::Error, place: Option<&str>, argv: &[OsStr
 }
 
 /// Removes a word from the error that may be the value of a secret. Somebody may have typed the
-/// value as an argument, and the error may end in a log. Returns a hint if a word was removed.
+/// value as an argument, and the error may end up in a log. Returns a hint if a word was removed.
 fn hide_values(error: &mut clap::Error) -> Option<&'static str> {
     let (kind, is_public): (_, fn(&str) -> bool) = match error.kind() {
         ErrorKind::UnknownArgument => (ContextKind::InvalidArg, looks_like_option),
@@ -75,13 +73,13 @@ fn looks_like_command(word: &str) -> bool {
     word.chars().all(|c| c.is_ascii_alphabetic() || c == '-')
 }
 
-/// Whether the word is written like an option: `-x`, or `--` and small letters.
+/// Whether the word is written like an option: `-x`, or `--` and lowercase letters.
 fn looks_like_option(word: &str) -> bool {
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || c == '-');
     word.strip_prefix("--").is_some_and(is_name) || word.starts_with('-') && word.len() == 2
 }
 
-fn line(text: &str, hint: Option<String>) -> String {
+fn single_line(text: &str, hint: Option<String>) -> String {
     let end = text.find("\nUsage:").unwrap_or(text.len());
     let mut said = String::new();
     for part in text[..end].lines().map(str::trim).filter(|part| !part.is_empty()) {
@@ -116,8 +114,10 @@ fn cut(part: &str) -> String {
 /// The command that clap names in the line with the usage, for example `keyhole secret ls`.
 fn page(text: &str) -> Option<String> {
     let usage = text.rsplit_once("Usage: ")?.1.lines().next()?;
-    let is_word = |word: &&str| word.starts_with(|c: char| c.is_ascii_lowercase());
-    let words: Vec<_> = usage.split_whitespace().take_while(is_word).collect();
+    let words: Vec<_> = usage
+        .split_whitespace()
+        .take_while(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
+        .collect();
     (!words.is_empty()).then(|| words.join(" "))
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
     use crate::parse::args::Cli;
 
-    fn said(words: &[&str]) -> String {
+    fn error_for(words: &[&str]) -> String {
         let argv: Vec<_> = ["keyhole"].iter().chain(words).map(OsString::from).collect();
         let error = Cli::command().try_get_matches_from(&argv).unwrap_err();
         let failure = failure(error, None, &argv);
@@ -162,7 +162,7 @@ mod tests {
                  'worker'; see --help",
             ),
         ] {
-            assert_eq!(said(words), line);
+            assert_eq!(error_for(words), line);
         }
     }
 
@@ -214,7 +214,7 @@ mod tests {
             (&["service", "update", "--dry-run", "web"], "'--dry-run'", "containers"),
             (&["service", "update", "web", "hunter2"], "could be a secret", "hunter2"),
         ] {
-            let line = said(words);
+            let line = error_for(words);
             assert!(line.contains(wanted) && !line.contains(never), "{words:?}: {line}");
         }
     }
@@ -235,7 +235,7 @@ mod tests {
             (&["run", "--service", "web"], &["<COMMAND>"]),
             (&["--host", "ftp://x", "secret", "ls"], &["ftp://x", "tcp://HOST:PORT"]),
         ] {
-            let line = said(words);
+            let line = error_for(words);
             for part in parts {
                 assert!(line.contains(part), "{words:?}: {part:?} in {line:?}");
             }
@@ -253,7 +253,7 @@ mod tests {
             &["cluster", "backup", "b.age", "hunter2"],
             &["dev", "--secret", "hunter2"],
         ] {
-            let line = said(words);
+            let line = error_for(words);
             assert!(!line.contains("hunter2") && line.contains("could be a secret"), "{line}");
         }
     }
@@ -261,19 +261,19 @@ mod tests {
     #[test]
     fn a_noun_alone_needs_a_verb() {
         assert_eq!(
-            said(&["secret"]),
+            error_for(&["secret"]),
             "'keyhole secret' needs a command; see 'keyhole secret --help'"
         );
-        assert_eq!(said(&[]), "'keyhole' needs a command; see 'keyhole --help'");
+        assert_eq!(error_for(&[]), "'keyhole' needs a command; see 'keyhole --help'");
     }
 
     #[test]
     fn no_argument_breaks_the_line() {
         for text in ["a\nb", "a\nUsage: keyhole x", "\x1b[2J", "a\n\nerror: tip: "] {
-            let line = said(&["secret", "ls", text]);
+            let line = error_for(&["secret", "ls", text]);
             assert!(!line.contains(char::is_control), "{line:?}");
         }
-        let line = said(&["secret", "ls", &"é".repeat(100_000)]);
+        let line = error_for(&["secret", "ls", &"é".repeat(100_000)]);
         assert!(line.len() < 1_000 && line.ends_with("see 'keyhole secret ls --help'"), "{line}");
     }
 }

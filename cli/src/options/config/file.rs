@@ -19,7 +19,6 @@ pub(crate) struct OptionsFile {
 }
 
 impl OptionsFile {
-    /// Reads the options file at `path`.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
         let text = std::fs::read_to_string(path)
@@ -46,7 +45,7 @@ impl OptionsFile {
         Ok(Self { table, name, lines })
     }
 
-    /// The place of a key for messages, for example `FILE, line 3`.
+    /// The location of a key for messages, for example `FILE, line 3`.
     pub(super) fn place_of(&self, path: &[String], key: &str) -> String {
         let path: Vec<&str> = path.iter().map(String::as_str).chain([key]).collect();
         match self.lines.get(&path.join(".")) {

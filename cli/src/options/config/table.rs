@@ -11,9 +11,11 @@ use crate::options::global::GlobalOptions;
 /// counts as mistyped if it differs from a known name in one or two letters. Only names that begin
 /// with `KEYHOLE_` are checked. `line` builds the command line.
 pub(crate) fn mistyped_variables(line: fn() -> Command) -> Vec<(String, String)> {
-    let set = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let set: Vec<String> = set.filter(|name| name.starts_with("KEYHOLE_")).collect();
-    // Most people set only global options, and `line` takes long.
+    let set: Vec<String> = std::env::vars_os()
+        .filter_map(|(name, _)| name.into_string().ok())
+        .filter(|name| name.starts_with("KEYHOLE_"))
+        .collect();
+    // Most people set only global options, and `line` is slow.
     let global = known_variables(&GlobalOptions::augment_args(Command::new("keyhole")));
     if set.iter().all(|name| global.contains(name)) {
         return Vec::new();
@@ -31,8 +33,8 @@ fn similar<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
     known.iter().filter(|known| distance(known) <= 2).min_by_key(distance)
 }
 
-/// The variable of a daemon that somebody probably means with an unknown `name`. It may be mistyped, or lack the words
-/// of the command.
+/// The daemon's variable that an unknown `name` probably stands for. The name may be mistyped, or
+/// omit the command.
 pub(crate) fn intended_variable<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
     similar(name, known).or_else(|| {
         let option = name.strip_prefix("KEYHOLE_")?;
@@ -47,7 +49,7 @@ pub(crate) fn known_variables(command: &Command) -> Vec<String> {
     known
 }
 
-/// `path` has the words that are typed for `command`, such as `manager` and `run`.
+/// `path` has the names that lead to `command`, such as `manager` and `run`.
 fn collect(command: &Command, path: &[String], known: &mut Vec<String>) {
     for arg in command.get_arguments().filter(|arg| is_option(arg)) {
         known.extend(arg.get_long().map(|long| variable_of(path, arg, long)));

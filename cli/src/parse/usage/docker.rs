@@ -1,7 +1,7 @@
-//! Proposes `keyhole docker service …` to somebody who typed an image or an option about containers
-//! after `keyhole service`.
+//! Suggests `keyhole docker service …` when `keyhole service` gets an image or an option about
+//! containers.
 //!
-//! The proposal repeats the typed words. Invariant: it never repeats a word that may be the value of a
+//! The suggestion echoes the arguments. Invariant: it never echoes one that may be the value of a
 //! secret, such as that of `--env`.
 
 use std::ffi::OsString;
@@ -22,7 +22,7 @@ const FLAGS: [&str; 12] = [
     "--with-registry-auth",
 ];
 
-/// Options whose values are no secrets. With `-add` or `-rm` at the end, they belong to `update`.
+/// Options whose values are not secret. With `-add` or `-rm` at the end, they belong to `update`.
 const PUBLIC: [&str; 20] = [
     "-l",
     "-p",
@@ -46,7 +46,7 @@ const PUBLIC: [&str; 20] = [
     "--workdir",
 ];
 
-/// How Docker's other options for services begin. Their values are not repeated.
+/// Prefixes of Docker's other options for services. Their values are redacted.
 const OTHERS: [&str; 29] = [
     "-e",
     "--args",
@@ -79,16 +79,16 @@ const OTHERS: [&str; 29] = [
     "--update-",
 ];
 
-/// Stands for words that are not repeated.
+/// Replaces redacted arguments.
 const HIDDEN: &str = "...";
 
 /// Whether this option is about containers.
 pub(super) fn is_about_containers(option: &str) -> bool {
-    let begins = |known: &&str| match known.strip_prefix("--") {
-        Some(_) => option.starts_with(known),
-        None => option == *known,
-    };
-    FLAGS.contains(&option) || is_public(option) || OTHERS.iter().any(begins)
+    FLAGS.contains(&option)
+        || is_public(option)
+        || OTHERS.iter().any(|known| {
+            if known.starts_with("--") { option.starts_with(known) } else { option == *known }
+        })
 }
 
 fn is_public(option: &str) -> bool {
@@ -102,7 +102,7 @@ pub(super) fn same_command(argv: &[OsString], verb: &str) -> String {
     let typed = at.map_or(&[][..], |at| &argv[at + 2..]);
     let typed: Vec<_> = typed.iter().map(|word| word.to_string_lossy()).collect();
     let mut said = vec!["keyhole docker service", verb];
-    // The places of the service's name and of the image.
+    // The indices of the service's name and of the image.
     let mut names = Vec::new();
     let has_name = verb != "create" || typed.iter().any(|word| word.starts_with("--name"));
     let most_names = if has_name { 1 } else { 2 };
@@ -130,7 +130,7 @@ pub(super) fn same_command(argv: &[OsString], verb: &str) -> String {
             while words.next_if(|word| !word.starts_with('-')).is_some() {}
         }
     }
-    if let ([name, _, ..], false) = (names.as_slice(), has_name) {
+    if !has_name && let [name, _, ..] = names.as_slice() {
         // `keyhole service create` takes the name without an option.
         said.insert(*name, "--name");
     }
@@ -138,14 +138,13 @@ pub(super) fn same_command(argv: &[OsString], verb: &str) -> String {
     said.join(" ")
 }
 
-/// Whether the word can be repeated. It has no spaces, no password in a URL, and no signs that a shell
-/// would need quotes for.
+/// Whether the argument can be echoed. It has no spaces, no password in a URL, and no characters
+/// that a shell would need quotes for.
 fn is_harmless(word: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/,=+@".contains(c);
     let without_digest = word.split("@sha256:").next().unwrap_or_default();
     !word.is_empty()
         && word.len() <= 150
-        && word.chars().all(plain)
+        && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/,=+@".contains(c))
         && !without_digest.contains('@')
 }
 

@@ -1,8 +1,8 @@
 //! Hints for commands and options that Keyhole does not have. A hint says what to use in their
 //! place, or why Keyhole does not have them.
 //!
-//! Clap proposes words that only look similar. For example, it proposes `rm` for `node promote`.
-//! This module proposes a word only if the typed word is probably a misspelling of it.
+//! Clap suggests names that only look similar, such as `rm` for `node promote`. This module
+//! suggests a name only if the input is probably a misspelling of it.
 
 use std::ffi::OsString;
 
@@ -74,29 +74,17 @@ const DOCKER_COMMANDS: [(&str, &[&str]); 2] = [
 
 const NO_CONTAINERS: &str = "keyhole itself starts no containers; use";
 
-/// Replaces clap's proposals by better proposals. Returns a hint if there is one for this mistake.
+/// Replaces clap's suggestions with better ones. Returns a hint if there is one for this error.
 pub(super) fn improve(error: &mut clap::Error, page: &str, argv: &[OsString]) -> Option<String> {
     // Remove the tip "To pass '--env' as a value, use '-- --env'". This tip helps nobody.
     error.remove(ContextKind::Suggested);
     if let Some(word) = text(error, ContextKind::InvalidSubcommand) {
         propose(error, ContextKind::SuggestedSubcommand, &word, commands(page));
-        let known = COMMANDS.iter().find(|(at, words, _)| *at == page && words.contains(&&*word));
-        let docker =
-            DOCKER_COMMANDS.iter().any(|(at, words)| *at == page && words.contains(&&*word));
-        let noun = page.strip_prefix("keyhole").unwrap_or_default();
-        let hint = match known {
-            Some((.., hint)) => Some((*hint).to_owned()),
-            None => docker.then(|| format!("{NO_CONTAINERS} 'keyhole docker{noun} {word}'")),
-        };
-        if hint.is_some() {
-            error.remove(ContextKind::SuggestedSubcommand);
-        }
-        return hint;
+        let hint = command_hint(page, &word)?;
+        error.remove(ContextKind::SuggestedSubcommand);
+        return Some(hint);
     }
     let word = text(error, ContextKind::InvalidArg)?;
-    let verb = page.strip_prefix("keyhole service ");
-    let verb = verb.filter(|verb| ["create", "update", "rollback"].contains(verb));
-    let with_docker = |verb| format!("{NO_CONTAINERS} '{}'", docker::same_command(argv, verb));
     match error.kind() {
         ErrorKind::UnknownArgument => {
             propose(error, ContextKind::SuggestedArg, &word, options(page));
@@ -107,15 +95,38 @@ pub(super) fn improve(error: &mut clap::Error, page: &str, argv: &[OsString]) ->
             }
             // Only `create` has an image after the name of the service.
             let about_containers = docker::is_about_containers(&word)
-                || verb == Some("create") && !word.starts_with('-');
-            let proposed = error.get(ContextKind::SuggestedArg).is_some();
-            verb.filter(|_| about_containers && !proposed).map(with_docker)
+                || page == "keyhole service create" && !word.starts_with('-');
+            let has_suggestion = error.get(ContextKind::SuggestedArg).is_some();
+            if about_containers && !has_suggestion { docker_service_hint(page, argv) } else { None }
         }
         // Somebody may type `--name web nginx:latest`, as with Docker. Clap then takes the image
         // `nginx:latest` for the name of the service.
         // If an option is typed twice, it conflicts with itself.
         ErrorKind::ArgumentConflict if text(error, ContextKind::PriorArg) != Some(word) => {
-            verb.map(with_docker)
+            docker_service_hint(page, argv)
+        }
+        _ => None,
+    }
+}
+
+/// The hint for an unknown subcommand `name` below the command `page`.
+fn command_hint(page: &str, name: &str) -> Option<String> {
+    for (parent, names, hint) in COMMANDS {
+        if parent == page && names.contains(&name) {
+            return Some(hint.to_owned());
+        }
+    }
+    if DOCKER_COMMANDS.iter().any(|(parent, names)| *parent == page && names.contains(&name)) {
+        let noun = page.strip_prefix("keyhole").unwrap_or_default();
+        return Some(format!("{NO_CONTAINERS} 'keyhole docker{noun} {name}'"));
+    }
+    None
+}
+
+fn docker_service_hint(page: &str, argv: &[OsString]) -> Option<String> {
+    match page.strip_prefix("keyhole service ")? {
+        verb @ ("create" | "update" | "rollback") => {
+            Some(format!("{NO_CONTAINERS} '{}'", docker::same_command(argv, verb)))
         }
         _ => None,
     }
@@ -153,7 +164,7 @@ fn options(page: &str) -> Vec<String> {
     known.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
 }
 
-/// Replaces clap's proposals by those known words that are similar to `typed`.
+/// Replaces clap's suggestions with the known names that are similar to `typed`.
 fn propose(error: &mut clap::Error, kind: ContextKind, typed: &str, known: Vec<String>) {
     error.remove(kind);
     let mut meant: Vec<String> =
