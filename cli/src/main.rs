@@ -18,7 +18,7 @@ use crate::options::global::GlobalOptions;
 use crate::options::unit_file::UnitFile;
 use crate::options::{config, global};
 use crate::parse::args::{Cli, Command};
-use crate::parse::usage::ParseEnding;
+use crate::parse::usage::ParseOutcome;
 use crate::parse::{complete, usage};
 use crate::terminal::console::{Console, OutputFormat};
 use crate::terminal::failure::Failure;
@@ -45,9 +45,9 @@ static ALLOCATOR: ZeroingAllocator = ZeroingAllocator;
 
 fn main() -> ExitCode {
     keyhole_secmem::harden::install_panic_hook();
-    let argv = docker::apart(std::env::args_os().collect(), command_at);
+    let argv = docker::insert_separator(std::env::args_os().collect(), command_index);
     if let Some(shell) = std::env::var_os(complete::VARIABLE) {
-        let succeeded = complete::answer(&shell, &argv, Cli::command);
+        let succeeded = complete::print_candidates(&shell, &argv, Cli::command);
         return if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let mut console = Console::process();
@@ -60,16 +60,16 @@ fn main() -> ExitCode {
                 Err(failure) => failure,
             }
         }
-        Err(unparsed) => {
-            console.output = output_of(&argv);
-            match unparsed {
+        Err(failure) => {
+            console.output = fallback_output(&argv);
+            match failure {
                 ParseFailure::Clap { error, source } => {
-                    match (usage::ending(&error), console.output) {
-                        (ParseEnding::Answer, _) => {
+                    match (usage::classify(&error), console.output) {
+                        (ParseOutcome::HelpOrVersion, _) => {
                             let _ = error.print();
                             return ExitCode::SUCCESS;
                         }
-                        (ParseEnding::HelpInstead, OutputFormat::Text) => {
+                        (ParseOutcome::MissingCommand, OutputFormat::Text) => {
                             let _ = error.print();
                             return ExitCode::from(2);
                         }
@@ -80,7 +80,8 @@ fn main() -> ExitCode {
             }
         }
     };
-    let exit = if is_run(&argv) { failure.exit_code_of_run() } else { failure.exit_code() };
+    let exit =
+        if uses_child_exit_codes(&argv) { failure.exit_code_of_run() } else { failure.exit_code() };
     console.report(&failure, exit);
     ExitCode::from(exit)
 }
@@ -105,9 +106,9 @@ fn warn_about_environment(argv: &[OsString], console: &mut Console) {
 }
 
 /// The value of `--output` when the command line cannot be parsed.
-fn output_of(argv: &[OsString]) -> OutputFormat {
-    if let Some(word) = config::typed(argv, "--output") {
-        return OutputFormat::from_str(&word.to_string_lossy(), true).unwrap_or_default();
+fn fallback_output(argv: &[OsString]) -> OutputFormat {
+    if let Some(arg) = config::explicit_value(argv, "--output") {
+        return OutputFormat::from_str(&arg.to_string_lossy(), true).unwrap_or_default();
     }
     configured_output(&argv[..1]).unwrap_or_default()
 }
@@ -143,11 +144,11 @@ fn parse(argv: &[OsString]) -> Result<Cli, ParseFailure> {
 
 /// The fast path, which builds only the invoked command. Help, errors and an options file need all commands.
 fn parse_quickly(argv: &[OsString]) -> Option<Cli> {
-    if config::file_of(argv, std::env::var_os("KEYHOLE_CONFIG")).is_some() {
+    if config::options_file(argv, std::env::var_os("KEYHOLE_CONFIG")).is_some() {
         return None;
     }
-    let mut words = argv[command_at(argv)?..].iter().map(|word| word.to_str());
-    let command = Cli::only(words.next()??, words.next().flatten())?;
+    let mut args = argv[command_index(argv)?..].iter().map(|arg| arg.to_str());
+    let command = Cli::only(args.next()??, args.next().flatten())?;
     parse_with(LayeredCommand::of(command, argv).ok()?, argv).ok()
 }
 
@@ -157,7 +158,7 @@ fn parse_with(mut layered: LayeredCommand, argv: &[OsString]) -> Result<Cli, Par
         Ok((cli, matches))
     });
     let (mut cli, matches) = parsed.map_err(|error| ParseFailure::Clap {
-        source: layered.place_of(&error),
+        source: layered.source_of(&error),
         error: Box::new(error),
     })?;
     cli.global.choose_manager(&matches).map_err(ParseFailure::Config)?;
@@ -176,26 +177,26 @@ fn layered(argv: &[OsString]) -> Result<LayeredCommand, Failure> {
 
 /// Whether this process is a node's worker, which serves the files to tasks.
 fn is_worker(argv: &[OsString]) -> bool {
-    argv.get(1..3).is_some_and(|words| words == ["node", "worker"])
+    argv.get(1..3).is_some_and(|args| args == ["node", "worker"])
 }
 
 /// Whether this is the first process of a packaged unit. Only that one is sure to run as root.
 fn starts_unit(argv: &[OsString]) -> bool {
-    let is_node = argv.get(1..3).is_some_and(|words| words == ["node", "run"]);
-    let prepares = argv.last().is_some_and(|word| word == "--prepare-unit");
+    let is_node = argv.get(1..3).is_some_and(|args| args == ["node", "run"]);
+    let prepares = argv.last().is_some_and(|arg| arg == "--prepare-unit");
     prepares || (is_node && std::env::var_os("INVOCATION_ID").is_some())
 }
 
 /// Whether the command is `run`, `dev` or `docker`. If these commands fail, their exit codes differ
 /// from those of all other commands. This function also works if the rest of the command line cannot
 /// be parsed.
-fn is_run(argv: &[OsString]) -> bool {
-    let command = command_at(argv).and_then(|at| argv[at].to_str());
+fn uses_child_exit_codes(argv: &[OsString]) -> bool {
+    let command = command_index(argv).and_then(|index| argv[index].to_str());
     matches!(command, Some("run" | "dev" | "docker"))
 }
 
 /// The index of the command's name, such as `secret`, which follows the global options.
-fn command_at(argv: &[OsString]) -> Option<usize> {
+fn command_index(argv: &[OsString]) -> Option<usize> {
     const WITH_VALUE: [&str; 11] = [
         "-H",
         "--host",
@@ -209,12 +210,12 @@ fn command_at(argv: &[OsString]) -> Option<usize> {
         "--config",
         "--output",
     ];
-    let mut words = argv.iter().map(|word| word.to_string_lossy()).enumerate().skip(1);
-    while let Some((at, word)) = words.next() {
-        if WITH_VALUE.contains(&word.as_ref()) {
-            words.next();
-        } else if !word.starts_with('-') {
-            return Some(at);
+    let mut args = argv.iter().map(|arg| arg.to_string_lossy()).enumerate().skip(1);
+    while let Some((index, arg)) = args.next() {
+        if WITH_VALUE.contains(&arg.as_ref()) {
+            args.next();
+        } else if !arg.starts_with('-') {
+            return Some(index);
         }
     }
     None
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_the_commands_parses_as_all_of_them() {
+    fn the_fast_path_agrees_with_the_full_parser() {
         for line in [
             "keyhole secret create -l a=b --trim-newline pw - --output json",
             "keyhole -H unix:///x secret rotate pw file --wait=read --expires 2030-01-02",
@@ -315,9 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn the_output_is_known_of_mistakes_too() {
+    fn the_output_format_is_found_in_an_invalid_command_line() {
         let format_for =
-            |words: &[&str]| output_of(&words.iter().map(OsString::from).collect::<Vec<_>>());
+            |args: &[&str]| fallback_output(&args.iter().map(OsString::from).collect::<Vec<_>>());
         assert_eq!(
             format_for(&["keyhole", "secret", "--output", "json", "ls", "--bad"]),
             OutputFormat::Json
@@ -354,8 +355,10 @@ mod tests {
     }
 
     #[test]
-    fn run_is_known_by_its_place() {
-        let is = |words: &[&str]| is_run(&words.iter().map(OsString::from).collect::<Vec<_>>());
+    fn run_is_recognised_only_as_the_top_level_command() {
+        let is = |args: &[&str]| {
+            uses_child_exit_codes(&args.iter().map(OsString::from).collect::<Vec<_>>())
+        };
         assert!(is(&["keyhole", "run", "--bad"]));
         assert!(is(&["keyhole", "--host", "unix:///x", "run"]));
         assert!(is(&["keyhole", "--output=json", "run"]));

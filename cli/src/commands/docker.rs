@@ -59,16 +59,16 @@ impl DockerArgs {
 }
 
 /// Marks everything after `keyhole docker` as arguments of the docker command, even options that
-/// Keyhole has too, such as `-H`. `command_at` finds the word `docker`.
-pub(crate) fn apart(
+/// Keyhole has too, such as `-H`. `command_index` finds the word `docker`.
+pub(crate) fn insert_separator(
     mut argv: Vec<OsString>,
-    command_at: impl Fn(&[OsString]) -> Option<usize>,
+    command_index: impl Fn(&[OsString]) -> Option<usize>,
 ) -> Vec<OsString> {
-    let command = command_at(&argv).filter(|at| argv[*at] == "docker");
-    if let Some(at) = command
-        && argv.get(at + 1).is_none_or(|next| next != "serve")
+    let command = command_index(&argv).filter(|index| argv[*index] == "docker");
+    if let Some(index) = command
+        && argv.get(index + 1).is_none_or(|next| next != "serve")
     {
-        argv.insert(at + 1, "--".into());
+        argv.insert(index + 1, "--".into());
     }
     argv
 }

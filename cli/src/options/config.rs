@@ -9,7 +9,7 @@
 //! docs/COMMANDS.md lists all options.
 
 mod file;
-mod table;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -24,24 +24,25 @@ use toml::{Table, Value};
 use crate::terminal::failure::Failure;
 
 pub(crate) use file::OptionsFile;
-pub(crate) use table::{intended_variable, known_variables, mistyped_variables};
+pub(crate) use variables::{intended_variable, known_variables, mistyped_variables};
 
 /// Options that are ignored in the file and the environment when certain other options are typed.
 /// For example, `format` is ignored there when `--quiet` or `--pretty` is typed.
-const GIVES_WAY: [(&str, [&str; 2]); 1] = [("format", ["quiet", "pretty"])];
+const OVERRIDDEN_BY: [(&str, [&str; 2]); 1] = [("format", ["quiet", "pretty"])];
 
 /// Options that restrict something. Without them, an operator may use all secrets, a service may run
 /// on all nodes, a list has all objects, and a task has all rights of the caller. So an empty
 /// variable or list is an error for these options.
-const LIMITS: [&str; 6] = ["secrets", "services", "constraint", "constraint-add", "filter", "uid"];
+const RESTRICTING_OPTIONS: [&str; 6] =
+    ["secrets", "services", "constraint", "constraint-add", "filter", "uid"];
 
 /// The value of a global option on the command line, before clap parses it. The last one wins.
-pub(crate) fn typed(argv: &[OsString], option: &str) -> Option<OsString> {
-    let words: Vec<_> = argv.iter().skip(1).take_while(|word| *word != "--").collect();
+pub(crate) fn explicit_value(argv: &[OsString], option: &str) -> Option<OsString> {
+    let args: Vec<_> = argv.iter().skip(1).take_while(|word| *word != "--").collect();
     let mut found = None;
-    for (at, word) in words.iter().enumerate() {
+    for (at, word) in args.iter().enumerate() {
         match word.to_str().and_then(|word| word.strip_prefix(option)) {
-            Some("") => found = words.get(at + 1).map(|next| (*next).clone()).or(found),
+            Some("") => found = args.get(at + 1).map(|next| (*next).clone()).or(found),
             Some(rest) => found = rest.strip_prefix('=').map(OsString::from).or(found),
             None => {}
         }
@@ -50,25 +51,25 @@ pub(crate) fn typed(argv: &[OsString], option: &str) -> Option<OsString> {
 }
 
 /// The options file that `--config` or `KEYHOLE_CONFIG` names.
-pub(crate) fn file_of(argv: &[OsString], environment: Option<OsString>) -> Option<PathBuf> {
-    let named = typed(argv, "--config").map(PathBuf::from);
+pub(crate) fn options_file(argv: &[OsString], environment: Option<OsString>) -> Option<PathBuf> {
+    let named = explicit_value(argv, "--config").map(PathBuf::from);
     named.or_else(|| environment.filter(|path| !path.is_empty()).map(PathBuf::from))
 }
 
 /// The long names of all typed options.
-fn typed_options(command: Command, argv: &[OsString]) -> Vec<String> {
+fn explicit_options(command: Command, argv: &[OsString]) -> Vec<String> {
     let matches = command.ignore_errors(true).try_get_matches_from(argv);
-    let mut typed = Vec::new();
+    let mut explicit = Vec::new();
     let mut level = matches.as_ref().ok();
     while let Some(matches) = level {
-        let ids = matches.ids().filter(|id| is_typed(matches, id.as_str()));
-        typed.extend(ids.map(|id| id.as_str().replace('_', "-")));
+        let ids = matches.ids().filter(|id| is_explicit(matches, id.as_str()));
+        explicit.extend(ids.map(|id| id.as_str().replace('_', "-")));
         level = matches.subcommand().map(|(_, matches)| matches);
     }
-    typed
+    explicit
 }
 
-fn is_typed(matches: &ArgMatches, id: &str) -> bool {
+fn is_explicit(matches: &ArgMatches, id: &str) -> bool {
     matches.try_contains_id(id).is_ok()
         && matches.value_source(id) == Some(ValueSource::CommandLine)
 }
@@ -85,56 +86,56 @@ struct OptionDefault {
     long: String,
     text: String,
     /// The name of the variable, or the file and the line number.
-    place: String,
+    source: String,
 }
 
 impl LayeredCommand {
     /// Adds the defaults from the environment and the options file to `command`. `argv` is used only
     /// to find the options file and the explicit options.
     pub(crate) fn of(command: Command, argv: &[OsString]) -> Result<Self, Failure> {
-        let options = match file_of(argv, std::env::var_os("KEYHOLE_CONFIG")) {
+        let options = match options_file(argv, std::env::var_os("KEYHOLE_CONFIG")) {
             Some(file) => OptionsFile::read(&file)?,
             None => OptionsFile::default(),
         };
-        let typed = typed_options(command.clone(), argv);
-        Self::new(command, &options, &typed, argv)
+        let explicit = explicit_options(command.clone(), argv);
+        Self::new(command, &options, &explicit, argv)
     }
 
-    /// Gives each option of `command` its variable, and its default from `options`. `typed` has the
+    /// Gives each option of `command` its variable, and its default from `options`. `explicit` has the
     /// names of the options on the command line. For these options, the variable and the default
     /// are ignored. To start fast, subcommands that `argv` does not name stay as they are.
     pub(crate) fn new(
         command: Command,
         options: &OptionsFile,
-        typed: &[String],
+        explicit: &[String],
         argv: &[OsString],
     ) -> Result<Self, Failure> {
         let mut layers =
-            Layers { options, unit: None, typed, argv, given: Vec::new(), errors: Vec::new() };
-        let table = layers.normal(&[], options.table.clone());
-        let command = layers.command(command, &[], table);
+            Layers { options, unit: None, explicit, argv, given: Vec::new(), errors: Vec::new() };
+        let table = layers.normalize_keys(&[], options.table.clone());
+        let command = layers.layer_command(command, &[], table);
         match layers.errors.into_iter().next() {
             None => Ok(Self { command, given: layers.given }),
             Some(error) => Err(Failure::new(error)),
         }
     }
 
-    /// Predicts the options that the command at `path` will have when it is started with `words`.
+    /// Predicts the options that the command at `path` will have when it is started with `args`.
     /// `unit` has the variables of its systemd unit; without it, those of this process apply.
     pub(crate) fn foresee<A: Args + FromArgMatches>(
         path: &[&str],
-        words: &[&str],
+        args: &[&str],
         file: Option<&Path>,
         unit: Option<&UnitEnvironment>,
     ) -> Result<A, Failure> {
         let options = file.map(OptionsFile::read).transpose()?.unwrap_or_default();
         let command = A::augment_args(Command::new("keyhole"));
-        let argv = Vec::from_iter(["keyhole"].iter().chain(words).map(OsString::from));
-        let typed = typed_options(command.clone(), &argv);
+        let argv = Vec::from_iter(["keyhole"].iter().chain(args).map(OsString::from));
+        let explicit = explicit_options(command.clone(), &argv);
         let mut layers = Layers {
             options: &options,
             unit,
-            typed: &typed,
+            explicit: &explicit,
             argv: &argv,
             given: Vec::new(),
             errors: Vec::new(),
@@ -142,24 +143,28 @@ impl LayeredCommand {
         let table =
             path.iter().try_fold(&options.table, |table, word| table.get(*word)?.as_table());
         let path = Vec::from_iter(path.iter().map(ToString::to_string));
-        let table = layers.normal(&path, table.cloned().unwrap_or_default());
-        let command = layers.command(command, &path, table);
+        let table = layers.normalize_keys(&path, table.cloned().unwrap_or_default());
+        let command = layers.layer_command(command, &path, table);
         if let Some(error) = layers.errors.into_iter().next() {
             return Err(Failure::new(error));
         }
         let layered = Self { command, given: layers.given };
         let matches = layered.command.clone().try_get_matches_from(&argv);
         matches.and_then(|matches| A::from_arg_matches(&matches)).map_err(|error| {
-            let place = layered.place_of(&error).unwrap_or_else(|| path.join(" "));
+            let source = layered.source_of(&error).unwrap_or_else(|| path.join(" "));
             let text = error.to_string();
-            let why = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-            Failure::new(format!("{place}: {}", Vec::from_iter(why.split_whitespace()).join(" ")))
+            let reason =
+                text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+            Failure::new(format!(
+                "{source}: {}",
+                Vec::from_iter(reason.split_whitespace()).join(" ")
+            ))
         })
     }
 
     /// The source of a value that clap refuses: the name of a variable, or a line of the file.
     /// `None` if the value is from the command line.
-    pub(crate) fn place_of(&self, error: &clap::Error) -> Option<String> {
+    pub(crate) fn source_of(&self, error: &clap::Error) -> Option<String> {
         let text = |kind| match error.get(kind) {
             Some(ContextValue::String(text)) => Some(text.as_str()),
             _ => None,
@@ -167,7 +172,7 @@ impl LayeredCommand {
         let long = text(ContextKind::InvalidArg)?.strip_prefix("--")?.split(' ').next()?;
         let value = text(ContextKind::InvalidValue)?;
         let found = self.given.iter().find(|given| given.long == long && given.text == value);
-        found.map(|given| given.place.clone())
+        found.map(|given| given.source.clone())
     }
 }
 
@@ -177,7 +182,7 @@ pub(crate) type UnitEnvironment = BTreeMap<String, String>;
 struct Layers<'a> {
     options: &'a OptionsFile,
     unit: Option<&'a UnitEnvironment>,
-    typed: &'a [String],
+    explicit: &'a [String],
     argv: &'a [OsString],
     given: Vec<OptionDefault>,
     errors: Vec<String>,
@@ -185,24 +190,24 @@ struct Layers<'a> {
 
 impl Layers<'_> {
     /// Replaces `_` by `-` in keys, so that `node_socket` and `node-socket` mean the same option.
-    fn normal(&mut self, path: &[String], table: Table) -> Table {
+    fn normalize_keys(&mut self, path: &[String], table: Table) -> Table {
         let mut normalized = Table::new();
         for (key, value) in table {
             let key = key.replace('_', "-");
             if normalized.insert(key.clone(), value).is_some() {
-                self.wrong(path, &key, &format!("{key:?}{} is set twice", in_table(path)));
+                self.record_error(path, &key, &format!("{key:?}{} is set twice", in_table(path)));
             }
         }
         normalized
     }
 
-    fn wrong(&mut self, path: &[String], key: &str, why: &str) {
-        self.errors.push(format!("{}: {why}", self.options.place_of(path, key)));
+    fn record_error(&mut self, path: &[String], key: &str, reason: &str) {
+        self.errors.push(format!("{}: {reason}", self.options.source_of(path, key)));
     }
 
-    fn command(&mut self, command: Command, path: &[String], mut options: Table) -> Command {
+    fn layer_command(&mut self, command: Command, path: &[String], mut options: Table) -> Command {
         let known = keys(&command);
-        let overridden = self.outdone(&command);
+        let overridden = self.overridden_options(&command);
         let command = command.mut_args(|arg| {
             let long = arg.get_long().filter(|long| in_file(&arg, long));
             // The key `context` has two meanings. The table `[context.ls]` has options for a
@@ -221,11 +226,15 @@ impl Layers<'_> {
             let path: Vec<_> = path.iter().cloned().chain([name.clone()]).collect();
             let table = match options.remove(&name) {
                 None => Table::new(),
-                Some(Value::Table(table)) => self.normal(&path, table),
+                Some(Value::Table(table)) => self.normalize_keys(&path, table),
                 Some(_) => {
                     let table = path.join(".");
-                    let above = &path[..path.len() - 1];
-                    self.wrong(above, &name, &format!("{name:?} must be a table: [{table}]"));
+                    let parent = &path[..path.len() - 1];
+                    self.record_error(
+                        parent,
+                        &name,
+                        &format!("{name:?} must be a table: [{table}]"),
+                    );
                     Table::new()
                 }
             };
@@ -233,34 +242,34 @@ impl Layers<'_> {
             if table.is_empty() && !self.is_named(&sub) {
                 return sub;
             }
-            self.command(sub, &path, table)
+            self.layer_command(sub, &path, table)
         });
         if let Some(key) = options.keys().next() {
-            let mend = match nearest(key, known.iter().map(String::as_str)) {
-                Some(meant) => format!("did you mean {meant:?}?"),
+            let advice = match nearest(key, known.iter().map(String::as_str)) {
+                Some(intended) => format!("did you mean {intended:?}?"),
                 None if known.is_empty() => "nothing can be set here".to_owned(),
                 None => format!("known here are {}", known.join(", ")),
             };
-            let why = format!("{key:?}{} is not an option or command; {mend}", in_table(path));
-            self.wrong(path, key, &why);
+            let reason = format!("{key:?}{} is not an option or command; {advice}", in_table(path));
+            self.record_error(path, key, &reason);
         }
         command
     }
 
     /// The options that a typed option excludes. Their variables and their keys in the file are
     /// ignored.
-    fn outdone(&self, command: &Command) -> Vec<String> {
-        let (typed, others): (Vec<&Arg>, Vec<&Arg>) = command
+    fn overridden_options(&self, command: &Command) -> Vec<String> {
+        let (explicit, others): (Vec<&Arg>, Vec<&Arg>) = command
             .get_arguments()
             .filter(|arg| !arg.is_global_set())
-            .partition(|arg| arg.get_long().is_some_and(|long| self.is_typed(long)));
+            .partition(|arg| arg.get_long().is_some_and(|long| self.is_explicit(long)));
         others
             .into_iter()
             .filter(|arg| {
-                typed.iter().any(|typed| {
-                    excludes(command, typed, arg)
-                        || excludes(command, arg, typed)
-                        || gives_way(arg, typed)
+                explicit.iter().any(|explicit| {
+                    excludes(command, explicit, arg)
+                        || excludes(command, arg, explicit)
+                        || is_overridden_by(arg, explicit)
                 })
             })
             .filter_map(|arg| arg.get_long().map(str::to_owned))
@@ -272,8 +281,8 @@ impl Layers<'_> {
         names.any(|name| self.argv.iter().any(|word| word == name))
     }
 
-    fn is_typed(&self, long: &str) -> bool {
-        self.typed.iter().any(|typed| typed == long)
+    fn is_explicit(&self, long: &str) -> bool {
+        self.explicit.iter().any(|explicit| explicit == long)
     }
 
     /// Gives an option its variable, and its default from `value` in the options file.
@@ -316,7 +325,7 @@ impl Layers<'_> {
             }
             // An empty variable counts as unset, which is what scripts usually mean by it.
             Some(text) if text.is_empty() => arg.env(Resettable::Reset),
-            Some(text) if !self.is_typed(long) => {
+            Some(text) if !self.is_explicit(long) => {
                 self.record_default(long, &text.to_string_lossy(), name);
                 arg
             }
@@ -331,19 +340,19 @@ impl Layers<'_> {
         long: &str,
         value: &Value,
     ) -> Arg {
-        let Some(mut values) = texts(value) else {
-            let why = format!("{long:?} must be a text, a number, true or false, or a list");
-            self.wrong(path, long, &why);
+        let Some(mut values) = to_strings(value) else {
+            let reason = format!("{long:?} must be a text, a number, true or false, or a list");
+            self.record_error(path, long, &reason);
             return arg;
         };
         if values.is_empty() && self.refuses_empty(long) {
             values.push(String::new());
             arg = arg.value_parser(refuse_empty);
         }
-        if !self.is_typed(long) {
-            let place = self.options.place_of(path, long);
+        if !self.is_explicit(long) {
+            let source = self.options.source_of(path, long);
             for value in &values {
-                self.record_default(long, value, &place);
+                self.record_default(long, value, &source);
             }
         }
         if arg.get_action().takes_values() {
@@ -353,19 +362,19 @@ impl Layers<'_> {
     }
 
     fn refuses_empty(&self, long: &str) -> bool {
-        LIMITS.contains(&long) && !self.is_typed(long)
+        RESTRICTING_OPTIONS.contains(&long) && !self.is_explicit(long)
     }
 
-    fn record_default(&mut self, long: &str, text: &str, place: &str) {
+    fn record_default(&mut self, long: &str, text: &str, source: &str) {
         self.given.push(OptionDefault {
             long: long.to_owned(),
             text: text.to_owned(),
-            place: place.to_owned(),
+            source: source.to_owned(),
         });
     }
 }
 
-/// The parser for an option of [`LIMITS`] that is set, but empty.
+/// The parser for an option of [`RESTRICTING_OPTIONS`] that is set, but empty.
 fn refuse_empty(_: &str) -> Result<String, &'static str> {
     Err("empty would mean no limit; give a value, or do not set it at all")
 }
@@ -374,9 +383,9 @@ fn excludes(command: &Command, arg: &Arg, other: &Arg) -> bool {
     command.get_arg_conflicts_with(arg).iter().any(|conflict| conflict.get_id() == other.get_id())
 }
 
-fn gives_way(arg: &Arg, other: &Arg) -> bool {
+fn is_overridden_by(arg: &Arg, other: &Arg) -> bool {
     let (Some(long), Some(other)) = (arg.get_long(), other.get_long()) else { return false };
-    GIVES_WAY.iter().any(|(name, overriding)| *name == long && overriding.contains(&other))
+    OVERRIDDEN_BY.iter().any(|(name, overriding)| *name == long && overriding.contains(&other))
 }
 
 /// Whether the argument is an option that a variable can set.
@@ -411,9 +420,9 @@ fn in_table(path: &[String]) -> String {
 
 /// The known word that is most similar to the typed word. `None` if no known word is similar
 /// enough.
-fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+fn nearest<'a>(input: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let (score, best) = known
-        .map(|word| (strsim::jaro_winkler(typed, word), word))
+        .map(|word| (strsim::jaro_winkler(input, word), word))
         .max_by(|(a, _), (b, _)| a.total_cmp(b))?;
     (score > 0.85).then_some(best)
 }
@@ -426,13 +435,13 @@ fn variable(path: &[String], long: &str) -> String {
     segments.join("_")
 }
 
-fn texts(value: &Value) -> Option<Vec<String>> {
+fn to_strings(value: &Value) -> Option<Vec<String>> {
     Some(match value {
         Value::String(text) => vec![text.clone()],
         Value::Integer(number) => vec![number.to_string()],
         Value::Boolean(flag) => vec![flag.to_string()],
         Value::Array(items) => {
-            let items: Option<Vec<_>> = items.iter().map(texts).collect();
+            let items: Option<Vec<_>> = items.iter().map(to_strings).collect();
             items?.concat()
         }
         _ => return None,
@@ -451,14 +460,14 @@ mod tests {
     fn layered(toml: &str, argv: &[&str]) -> Result<LayeredCommand, String> {
         let argv: Vec<_> = argv.iter().map(OsString::from).collect();
         let options = OptionsFile::parse("o.toml".to_owned(), toml).map_err(|e| e.to_string())?;
-        let typed = typed_options(Cli::command(), &argv);
-        LayeredCommand::new(Cli::command(), &options, &typed, &argv).map_err(|e| e.to_string())
+        let explicit = explicit_options(Cli::command(), &argv);
+        LayeredCommand::new(Cli::command(), &options, &explicit, &argv).map_err(|e| e.to_string())
     }
 
     fn parse(toml: &str, argv: &[&str]) -> Result<Cli, String> {
         let layered = layered(toml, argv)?;
         let matches = layered.command.clone().try_get_matches_from(argv).map_err(|error| {
-            format!("{}: {error}", layered.place_of(&error).unwrap_or_default())
+            format!("{}: {error}", layered.source_of(&error).unwrap_or_default())
         })?;
         Cli::from_arg_matches(&matches).map_err(|e| e.to_string())
     }
@@ -491,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_are_1_and_0_too() {
+    fn flags_accept_1_and_0() {
         for (value, quiet) in [("1", true), ("0", false), ("true", true), ("'0'", false)] {
             let cli = parse(&format!("[secret.ls]\nquiet = {value}"), &["keyhole", "secret", "ls"]);
             let Verb::Secret(SecretCommand::Ls(list)) = cli.unwrap().command else {
@@ -502,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_typed_outdoes_what_it_excludes() {
+    fn explicit_options_override_conflicting_defaults() {
         let toml = "[secret.ls]\nformat = '{{.Name}}'\n[secret.inspect]\nformat = 'x'\n[manager.run]\ninit = true";
         let cli = parse(toml, &["keyhole", "secret", "ls", "-q"]).unwrap();
         let Verb::Secret(SecretCommand::Ls(list)) = cli.command else { panic!("another command") };
@@ -532,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_is_no_limit_by_accident() {
+    fn an_empty_restriction_is_refused() {
         let toml = "[operator.create]\nrole = 'writer'\nsecrets = []\n[secret.ls]\nformat = []";
         let create = ["keyhole", "operator", "create", "ci", "--out", "ci.toml"];
         let error = parse(toml, &create).unwrap_err();
@@ -551,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_errors_that_name_their_place() {
+    fn unknown_keys_are_reported_with_their_table() {
         let argv = &["keyhole", "secret", "ls"];
         assert!(parse("hots = 'x'", argv).unwrap_err().contains("hots"));
         let error = parse("[manager.run]\ncolour = 1", argv).unwrap_err();
@@ -561,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_met_with_the_nearest_name() {
+    fn unknown_keys_get_a_suggestion() {
         let argv = &["keyhole", "secret", "ls"];
         for (toml, line) in [
             (
@@ -602,17 +611,17 @@ mod tests {
 
     #[test]
     fn the_file_is_found_before_parsing() {
-        let argv = |words: &[&str]| words.iter().map(OsString::from).collect::<Vec<_>>();
+        let argv = |args: &[&str]| args.iter().map(OsString::from).collect::<Vec<_>>();
         let env = || Some(OsString::from("/env"));
-        let found = |words: &[&str]| file_of(&argv(words), env());
+        let found = |args: &[&str]| options_file(&argv(args), env());
         assert_eq!(found(&["keyhole", "--config", "/a", "run"]), Some("/a".into()));
         assert_eq!(found(&["keyhole", "run", "--config=/b"]), Some("/b".into()));
         assert_eq!(found(&["keyhole", "run", "--", "x", "--config", "/c"]), Some("/env".into()));
-        assert_eq!(file_of(&argv(&["keyhole"]), None), None);
+        assert_eq!(options_file(&argv(&["keyhole"]), None), None);
     }
 
     #[test]
-    fn variables_are_named_by_their_place() {
+    fn variables_are_named_after_their_command() {
         let path = ["manager".to_owned(), "run".to_owned()];
         assert_eq!(variable(&path, "data-dir"), "KEYHOLE_MANAGER_RUN_DATA_DIR");
         assert_eq!(variable(&[], "host"), "KEYHOLE_HOST");

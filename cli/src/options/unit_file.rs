@@ -81,9 +81,9 @@ impl Line {
         let name = self.name.as_str();
         if let Some(rest) = name.strip_prefix(BYTE_ORDER_MARK) {
             let is_harmless = rest.is_empty() || rest.starts_with(['#', ';']);
-            let why =
+            let reason =
                 "systemd ignores it because of the byte-order mark; save the file without one";
-            return (!is_harmless).then(|| why.to_owned());
+            return (!is_harmless).then(|| reason.to_owned());
         }
         if name.split_whitespace().next() == Some("export") && !is_name(name) {
             return Some("systemd ignores it because of 'export'; remove that word".to_owned());
@@ -92,12 +92,12 @@ impl Line {
             return Some("systemd ignores it; write NAME=VALUE".to_owned());
         }
         if known.iter().any(|known| known == name) {
-            let why =
+            let reason =
                 "systemd takes the comment for a part of the value; put it on a line of its own";
-            return self.has_comment.then(|| why.to_owned());
+            return self.has_comment.then(|| reason.to_owned());
         }
-        if let Some(meant) = intended_variable(&name.to_ascii_uppercase(), known) {
-            return Some(format!("{name} sets no option; did you mean {meant}?"));
+        if let Some(intended) = intended_variable(&name.to_ascii_uppercase(), known) {
+            return Some(format!("{name} sets no option; did you mean {intended}?"));
         }
         // Other names may belong to an unlock program or a source.
         let daemons = ["KEYHOLE_MANAGER_", "KEYHOLE_NODE_", "KEYHOLE_ROTATOR_"];
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_line_without_effect_is_reported_without_its_value() {
-        for (line, why) in [
+        for (line, reason) in [
             ("export KEYHOLE_MANAGER_RUN_KEK_FILE=hunter2", "'export'"),
             ("export HSM_PIN=hunter2", "'export'"),
             ("\u{feff}KEYHOLE_MANAGER_RUN_KEK_FILE=hunter2", "byte-order mark"),
@@ -223,7 +223,7 @@ mod tests {
             ("KEYHOLE_MANAGER_RUN_STICK=hunter2", "sets no option"),
         ] {
             let found = mistakes(&format!("{line}\nHSM_PIN=1\n")).concat();
-            assert!(found.contains("line 1: ") && found.contains(why), "{line}: {found}");
+            assert!(found.contains("line 1: ") && found.contains(reason), "{line}: {found}");
             assert!(!found.contains("hunter2"), "{found}");
         }
         assert!(mistakes("K\0E\0Y\0=\0").concat().contains("UTF-16"));

@@ -40,7 +40,7 @@ impl WaitTimeout {
         goal: &str,
         attempt: impl AsyncFn() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut reason = "no answer".to_owned();
         let mut explained = false;
         let attempts = async {
@@ -49,7 +49,7 @@ impl WaitTimeout {
                     Ok(answer) => return answer,
                     Err(failure) => reason = failure.to_string(),
                 }
-                if !explained && began.elapsed() >= EXPLAIN_DELAY {
+                if !explained && started.elapsed() >= EXPLAIN_DELAY {
                     console.hint(&format!("waiting for {goal}: {reason}"));
                     explained = true;
                 }
@@ -74,7 +74,7 @@ mod tests {
     use crate::client::connection::manager_over_unix;
 
     #[tokio::test]
-    async fn waiting_goes_on_after_a_failure_and_ends_with_the_last_reason() {
+    async fn retry_continues_after_failures_and_times_out_with_the_last_error() {
         let mut console = Console::of(Box::new(io::sink()), Box::new(io::sink()), || 0);
         let attempts = Cell::new(0);
         let second = async || {

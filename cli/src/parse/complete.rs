@@ -78,14 +78,14 @@ fn registration_script(shell: &dyn EnvCompleter) -> std::io::Result<String> {
 
 /// The words typed so far, and a function that builds the clap command of `keyhole`.
 #[derive(Clone)]
-struct TypedLine {
+struct PartialCommandLine {
     typed: Arc<[OsString]>,
     command: fn() -> Command,
 }
 
 /// Prints the candidates for the words in `argv`. Returns false if the shell is unknown, `--` is
 /// missing, or printing fails.
-pub(crate) fn answer(shell: &OsStr, argv: &[OsString], command: fn() -> Command) -> bool {
+pub(crate) fn print_candidates(shell: &OsStr, argv: &[OsString], command: fn() -> Command) -> bool {
     let Some(start) = argv.iter().position(|word| word == "--") else {
         return false;
     };
@@ -96,8 +96,8 @@ pub(crate) fn answer(shell: &OsStr, argv: &[OsString], command: fn() -> Command)
         _ => return false,
     };
     let words = argv[start + 1..].to_vec();
-    let line = TypedLine { typed: words.clone().into(), command };
-    let mut command = equipped(command(), "", &line);
+    let line = PartialCommandLine { typed: words.clone().into(), command };
+    let mut command = with_completers(command(), "", &line);
     let mut candidates = Vec::new();
     let folder = std::env::current_dir().ok();
     shell.write_complete(&mut command, words, folder.as_deref(), &mut candidates).is_ok()
@@ -106,7 +106,7 @@ pub(crate) fn answer(shell: &OsStr, argv: &[OsString], command: fn() -> Command)
 
 /// The kind of names that an argument takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum NameKind {
     Secret,
     /// The arguments of `secret rotate` and `apply`: `NAME FILE` or `NAME=FILE`.
     Rotation,
@@ -120,39 +120,39 @@ enum Kind {
 
 /// The kind of names that the argument `id` of the command `verb` takes. `None` if there is nothing
 /// to complete, for example for the name of a new service.
-fn kind(verb: &str, id: &str) -> Option<Kind> {
+fn kind(verb: &str, id: &str) -> Option<NameKind> {
     Some(match (verb, id) {
         ("service create", "service") | ("dev", "secret") => return None,
         // The arguments `secrets` and `services` of this command are patterns, not names.
         ("operator create", _) => return None,
-        ("secret rotate" | "secret apply", "what") => Kind::Rotation,
-        (_, "secret" | "secrets" | "secret_add" | "secret_rm") => Kind::Secret,
-        (_, "service" | "services") => Kind::Service,
-        (_, "node" | "nodes") => Kind::Node,
-        (_, "manager" | "managers") => Kind::Manager,
-        (_, "tasks") => Kind::Task,
-        (_, "operators") => Kind::Operator,
-        (_, "context" | "contexts") | ("context use", "name") => Kind::Context,
+        ("secret rotate" | "secret apply", "what") => NameKind::Rotation,
+        (_, "secret" | "secrets" | "secret_add" | "secret_rm") => NameKind::Secret,
+        (_, "service" | "services") => NameKind::Service,
+        (_, "node" | "nodes") => NameKind::Node,
+        (_, "manager" | "managers") => NameKind::Manager,
+        (_, "tasks") => NameKind::Task,
+        (_, "operators") => NameKind::Operator,
+        (_, "context" | "contexts") | ("context use", "name") => NameKind::Context,
         _ => return None,
     })
 }
 
 /// Adds a completer to each argument that takes names.
-fn equipped(command: Command, verb: &str, line: &TypedLine) -> Command {
+fn with_completers(command: Command, verb: &str, line: &PartialCommandLine) -> Command {
     let command = command.mut_args(|arg| match kind(verb, arg.get_id().as_str()) {
         Some(kind) => arg.add(ArgValueCompleter::new(Completer { kind, line: line.clone() })),
         None => arg,
     });
     command.mut_subcommands(|sub| {
         let verb = format!("{verb} {}", sub.get_name());
-        equipped(sub, verb.trim_start(), line)
+        with_completers(sub, verb.trim_start(), line)
     })
 }
 
 /// Finds the candidates for one argument.
 struct Completer {
-    kind: Kind,
-    line: TypedLine,
+    kind: NameKind,
+    line: PartialCommandLine,
 }
 
 impl ValueCompleter for Completer {
@@ -161,14 +161,14 @@ impl ValueCompleter for Completer {
             return Vec::new();
         };
         match self.kind {
-            Kind::Rotation => self.rotation(current),
-            Kind::Secret => {
+            NameKind::Rotation => self.rotation(current),
+            NameKind::Secret => {
                 // In `source=NAME,target=…` only the part after `source=` can be completed.
                 let head = ["source=", "src="]
                     .into_iter()
                     .find(|head| current.starts_with(head))
                     .unwrap_or("");
-                let found = self.names(Kind::Secret, &current[head.len()..]);
+                let found = self.names(NameKind::Secret, &current[head.len()..]);
                 found.into_iter().map(|name| name.add_prefix(head)).collect()
             }
             kind => self.names(kind, current),
@@ -185,10 +185,10 @@ impl Completer {
             let found = files(file).into_iter();
             return found.map(|path| path.add_prefix(format!("{name}="))).collect();
         }
-        match self.before(current).as_slice() {
-            [] => self.names(Kind::Secret, current),
+        match self.preceding_args(current).as_slice() {
+            [] => self.names(NameKind::Secret, current),
             [first, ..] if first.contains('=') => self
-                .names(Kind::Secret, current)
+                .names(NameKind::Secret, current)
                 .into_iter()
                 .map(|name| {
                     let mut name = name.get_value().to_owned();
@@ -202,7 +202,7 @@ impl Completer {
     }
 
     /// The arguments of `secret rotate` or `apply` that were typed before the word `current`.
-    fn before(&self, current: &str) -> Vec<String> {
+    fn preceding_args(&self, current: &str) -> Vec<String> {
         let at = self.line.typed.iter().rposition(|word| word == current);
         let words = &self.line.typed[..at.unwrap_or(self.line.typed.len())];
         let command = (self.line.command)().ignore_errors(true);
@@ -216,9 +216,9 @@ impl Completer {
         Vec::new()
     }
 
-    fn names(&self, kind: Kind, beginning: &str) -> Vec<CompletionCandidate> {
+    fn names(&self, kind: NameKind, prefix: &str) -> Vec<CompletionCandidate> {
         let mut names = names(&self.line, kind).unwrap_or_default();
-        names.retain(|(name, _)| name.starts_with(beginning));
+        names.retain(|(name, _)| name.starts_with(prefix));
         names.sort_by(|(a, _), (b, _)| crate::terminal::text::natural::compare(a, b));
         names
             .into_iter()
@@ -229,15 +229,15 @@ impl Completer {
 
 /// All names of this kind, each with a short description. `None` after an error, or if the cluster
 /// does not answer in time.
-fn names(line: &TypedLine, kind: Kind) -> Option<Vec<(String, String)>> {
+fn names(line: &PartialCommandLine, kind: NameKind) -> Option<Vec<(String, String)>> {
     let global = global(line)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    let asked = async { tokio::time::timeout(CLUSTER_TIMEOUT, ask(&global, kind)).await };
-    runtime.block_on(asked).ok()?.ok()
+    let fetch = async { tokio::time::timeout(CLUSTER_TIMEOUT, fetch_names(&global, kind)).await };
+    runtime.block_on(fetch).ok()?.ok()
 }
 
 /// The global options among the words typed so far.
-fn global(TypedLine { typed, command }: &TypedLine) -> Option<GlobalOptions> {
+fn global(PartialCommandLine { typed, command }: &PartialCommandLine) -> Option<GlobalOptions> {
     let command = LayeredCommand::of(command(), typed).ok()?.command.ignore_errors(true);
     let matches = command.try_get_matches_from(typed.iter()).ok()?;
     let mut global = GlobalOptions::from_arg_matches(&matches).ok()?;
@@ -245,44 +245,47 @@ fn global(TypedLine { typed, command }: &TypedLine) -> Option<GlobalOptions> {
     Some(global)
 }
 
-async fn ask(global: &GlobalOptions, kind: Kind) -> Result<Vec<(String, String)>, Failure> {
-    if kind == Kind::Task {
+async fn fetch_names(
+    global: &GlobalOptions,
+    kind: NameKind,
+) -> Result<Vec<(String, String)>, Failure> {
+    if kind == NameKind::Task {
         let mut node = connection::node(&global.node_socket).await?;
         let tasks = node.list_tasks(v1::ListTasksRequest {}).await?.into_inner().tasks;
         return Ok(tasks.into_iter().map(|task| (task.id, task.service)).collect());
     }
-    if kind == Kind::Context {
+    if kind == NameKind::Context {
         let names = ContextStore::of(global)?.names()?;
         return Ok(names.into_iter().map(|name| (name, "context".to_owned())).collect());
     }
     let mut api = ManagerClient::connect(global).await?.api;
     Ok(match kind {
-        Kind::Secret | Kind::Rotation => {
+        NameKind::Secret | NameKind::Rotation => {
             let secrets = api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
             secrets
                 .into_iter()
                 .map(|secret| (secret.name, format!("secret, version {}", secret.current)))
                 .collect()
         }
-        Kind::Service | Kind::Task | Kind::Context => {
+        NameKind::Service | NameKind::Task | NameKind::Context => {
             let services = api.list_services(v1::ListRequest {}).await?.into_inner().services;
             services
                 .into_iter()
                 .map(|service| (service.name, format!("service, {} tasks", service.running)))
                 .collect()
         }
-        Kind::Node => {
+        NameKind::Node => {
             let nodes = api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
             nodes.into_iter().map(|node| (node.hostname, format!("node {}", node.id))).collect()
         }
-        Kind::Operator => {
+        NameKind::Operator => {
             let found = api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
             found
                 .into_iter()
                 .map(|operator| (operator.name, format!("operator {}", operator.id)))
                 .collect()
         }
-        Kind::Manager => {
+        NameKind::Manager => {
             let managers = api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
             managers
                 .into_iter()
@@ -302,7 +305,7 @@ mod tests {
     use crate::parse::args::Cli;
 
     #[test]
-    fn every_argument_that_names_something_is_known() {
+    fn every_object_argument_has_a_completer() {
         fn visit(command: &Command, verb: &str, unknown: &mut Vec<String>) {
             for arg in command.get_arguments() {
                 let id = arg.get_id().as_str();
@@ -329,7 +332,7 @@ mod tests {
     fn options_count_wherever_they_are_typed() {
         let host = |words: &[&str]| {
             let typed: Vec<_> = words.iter().map(OsString::from).collect();
-            global(&TypedLine { typed: typed.into(), command: Cli::command })
+            global(&PartialCommandLine { typed: typed.into(), command: Cli::command })
                 .and_then(|global| global.host)
                 .map(|host| host.to_string())
         };
@@ -340,28 +343,28 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_takes_names_and_files_in_turn() {
+    fn rotate_completes_names_and_then_files() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("value"), "x").unwrap();
-        let beginning = format!("{}/va", folder.path().display());
+        let prefix = format!("{}/va", folder.path().display());
         let complete = |typed: &[&str], current: &str| {
             // Nothing listens on this socket, so there are no names to complete.
             let host = ["keyhole", "--host", "unix:///nonexistent", "secret", "rotate"].iter();
             let typed = host.chain(typed).chain(&[current]).map(OsString::from).collect();
             let completer = Completer {
-                kind: Kind::Rotation,
-                line: TypedLine { typed, command: Cli::command },
+                kind: NameKind::Rotation,
+                line: PartialCommandLine { typed, command: Cli::command },
             };
             let found = completer.complete(OsStr::new(current));
             let text = |c: &CompletionCandidate| c.get_value().to_string_lossy().into_owned();
             found.iter().map(text).collect::<Vec<_>>()
         };
         let whole = format!("{}/value", folder.path().display());
-        assert_eq!(complete(&["db"], &beginning), [whole.as_str()]);
-        assert_eq!(complete(&["--wait", "db"], &beginning), [whole.as_str()]);
-        assert_eq!(complete(&[], &format!("db={beginning}")), [format!("db={whole}")]);
-        assert_eq!(complete(&["db=x"], &format!("k={beginning}")), [format!("k={whole}")]);
-        assert!(complete(&[], &beginning).is_empty());
-        assert!(complete(&["db", "x"], &beginning).is_empty());
+        assert_eq!(complete(&["db"], &prefix), [whole.as_str()]);
+        assert_eq!(complete(&["--wait", "db"], &prefix), [whole.as_str()]);
+        assert_eq!(complete(&[], &format!("db={prefix}")), [format!("db={whole}")]);
+        assert_eq!(complete(&["db=x"], &format!("k={prefix}")), [format!("k={whole}")]);
+        assert!(complete(&[], &prefix).is_empty());
+        assert!(complete(&["db", "x"], &prefix).is_empty());
     }
 }

@@ -25,13 +25,13 @@ impl ManArgs {
     /// Writes the pages of all commands and prints the paths of the files.
     pub(crate) fn run(self, command: Command, console: &mut Console) -> Result<(), Failure> {
         let Self { folder } = self;
-        let cannot = |path: &Path, error: std::io::Error| {
+        let write_error = |path: &Path, error: std::io::Error| {
             Failure::new(format!("cannot write manual pages to {}: {error}", path.display()))
         };
-        std::fs::create_dir_all(&folder).map_err(|error| cannot(&folder, error))?;
+        std::fs::create_dir_all(&folder).map_err(|error| write_error(&folder, error))?;
         for page in pages(command) {
             let file = folder.join(&page.file);
-            std::fs::write(&file, &page.text).map_err(|error| cannot(&file, error))?;
+            std::fs::write(&file, &page.text).map_err(|error| write_error(&file, error))?;
             console.line(&file.display().to_string())?;
         }
         Ok(())
@@ -47,11 +47,11 @@ fn pages(command: Command) -> Vec<Page> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
     let mut pages = Vec::new();
-    add(&command, &mut pages);
+    add_pages(&command, &mut pages);
     pages
 }
 
-fn add(command: &Command, pages: &mut Vec<Page>) {
+fn add_pages(command: &Command, pages: &mut Vec<Page>) {
     let man = Man::new(command.clone());
     let name = command.get_display_name().unwrap_or_else(|| command.get_name());
     let version = env!("CARGO_PKG_VERSION");
@@ -71,7 +71,7 @@ fn add(command: &Command, pages: &mut Vec<Page>) {
     text.extend(examples_section(&examples).bytes());
     pages.push(Page { file: man.get_filename(), text });
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-        add(sub, pages);
+        add_pages(sub, pages);
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_no_requests_to_the_formatter() {
+    fn examples_are_escaped_for_roff() {
         assert_eq!(
             examples_section("Examples:\n  a -b\n.x\n'y \\t"),
             ".SH EXAMPLES\n.nf\n  a \\-b\n\\&.x\n\\&'y \\et\n.fi\n"

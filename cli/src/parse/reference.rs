@@ -18,9 +18,9 @@ fn after_help(command: &Command) -> String {
 }
 
 fn item(arg: &Arg) -> String {
-    let valued = arg.get_action().takes_values();
+    let takes_value = arg.get_action().takes_values();
     let value = match arg.get_value_names() {
-        Some(names) if valued => names.join(" "),
+        Some(names) if takes_value => names.join(" "),
         _ => String::new(),
     };
     let many = if matches!(arg.get_action(), clap::ArgAction::Append) { "…" } else { "" };
@@ -35,10 +35,10 @@ fn item(arg: &Arg) -> String {
         .replace('*', "\\*");
     let values =
         Vec::from_iter(arg.get_possible_values().iter().map(|value| value.get_name().to_owned()));
-    if valued && !values.is_empty() && !arg.is_hide_possible_values_set() {
+    if takes_value && !values.is_empty() && !arg.is_hide_possible_values_set() {
         text += &format!(" [one of: {}]", values.join(", "));
     }
-    if valued && let Some(default) = arg.get_default_values().first() {
+    if takes_value && let Some(default) = arg.get_default_values().first() {
         text += &format!(" [default: {}]", default.display());
     }
     if arg.is_required_set() && !arg.is_positional() {
@@ -78,11 +78,11 @@ fn the_reference_has_every_command() {
     let (prose, _) = page.split_once("<!-- commands: begin -->").unwrap();
     let all = commands(&Cli::command(), "keyhole");
     let sections = String::from_iter(all.iter().map(|(path, command)| section(path, command)));
-    let right = format!("{prose}<!-- commands: begin -->\n{sections}");
+    let expected = format!("{prose}<!-- commands: begin -->\n{sections}");
     if std::env::var_os("KEYHOLE_WRITE_DOCS").is_some() {
-        return std::fs::write(path, right).unwrap();
+        return std::fs::write(path, expected).unwrap();
     }
-    assert!(page == right, "write it again: set KEYHOLE_WRITE_DOCS=1 and run this test");
+    assert!(page == expected, "write it again: set KEYHOLE_WRITE_DOCS=1 and run this test");
 }
 
 /// clap wraps at 100 columns. That must break no example, and no text that is already broken.

@@ -13,36 +13,39 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::terminal::failure::Failure;
 
 /// What clap returned in place of a command to run.
-pub(crate) enum ParseEnding {
+pub(crate) enum ParseOutcome {
     /// Help or the version was asked for. It is printed to standard output.
-    Answer,
+    HelpOrVersion,
     /// A command is incomplete, such as `keyhole secret`. Its help is the most useful answer.
-    HelpInstead,
+    MissingCommand,
     /// The command line has a mistake.
-    Mistake,
+    UsageError,
 }
 
-pub(crate) fn ending(error: &clap::Error) -> ParseEnding {
+pub(crate) fn classify(error: &clap::Error) -> ParseOutcome {
     match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ParseEnding::Answer,
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => ParseEnding::HelpInstead,
-        _ => ParseEnding::Mistake,
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ParseOutcome::HelpOrVersion,
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => ParseOutcome::MissingCommand,
+        _ => ParseOutcome::UsageError,
     }
 }
 
-/// One line with the error, the tips, and the help to read. `place` is the variable or file line
+/// One line with the error, the tips, and the help to read. `source` is the variable or file line
 /// that has the wrong value, or `None` if the value is from the command line.
-pub(crate) fn failure(mut error: clap::Error, place: Option<&str>, argv: &[OsString]) -> Failure {
-    let page = page(&error.render().to_string()).unwrap_or_else(|| "keyhole".to_owned());
-    if !matches!(ending(&error), ParseEnding::Mistake) {
-        return Failure::usage(format!("'{page}' needs a command; see '{page} --help'"));
+pub(crate) fn failure(mut error: clap::Error, source: Option<&str>, argv: &[OsString]) -> Failure {
+    let command_path =
+        command_path(&error.render().to_string()).unwrap_or_else(|| "keyhole".to_owned());
+    if !matches!(classify(&error), ParseOutcome::UsageError) {
+        return Failure::usage(format!(
+            "'{command_path}' needs a command; see '{command_path} --help'"
+        ));
     }
-    let hint = hints::improve(&mut error, &page, argv);
+    let hint = hints::improve(&mut error, &command_path, argv);
     let hidden = hide_values(&mut error).map(str::to_owned);
-    let said = single_line(&error.render().to_string(), hint.or(hidden));
-    match place {
-        Some(place) => Failure::usage(format!("{place}: {said}")),
-        None => Failure::usage(said),
+    let message = single_line(&error.render().to_string(), hint.or(hidden));
+    match source {
+        Some(source) => Failure::usage(format!("{source}: {message}")),
+        None => Failure::usage(message),
     }
 }
 
@@ -81,44 +84,44 @@ fn looks_like_option(word: &str) -> bool {
 
 fn single_line(text: &str, hint: Option<String>) -> String {
     let end = text.find("\nUsage:").unwrap_or(text.len());
-    let mut said = String::new();
+    let mut message = String::new();
     for part in text[..end].lines().map(str::trim).filter(|part| !part.is_empty()) {
-        let (joint, part) = match part.strip_prefix("tip: ") {
+        let (separator, part) = match part.strip_prefix("tip: ") {
             Some(tip) => ("; ", tip),
             None if part.starts_with("For more information") => continue,
             None => (" ", part.strip_prefix("error: ").unwrap_or(part)),
         };
-        if !said.is_empty() {
-            said.push_str(joint);
+        if !message.is_empty() {
+            message.push_str(separator);
         }
-        said.push_str(&cut(part));
+        message.push_str(&truncate(part));
     }
     if let Some(hint) = hint {
-        said = format!("{said}: {hint}");
+        message = format!("{message}: {hint}");
     }
-    match page(text) {
-        Some(page) => format!("{said}; see '{page} --help'"),
-        None => format!("{said}; see --help"),
+    match command_path(text) {
+        Some(command_path) => format!("{message}; see '{command_path} --help'"),
+        None => format!("{message}; see --help"),
     }
 }
 
 /// Shortens a long text, because clap repeats everything that was typed.
-fn cut(part: &str) -> String {
-    const MOST: usize = 300;
-    match part.char_indices().nth(MOST) {
+fn truncate(part: &str) -> String {
+    const MAX_CHARS: usize = 300;
+    match part.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}...", &part[..end]),
         None => part.to_owned(),
     }
 }
 
 /// The command that clap names in the line with the usage, for example `keyhole secret ls`.
-fn page(text: &str) -> Option<String> {
+fn command_path(text: &str) -> Option<String> {
     let usage = text.rsplit_once("Usage: ")?.1.lines().next()?;
-    let words: Vec<_> = usage
+    let args: Vec<_> = usage
         .split_whitespace()
         .take_while(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
         .collect();
-    (!words.is_empty()).then(|| words.join(" "))
+    (!args.is_empty()).then(|| args.join(" "))
 }
 
 #[cfg(test)]
@@ -128,17 +131,17 @@ mod tests {
     use super::*;
     use crate::parse::args::Cli;
 
-    fn error_for(words: &[&str]) -> String {
-        let argv: Vec<_> = ["keyhole"].iter().chain(words).map(OsString::from).collect();
+    fn error_for(args: &[&str]) -> String {
+        let argv: Vec<_> = ["keyhole"].iter().chain(args).map(OsString::from).collect();
         let error = Cli::command().try_get_matches_from(&argv).unwrap_err();
         let failure = failure(error, None, &argv);
-        assert_eq!(failure.exit_code(), 2, "{words:?}");
+        assert_eq!(failure.exit_code(), 2, "{args:?}");
         failure.to_string()
     }
 
     #[test]
-    fn mistyped_words_are_met_with_the_right_one() {
-        for (words, line) in [
+    fn typos_get_a_suggestion() {
+        for (args, line) in [
             (
                 &["secert", "ls"][..],
                 "unrecognized subcommand 'secert'; a similar subcommand exists: 'secret'; see 'keyhole --help'",
@@ -162,13 +165,13 @@ mod tests {
                  'worker'; see --help",
             ),
         ] {
-            assert_eq!(error_for(words), line);
+            assert_eq!(error_for(args), line);
         }
     }
 
     #[test]
-    fn words_of_other_tools_lead_to_the_right_one() {
-        for (words, wanted, never) in [
+    fn commands_of_other_tools_get_a_hint() {
+        for (args, wanted, never) in [
             (&["service", "update", "--secret", "db", "web"][..], "'--secret-add'", "--secret-rm"),
             (&["node", "promote", "x"], "'keyhole manager promote'", "'rm'"),
             (&["node", "demote", "x"], "'keyhole manager promote'", "'remove'"),
@@ -214,14 +217,14 @@ mod tests {
             (&["service", "update", "--dry-run", "web"], "'--dry-run'", "containers"),
             (&["service", "update", "web", "hunter2"], "could be a secret", "hunter2"),
         ] {
-            let line = error_for(words);
-            assert!(line.contains(wanted) && !line.contains(never), "{words:?}: {line}");
+            let line = error_for(args);
+            assert!(line.contains(wanted) && !line.contains(never), "{args:?}: {line}");
         }
     }
 
     #[test]
-    fn what_is_missing_or_contradicts_itself_is_named() {
-        for (words, parts) in [
+    fn missing_and_conflicting_arguments_are_reported() {
+        for (args, parts) in [
             (&["secret", "create"][..], &["<NAME>", "'keyhole secret create --help'"][..]),
             (
                 &["secret", "inspect", "--pretty", "-f", "x", "db"],
@@ -235,9 +238,9 @@ mod tests {
             (&["run", "--service", "web"], &["<COMMAND>"]),
             (&["--host", "ftp://x", "secret", "ls"], &["ftp://x", "tcp://HOST:PORT"]),
         ] {
-            let line = error_for(words);
+            let line = error_for(args);
             for part in parts {
-                assert!(line.contains(part), "{words:?}: {part:?} in {line:?}");
+                assert!(line.contains(part), "{args:?}: {part:?} in {line:?}");
             }
             assert!(!line.contains('\n') && !line.contains("error:"), "{line}");
         }
@@ -245,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_word_that_could_be_a_secret_is_not_repeated() {
-        for words in [
+        for args in [
             &["secret", "create", "db", "-", "hunter2"][..],
             &["secret", "create", "db", "--hunter2"],
             &["secret", "update", "db", "hunter2"],
@@ -253,7 +256,7 @@ mod tests {
             &["cluster", "backup", "b.age", "hunter2"],
             &["dev", "--secret", "hunter2"],
         ] {
-            let line = error_for(words);
+            let line = error_for(args);
             assert!(!line.contains("hunter2") && line.contains("could be a secret"), "{line}");
         }
     }

@@ -40,13 +40,13 @@ impl OptionsFile {
         })?;
         let mut lines = BTreeMap::new();
         if let Ok(parsed) = DeTable::parse(text) {
-            note(parsed.get_ref(), "", &line_of, &mut lines);
+            collect_lines(parsed.get_ref(), "", &line_of, &mut lines);
         }
         Ok(Self { table, name, lines })
     }
 
     /// The location of a key for messages, for example `FILE, line 3`.
-    pub(super) fn place_of(&self, path: &[String], key: &str) -> String {
+    pub(super) fn source_of(&self, path: &[String], key: &str) -> String {
         let path: Vec<&str> = path.iter().map(String::as_str).chain([key]).collect();
         match self.lines.get(&path.join(".")) {
             Some(line) => format!("{}, line {line}", self.name),
@@ -55,16 +55,16 @@ impl OptionsFile {
     }
 }
 
-fn note(
+fn collect_lines(
     table: &DeTable<'_>,
-    above: &str,
+    prefix: &str,
     line_of: &impl Fn(usize) -> usize,
     lines: &mut BTreeMap<String, usize>,
 ) {
     for (key, value) in table {
-        let path = format!("{above}{}", key.get_ref().replace('_', "-"));
+        let path = format!("{prefix}{}", key.get_ref().replace('_', "-"));
         if let DeValue::Table(inner) = value.get_ref() {
-            note(inner, &format!("{path}."), line_of, lines);
+            collect_lines(inner, &format!("{path}."), line_of, lines);
         }
         lines.insert(path, line_of(key.span().start));
     }

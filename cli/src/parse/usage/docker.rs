@@ -47,7 +47,7 @@ const PUBLIC: [&str; 20] = [
 ];
 
 /// Prefixes of Docker's other options for services. Their values are redacted.
-const OTHERS: [&str; 29] = [
+const OTHER_PREFIXES: [&str; 29] = [
     "-e",
     "--args",
     "--cap-",
@@ -86,7 +86,7 @@ const HIDDEN: &str = "...";
 pub(super) fn is_about_containers(option: &str) -> bool {
     FLAGS.contains(&option)
         || is_public(option)
-        || OTHERS.iter().any(|known| {
+        || OTHER_PREFIXES.iter().any(|known| {
             if known.starts_with("--") { option.starts_with(known) } else { option == *known }
         })
 }
@@ -97,54 +97,56 @@ fn is_public(option: &str) -> bool {
 }
 
 /// The typed command with `keyhole docker`. `verb` is the word after `service`.
-pub(super) fn same_command(argv: &[OsString], verb: &str) -> String {
-    let at = argv.windows(2).position(|words| words[0] == "service" && words[1] == verb);
+pub(super) fn equivalent_command(argv: &[OsString], verb: &str) -> String {
+    let at = argv.windows(2).position(|args| args[0] == "service" && args[1] == verb);
     let typed = at.map_or(&[][..], |at| &argv[at + 2..]);
-    let typed: Vec<_> = typed.iter().map(|word| word.to_string_lossy()).collect();
-    let mut said = vec!["keyhole docker service", verb];
+    let typed: Vec<_> = typed.iter().map(|arg| arg.to_string_lossy()).collect();
+    let mut suggestion = vec!["keyhole docker service", verb];
     // The indices of the service's name and of the image.
     let mut names = Vec::new();
-    let has_name = verb != "create" || typed.iter().any(|word| word.starts_with("--name"));
-    let most_names = if has_name { 1 } else { 2 };
-    let mut words = typed.iter().map(AsRef::as_ref).peekable();
-    while let Some(word) = words.next() {
-        let (option, value) = word.split_once('=').map_or((word, None), |(o, v)| (o, Some(v)));
-        if !word.starts_with('-') {
-            names.push(said.len());
-            let shown = names.len() <= most_names && is_harmless(word);
-            said.push(if shown { word } else { HIDDEN });
+    let has_name = verb != "create" || typed.iter().any(|arg| arg.starts_with("--name"));
+    let max_names = if has_name { 1 } else { 2 };
+    let mut args = typed.iter().map(AsRef::as_ref).peekable();
+    while let Some(arg) = args.next() {
+        let (option, value) = arg.split_once('=').map_or((arg, None), |(o, v)| (o, Some(v)));
+        if !arg.starts_with('-') {
+            names.push(suggestion.len());
+            let shown = names.len() <= max_names && is_safe_to_echo(arg);
+            suggestion.push(if shown { arg } else { HIDDEN });
         } else if FLAGS.contains(&option) {
-            said.push(if value.is_none_or(is_harmless) { word } else { option });
+            suggestion.push(if value.is_none_or(is_safe_to_echo) { arg } else { option });
         } else if is_public(option) {
             match value {
-                Some(value) if is_harmless(value) => said.push(word),
-                Some(_) => said.extend([option, HIDDEN]),
+                Some(value) if is_safe_to_echo(value) => suggestion.push(arg),
+                Some(_) => suggestion.extend([option, HIDDEN]),
                 None => {
-                    said.push(option);
-                    said.extend(words.next().map(|w| if is_harmless(w) { w } else { HIDDEN }));
+                    suggestion.push(option);
+                    suggestion
+                        .extend(args.next().map(|w| if is_safe_to_echo(w) { w } else { HIDDEN }));
                 }
             }
         } else {
-            said.extend([if super::looks_like_option(option) { option } else { HIDDEN }, HIDDEN]);
+            suggestion
+                .extend([if super::looks_like_option(option) { option } else { HIDDEN }, HIDDEN]);
             // A value without quotes can consist of several words.
-            while words.next_if(|word| !word.starts_with('-')).is_some() {}
+            while args.next_if(|arg| !arg.starts_with('-')).is_some() {}
         }
     }
     if !has_name && let [name, _, ..] = names.as_slice() {
         // `keyhole service create` takes the name without an option.
-        said.insert(*name, "--name");
+        suggestion.insert(*name, "--name");
     }
-    said.dedup_by(|word, before| *word == HIDDEN && *before == HIDDEN);
-    said.join(" ")
+    suggestion.dedup_by(|arg, before| *arg == HIDDEN && *before == HIDDEN);
+    suggestion.join(" ")
 }
 
 /// Whether the argument can be echoed. It has no spaces, no password in a URL, and no characters
 /// that a shell would need quotes for.
-fn is_harmless(word: &str) -> bool {
-    let without_digest = word.split("@sha256:").next().unwrap_or_default();
-    !word.is_empty()
-        && word.len() <= 150
-        && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/,=+@".contains(c))
+fn is_safe_to_echo(arg: &str) -> bool {
+    let without_digest = arg.split("@sha256:").next().unwrap_or_default();
+    !arg.is_empty()
+        && arg.len() <= 150
+        && arg.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/,=+@".contains(c))
         && !without_digest.contains('@')
 }
 
@@ -152,9 +154,12 @@ fn is_harmless(word: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn same(words: &str) -> String {
-        let argv: Vec<_> = words.split(' ').map(OsString::from).collect();
-        same_command(&argv, words.split(' ').skip_while(|word| *word != "service").nth(1).unwrap())
+    fn same(args: &str) -> String {
+        let argv: Vec<_> = args.split(' ').map(OsString::from).collect();
+        equivalent_command(
+            &argv,
+            args.split(' ').skip_while(|arg| *arg != "service").nth(1).unwrap(),
+        )
     }
 
     #[test]
@@ -181,7 +186,7 @@ mod tests {
 
     #[test]
     fn no_word_that_may_be_a_secret_is_repeated() {
-        for (typed, said) in [
+        for (typed, suggestion) in [
             ("create --name w --env P=hunter2 nginx", "create --name w --env ..."),
             ("create --env P=hunter2 is long --name w nginx", "create --env ... --name w nginx"),
             ("create -e P=hunter2 --name w", "create -e ... --name w"),
@@ -199,7 +204,7 @@ mod tests {
             ("update --env-add P=hunter2 --force w", "update --env-add ... --force w"),
         ] {
             let same = same(&format!("keyhole service {typed}"));
-            assert_eq!(same, format!("keyhole docker service {said}"), "{typed}");
+            assert_eq!(same, format!("keyhole docker service {suggestion}"), "{typed}");
         }
     }
 

@@ -75,58 +75,69 @@ const DOCKER_COMMANDS: [(&str, &[&str]); 2] = [
 const NO_CONTAINERS: &str = "keyhole itself starts no containers; use";
 
 /// Replaces clap's suggestions with better ones. Returns a hint if there is one for this error.
-pub(super) fn improve(error: &mut clap::Error, page: &str, argv: &[OsString]) -> Option<String> {
+pub(super) fn improve(
+    error: &mut clap::Error,
+    command_path: &str,
+    argv: &[OsString],
+) -> Option<String> {
     // Remove the tip "To pass '--env' as a value, use '-- --env'". This tip helps nobody.
     error.remove(ContextKind::Suggested);
     if let Some(word) = text(error, ContextKind::InvalidSubcommand) {
-        propose(error, ContextKind::SuggestedSubcommand, &word, commands(page));
-        let hint = command_hint(page, &word)?;
+        suggest(error, ContextKind::SuggestedSubcommand, &word, commands(command_path));
+        let hint = command_hint(command_path, &word)?;
         error.remove(ContextKind::SuggestedSubcommand);
         return Some(hint);
     }
     let word = text(error, ContextKind::InvalidArg)?;
     match error.kind() {
         ErrorKind::UnknownArgument => {
-            propose(error, ContextKind::SuggestedArg, &word, options(page));
-            let other = OPTIONS.iter().find(|(at, typed, _)| *at == page && *typed == word);
+            suggest(error, ContextKind::SuggestedArg, &word, options(command_path));
+            let other = OPTIONS.iter().find(|(at, typed, _)| *at == command_path && *typed == word);
             if let Some((.., other)) = other {
                 let other = ContextValue::String((*other).to_owned());
                 error.insert(ContextKind::SuggestedArg, other);
             }
             // Only `create` has an image after the name of the service.
             let about_containers = docker::is_about_containers(&word)
-                || page == "keyhole service create" && !word.starts_with('-');
+                || command_path == "keyhole service create" && !word.starts_with('-');
             let has_suggestion = error.get(ContextKind::SuggestedArg).is_some();
-            if about_containers && !has_suggestion { docker_service_hint(page, argv) } else { None }
+            if about_containers && !has_suggestion {
+                docker_service_hint(command_path, argv)
+            } else {
+                None
+            }
         }
         // Somebody may type `--name web nginx:latest`, as with Docker. Clap then takes the image
         // `nginx:latest` for the name of the service.
         // If an option is typed twice, it conflicts with itself.
         ErrorKind::ArgumentConflict if text(error, ContextKind::PriorArg) != Some(word) => {
-            docker_service_hint(page, argv)
+            docker_service_hint(command_path, argv)
         }
         _ => None,
     }
 }
 
-/// The hint for an unknown subcommand `name` below the command `page`.
-fn command_hint(page: &str, name: &str) -> Option<String> {
+/// The hint for an unknown subcommand `name` below the command `command_path`.
+fn command_hint(command_path: &str, name: &str) -> Option<String> {
     for (parent, names, hint) in COMMANDS {
-        if parent == page && names.contains(&name) {
+        if parent == command_path && names.contains(&name) {
             return Some(hint.to_owned());
         }
     }
-    if DOCKER_COMMANDS.iter().any(|(parent, names)| *parent == page && names.contains(&name)) {
-        let noun = page.strip_prefix("keyhole").unwrap_or_default();
+    if DOCKER_COMMANDS
+        .iter()
+        .any(|(parent, names)| *parent == command_path && names.contains(&name))
+    {
+        let noun = command_path.strip_prefix("keyhole").unwrap_or_default();
         return Some(format!("{NO_CONTAINERS} 'keyhole docker{noun} {name}'"));
     }
     None
 }
 
-fn docker_service_hint(page: &str, argv: &[OsString]) -> Option<String> {
-    match page.strip_prefix("keyhole service ")? {
+fn docker_service_hint(command_path: &str, argv: &[OsString]) -> Option<String> {
+    match command_path.strip_prefix("keyhole service ")? {
         verb @ ("create" | "update" | "rollback") => {
-            Some(format!("{NO_CONTAINERS} '{}'", docker::same_command(argv, verb)))
+            Some(format!("{NO_CONTAINERS} '{}'", docker::equivalent_command(argv, verb)))
         }
         _ => None,
     }
@@ -139,10 +150,10 @@ fn text(error: &clap::Error, kind: ContextKind) -> Option<String> {
     }
 }
 
-/// The clap command for the words in `page`, such as `keyhole secret ls`.
-fn command(page: &str) -> Command {
+/// The clap command for the words in `command_path`, such as `keyhole secret ls`.
+fn command(command_path: &str) -> Command {
     let mut command = Cli::command();
-    for word in page.split(' ').skip(1) {
+    for word in command_path.split(' ').skip(1) {
         match command.find_subcommand(word) {
             Some(found) => command = found.clone(),
             None => break,
@@ -151,28 +162,28 @@ fn command(page: &str) -> Command {
     command
 }
 
-fn commands(page: &str) -> Vec<String> {
-    let command = command(page);
+fn commands(command_path: &str) -> Vec<String> {
+    let command = command(command_path);
     let shown = command.get_subcommands().filter(|sub| !sub.is_hide_set());
     shown.map(|sub| sub.get_name().to_owned()).collect()
 }
 
-fn options(page: &str) -> Vec<String> {
-    let own = command(page);
+fn options(command_path: &str) -> Vec<String> {
+    let own = command(command_path);
     let all = Cli::command();
     let known = own.get_arguments().chain(all.get_arguments());
     known.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
 }
 
 /// Replaces clap's suggestions with the known names that are similar to `typed`.
-fn propose(error: &mut clap::Error, kind: ContextKind, typed: &str, known: Vec<String>) {
+fn suggest(error: &mut clap::Error, kind: ContextKind, typed: &str, known: Vec<String>) {
     error.remove(kind);
-    let mut meant: Vec<String> =
+    let mut similar: Vec<String> =
         known.into_iter().filter(|word| is_misspelt(typed, word)).collect();
-    meant.dedup();
-    if meant.len() > 1 {
-        error.insert(kind, ContextValue::Strings(meant));
-    } else if let Some(one) = meant.pop() {
+    similar.dedup();
+    if similar.len() > 1 {
+        error.insert(kind, ContextValue::Strings(similar));
+    } else if let Some(one) = similar.pop() {
         error.insert(kind, ContextValue::String(one));
     }
 }

@@ -9,21 +9,21 @@ use crate::options::global::GlobalOptions;
 
 /// Finds mistyped variables, and returns each with the known name that is similar. A variable
 /// counts as mistyped if it differs from a known name in one or two letters. Only names that begin
-/// with `KEYHOLE_` are checked. `line` builds the command line.
-pub(crate) fn mistyped_variables(line: fn() -> Command) -> Vec<(String, String)> {
+/// with `KEYHOLE_` are checked. `build_command` builds the command line.
+pub(crate) fn mistyped_variables(build_command: fn() -> Command) -> Vec<(String, String)> {
     let set: Vec<String> = std::env::vars_os()
         .filter_map(|(name, _)| name.into_string().ok())
         .filter(|name| name.starts_with("KEYHOLE_"))
         .collect();
-    // Most people set only global options, and `line` is slow.
+    // Most people set only global options, and `build_command` is slow.
     let global = known_variables(&GlobalOptions::augment_args(Command::new("keyhole")));
     if set.iter().all(|name| global.contains(name)) {
         return Vec::new();
     }
-    beside(&set, &known_variables(&line()))
+    find_typos(&set, &known_variables(&build_command()))
 }
 
-fn beside(set: &[String], known: &[String]) -> Vec<(String, String)> {
+fn find_typos(set: &[String], known: &[String]) -> Vec<(String, String)> {
     let unknown = set.iter().filter(|name| !known.contains(name));
     unknown.filter_map(|name| Some((name.clone(), similar(name, known)?.clone()))).collect()
 }
@@ -52,7 +52,7 @@ pub(crate) fn known_variables(command: &Command) -> Vec<String> {
 /// `path` has the names that lead to `command`, such as `manager` and `run`.
 fn collect(command: &Command, path: &[String], known: &mut Vec<String>) {
     for arg in command.get_arguments().filter(|arg| is_option(arg)) {
-        known.extend(arg.get_long().map(|long| variable_of(path, arg, long)));
+        known.extend(arg.get_long().map(|long| variable_for_arg(path, arg, long)));
     }
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
         let path: Vec<_> = path.iter().cloned().chain([sub.get_name().to_owned()]).collect();
@@ -60,7 +60,7 @@ fn collect(command: &Command, path: &[String], known: &mut Vec<String>) {
     }
 }
 
-fn variable_of(path: &[String], arg: &Arg, long: &str) -> String {
+fn variable_for_arg(path: &[String], arg: &Arg, long: &str) -> String {
     match arg.get_env() {
         Some(name) => name.to_string_lossy().into_owned(),
         None => variable(path, long),
@@ -83,7 +83,7 @@ mod tests {
         ]);
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
         assert_eq!(
-            beside(&set, &known),
+            find_typos(&set, &known),
             [
                 pair("KEYHOLE_HOTS", "KEYHOLE_HOST"),
                 pair("KEYHOLE_SECRET_LS_QIET", "KEYHOLE_SECRET_LS_QUIET")
