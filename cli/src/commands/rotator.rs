@@ -154,8 +154,8 @@ impl RotatorRunArgs {
         let cluster = Arc::new(cluster);
         let work = async {
             tokio::join!(
-                report(&cluster, &config.secrets),
-                join_all(config.stores.iter().map(|section| stores::follow(&cluster, section))),
+                send_heartbeats(&cluster, &config.secrets),
+                join_all(config.stores.iter().map(|section| stores::sync(&cluster, section))),
                 work::run(
                     cluster.clone(),
                     Arc::new(SourcePaths::default()),
@@ -173,9 +173,8 @@ impl RotatorRunArgs {
     }
 }
 
-/// Tells the managers again and again that these secrets have a rotator. Otherwise `keyhole status` says that
-/// they have none.
-async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section>) {
+/// Sends heartbeats for these secrets. Without them, `keyhole status` reports that they have no rotator.
+async fn send_heartbeats(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section>) {
     loop {
         let next = Instant::now() + REPORT_INTERVAL;
         for (name, section) in sections {
@@ -187,8 +186,8 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
                 is_paused: section.is_paused(),
                 is_loopback: sources::delivers_loopback(&section.settings),
             };
-            if let Err(why) = cluster.step(name, Step::Watch(watch)).await {
-                tracing::debug!(secret = %name, %why, "cannot report to the managers");
+            if let Err(reason) = cluster.step(name, Step::Watch(watch)).await {
+                tracing::debug!(secret = %name, why = %reason, "cannot report to the managers");
             }
         }
         sleep_until(next).await;
@@ -196,8 +195,8 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
 }
 
 impl RotatorCheckArgs {
-    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        value::protect_process()?;
+    /// Reads the configuration, and keeps only the sections that the command selects.
+    fn selected_config(&self) -> Result<config::RotatorConfig, Failure> {
         let mut config = config::read(&self.files.file).map_err(Failure::new)?;
         for name in &self.secrets {
             if !config.names().contains(name) {
@@ -214,9 +213,15 @@ impl RotatorCheckArgs {
                 "{file} has no section, so nothing was checked: see 'keyhole help rotator add'"
             )));
         }
+        Ok(config)
+    }
+
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let config = self.selected_config()?;
         let admins = config.sources().filter_map(|(_, settings)| settings.get("admin")?.as_str());
         if !self.in_task && admins.map(PathBuf::from).any(|file| !file.exists()) {
-            return Err(as_task(global));
+            return Err(exec_as_task(global));
         }
         let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
@@ -229,14 +234,14 @@ impl RotatorCheckArgs {
             let sources = SourcePaths::default().interactive();
             match check(&cluster, &sources, name, section, self.adopt).await {
                 Ok(checked) => {
-                    checked
-                        .warnings
-                        .iter()
-                        .for_each(|text| console.warn(&format!("{name}: {text}")));
+                    for warning in &checked.warnings {
+                        console.warn(&format!("{name}: {warning}"));
+                    }
                     console.line(&format!("{name}: ok, tried with {}", checked.id))?;
                 }
-                Err(why) => {
-                    console.report(&Failure::new(format!("{name}: {why}")).about(name.as_str()), 1);
+                Err(reason) => {
+                    console
+                        .report(&Failure::new(format!("{name}: {reason}")).about(name.as_str()), 1);
                     console.quote(&sources.take_raw_errors());
                     outcome = Err(Failure::reported());
                 }
@@ -253,7 +258,7 @@ impl RotatorCheckArgs {
 
 /// Runs this command again as a task of the service `rotator`, which has the logins of administrators
 /// in its `/run/secrets`. Returns only if that fails.
-fn as_task(global: &GlobalOptions) -> Failure {
+fn exec_as_task(global: &GlobalOptions) -> Failure {
     let mut command = Command::new("/proc/self/exe");
     command.arg("--node-socket").arg(&global.node_socket).args([
         "run",

@@ -103,13 +103,8 @@ impl RotatorAddArgs {
         registration.store(&mut manager, &operator, &login, [].into()).await?;
         if self.adopt {
             let step = Some(Step::Begin(Begin { adopt: true }));
-            manager
-                .api
-                .rotate_at_source(v1::RotateAtSourceRequest {
-                    secret: self.secret.to_string(),
-                    step,
-                })
-                .await?;
+            let request = v1::RotateAtSourceRequest { secret: self.secret.to_string(), step };
+            manager.api.rotate_at_source(request).await?;
         }
         sections::append(&self.files.file, &added)?;
         console.print(&setup.sql().map_err(Failure::new)?)?;
@@ -136,18 +131,8 @@ impl RotatorAddArgs {
         self.keep_login || self.adopt
     }
 
-    /// The text that the rotator's file lacks, and the SQL.
-    fn plan(&self, admin: &Path, console: &mut Console) -> Result<(String, Setup), Failure> {
-        let dialect = match self.source {
-            Source::Postgres => Dialect::Postgres,
-            Source::Mysql => Dialect::Mysql,
-        };
-        if self.sslrootcert.as_ref().is_some_and(|path| !path.starts_with('/') && path != "system")
-        {
-            return Err(Failure::usage(
-                "--sslrootcert is relative, but each program has its own folder: begin it with /",
-            ));
-        }
+    /// The configuration section that these options describe.
+    fn section_text(&self, dialect: Dialect, admin: &Path) -> String {
         let settings = [
             ("source", Some(dialect.source().into())),
             ("host", Some(self.server.as_str().into())),
@@ -163,13 +148,28 @@ impl RotatorAddArgs {
             ("sslmode", self.sslmode.as_deref().map(toml::Value::from)),
             ("sslrootcert", self.sslrootcert.as_deref().map(toml::Value::from)),
         ];
+        sections::format_section(&self.secret, &settings)
+    }
+
+    /// Returns the text to append to the rotator's file, and the setup that generates the SQL.
+    fn plan(&self, admin: &Path, console: &mut Console) -> Result<(String, Setup), Failure> {
+        let dialect = match self.source {
+            Source::Postgres => Dialect::Postgres,
+            Source::Mysql => Dialect::Mysql,
+        };
+        if self.sslrootcert.as_ref().is_some_and(|path| !path.starts_with('/') && path != "system")
+        {
+            return Err(Failure::usage(
+                "--sslrootcert is relative, but each program has its own folder: begin it with /",
+            ));
+        }
         let name = self.secret.as_str();
-        let text = sections::format_section(&self.secret, &settings);
+        let text = self.section_text(dialect, admin);
         let file = self.files.file.display();
         let parse = |text: &str| {
             config::parse(text)
                 .map(|all| all.secrets)
-                .map_err(|why| Failure::new(format!("{file}{why}")))
+                .map_err(|reason| Failure::new(format!("{file}{reason}")))
         };
         let before = match std::fs::read_to_string(&self.files.file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -178,7 +178,9 @@ impl RotatorAddArgs {
         let added = match parse(&before)?.remove(&self.secret) {
             None if before.is_empty() => text,
             None => format!("\n{text}"),
-            Some(there) if parse(&text)?.values().all(|wanted| has_same_roles(wanted, &there)) => {
+            Some(existing)
+                if parse(&text)?.values().all(|wanted| has_same_roles(wanted, &existing)) =>
+            {
                 if !before.contains(&text) {
                     console.warn(&format!("[{name}] in {file} has other settings, and keeps them; to change them, edit the file"));
                 }
@@ -190,20 +192,19 @@ impl RotatorAddArgs {
                 )));
             }
         };
-        let section = parse(&(before + &added))?.remove(&self.secret);
-        let section =
-            section.ok_or_else(|| Failure::new(format!("cannot add [{name}] to {file}")))?;
+        let section = parse(&(before + &added))?
+            .remove(&self.secret)
+            .ok_or_else(|| Failure::new(format!("cannot add [{name}] to {file}")))?;
         if let Some(conflict) = section.conflict {
             return Err(Failure::new(conflict));
         }
         let mode = if self.keeps_login() { SetupMode::KeepLogin } else { SetupMode::RevokeLogin };
-        Ok((
-            added,
-            Setup::new(dialect, mode, section.settings, &self.like).map_err(Failure::usage)?,
-        ))
+        let setup =
+            Setup::new(dialect, mode, section.settings, &self.like).map_err(Failure::usage)?;
+        Ok((added, setup))
     }
 
-    /// Refuses to replace what works, or what is somebody else's. Returns whether the secret has had a credential.
+    /// Refuses to replace a working rotation or an unrelated secret. Returns whether the secret has had a credential.
     async fn check_names(
         &self,
         manager: &mut ManagerClient,
@@ -215,7 +216,7 @@ impl RotatorAddArgs {
         let find = |name: &str| secrets.iter().find(|secret| secret.name == name);
         let rotations =
             manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
-        let why = match rotations.iter().find(|rotation| rotation.name == name) {
+        let reason = match rotations.iter().find(|rotation| rotation.name == name) {
             Some(rotation) if !rotation.credentials.is_empty() && !has_section => {
                 format!(
                     "a rotator makes secret {name} already, but its section is not in this file: repeat the command where it is, or choose another name"
@@ -235,7 +236,7 @@ impl RotatorAddArgs {
                 return Ok(rotation.is_some_and(|rotation| !rotation.credentials.is_empty()));
             }
         };
-        Err(Failure::new(why).about(name))
+        Err(Failure::new(reason).about(name))
     }
 }
 

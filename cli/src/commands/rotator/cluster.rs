@@ -24,12 +24,12 @@ use crate::terminal::failure::Failure;
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// A pod logs in again well before its certificate expires.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(20 * 60);
-/// The time between two reports that the rotator runs.
+/// The time between two heartbeats.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a manager may take to answer. The rotator then asks another one.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// After this time, the rotator tries another manager.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The managers, as the rotator sees them.
+/// A client that reconnects after failures, and renews its certificate.
 pub(super) struct RotatorClient {
     global: GlobalOptions,
     operator: Option<PathBuf>,
@@ -46,8 +46,7 @@ impl RotatorClient {
     /// Uses the credentials file of the rotator. Without such a file, the rotator connects as every
     /// other command does.
     pub(super) fn new(global: &GlobalOptions, operator: Option<PathBuf>) -> Result<Self, Failure> {
-        let usual = || Some(PathBuf::from(OPERATOR)).filter(|path| path.exists());
-        let operator = operator.or_else(usual);
+        let operator = operator.or_else(|| Path::new(OPERATOR).exists().then(|| OPERATOR.into()));
         if let Some(path) = &operator {
             CredentialBundle::read(path)?;
         }
@@ -64,10 +63,10 @@ impl RotatorClient {
 
     /// The open connection, or a new one. Many requests can use it at the same time.
     async fn connect(&self) -> Result<ManagerClient, Failure> {
-        let mut kept = self.connection.lock().await;
+        let mut connection = self.connection.lock().await;
         let has_certificate = self.operator.is_some() || self.global.pod_token.is_some();
-        let is_due = has_certificate && kept.renew_at <= Instant::now();
-        if let Some(manager) = kept.manager.as_ref().filter(|_| !is_due) {
+        let is_due = has_certificate && connection.renew_at <= Instant::now();
+        if !is_due && let Some(manager) = &connection.manager {
             return Ok(manager.clone());
         }
         let manager = match &self.operator {
@@ -75,32 +74,34 @@ impl RotatorClient {
                 let mut context = context(path)?;
                 if is_due {
                     context = renewed(context, path).await?;
-                    kept.renew_at = Instant::now() + until_renewal(&context)?;
+                    connection.renew_at = Instant::now() + until_renewal(&context)?;
                 }
                 ManagerClient::connect_to_context(&context).await?
             }
             None => {
-                kept.renew_at = Instant::now() + LOGIN_INTERVAL;
+                connection.renew_at = Instant::now() + LOGIN_INTERVAL;
                 ManagerClient::connect(&self.global).await?
             }
         };
-        kept.manager = Some(manager.clone());
+        connection.manager = Some(manager.clone());
         Ok(manager)
     }
 
     /// Sends a request. If no manager answers it, the next request uses a new connection.
-    pub(super) async fn ask<T>(
+    pub(super) async fn call<T>(
         &self,
         request: impl AsyncFnOnce(&mut ManagerClient) -> Result<T, Status>,
     ) -> Result<T, ManagerError> {
-        let answer = timeout(ANSWER_TIMEOUT, async {
+        let response = timeout(RESPONSE_TIMEOUT, async {
             let mut manager = self.connect().await.map_err(|failure| failure.to_string())?;
             Ok::<_, String>(request(&mut manager).await)
+        })
+        .await
+        .unwrap_or_else(|_| {
+            Err(format!("no manager answered in {} s", RESPONSE_TIMEOUT.as_secs()))
         });
-        let late = |_| Err(format!("no manager answered in {} s", ANSWER_TIMEOUT.as_secs()));
-        let answer = answer.await.unwrap_or_else(late);
-        let error = match answer {
-            Ok(Ok(answer)) => return Ok(answer),
+        let error = match response {
+            Ok(Ok(response)) => return Ok(response),
             Ok(Err(status)) if is_refusal(&status) => {
                 return Err(ManagerError::Refused(status.message().to_owned()));
             }
@@ -109,7 +110,7 @@ impl RotatorClient {
                 ManagerError::Refused(status.message().to_owned())
             }
             Ok(Err(status)) => ManagerError::Unreachable(status.message().to_owned()),
-            Err(why) => ManagerError::Unreachable(why),
+            Err(reason) => ManagerError::Unreachable(reason),
         };
         self.connection.lock().await.manager = None;
         Err(error)
@@ -117,13 +118,14 @@ impl RotatorClient {
 
     /// Whether a secret with exactly this name exists.
     pub(super) async fn has_secret(&self, name: &SecretName) -> bool {
-        let found =
-            self.ask(async |manager| manager.api.inspect_secret(object(name.as_str())).await).await;
+        let found = self
+            .call(async |manager| manager.api.inspect_secret(object(name.as_str())).await)
+            .await;
         found.is_ok_and(|found| found.get_ref().name == name.as_str())
     }
 }
 
-/// Whether another manager would give the same answer.
+/// Whether the refusal is final, so that another manager would repeat it.
 fn is_refusal(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -144,12 +146,12 @@ fn context(path: &Path) -> Result<Context, Failure> {
 /// The time until the certificate has to be renewed. Half of its lifetime is left then, or more.
 fn until_renewal(context: &Context) -> Result<Duration, Failure> {
     let identity = context.bundle.identity().map_err(Failure::new)?;
-    let end = UNIX_EPOCH + Duration::from_secs(identity.subject().not_after);
-    let left = end.duration_since(SystemTime::now()).unwrap_or_default();
+    let expires_at = UNIX_EPOCH + Duration::from_secs(identity.subject().not_after);
+    let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
     Ok((left / 2).min(MAX_RENEWAL_INTERVAL))
 }
 
-/// The rotator's credentials with a new certificate. If there is none, the old one is used.
+/// Renews and saves the rotator's certificate. If the managers issue none, the old one stays in use.
 async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
     match renewed_bundle(&context).await {
         Ok((context, _)) => {
@@ -165,7 +167,7 @@ async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
 
 impl Managers for RotatorClient {
     async fn list(&self) -> Result<Vec<v1::RotationInfo>, ManagerError> {
-        self.ask(async |manager| {
+        self.call(async |manager| {
             Ok(manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations)
         })
         .await
@@ -177,7 +179,7 @@ impl Managers for RotatorClient {
         step: Step,
     ) -> Result<v1::RotateAtSourceReply, ManagerError> {
         let request = v1::RotateAtSourceRequest { secret: secret.to_string(), step: Some(step) };
-        self.ask(async |manager| Ok(manager.api.rotate_at_source(request).await?.into_inner()))
+        self.call(async |manager| Ok(manager.api.rotate_at_source(request).await?.into_inner()))
             .await
     }
 
@@ -185,18 +187,19 @@ impl Managers for RotatorClient {
         &self,
         secret: &SecretName,
         run: &RunNumber,
-        made: &NewCredential,
+        credential: &NewCredential,
     ) -> Result<u64, ManagerError> {
-        self.ask(async |manager| {
-            let unsealed = |failure: Failure| Status::unavailable(failure.to_string());
-            let receiver = manager.receiver().await.map_err(unsealed)?;
-            let value = receiver.seal(SealPurpose::Rotate, secret.as_str(), &made.value);
-            let value = value.map_err(unsealed)?;
+        self.call(async |manager| {
+            let unavailable = |failure: Failure| Status::unavailable(failure.to_string());
+            let receiver = manager.receiver().await.map_err(unavailable)?;
+            let value = receiver
+                .seal(SealPurpose::Rotate, secret.as_str(), &credential.value)
+                .map_err(unavailable)?;
             let step = Deliver {
                 run: run.to_string(),
-                credential: made.id.clone(),
+                credential: credential.id.clone(),
                 value: Some(value),
-                expires_at: made.expires.unwrap_or(0).saturating_mul(1_000_000_000),
+                expires_at: credential.expires.unwrap_or(0).saturating_mul(1_000_000_000),
             };
             let step = Some(Step::Deliver(step));
             let request = v1::RotateAtSourceRequest { secret: secret.to_string(), step };

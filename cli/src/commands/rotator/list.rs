@@ -30,13 +30,13 @@ pub(super) static COLUMNS: Columns = Columns {
     filters: &["id", "name", "names"],
 };
 
-/// For a file that follows stores.
+/// For a file that also syncs from external stores.
 static WITH_STORES: Columns = Columns {
     table: &["Name", "Version", "Credential", "Next", "Old", "LastSuccess", "Problem"],
     ..COLUMNS
 };
 
-/// For a file that only follows stores.
+/// For a file that only syncs from external stores.
 static ONLY_STORES: Columns =
     Columns { table: &["Name", "Store", "Next", "LastSuccess", "Problem"], ..COLUMNS };
 
@@ -58,63 +58,79 @@ pub(super) async fn run(
     let mut known = cluster.list().await.map_err(Failure::new)?;
     // The managers keep a problem only from a secret's first run on.
     for (name, section) in &sections {
-        if known.iter().any(|one| one.name == name.as_str()) {
+        if known.iter().any(|rotation| rotation.name == name.as_str()) {
             continue;
         }
-        let foreign = cluster.has_secret(name).await;
-        let foreign = foreign
-            .then(|| format!("somebody else has made it; see 'keyhole rotator check {name}'"));
-        if let Some(problem) = section.conflict.clone().or(foreign) {
-            known.push(v1::RotationInfo { name: name.to_string(), problem, ..Default::default() });
-        }
+        let exists = cluster.has_secret(name).await;
+        let problem = match &section.conflict {
+            Some(conflict) => conflict.clone(),
+            None if exists => {
+                format!("somebody else has made it; see 'keyhole rotator check {name}'")
+            }
+            None => continue,
+        };
+        known.push(v1::RotationInfo { name: name.to_string(), problem, ..Default::default() });
     }
     let now = console.now();
-    let row = |(name, section): (&_, &config::Section)| {
-        let name: &keyhole_domain::SecretName = name;
-        let known = known.iter().find(|one| one.name == name.as_str()).cloned().unwrap_or_default();
-        let subject =
-            FilterSubject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
-        let next = match section.schedule {
-            _ if section.is_paused() => "paused".to_owned(),
-            _ if known.asked_at != 0 || known.current == 0 => "now".to_owned(),
-            None => "on request".to_owned(),
-            Some(schedule) => time::until(schedule.next(name.as_str(), known.made_at, now), now),
-        };
-        let living = |one: &&v1::CredentialInfo| one.ended_at == 0;
-        let (current, old): (Vec<_>, Vec<_>) =
-            known.credentials.iter().filter(living).partition(|one| one.version == known.current);
-        let ids = |all: &[&v1::CredentialInfo]| {
-            all.iter().map(|one| one.id.clone()).collect::<Vec<_>>().join(",")
-        };
-        Filter::admit(&options.filters, &subject).then(|| {
-            Datum::Record(vec![
-                ("ID", cell(&known.secret)),
-                ("Name", cell(name.as_str())),
-                ("Version", cell(&known.current.to_string())),
-                ("Credential", cell(&ids(&current))),
-                ("Next", next.into()),
-                ("Old", cell(&ids(&old))),
-                ("Problem", cell(&known.problem)),
-                ("Store", cell("")),
-                ("LastSuccess", cell("")),
-            ])
-        })
-    };
-    let mut rows: Vec<_> = sections.iter().filter_map(row).collect();
+    let mut rows = Vec::new();
+    for (name, section) in &sections {
+        let name = name.as_str();
+        let rotation =
+            known.iter().find(|rotation| rotation.name == name).cloned().unwrap_or_default();
+        let subject = FilterSubject { id: &rotation.secret, name, labels: None, others: &[] };
+        if Filter::admit(&options.filters, &subject) {
+            rows.push(secret_row(name, section, &rotation, now));
+        }
+    }
     if !stores.is_empty() {
         let list =
-            cluster.ask(async |manager| manager.api.list_problems(v1::ListRequest {}).await).await;
+            cluster.call(async |manager| manager.api.list_problems(v1::ListRequest {}).await).await;
         let reports = list.map_err(Failure::new)?.into_inner().sections;
         for section in &stores {
             let name = section.name.to_string();
-            let report = reports.iter().find(|it| it.section == name).cloned().unwrap_or_default();
+            let report =
+                reports.iter().find(|report| report.section == name).cloned().unwrap_or_default();
             let subject = FilterSubject { id: "", name: &name, labels: None, others: &[] };
-            rows.extend(
-                Filter::admit(&options.filters, &subject).then(|| store_row(section, &report, now)),
-            );
+            if Filter::admit(&options.filters, &subject) {
+                rows.push(store_row(section, &report, now));
+            }
         }
     }
     console.print(&listing.show(&rows)?)
+}
+
+fn secret_row(
+    name: &str,
+    section: &config::Section,
+    rotation: &v1::RotationInfo,
+    now: u64,
+) -> Datum {
+    let next = match section.schedule {
+        _ if section.is_paused() => "paused".to_owned(),
+        _ if rotation.asked_at != 0 || rotation.current == 0 => "now".to_owned(),
+        None => "on request".to_owned(),
+        Some(schedule) => time::until(schedule.next(name, rotation.made_at, now), now),
+    };
+    let mut current = Vec::new();
+    let mut old = Vec::new();
+    for credential in rotation.credentials.iter().filter(|credential| credential.ended_at == 0) {
+        if credential.version == rotation.current {
+            current.push(credential.id.as_str());
+        } else {
+            old.push(credential.id.as_str());
+        }
+    }
+    Datum::Record(vec![
+        ("ID", cell(&rotation.secret)),
+        ("Name", cell(name)),
+        ("Version", cell(&rotation.current.to_string())),
+        ("Credential", cell(&current.join(","))),
+        ("Next", next.into()),
+        ("Old", cell(&old.join(","))),
+        ("Problem", cell(&rotation.problem)),
+        ("Store", cell("")),
+        ("LastSuccess", cell("")),
+    ])
 }
 
 fn store_row(section: &config::StoreSection, report: &v1::SectionReport, now: u64) -> Datum {

@@ -1,4 +1,4 @@
-//! The rotator's commands for sections that follow an external store.
+//! The rotator's commands for sections that sync from an external store.
 
 use keyhole_domain::SectionName;
 use keyhole_proto::v1;
@@ -25,18 +25,18 @@ async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStore
         Err(status) if status.code() == Code::Unimplemented => Err(Status::unavailable(
             "this manager is older than 0.3, and knows no external stores; upgrade the managers",
         )),
-        answer => Ok(answer?.into_inner()),
+        response => Ok(response?.into_inner()),
     }
 }
 
 impl StoreManagers for RotatorClient {
     async fn known_items(&self, section: &SectionName) -> Result<Vec<v1::KnownItem>, ManagerError> {
-        self.ask(async |manager| Ok(send(manager, Step::Known(section.to_string())).await?.known))
+        self.call(async |manager| Ok(send(manager, Step::Known(section.to_string())).await?.known))
             .await
     }
 
     async fn can_batch(&self) -> Result<bool, ManagerError> {
-        self.ask(async |manager| Ok(manager.receiver().await.map_err(unavailable)?.level >= 3))
+        self.call(async |manager| Ok(manager.receiver().await.map_err(unavailable)?.level >= 3))
             .await
     }
 
@@ -45,14 +45,14 @@ impl StoreManagers for RotatorClient {
         writes: &[Write],
         items: &[NamedItem],
     ) -> Result<Option<v1::FollowStoreReply>, ManagerError> {
-        self.ask(async |manager| {
+        self.call(async |manager| {
             let receiver = manager.receiver().await.map_err(unavailable)?;
             let mut writes = writes.to_vec();
             for (write, item) in writes.iter_mut().zip(items) {
                 write.fields =
                     seal(&receiver, SealPurpose::Apply, values_of(item)).map_err(unavailable)?;
             }
-            // A manager of 0.3 knows only the first step.
+            // A manager of 0.3 knows only `Step::Write`.
             let step = if receiver.level < 3 && writes.len() == 1 {
                 Step::Write(writes.remove(0))
             } else {
@@ -60,7 +60,7 @@ impl StoreManagers for RotatorClient {
             };
             match send(manager, step).await {
                 Err(status) if status.code() == Code::Aborted => Ok(None),
-                answer => answer.map(Some),
+                response => response.map(Some),
             }
         })
         .await
@@ -71,8 +71,8 @@ fn unavailable(failure: impl std::fmt::Display) -> Status {
     Status::unavailable(failure.to_string())
 }
 
-/// Follows a store, and tells the managers how that goes.
-pub(super) async fn follow(cluster: &RotatorClient, section: &StoreSection) {
+/// Syncs from a store, and reports the status to the managers.
+pub(super) async fn sync(cluster: &RotatorClient, section: &StoreSection) {
     let (report, mut reports) = watch::channel(v1::SectionReport {
         section: section.name.to_string(),
         store: format!("{} {}", section.store(), section.address()),
@@ -80,20 +80,20 @@ pub(super) async fn follow(cluster: &RotatorClient, section: &StoreSection) {
         is_unsandboxed: is_unsandboxed(),
         ..Default::default()
     });
-    let tell = async {
+    let send_reports = async {
         loop {
             let step = Step::Report(reports.borrow_and_update().clone());
-            if let Err(why) = cluster.ask(async |manager| send(manager, step).await).await {
-                tracing::debug!(section = %section.name, %why, "cannot report to the managers");
+            if let Err(reason) = cluster.call(async |manager| send(manager, step).await).await {
+                tracing::debug!(section = %section.name, why = %reason, "cannot report to the managers");
             }
-            let _or_due = tokio::time::timeout(REPORT_INTERVAL, reports.changed()).await;
+            let _changed_or_due = tokio::time::timeout(REPORT_INTERVAL, reports.changed()).await;
         }
     };
     let sources = SourcePaths::default();
-    tokio::join!(follow::follow(cluster, &sources, section, &report), tell);
+    tokio::join!(follow::follow(cluster, &sources, section, &report), send_reports);
 }
 
-/// Returns whether all is well.
+/// Returns whether the check found no problems.
 pub(super) async fn check(
     cluster: &RotatorClient,
     section: &StoreSection,
@@ -110,9 +110,13 @@ pub(super) async fn check(
                 if adopt {
                     console.line(&format!("{}: version {}", secret.name, secret.version))?;
                 }
-                secret.warnings.iter().for_each(|text| console.warn(text));
+                for warning in &secret.warnings {
+                    console.warn(warning);
+                }
             }
-            run.walk.warnings.iter().for_each(|text| console.warn(&format!("{name}: {text}")));
+            for warning in &run.walk.warnings {
+                console.warn(&format!("{name}: {warning}"));
+            }
             if run.walk.problems.is_empty() {
                 let secrets = if run.secrets == 1 { "secret" } else { "secrets" };
                 console.line(&format!(
@@ -128,10 +132,10 @@ pub(super) async fn check(
             }
             run.walk.problems
         }
-        Err(why) => vec![why],
+        Err(reason) => vec![reason],
     };
-    for why in &problems {
-        console.report(&Failure::new(format!("{name}: {why}")).about(&name), 1);
+    for reason in &problems {
+        console.report(&Failure::new(format!("{name}: {reason}")).about(&name), 1);
     }
     if !problems.is_empty() {
         console.quote(&sources.take_raw_errors());

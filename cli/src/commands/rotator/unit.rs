@@ -23,10 +23,17 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
                     "{source} is your own source, which may need root"
                 )));
             }
-            // Only the path of SOPS is one of this machine.
-            let settings = settings.iter().filter(|(key, _)| *key != "path" || source == "sops");
-            let paths = settings.filter_map(|(_, value)| value.as_str()).map(Path::new);
-            paths.filter(|path| path.is_absolute()).try_for_each(|path| sandbox.read(path))?;
+            for (key, value) in settings.iter() {
+                // `path` is a local file only for SOPS.
+                if key == "path" && source != "sops" {
+                    continue;
+                }
+                if let Some(path) = value.as_str().map(Path::new)
+                    && path.is_absolute()
+                {
+                    sandbox.read(path)?;
+                }
+            }
         }
         match &files.operator {
             Some(file) if file != Path::new(OPERATOR) => sandbox.take_folder_of(file),
