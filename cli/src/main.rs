@@ -8,20 +8,19 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, ValueEnum};
+use keyhole_client::options::global::{self, GlobalOptions};
 use keyhole_secmem::ZeroingAllocator;
 use keyhole_terminal as terminal;
+use keyhole_terminal::console::{Console, OutputFormat};
+use keyhole_terminal::failure::Failure;
 use tokio::runtime::Builder;
 
 use crate::commands::docker;
-use crate::options::config::{LayeredCommand, OptionsFile};
-use crate::options::global::GlobalOptions;
+use crate::options::config::{self, LayeredCommand, OptionsFile};
 use crate::options::unit_file::UnitFile;
-use crate::options::{config, global};
 use crate::parse::args::{Cli, Command};
 use crate::parse::usage::ParseOutcome;
 use crate::parse::{complete, usage};
-use crate::terminal::console::{Console, OutputFormat};
-use crate::terminal::failure::Failure;
 
 mod commands;
 mod options;

@@ -4,6 +4,6 @@ pub mod registration;
 pub mod sections;
 
 /// Default path of the rotator's configuration file.
-pub const SETTINGS: &str = "/etc/keyhole/rotator.toml";
+pub const CONFIG_FILE: &str = "/etc/keyhole/rotator.toml";
 /// Default path of the rotator's credentials file.
-pub const OPERATOR: &str = "/etc/keyhole/rotator.operator";
+pub const OPERATOR_FILE: &str = "/etc/keyhole/rotator.operator";

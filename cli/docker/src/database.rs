@@ -9,7 +9,7 @@ mod rotator;
 use std::time::Duration;
 
 use keyhole_client::rotator::registration::{LABEL, Registration, SERVICE};
-use keyhole_client::rotator::{OPERATOR, sections};
+use keyhole_client::rotator::{OPERATOR_FILE, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config;
@@ -87,7 +87,7 @@ impl Database {
         let login = registration.login_for(&mut manager, &mut setup).await?;
         container.run_sql(&setup.sql().map_err(Failure::new)?).await?;
         let labels = [(OWNER_LABEL.to_owned(), owner(&self.project, &registration))].into();
-        registration.store(&mut manager, OPERATOR.as_ref(), &login, labels).await?;
+        registration.store(&mut manager, OPERATOR_FILE.as_ref(), &login, labels).await?;
         rotator.start(&mut manager, &registration, &section, &text).await
     }
 

@@ -4,10 +4,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-
-use crate::options::global::GlobalOptions;
-use crate::terminal::failure::Failure;
-use crate::terminal::value;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value;
 
 /// Examples at the end of `keyhole help docker`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keyhole_docker::LAUNCHER_EXECUTABLE;
 use keyhole_launcher::PROGRAM;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use tempfile::NamedTempFile;
-
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 /// Examples at the end of `keyhole launcher --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \

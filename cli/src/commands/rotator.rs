@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use futures::future::join_all;
-use keyhole_client::rotator::SETTINGS;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::rotator::CONFIG_FILE;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
 use keyhole_rotator::check::check;
@@ -25,16 +26,15 @@ use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::sources;
 use keyhole_rotator::work::{self, Managers};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::listing::ListOptions;
+use keyhole_terminal::value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
 
 use crate::commands::manager::sandbox::is_unsandboxed;
-use crate::options::global::GlobalOptions;
 use crate::options::logs::LogOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::listing::ListOptions;
-use crate::terminal::value;
 use cluster::{REPORT_INTERVAL, RotatorClient};
 
 /// The commands below `keyhole rotator`.
@@ -57,7 +57,7 @@ pub(crate) enum RotatorCommand {
     Check(RotatorCheckArgs),
     /// List rotated secrets and stores, with next time and problems
     #[command(
-        after_help = crate::terminal::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
+        after_help = keyhole_terminal::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
     )]
     Ls(RotatorLsArgs),
     /// A source that comes with Keyhole; started by the rotator only
@@ -69,7 +69,7 @@ pub(crate) enum RotatorCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RotatorFiles {
     /// File that says how each secret is made
-    #[arg(long, value_name = "FILE", default_value = SETTINGS)]
+    #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
     file: PathBuf,
     /// Credentials file of the rotator [default: /etc/keyhole/rotator.operator, if it exists]
     #[arg(long, value_name = "FILE")]

@@ -19,9 +19,8 @@ use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use keyhole_terminal::failure::Failure;
 use toml::{Table, Value};
-
-use crate::terminal::failure::Failure;
 
 pub(crate) use file::OptionsFile;
 pub(crate) use variables::{intended_variable, known_variables, mistyped_variables};

@@ -1,9 +1,8 @@
 //! Starts the daemons' log: lines on standard error, as text or JSON.
 
 use clap::{Args, ValueEnum};
+use keyhole_terminal::failure::Failure;
 use tracing_subscriber::EnvFilter;
-
-use crate::terminal::failure::Failure;
 
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -46,7 +45,7 @@ impl LogOptions {
         let lines = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_writer(std::io::stderr)
-            .with_ansi(crate::terminal::console::use_colour(&std::io::stderr()));
+            .with_ansi(keyhole_terminal::console::use_colour(&std::io::stderr()));
         let started = match self.log_format {
             LogFormat::Text => lines.try_init(),
             LogFormat::Json => lines.json().try_init(),

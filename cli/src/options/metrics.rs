@@ -1,8 +1,7 @@
 //! Where a daemon serves its metrics and health checks.
 
 use clap::Args;
-
-use crate::options::host::host_and_port;
+use keyhole_client::options::host::host_and_port;
 
 /// The option of both daemons for their metrics.
 #[derive(Debug, Args)]

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 /// Time between two attempts to reach a daemon that is starting.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -70,8 +69,9 @@ mod tests {
     use std::io;
     use std::path::Path;
 
+    use keyhole_client::connection::manager_over_unix;
+
     use super::*;
-    use crate::client::connection::manager_over_unix;
 
     #[tokio::test]
     async fn retry_continues_after_failures_and_times_out_with_the_last_error() {

@@ -1,6 +1,7 @@
 //! The top level of the command line: the global options and all commands.
 
 use clap::{Args, Parser, Subcommand};
+use keyhole_client::options::global::GlobalOptions;
 
 use crate::commands::audit::AuditCommand;
 use crate::commands::cluster::ClusterCommand;
@@ -10,7 +11,6 @@ use crate::commands::secret::SecretCommand;
 use crate::commands::service::ServiceCommand;
 use crate::commands::status;
 use crate::commands::{dev, docker, launcher, manager, node, rotator, run, task};
-use crate::options::global::GlobalOptions;
 use crate::parse::{complete, man};
 
 /// Give secrets to applications as plain files

@@ -17,15 +17,15 @@ use clap_complete::engine::{
     ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter,
 };
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
+use keyhole_client::connection;
+use keyhole_client::contexts::ContextStore;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
-use crate::client::connection;
-use crate::client::contexts::ContextStore;
-use crate::client::manager::ManagerClient;
 use crate::options::config::LayeredCommand;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 /// The environment variable with which the shell's script asks for candidates. Its value is the
 /// name of the shell, such as `bash`.
@@ -219,7 +219,7 @@ impl Completer {
     fn names(&self, kind: NameKind, prefix: &str) -> Vec<CompletionCandidate> {
         let mut names = names(&self.line, kind).unwrap_or_default();
         names.retain(|(name, _)| name.starts_with(prefix));
-        names.sort_by(|(a, _), (b, _)| crate::terminal::text::natural::compare(a, b));
+        names.sort_by(|(a, _), (b, _)| keyhole_terminal::text::natural::compare(a, b));
         names
             .into_iter()
             .map(|(name, about)| CompletionCandidate::new(name).help(Some(about.into())))

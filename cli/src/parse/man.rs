@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Command};
 use clap_mangen::Man;
-
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
 /// Examples at the end of `keyhole man --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \

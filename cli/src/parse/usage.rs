@@ -9,8 +9,7 @@ mod hints;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-
-use crate::terminal::failure::Failure;
+use keyhole_terminal::failure::Failure;
 
 /// What clap returned in place of a command to run.
 pub(crate) enum ParseOutcome {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::rotator::registration::Registration;
-use keyhole_client::rotator::{SETTINGS, sections};
+use keyhole_client::rotator::{CONFIG_FILE, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config::{self, Section};
@@ -36,10 +36,10 @@ impl LocalRotator {
                 "'database' needs systemd and the unit {UNIT}: install Keyhole's package"
             )));
         }
-        let has_files = fs::exists(SETTINGS).unwrap_or(true) || directory().exists();
+        let has_files = fs::exists(CONFIG_FILE).unwrap_or(true) || directory().exists();
         if has_files && read_all()?.secrets.contains_key(secret) && !path(secret).exists() {
             return Err(Failure::new(format!(
-                "{SETTINGS} has a section for it: remove the section, or choose another name"
+                "{CONFIG_FILE} has a section for it: remove the section, or choose another name"
             )));
         }
         Ok(())
@@ -101,7 +101,7 @@ impl LocalRotator {
 }
 
 fn directory() -> PathBuf {
-    config::directory(SETTINGS.as_ref())
+    config::directory(CONFIG_FILE.as_ref())
 }
 
 fn path(secret: &SecretName) -> PathBuf {
@@ -109,7 +109,7 @@ fn path(secret: &SecretName) -> PathBuf {
 }
 
 fn read_all() -> Result<config::RotatorConfig, Failure> {
-    config::read(SETTINGS.as_ref()).map_err(Failure::new)
+    config::read(CONFIG_FILE.as_ref()).map_err(Failure::new)
 }
 
 async fn rotation(

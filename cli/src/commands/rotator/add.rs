@@ -7,21 +7,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host::ManagerAddress;
 use keyhole_client::rotator::registration::{LABEL, Registration};
-use keyhole_client::rotator::{OPERATOR, sections};
+use keyhole_client::rotator::{OPERATOR_FILE, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::sources::setup::{self, Dialect, Setup, SetupMode};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value;
 
 use super::RotatorFiles;
-use crate::client::manager::ManagerClient;
-use crate::options::global::GlobalOptions;
-use crate::options::host::ManagerAddress;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value;
 
 /// The servers for which this command writes the SQL.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -97,7 +97,7 @@ impl RotatorAddArgs {
         let is_rotated = self.check_names(&mut manager, admin, added.is_empty()).await?;
         let login = registration.login_for(&mut manager, &mut setup).await?;
 
-        let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR.into());
+        let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR_FILE.into());
         sections::create_parent(&operator)?;
         sections::create_parent(&self.files.file)?;
         registration.store(&mut manager, &operator, &login, [].into()).await?;

@@ -3,22 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use keyhole_client::rotator::OPERATOR;
+use keyhole_client::bundle::CredentialBundle;
+use keyhole_client::contexts::Context;
+use keyhole_client::manager::{ManagerClient, object, renewed_bundle};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::rotator::OPERATOR_FILE;
+use keyhole_client::seal::SealPurpose;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Deliver, Step};
 use keyhole_rotator::contract::{NewCredential, RunNumber};
 use keyhole_rotator::work::{ManagerError, Managers};
+use keyhole_terminal::failure::Failure;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
-
-use crate::client::bundle::CredentialBundle;
-use crate::client::contexts::Context;
-use crate::client::manager::{ManagerClient, object, renewed_bundle};
-use crate::client::seal::SealPurpose;
-use crate::options::global::GlobalOptions;
-use crate::terminal::failure::Failure;
 
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
@@ -46,7 +45,8 @@ impl RotatorClient {
     /// Uses the credentials file of the rotator. Without such a file, the rotator connects as every
     /// other command does.
     pub(super) fn new(global: &GlobalOptions, operator: Option<PathBuf>) -> Result<Self, Failure> {
-        let operator = operator.or_else(|| Path::new(OPERATOR).exists().then(|| OPERATOR.into()));
+        let operator =
+            operator.or_else(|| Path::new(OPERATOR_FILE).exists().then(|| OPERATOR_FILE.into()));
         if let Some(path) = &operator {
             CredentialBundle::read(path)?;
         }

@@ -1,18 +1,18 @@
 //! `keyhole rotator ls`.
 
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_rotator::config;
 use keyhole_rotator::work::Managers;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::text::time;
 
 use super::RotatorFiles;
 use super::cluster::RotatorClient;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
-use crate::terminal::text::time;
 
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[

@@ -1,5 +1,8 @@
 //! The rotator's commands for sections that sync from an external store.
 
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::seal::SealPurpose;
+use keyhole_client::secrets::{seal, values_of};
 use keyhole_domain::SectionName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::{Step, Write, WriteAll};
@@ -9,16 +12,13 @@ use keyhole_rotator::stores::follow;
 use keyhole_rotator::stores::run::{RunPurpose, StoreManagers, StoreRun};
 use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_rotator::work::ManagerError;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::cluster::{REPORT_INTERVAL, RotatorClient};
-use crate::client::manager::ManagerClient;
-use crate::client::seal::SealPurpose;
-use crate::client::secrets::{seal, values_of};
 use crate::commands::manager::sandbox::is_unsandboxed;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
     match manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await {

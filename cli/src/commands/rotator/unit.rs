@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use keyhole_client::rotator::OPERATOR;
+use keyhole_client::rotator::OPERATOR_FILE;
 use keyhole_rotator::config::RotatorConfig;
 use keyhole_rotator::source::SourcePaths;
+use keyhole_terminal::failure::Failure;
 
 use super::RotatorFiles;
 use crate::commands::manager::sandbox::{Obstacle, UnitSandbox};
-use crate::terminal::failure::Failure;
 
 /// The rotator renews its credentials file, but must not change its own settings or sources in `/etc/keyhole`.
 const OWN_OPERATOR: &str = "/var/lib/keyhole/rotator/operator";
@@ -36,14 +36,14 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
             }
         }
         match &files.operator {
-            Some(file) if file != Path::new(OPERATOR) => sandbox.take_folder_of(file),
+            Some(file) if file != Path::new(OPERATOR_FILE) => sandbox.take_folder_of(file),
             // The user can remove the file behind the link.
-            _ if Path::new(OPERATOR).symlink_metadata().is_ok() => {
-                sandbox.divert(Path::new(OPERATOR), Path::new(OWN_OPERATOR))
+            _ if Path::new(OPERATOR_FILE).symlink_metadata().is_ok() => {
+                sandbox.divert(Path::new(OPERATOR_FILE), Path::new(OWN_OPERATOR))
             }
-            _ => {
-                Err(Obstacle::ChosenByRoot(format!("it has no operator of its own in {OPERATOR}")))
-            }
+            _ => Err(Obstacle::ChosenByRoot(format!(
+                "it has no operator of its own in {OPERATOR_FILE}"
+            ))),
         }
     })
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use keyhole_terminal::failure::Failure;
 use toml::Table;
 use toml::de::{DeTable, DeValue};
-
-use crate::terminal::failure::Failure;
 
 /// The content of an options file.
 #[derive(Default)]

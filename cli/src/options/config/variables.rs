@@ -3,9 +3,9 @@
 //! The list is made from the command line itself, so it is always complete.
 
 use clap::{Arg, Args, Command};
+use keyhole_client::options::global::GlobalOptions;
 
 use super::{is_option, variable};
-use crate::options::global::GlobalOptions;
 
 /// Finds mistyped variables, and returns each with the known name that is similar. A variable
 /// counts as mistyped if it differs from a known name in one or two letters. Only names that begin
