@@ -33,7 +33,10 @@ pub async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
 }
 
 /// As [`manager_over_unix`], but extends the response timeout by `wait`.
-pub async fn manager_over_unix_waiting(path: &Path, wait: Duration) -> Result<Channel, Failure> {
+pub(crate) async fn manager_over_unix_waiting(
+    path: &Path,
+    wait: Duration,
+) -> Result<Channel, Failure> {
     unix(path, RESPONSE_TIMEOUT.saturating_add(wait)).await.map_err(|error| {
         let advice = match error.kind() {
             io::ErrorKind::PermissionDenied => {
@@ -54,7 +57,7 @@ pub async fn manager_over_unix_waiting(path: &Path, wait: Duration) -> Result<Ch
 
 /// Why a manager cannot be used.
 #[derive(Debug)]
-pub enum UnusableManager {
+pub(crate) enum UnusableManager {
     Connect(ConnectError),
     /// The manager refuses all requests at the moment; the text is its message.
     Unavailable(String),
@@ -70,19 +73,19 @@ impl fmt::Display for UnusableManager {
 }
 
 /// A connection to a manager that accepts requests.
-pub struct ManagerConnection {
-    pub channel: Channel,
+pub(crate) struct ManagerConnection {
+    pub(crate) channel: Channel,
     /// The TLS exporter: bytes that only the two ends of this connection know.
-    pub exporter: Exporter,
+    pub(crate) exporter: Exporter,
     /// The addresses of all managers that this manager knows. Empty if this manager did not send
     /// them.
-    pub managers: Vec<String>,
+    pub(crate) managers: Vec<String>,
 }
 
 /// Connects to the first manager that accepts requests. The next address is tried when the previous
 /// address fails, or gives no answer within 300 ms. If no manager accepts requests, the error has
 /// the reason for each manager.
-pub async fn manager_over_tls(
+pub(crate) async fn manager_over_tls(
     addresses: &[String],
     live: &LiveTls,
 ) -> Result<ManagerConnection, Vec<UnusableManager>> {

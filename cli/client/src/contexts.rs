@@ -236,7 +236,7 @@ pub struct Context {
 
 impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
-    pub async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
+    pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
         let live = self.bundle.live().map_err(|reason| self.unusable(&reason))?;
         let expires_at = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
         let now = time::now();

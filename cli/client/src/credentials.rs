@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use crate::options::global::GlobalOptions;
 
 /// Reads the files of `--cert`, `--key` and `--ca`. All three are required.
-pub fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
+pub(crate) fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
     let cert_file = required("cert", &global.cert)?;
     let chain = certificates(cert_file)?;
     let roots = certificates(required("ca", &global.ca)?)?;
@@ -28,7 +28,7 @@ pub fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
 }
 
 /// Exchanges the token of a pod for a certificate. Its key is never written anywhere.
-pub async fn log_in(
+pub(crate) async fn log_in(
     global: &GlobalOptions,
     address: &str,
     token_file: &Path,

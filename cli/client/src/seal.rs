@@ -90,13 +90,13 @@ impl SealRecipient {
     }
 
     /// Seals the values of one request, which has them in this order.
-    pub fn sequence(&self, purpose: SealPurpose) -> SealSequence<'_> {
+    pub(crate) fn sequence(&self, purpose: SealPurpose) -> SealSequence<'_> {
         SealSequence { recipient: self, purpose, context: None }
     }
 }
 
 /// Seals several values with one key agreement, if the manager's version can open them.
-pub struct SealSequence<'a> {
+pub(crate) struct SealSequence<'a> {
     recipient: &'a SealRecipient,
     purpose: SealPurpose,
     context: Option<StreamSealer>,
@@ -104,7 +104,11 @@ pub struct SealSequence<'a> {
 
 impl SealSequence<'_> {
     /// Seals the next value. `name` is as for [`SealRecipient::seal`].
-    pub fn seal(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, Failure> {
+    pub(crate) fn seal(
+        &mut self,
+        name: &str,
+        value: &SecretBytes,
+    ) -> Result<v1::SealedInput, Failure> {
         self.seal_next(name, value).map_err(|error| {
             let purpose = self.purpose;
             let what = match purpose {

@@ -153,7 +153,7 @@ impl Failure {
     }
 
     /// Whether there is a message to print.
-    pub fn has_message(&self) -> bool {
+    pub(crate) fn has_message(&self) -> bool {
         !matches!(self.kind, Kind::Reported | Kind::BrokenPipe | Kind::Exited(_))
     }
 

@@ -7,5 +7,5 @@ pub mod filter;
 pub mod inspect;
 pub mod listing;
 pub mod moment;
-pub mod table;
+mod table;
 pub mod template;

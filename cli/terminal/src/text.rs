@@ -4,7 +4,7 @@
 //! the terminal.
 
 pub mod natural;
-pub mod redact;
+pub(crate) mod redact;
 pub mod size;
 pub mod time;
 

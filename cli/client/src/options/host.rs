@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 /// Default path of the manager's socket.
-pub const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
-/// [`MANAGER_SOCKET`] in the form that `--host` takes.
+pub(crate) const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
+/// The manager's default socket, in the form that `--host` takes.
 pub const MANAGER_HOST: &str = "unix:///run/keyhole/manager.sock";
 /// Default path of the node's socket.
 pub const NODE_SOCKET: &str = "/run/keyhole/node.sock";
@@ -70,7 +70,7 @@ impl fmt::Display for ManagerAddress {
 pub const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
 
 /// Whether this machine has a manager at the default paths, even a stopped one.
-pub fn has_manager() -> bool {
+pub(crate) fn has_manager() -> bool {
     [MANAGER_SOCKET, UNIT_DATA_DIR].iter().any(|path| std::path::Path::new(path).exists())
 }
 

@@ -44,7 +44,7 @@ impl Datum {
     }
 
     /// Whether a Go template treats the value as true.
-    pub fn is_true(&self) -> bool {
+    pub(crate) fn is_true(&self) -> bool {
         match self {
             Self::Null | Self::Unused => false,
             Self::Bool(value) => *value,

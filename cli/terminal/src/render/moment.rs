@@ -9,7 +9,7 @@ use crate::text::time;
 pub struct TemplateTime(pub u64);
 
 /// The names that a template can put after a time, such as `.CreatedAt.Year`.
-pub const PARTS: &str =
+pub(crate) const PARTS: &str =
     "Year, Month, Day, Hour, Minute, Second, Weekday, Unix, UnixMilli, UnixNano, UTC, Format";
 
 /// The elements of a layout. If one element begins with another element, the longer one comes
@@ -41,7 +41,7 @@ const WEEKDAYS: [&str; 7] =
 
 impl TemplateTime {
     /// A part of the time that is a number, such as `Year`.
-    pub fn number(self, part: &str) -> Option<u64> {
+    pub(crate) fn number(self, part: &str) -> Option<u64> {
         let layout = match part {
             "Year" => "2006",
             "Day" => "2",

@@ -2,7 +2,7 @@
 
 /// Aligns lines whose cells are separated by tabs. Each column is as wide as its widest cell. Lines
 /// have no spaces at the end.
-pub fn align(lines: &[String]) -> String {
+pub(crate) fn align(lines: &[String]) -> String {
     let rows: Vec<Vec<&str>> = lines.iter().map(|line| line.split('\t').collect()).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)

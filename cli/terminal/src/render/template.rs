@@ -123,7 +123,7 @@ const FORMAT_KEYWORDS: [&str; 24] = [
 
 impl Template {
     /// Parses the value of `--format`. `formats` lists the command's keywords, for the error message.
-    pub fn parse_option(format: &str, formats: &str) -> Result<Self, TemplateError> {
+    pub(crate) fn parse_option(format: &str, formats: &str) -> Result<Self, TemplateError> {
         match FORMAT_KEYWORDS.iter().find(|word| word.eq_ignore_ascii_case(format.trim())) {
             Some(word) => fail(format!(
                 "{word} is no format here; write {formats} or a text with fields, such as {{{{.ID}}}}"
@@ -144,7 +144,7 @@ impl Template {
     }
 
     /// Formats the headings of a table. Functions leave headings unchanged.
-    pub fn apply_to_headings(&self, headings: &Datum) -> Result<String, TemplateError> {
+    pub(crate) fn apply_to_headings(&self, headings: &Datum) -> Result<String, TemplateError> {
         eval::apply(&self.nodes, headings, TemplateMode::Headings)
     }
 }

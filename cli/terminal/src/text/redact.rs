@@ -8,7 +8,7 @@ const PREFIXES: [&str; 5] = ["AGE-SECRET-KEY-", "KHKEY-1-", "KH-KEK-1-", "KH-1-"
 const MIN_KEY_CHARS: usize = 12;
 
 /// Replaces all keys and join tokens in `text`.
-pub fn redact_keys(text: &str) -> String {
+pub(crate) fn redact_keys(text: &str) -> String {
     let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((at, length)) = first_key(rest) {

@@ -48,7 +48,7 @@ pub fn expiry(at: u64, now: u64) -> String {
 }
 
 /// A number of seconds in Docker's words, for example "5 minutes".
-pub fn duration(seconds: u64) -> String {
+pub(crate) fn duration(seconds: u64) -> String {
     let minutes = seconds / 60;
     // Round to the nearest hour, as Docker does.
     let hours = (seconds + 1_800) / 3_600;
