@@ -3,7 +3,7 @@
 
 shell -> pure -> domain; never up, never sideways. Pure crates get no crate that does I/O, keeps time, makes randomness
 or brings a runtime. Unsafe code is allowed only where it is named here. No module of the manager, the node or the CLI
-imports one of a higher layer, and neighbours form no circle. Exits 1 and names every breach.
+imports one of a higher layer, and siblings form no cycle. Exits 1 and lists every violation.
 """
 import graphlib
 import json
@@ -69,7 +69,7 @@ LAYERS["node-fs"] = [
     {"kernel"},
 ]
 LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"options"}]
-# The folders whose modules must not import each other in a circle.
+# The folders whose modules must not import each other in a cycle.
 ACYCLIC = {
     "cli": ["parse", "commands", "options"],
     "client": [""],
@@ -103,7 +103,7 @@ def product_code(source: pathlib.Path) -> str:
     return re.sub(r"//.*", "", source.read_text().split("#[cfg(test)]\nmod tests {")[0])
 
 
-def neighbours(source: pathlib.Path, root: pathlib.Path, path: str) -> set[str]:
+def sibling_imports(source: pathlib.Path, root: pathlib.Path, path: str) -> set[str]:
     """The modules of the folder `root` that a file below it imports. `path` names `root` in Rust."""
     code = product_code(source)
     up = "super::" * len(source.relative_to(root).parts)
@@ -112,15 +112,15 @@ def neighbours(source: pathlib.Path, root: pathlib.Path, path: str) -> set[str]:
     return imported(code)
 
 
-def circles(src: pathlib.Path, folder: str) -> list[str]:
-    """One circle between the modules of a folder, if there is any."""
+def cycles(src: pathlib.Path, folder: str) -> list[str]:
+    """One import cycle between the modules of a folder, if there is any."""
     root = src / folder
     uses: dict[str, set[str]] = {}
     for source in root.rglob("*.rs"):
         module = source.relative_to(root).parts[0].removesuffix(".rs")
         if module not in ("lib", "mod"):
             path = f"crate::{folder.replace('/', '::')}::" if folder else "crate::"
-            uses.setdefault(module, set()).update(neighbours(source, root, path) - {module})
+            uses.setdefault(module, set()).update(sibling_imports(source, root, path) - {module})
     try:
         graphlib.TopologicalSorter(uses).prepare()
     except graphlib.CycleError as error:
@@ -128,7 +128,7 @@ def circles(src: pathlib.Path, folder: str) -> list[str]:
     return []
 
 
-def climbs(root: pathlib.Path, layers: list[set[str]], path: str = "crate::") -> list[str]:
+def layer_violations(root: pathlib.Path, layers: list[set[str]], path: str = "crate::") -> list[str]:
     """Each import of a higher layer below `root`, and each module that has no layer. `path` names `root` in Rust."""
     layer = {module: number for number, modules in enumerate(layers) for module in modules}
     found = []
@@ -139,52 +139,52 @@ def climbs(root: pathlib.Path, layers: list[set[str]], path: str = "crate::") ->
         if module not in layer:
             found.append(f"{source}: module {module} has no layer; give it one in scripts/dependency-rule.py")
             continue
-        for other in sorted(neighbours(source, root, path)):
+        for other in sorted(sibling_imports(source, root, path)):
             if other in layer and layer[other] < layer[module]:
                 found.append(f"{source}: {module} must not import {other}, which is of a higher layer")
     return found
 
 
-breaches = []
+violations = []
 members = json.load(sys.stdin)["packages"]
 for member in members:
     name = member["name"].removeprefix(P)
     if name not in ALLOWED:
-        breaches.append(f"{member['name']}: not a member that the rule knows")
+        violations.append(f"{member['name']}: not a member that the rule knows")
         continue
     for dependency in member["dependencies"]:
         other = dependency["name"]
         if other.startswith(P):
             if other.removeprefix(P) not in ALLOWED[name]:
-                breaches.append(f"{member['name']} must not depend on {other}")
+                violations.append(f"{member['name']} must not depend on {other}")
         elif name in PURE and dependency["kind"] != "dev" and other not in PURE[name]:
-            breaches.append(f"{member['name']} is pure and must not depend on {other}")
+            violations.append(f"{member['name']} is pure and must not depend on {other}")
     root = pathlib.Path(member["manifest_path"]).parent
     if name not in UNSAFE:
         lints = (root / "Cargo.toml").read_text()
         if "[lints]\nworkspace = true" not in lints:
-            breaches.append(f"{member['name']} must take its lints from the workspace (unsafe_code is forbidden there)")
+            violations.append(f"{member['name']} must take its lints from the workspace (unsafe_code is forbidden there)")
     if name in LAYERS:
-        breaches += climbs(root / "src", LAYERS[name])
+        violations += layer_violations(root / "src", LAYERS[name])
     if name == "node-fs":
         for source in (root / "src").rglob("*.rs"):
             if '"/proc' in product_code(source) and "kernel" not in source.relative_to(root).parts:
-                breaches.append(f"{source}: only kernel/ may read /proc; add a function to kernel/processes.rs")
+                violations.append(f"{source}: only kernel/ may read /proc; add a function to kernel/processes.rs")
     if name == "client":
         for source in (root / "src").rglob("*.rs"):
             if re.search(r"\bkeyhole_terminal::(console(?!::OutputFormat)|prompt|value)\b|\be?println!", product_code(source)):
-                breaches.append(f"{source}: the client must not print or ask; return what a command can show")
+                violations.append(f"{source}: the client must not print or ask; return what a command can show")
     for folder in ACYCLIC.get(name, []):
-        breaches += circles(root / "src", folder)
+        violations += cycles(root / "src", folder)
     if name in PURE:
         for source in (root / "src").rglob("*.rs"):
             for number, line in enumerate(source.read_text().splitlines(), 1):
                 for word in ("std::fs", "std::net", "Instant", "std::thread", "std::process", "std::env", "SystemTime"):
                     if word in line.split("//")[0]:
-                        breaches.append(f"{source.relative_to(root.parent)}:{number}: pure code must not use {word}")
+                        violations.append(f"{source.relative_to(root.parent)}:{number}: pure code must not use {word}")
 
 missing = set(ALLOWED) - {member["name"].removeprefix(P) for member in members}
-breaches += [f"{P}{name}: missing from the workspace" for name in sorted(missing)]
-for breach in breaches:
-    print(f"dependency rule: {breach}", file=sys.stderr)
-sys.exit(1 if breaches else 0)
+violations += [f"{P}{name}: missing from the workspace" for name in sorted(missing)]
+for violation in violations:
+    print(f"dependency rule: {violation}", file=sys.stderr)
+sys.exit(1 if violations else 0)
