@@ -102,24 +102,28 @@ pub(super) fn plan(
         steps.push(PlanStep::ApplyValues(to_apply));
     }
     for (wanted, inputs, exists) in templates {
-        let request = v1::ApplySecretsRequest {
-            template: true,
-            labels: if exists {
-                BTreeMap::new()
-            } else {
-                labels_with_owner(&request.owner, wanted)
-            },
-            input_names: inputs
-                .iter()
-                .map(|(key, name)| (key.clone(), names[name].clone()))
-                .collect(),
-            dry_run: exists && wanted.trigger == UpdateTrigger::OneOff,
-            ..Default::default()
-        };
-        let name = names[&wanted.name].clone();
-        steps.push(PlanStep::WriteTemplate { value: wanted.name.clone(), name, request });
+        steps.push(template_step(&request.owner, wanted, inputs, &names, exists));
     }
     Ok(names)
+}
+
+/// `names` maps Docker's names to Keyhole's, so templates are planned after all other secrets.
+fn template_step(
+    owner: &Owner,
+    wanted: &WantedSecret,
+    inputs: &BTreeMap<String, String>,
+    names: &BTreeMap<String, String>,
+    exists: bool,
+) -> PlanStep {
+    let request = v1::ApplySecretsRequest {
+        template: true,
+        labels: if exists { BTreeMap::new() } else { labels_with_owner(owner, wanted) },
+        input_names: inputs.iter().map(|(key, name)| (key.clone(), names[name].clone())).collect(),
+        dry_run: exists && wanted.trigger == UpdateTrigger::OneOff,
+        ..Default::default()
+    };
+    let name = names[&wanted.name].clone();
+    PlanStep::WriteTemplate { value: wanted.name.clone(), name, request }
 }
 
 /// Finds the candidate that the request's owner may write.

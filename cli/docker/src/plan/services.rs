@@ -431,26 +431,37 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
         ..unchanged.clone()
     };
     request.label_add.retain(|key, value| spec.labels.get(key) != Some(value));
-    let grants: Vec<v1::GrantInput> = next.grants.iter().map(to_grant_input).collect();
-    if grants.len() != spec.grants.len()
-        || !spec.grants.iter().all(|grant| grants.contains(&to_grant_input(grant)))
-    {
-        // Every secret is revoked and granted in one step. A grant that is the same afterwards stays.
-        // A secret outside the operator's scope has no id, and its grant stays as it is.
-        let (hidden, visible): (Vec<_>, Vec<_>) =
-            spec.grants.into_iter().partition(|grant| grant.secret_id.is_empty());
-        // Revoking a secret revokes its fields too.
-        let names: BTreeSet<_> = visible.iter().map(|grant| &grant.secret_name).collect();
-        let revoked = visible.iter().filter(|grant| !names.contains(&grant.field_source));
-        let secrets: BTreeSet<_> = revoked.map(|grant| grant.secret_id.clone()).collect();
-        request.secret_rm = secrets.into_iter().collect();
-        request.secret_add = grants;
-        request
-            .secret_add
-            .retain(|grant| !hidden.iter().any(|hidden| to_grant_input(hidden) == *grant));
-        request.keep_running = can_retain;
-    }
+    replace_grants(&mut request, spec.grants, &next.grants, can_retain);
     (request != unchanged).then_some(PlanStep::UpdateService(request))
+}
+
+/// Adds the change from the `current` to the `wanted` grants to a request, if they differ.
+fn replace_grants(
+    request: &mut v1::UpdateServiceRequest,
+    current: Vec<v1::GrantInfo>,
+    wanted: &[v1::GrantInfo],
+    can_retain: bool,
+) {
+    let grants: Vec<v1::GrantInput> = wanted.iter().map(to_grant_input).collect();
+    if grants.len() == current.len()
+        && current.iter().all(|grant| grants.contains(&to_grant_input(grant)))
+    {
+        return;
+    }
+    // Every secret is revoked and granted in one step. A grant that is the same afterwards stays.
+    // A secret outside the operator's scope has no id, and its grant stays as it is.
+    let (hidden, visible): (Vec<_>, Vec<_>) =
+        current.into_iter().partition(|grant| grant.secret_id.is_empty());
+    // Revoking a secret revokes its fields too.
+    let names: BTreeSet<_> = visible.iter().map(|grant| &grant.secret_name).collect();
+    let revoked = visible.iter().filter(|grant| !names.contains(&grant.field_source));
+    let secrets: BTreeSet<_> = revoked.map(|grant| grant.secret_id.clone()).collect();
+    request.secret_rm = secrets.into_iter().collect();
+    request.secret_add = grants;
+    request
+        .secret_add
+        .retain(|grant| !hidden.iter().any(|hidden| to_grant_input(hidden) == *grant));
+    request.keep_running = can_retain;
 }
 
 fn difference(items: &[String], excluded: &[String]) -> Vec<String> {
