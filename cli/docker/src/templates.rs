@@ -109,9 +109,10 @@ impl SwarmTemplate {
         let templates = session.templates.lock();
         let value = |input: usize| templates.simulated.get(names[input])?.as_ref();
         let mut template = ParsedTemplate::parse(self.text.as_slice()).map_err(Failure::new)?;
-        template
-            .parts
-.retain(|part| matches!(part, TemplatePart::Value(placeholder) if value(placeholder.input).is_some()));
+        template.parts.retain(|part| match part {
+            TemplatePart::Value(placeholder) => value(placeholder.input).is_some(),
+            TemplatePart::Text(_) => false,
+        });
         let copy = |input| SecretBytes::joined(&[value(input).map_or(&[], SecretBytes::as_slice)]);
         match fill(&template, copy) {
             Ok(_) => Ok(()),

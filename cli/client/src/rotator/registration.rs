@@ -159,15 +159,17 @@ async fn extend_operator(
         }
         _ => {}
     }
-    let name = old
+    let free_name = old
         .iter()
         .map(|old| old.operator.clone())
-.chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")]).find(|name| all.iter().all(|other| other.name != *name || Some(other) == known)).ok_or_else(|| {
-        Failure::new(format!(
+        .chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")])
+        .find(|name| all.iter().all(|other| other.name != *name || Some(other) == known));
+    let Some(name) = free_name else {
+        return Err(Failure::new(format!(
             "operator {SERVICE}@{hostname} exists, but {} does not have it: remove the operator",
             path.display()
-        ))
-    })?;
+        )));
+    };
     let mut secrets = old.as_ref().map(|old| old.secrets.clone()).unwrap_or_default();
     if !secrets.contains(&secret) {
         secrets.push(secret);

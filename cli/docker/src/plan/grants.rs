@@ -63,8 +63,9 @@ pub(super) fn merge(
         match (is_from_docker, is_free) {
             (true, true) => merged.dropped.push(grant.clone()),
             (false, true) => merged.grants.push(grant.clone()),
-(_, false) if (is_from_docker && grant.pinned == 0) => {}
-(_, false) if merged.grants.iter().any(|kept| to_wanted_file(kept).same_source(grant)) => {}
+            (_, false) if is_from_docker && grant.pinned == 0 => {}
+            (_, false)
+                if merged.grants.iter().any(|kept| to_wanted_file(kept).same_source(grant)) => {}
             (_, false) => merged.warnings.push(format!(
                 "service {service} gets another secret at {}, in place of an operator's grant of {}",
                 grant.target, grant.secret_name
