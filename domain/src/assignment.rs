@@ -112,7 +112,7 @@ impl Assignment {
     /// The tasks that only one of the assignments has, or that differ. In another incarnation, these are
     /// all tasks: after a restore, the same version of the same secret may have another value.
     pub fn changed_tasks(&self, next: &Self) -> BTreeSet<TaskId> {
-        let same_history = self.revision.incarnation == next.revision.incarnation;
+        let same_incarnation = self.revision.incarnation == next.revision.incarnation;
         let mut changed = BTreeSet::new();
         // When a task starts or ends, the node first shows the assignment that it has already.
         if std::ptr::eq(self, next) {
@@ -124,7 +124,7 @@ impl Assignment {
                 changed.insert(new.id);
             }
             let same = after.next_if(|after| after.id == task.id);
-            if !same_history || same != Some(task) {
+            if !same_incarnation || same != Some(task) {
                 changed.insert(task.id);
             }
         }

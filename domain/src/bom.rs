@@ -3,12 +3,12 @@
 //! An operator may have saved a key, certificate or passphrase with such an editor.
 
 /// The UTF-8 byte-order mark.
-const MARK: &[u8] = b"\xef\xbb\xbf";
+const BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Returns the text without a byte-order mark at its beginning.
 #[must_use]
 pub fn strip_bom(text: &[u8]) -> &[u8] {
-    text.strip_prefix(MARK).unwrap_or(text)
+    text.strip_prefix(BOM).unwrap_or(text)
 }
 
 /// As [`strip_bom`], for a string.
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_mark_at_the_beginning_is_taken_off() {
+    fn only_a_leading_bom_is_stripped() {
         assert_eq!(strip_bom(b"\xef\xbb\xbfKH-1\r\n"), b"KH-1\r\n");
         assert_eq!(strip_bom(b"KH-1\xef\xbb\xbf"), b"KH-1\xef\xbb\xbf");
         assert_eq!(strip_bom(b"\xef\xbb"), b"\xef\xbb");

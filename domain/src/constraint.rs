@@ -107,7 +107,7 @@ impl FromStr for Constraint {
     type Err = ConstraintError;
 
     fn from_str(text: &str) -> Result<Self, ConstraintError> {
-        let shown = || text.chars().take(120).collect::<String>();
+        let excerpt = || text.chars().take(120).collect::<String>();
         // Split at the operator that comes first. The value may contain `==` or `!=` too.
         let split = |operator| text.split_once(operator).map(|(left, right)| (left.len(), right));
         let (comparison, (at, right)) = match (split("=="), split("!="), split(" in ")) {
@@ -115,7 +115,7 @@ impl FromStr for Constraint {
             (Some(equal), Some(unequal), _) if equal.0 < unequal.0 => (Comparison::Equal, equal),
             (_, Some(unequal), _) => (Comparison::Unequal, unequal),
             (None, None, Some(list)) => (Comparison::In, list),
-            (None, None, None) => return Err(ConstraintError::NoOperator { text: shown() }),
+            (None, None, None) => return Err(ConstraintError::NoOperator { text: excerpt() }),
         };
         let left = text[..at].trim();
         let attribute = match (left, left.strip_prefix("node.labels.")) {
@@ -132,7 +132,7 @@ impl FromStr for Constraint {
             }
             _ => {
                 return Err(ConstraintError::Attribute {
-                    text: shown(),
+                    text: excerpt(),
                     attribute: left.to_owned(),
                 });
             }
@@ -145,7 +145,7 @@ impl FromStr for Constraint {
             value.is_empty() || value.len() > 1024 || value.contains(char::is_control)
         };
         if values.iter().any(is_wrong) {
-            return Err(ConstraintError::Value { text: shown() });
+            return Err(ConstraintError::Value { text: excerpt() });
         }
         Ok(Self { attribute, comparison, value: values.join(",") })
     }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_by_name() {
+    fn malformed_constraints_are_rejected() {
         for text in [
             "",
             "node.id",
@@ -253,7 +253,7 @@ mod tests {
     /// Tries all texts that begin with `node.labels.` and go on with one to eight more characters.
     /// These are `a`, `!`, `=` and space.
     #[test]
-    fn what_is_shown_is_the_constraint() {
+    fn display_round_trips_for_all_short_inputs() {
         let mut texts = vec![String::from("node.labels.")];
         let mut accepted = 0;
         for _ in 0..8 {

@@ -74,7 +74,8 @@ impl AssignmentDelta {
 
     /// All grants in the delta, each with its task.
     pub fn grants(&self) -> impl Iterator<Item = (TaskId, &AssignedGrant)> {
-        let whole = self.tasks.iter().flat_map(|task| task.grants.iter().map(|g| (task.id, g)));
+        let whole =
+            self.tasks.iter().flat_map(|task| task.grants.iter().map(|grant| (task.id, grant)));
         let single =
             self.grants.iter().flat_map(|(task, grants)| grants.iter().map(|grant| (*task, grant)));
         whole.chain(single)
@@ -88,13 +89,13 @@ impl AssignmentDelta {
         before: Option<&Assignment>,
         is_newer: impl Fn(&ValueKey) -> bool,
     ) -> BTreeSet<ValueKey> {
-        let named = self.grants().map(|(_, grant)| grant.value);
+        let referenced = self.grants().map(|(_, grant)| grant.value);
         let Some(before) = before.filter(|_| self.applies_to.is_some()) else {
-            return named.collect();
+            return referenced.collect();
         };
-        let (mut lacking, older): (BTreeSet<_>, _) = named.partition(is_newer);
-        lacking.extend(before.without_readers(older));
-        lacking
+        let (mut missing, older): (BTreeSet<_>, _) = referenced.partition(is_newer);
+        missing.extend(before.without_readers(older));
+        missing
     }
 
     /// Applies the delta to `before`, and returns the result. `before` itself does not change.
@@ -113,18 +114,18 @@ impl AssignmentDelta {
         };
         let find = |tasks: &[AssignedTask], id| tasks.binary_search_by_key(&id, |task| task.id);
         for id in self.removed {
-            let at = find(&tasks, id).map_err(|_| DeltaError::UnknownTask(id))?;
-            tasks.remove(at);
+            let index = find(&tasks, id).map_err(|_| DeltaError::UnknownTask(id))?;
+            tasks.remove(index);
         }
         for task in self.tasks {
             match find(&tasks, task.id) {
-                Ok(at) => tasks[at] = task,
-                Err(at) => tasks.insert(at, task),
+                Ok(index) => tasks[index] = task,
+                Err(index) => tasks.insert(index, task),
             }
         }
         for (id, grants) in self.grants {
-            let at = find(&tasks, id).map_err(|_| DeltaError::UnknownTask(id))?;
-            let own_grants = Arc::make_mut(&mut tasks[at].grants);
+            let index = find(&tasks, id).map_err(|_| DeltaError::UnknownTask(id))?;
+            let own_grants = Arc::make_mut(&mut tasks[index].grants);
             for grant in grants {
                 let unknown = DeltaError::UnknownGrant { task: id, grant: grant.id };
                 let own = own_grants.iter_mut().find(|own| own.id == grant.id);
@@ -136,21 +137,22 @@ impl AssignmentDelta {
 }
 
 /// The grants of the task that show a new value. `None` if anything else in the task changed.
-fn changed_grants(had: &AssignedTask, has: &AssignedTask) -> Option<Vec<AssignedGrant>> {
-    if had == has {
+fn changed_grants(old: &AssignedTask, new: &AssignedTask) -> Option<Vec<AssignedGrant>> {
+    if old == new {
         return Some(Vec::new());
     }
-    let same_ids = || had.grants.iter().map(|g| g.id).eq(has.grants.iter().map(|g| g.id));
-    let same_task = had.service == has.service
-        && had.rejected == has.rejected
-        && had.on_rotate == has.on_rotate
-        && had.is_canary == has.is_canary
-        && had.is_held == has.is_held;
+    let same_ids =
+        || old.grants.iter().map(|grant| grant.id).eq(new.grants.iter().map(|grant| grant.id));
+    let same_task = old.service == new.service
+        && old.rejected == new.rejected
+        && old.on_rotate == new.on_rotate
+        && old.is_canary == new.is_canary
+        && old.is_held == new.is_held;
     if !same_task || !same_ids() {
         return None;
     }
-    let pairs = had.grants.iter().zip(has.grants.iter());
-    Some(pairs.filter(|(had, has)| had != has).map(|(_, has)| has.clone()).collect())
+    let pairs = old.grants.iter().zip(new.grants.iter());
+    Some(pairs.filter(|(old, new)| old != new).map(|(_, new)| new.clone()).collect())
 }
 
 #[cfg(test)]
@@ -210,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_delta_leads_from_the_first_assignment_to_the_second(
+        fn applying_a_delta_yields_the_new_assignment(
             before in any_assignment(3),
             after in any_assignment(4),
         ) {
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn another_on_rotate_reaches_the_node() {
+    fn a_changed_on_rotate_reaches_the_node() {
         let before = assignment(3, &[(1, vec![(1, 1)], false)]);
         let mut after = assignment(4, &[(1, vec![(1, 1)], false)]);
         after.tasks[0].on_rotate = "signal:HUP".parse().ok();
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn another_incarnation_takes_nothing_over() {
+    fn a_new_incarnation_sends_the_full_assignment() {
         let before = assignment(3, &[(1, vec![(1, 1)], false)]);
         let mut after = before.clone();
         after.revision = Revision { incarnation: 2, index: 1 };
@@ -280,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_follow_is_refused() {
+    fn a_delta_for_a_different_base_is_rejected() {
         let base = assignment(3, &[(1, vec![(1, 1)], false)]);
         let delta = || AssignmentDelta { applies_to: Some(base.revision), ..Default::default() };
         let gap = AssignmentDelta { applies_to: Some(assignment(2, &[]).revision), ..delta() };

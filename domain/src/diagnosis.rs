@@ -30,10 +30,10 @@ impl Diagnosis {
     /// Recognises a cause in the error output of a program or server.
     pub fn of(output: &[u8]) -> Option<Self> {
         let output = String::from_utf8_lossy(output).to_ascii_lowercase();
-        let has = |pattern: &&str| {
+        let matches = |pattern: &&str| {
             output.lines().any(|line| pattern.split('*').all(|part| line.contains(part)))
         };
-        CAUSES.iter().find(|(patterns, _)| patterns.iter().any(has)).map(|(_, cause)| *cause)
+        CAUSES.iter().find(|(patterns, _)| patterns.iter().any(matches)).map(|(_, cause)| *cause)
     }
 }
 
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_is_named_and_the_output_is_not_repeated() {
+    fn reports_the_cause_without_quoting_the_output() {
         for (output, cause) in [
             (
                 "Error decrypting tree: Input string hunter2 does not match sops' data format",

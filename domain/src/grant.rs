@@ -81,7 +81,7 @@ pub enum GrantSpecError {
 /// Largest uid or gid; the kernel uses 4294967295 for "no id".
 const MAX_OWNER: u32 = u32::MAX - 1;
 
-fn owner(key: &'static str, text: &str) -> Result<u32, GrantSpecError> {
+fn parse_owner(key: &'static str, text: &str) -> Result<u32, GrantSpecError> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let number = if digits { text.parse::<u32>().ok() } else { None };
     number
@@ -103,7 +103,7 @@ struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    fn read(text: &'a str) -> Result<Self, GrantSpecError> {
+    fn parse(text: &'a str) -> Result<Self, GrantSpecError> {
         let mut fields = Self::default();
         if !text.contains([',', '=']) {
             fields.source = Some(text);
@@ -137,7 +137,7 @@ impl<'a> Fields<'a> {
 impl GrantSpec {
     /// Whether a spec has `reads=`, and leaves out the owner, the mode and the version.
     pub fn sets_only_reads(text: &str) -> bool {
-        Fields::read(text).is_ok_and(|fields| {
+        Fields::parse(text).is_ok_and(|fields| {
             let file_settings = [fields.uid, fields.gid, fields.mode, fields.version];
             fields.reads.is_some() && file_settings.iter().all(Option::is_none)
         })
@@ -148,7 +148,7 @@ impl FromStr for GrantSpec {
     type Err = GrantSpecError;
 
     fn from_str(text: &str) -> Result<Self, GrantSpecError> {
-        let fields = Fields::read(text)?;
+        let fields = Fields::parse(text)?;
         let source: SecretName = match fields.source {
             None | Some("") => return Err(GrantSpecError::NoSource),
             Some(source) => source.parse()?,
@@ -158,8 +158,8 @@ impl FromStr for GrantSpec {
         Ok(Self {
             field: fields.field.map(str::to_owned),
             target: fields.target.unwrap_or(&name).parse()?,
-            uid: fields.uid.map_or(Ok(0), |text| owner("uid", text))?,
-            gid: fields.gid.map_or(Ok(0), |text| owner("gid", text))?,
+            uid: fields.uid.map_or(Ok(0), |text| parse_owner("uid", text))?,
+            gid: fields.gid.map_or(Ok(0), |text| parse_owner("gid", text))?,
             mode: fields.mode.map_or(Ok(FileMode::DEFAULT), str::parse)?,
             pinned: fields.version.map(str::parse).transpose()?,
             reads: fields.reads.map_or(Ok(ReadPattern::Once), str::parse)?,
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn long_form_takes_every_field() {
+    fn long_form_accepts_every_field() {
         let grant =
             parse("SRC=db,target=tls/pw,uid=1000,gid=100,mode=440,version=3,reads=each-use")
                 .unwrap();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_the_field() {
+    fn errors_mention_the_field() {
         for (text, word) in [
             ("db,target=x", "db"),
             ("source=db,colour=red", "colour"),

@@ -32,11 +32,11 @@ fn encode(entropy: [u8; 16]) -> [u8; ID_LEN] {
 }
 
 /// The first 16 bytes as one number, which has the same order.
-fn start(id: &[u8; ID_LEN]) -> u128 {
+fn prefix(id: &[u8; ID_LEN]) -> u128 {
     id.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
 }
 
-fn is_digit(byte: &u8) -> bool {
+fn is_base36_digit(byte: &u8) -> bool {
     byte.is_ascii_digit() || byte.is_ascii_lowercase()
 }
 
@@ -50,7 +50,7 @@ macro_rules! ids {
             /// As for the bytes, but without a call into the C library. A node with many tasks compares
             /// ids very often, and the first 16 bytes of two ids are hardly ever the same.
             fn cmp(&self, other: &Self) -> Ordering {
-                start(&self.0).cmp(&start(&other.0)).then_with(|| self.0.cmp(&other.0))
+                prefix(&self.0).cmp(&prefix(&other.0)).then_with(|| self.0.cmp(&other.0))
             }
         }
 
@@ -82,7 +82,7 @@ macro_rules! ids {
 
             fn from_str(text: &str) -> Result<Self, IdError> {
                 match <[u8; ID_LEN]>::try_from(text.as_bytes()) {
-                    Ok(bytes) if bytes.iter().all(is_digit) => Ok(Self(bytes)),
+                    Ok(bytes) if bytes.iter().all(is_base36_digit) => Ok(Self(bytes)),
                     _ => Err(IdError { kind: $kind, text: text.chars().take(64).collect() }),
                 }
             }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn malformed_ids_are_rejected() {
         for text in
             ["", "abc", "ABCDEFGHIJKLMNOPQRSTUVWXY", &"a".repeat(26), "é23456789012345678901234"]
         {

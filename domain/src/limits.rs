@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn value_limit_is_inclusive_and_named() {
+    fn value_limit_is_inclusive_and_shown_in_the_error() {
         assert_eq!(check_value_len(1), Ok(()));
         assert_eq!(check_value_len(512_000), Ok(()));
         assert_eq!(check_value_len(0), Err(ValueLenError::Empty));

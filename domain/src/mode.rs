@@ -16,11 +16,11 @@ pub enum ModeError {
     NotPermissions { text: String },
     /// The text may be a decimal number. `service inspect` and Docker's API show modes in decimal,
     /// so an operator may have copied the number from there.
-    #[error("{}", ambiguous(text, *octal, *decimal))]
+    #[error("{}", ambiguous_message(text, *octal, *decimal))]
     Ambiguous { text: String, octal: Option<FileMode>, decimal: FileMode },
 }
 
-fn ambiguous(text: &str, octal: Option<FileMode>, decimal: FileMode) -> String {
+fn ambiguous_message(text: &str, octal: Option<FileMode>, decimal: FileMode) -> String {
     match octal {
         Some(octal) => format!(
             "mode {text} is {octal} in octal, but 'service inspect' shows {decimal} as {text}; write mode={decimal} or \
@@ -50,7 +50,7 @@ impl FileMode {
     }
 
     /// Whether the owner can read the file, and nobody has a right that the owner lacks.
-    fn owner_has_most(self) -> bool {
+    fn is_plausible(self) -> bool {
         let owner = self.0 >> 6;
         let group = self.0 >> 3 & 7;
         let others = self.0 & 7;
@@ -76,12 +76,12 @@ impl FromStr for FileMode {
         if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
             return Err(error());
         }
-        let read = |radix| u32::from_str_radix(digits, radix).ok().and_then(|n| Self::new(n).ok());
-        let octal = read(8);
-        if text.starts_with('0') || octal.is_some_and(Self::owner_has_most) {
+        let parse = |radix| u32::from_str_radix(digits, radix).ok().and_then(|n| Self::new(n).ok());
+        let octal = parse(8);
+        if text.starts_with('0') || octal.is_some_and(Self::is_plausible) {
             return octal.ok_or_else(error);
         }
-        let decimal = read(10).ok_or_else(error)?;
+        let decimal = parse(10).ok_or_else(error)?;
         Err(ModeError::Ambiguous { text: text.to_owned(), octal, decimal })
     }
 }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_above_0777_and_nonsense_are_refused() {
+    fn bits_above_0777_and_malformed_modes_are_rejected() {
         for text in ["", "1000", "4755", "0888", "0o", "0o8", "+440", "-1", "rwx", "99999999999999"]
         {
             let error = text.parse::<FileMode>().unwrap_err();
@@ -132,7 +132,7 @@ mod tests {
         for mode in 0..=0o777 {
             let mode = FileMode::new(mode).unwrap();
             if let Ok(read) = mode.bits().to_string().parse::<FileMode>() {
-                assert!(read.owner_has_most() || read == FileMode(0), "{mode} became {read}");
+                assert!(read.is_plausible() || read == FileMode(0), "{mode} became {read}");
             }
         }
         let error = |text: &str| text.parse::<FileMode>().unwrap_err().to_string();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::limits::{MAX_LABEL_BYTES, MAX_LABELS};
 
-const NOT_SHOWN: &str = "(not shown, because it could be a value)";
+const REDACTED: &str = "(not shown, because it could be a value)";
 
 /// Why a text is refused as a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -22,7 +22,7 @@ pub enum NameError {
     Invalid { kind: &'static str, shown: String, max: usize, allowed: &'static str },
 }
 
-fn check(
+fn validate(
     text: &str,
     kind: &'static str,
     max: usize,
@@ -33,15 +33,15 @@ fn check(
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
         return Err(NameError::Empty { kind });
     };
-    let fits = bytes.len() <= max
+    let is_valid = bytes.len() <= max
         && first.is_ascii_alphanumeric()
         && last.is_ascii_alphanumeric()
         && bytes.iter().all(|b| b.is_ascii_alphanumeric() || extra.contains(b));
-    if fits {
+    if is_valid {
         return Ok(());
     }
     let shown = if kind == "secret" || text.contains('=') {
-        NOT_SHOWN.to_owned()
+        REDACTED.to_owned()
     } else {
         format!("{:?}", text.chars().take(80).collect::<String>())
     };
@@ -51,7 +51,7 @@ fn check(
 /// What an error may repeat of a text that was given in place of a secret's name or id. Other tools take
 /// `NAME=VALUE` there, so whatever is not a valid name may be a value.
 pub fn shown_secret_name(text: &str) -> &str {
-    if text.parse::<SecretName>().is_ok() { text } else { NOT_SHOWN }
+    if text.parse::<SecretName>().is_ok() { text } else { REDACTED }
 }
 
 macro_rules! names {
@@ -84,7 +84,7 @@ macro_rules! names {
             type Err = NameError;
 
             fn from_str(text: &str) -> Result<Self, NameError> {
-                check(text, $kind, $max, $extra, $allowed)?;
+                validate(text, $kind, $max, $extra, $allowed)?;
                 Ok(Self(text.into()))
             }
         }

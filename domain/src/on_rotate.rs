@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_have_one_form() {
+    fn signal_names_are_normalised() {
         for text in ["signal:HUP", "signal:SIGHUP", "signal:hup"] {
             let parsed: OnRotate = text.parse().unwrap();
             assert_eq!(parsed.to_string(), "signal:HUP");
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_answered_with_what_is_possible() {
+    fn errors_list_the_valid_values() {
         let error = "signal:HUB".parse::<OnRotate>().unwrap_err().to_string();
         assert!(error.contains("\"HUB\"") && error.contains("HUP, INT, QUIT"), "{error}");
         for text in ["", "HUP", "reboot", "signal", "Reload"] {

@@ -33,7 +33,7 @@ impl Pod {
     pub fn is_well_formed(&self) -> bool {
         [&self.namespace, &self.name, &self.uid, &self.account]
             .into_iter()
-            .all(|name| is_name(name, ""))
+            .all(|name| is_valid_name(name, ""))
     }
 }
 
@@ -43,7 +43,7 @@ impl fmt::Display for Pod {
     }
 }
 
-fn is_name(text: &str, extra: &str) -> bool {
+fn is_valid_name(text: &str, extra: &str) -> bool {
     let is_allowed =
         |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-' | '.') || extra.contains(letter);
     (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_allowed)
@@ -66,16 +66,16 @@ pub struct PodPatternError(String);
 impl PodPattern {
     /// Whether the pattern names this pod.
     pub fn admits(&self, pod: &Pod) -> bool {
-        self.admits_namespace(&pod.namespace) && matches(&self.account, &pod.account)
+        self.admits_namespace(&pod.namespace) && glob_matches(&self.account, &pod.account)
     }
 
     /// Whether the pattern names some pods of this namespace.
     pub fn admits_namespace(&self, namespace: &str) -> bool {
-        matches(&self.namespace, namespace)
+        glob_matches(&self.namespace, namespace)
     }
 }
 
-fn matches(pattern: &str, name: &str) -> bool {
+fn glob_matches(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
     let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
     let between = name.strip_prefix(first).and_then(|name| name.strip_suffix(last));
@@ -89,7 +89,9 @@ impl FromStr for PodPattern {
 
     fn from_str(text: &str) -> Result<Self, PodPatternError> {
         match text.split_once('/') {
-            Some((namespace, account)) if is_name(namespace, "*") && is_name(account, "*") => {
+            Some((namespace, account))
+                if is_valid_name(namespace, "*") && is_valid_name(account, "*") =>
+            {
                 Ok(Self { namespace: namespace.to_owned(), account: account.to_owned() })
             }
             _ => Err(PodPatternError(text.chars().take(80).collect())),
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_any_text_within_its_part() {
+    fn a_wildcard_matches_only_within_its_part() {
         let pod = Pod {
             namespace: "shop-test".into(),
             name: "other".into(),

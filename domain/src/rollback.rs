@@ -7,7 +7,7 @@ pub fn rollback_command(targets: &[(impl Display, impl Display)]) -> String {
     if let [(name, version)] = targets {
         return format!("keyhole secret rollback --to {version} {name}");
     }
-    let words: Vec<String> =
+    let args: Vec<String> =
         targets.iter().map(|(name, version)| format!("{name}={version}")).collect();
-    format!("keyhole secret rollback {}", words.join(" "))
+    format!("keyhole secret rollback {}", args.join(" "))
 }

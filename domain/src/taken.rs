@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_label_is_read_as_it_was_written() {
+    fn the_label_round_trips() {
         let taken = TakenVersions::default().with("a=b", Version::FIRST);
         let taken = taken.with("web-2", Version::FIRST.next());
         assert_eq!(taken.to_string(), "1=a=b 2=web-2");
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_with_the_oldest_version_makes_room() {
+    fn the_origin_with_the_oldest_version_is_evicted() {
         let versions = (2..=20).filter_map(Version::new);
         let taken = versions.fold(TakenVersions::default(), |all, version| {
             all.with(&format!("h{version}"), version)

@@ -14,7 +14,7 @@ const MAX_TOTAL: usize = 1024;
 
 /// The beginnings of names that are reserved for Keyhole. `.set` is a directory that has all files of
 /// a task as they are at one moment.
-const RESERVED: [&str; 3] = ["..", ".set", ".keyhole"];
+const RESERVED_PREFIXES: [&str; 3] = ["..", ".set", ".keyhole"];
 
 /// A checked, normalised path of one or more components. No component is empty or reserved.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,28 +75,31 @@ impl FromStr for Target {
     type Err = TargetError;
 
     fn from_str(text: &str) -> Result<Self, TargetError> {
-        let shown = || text.chars().take(120).collect::<String>();
+        let excerpt = || text.chars().take(120).collect::<String>();
         if text.contains(char::is_control) {
-            return Err(TargetError::Control { text: shown() });
+            return Err(TargetError::Control { text: excerpt() });
         }
         let components: Vec<&str> =
             text.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
         if components.contains(&"..") {
-            return Err(TargetError::Parent { text: shown() });
+            return Err(TargetError::Parent { text: excerpt() });
         }
-        let below = match (text.starts_with('/'), components.as_slice()) {
+        let relative = match (text.starts_with('/'), components.as_slice()) {
             (false, all) => all,
-            (true, ["run", "secrets", below @ ..]) => below,
-            (true, _) => return Err(TargetError::Outside { text: shown() }),
+            (true, ["run", "secrets", relative @ ..]) => relative,
+            (true, _) => return Err(TargetError::Outside { text: excerpt() }),
         };
-        if below.is_empty() || text.ends_with('/') {
-            return Err(TargetError::Empty { text: shown() });
+        if relative.is_empty() || text.ends_with('/') {
+            return Err(TargetError::Empty { text: excerpt() });
         }
-        if below.iter().any(|part| RESERVED.iter().any(|reserved| part.starts_with(reserved))) {
-            return Err(TargetError::Reserved { text: shown() });
+        if relative
+            .iter()
+            .any(|part| RESERVED_PREFIXES.iter().any(|reserved| part.starts_with(reserved)))
+        {
+            return Err(TargetError::Reserved { text: excerpt() });
         }
-        let path = below.join("/");
-        if path.len() > MAX_TOTAL || below.iter().any(|part| part.len() > MAX_COMPONENT) {
+        let path = relative.join("/");
+        if path.len() > MAX_TOTAL || relative.iter().any(|part| part.len() > MAX_COMPONENT) {
             return Err(TargetError::TooLong);
         }
         Ok(Self(path.into()))
@@ -124,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn spellings_of_one_file_are_one_target() {
+    fn equivalent_paths_are_normalised() {
         for text in
             ["tls/key", "./tls//key", "tls/./key", "/run/secrets/tls/key", "//run/secrets//tls/key"]
         {
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn ways_out_are_refused() {
+    fn escaping_reserved_and_malformed_paths_are_rejected() {
         for text in [
             "..",
             "../x",
@@ -169,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_conflicts_with_itself_and_with_a_directory_on_its_way() {
+    fn a_target_conflicts_with_itself_and_its_ancestors() {
         assert!(target("a").conflicts_with(&target("a")));
         assert!(target("a").conflicts_with(&target("a/b")));
         assert!(target("a/b").conflicts_with(&target("a")));

@@ -40,7 +40,7 @@ impl ParsedTemplate<'_> {
         use TemplateFunction::{Base64Decode, Env, Properties};
         self.parts.iter().any(|part| match part {
             TemplatePart::Text(_) => false,
-            TemplatePart::Value(place) => place
+            TemplatePart::Value(placeholder) => placeholder
                 .functions
                 .iter()
                 .any(|function| matches!(function, Base64Decode | Properties | Env)),
@@ -52,8 +52,9 @@ impl ParsedTemplate<'_> {
     pub fn work_bytes(&self, size_of: impl Fn(usize) -> u64) -> u64 {
         let work = |part: &TemplatePart<'_>| match part {
             TemplatePart::Text(text) => text.len() as u64,
-            TemplatePart::Value(place) => {
-                size_of(place.input).max(MIN_STEP_BYTES) * (1 + place.functions.len() as u64)
+            TemplatePart::Value(placeholder) => {
+                size_of(placeholder.input).max(MIN_STEP_BYTES)
+                    * (1 + placeholder.functions.len() as u64)
             }
         };
         self.parts.iter().map(work).sum()
@@ -109,11 +110,11 @@ pub enum TemplateFunction {
 
 /// Why a text is no template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}, column {column}: {why}")]
+#[error("line {line}, column {column}: {reason}")]
 pub struct TemplateError {
     line: usize,
     column: usize,
-    why: &'static str,
+    reason: &'static str,
 }
 
 impl fmt::Debug for ParsedTemplate<'_> {
@@ -141,7 +142,7 @@ impl<'a> ParsedTemplate<'a> {
     /// Reads a template. A byte order mark at its beginning is left out.
     pub fn parse(text: &'a [u8]) -> Result<Self, TemplateError> {
         let text = strip_bom(text);
-        let mut parser = Parser { text, at: 0, line: 1, line_start: 0 };
+        let mut parser = Parser { text, pos: 0, line: 1, line_start: 0 };
         if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
             return Err(parser.error("the file is in UTF-16: save it as UTF-8"));
         }
@@ -156,7 +157,7 @@ impl<'a> ParsedTemplate<'a> {
             if count > MAX_PLACEHOLDERS {
                 return Err(parser.error("a template has at most 1,000 placeholders"));
             }
-            let begins_line = parser.at == parser.line_start;
+            let begins_line = parser.pos == parser.line_start;
             parser.take(2);
             let trims = matches!(parser.rest(), [b'-', next, ..] if next.is_ascii_whitespace());
             parser.take(usize::from(trims));
@@ -182,30 +183,30 @@ impl<'a> ParsedTemplate<'a> {
 #[derive(Clone, Copy)]
 struct Parser<'a> {
     text: &'a [u8],
-    at: usize,
+    pos: usize,
     line: usize,
     line_start: usize,
 }
 
 impl<'a> Parser<'a> {
     fn rest(&self) -> &'a [u8] {
-        self.text.get(self.at..).unwrap_or_default()
+        self.text.get(self.pos..).unwrap_or_default()
     }
 
     fn take(&mut self, length: usize) -> &'a [u8] {
         let taken = self.rest().get(..length).unwrap_or_default();
         for byte in taken {
-            self.at += 1;
+            self.pos += 1;
             if *byte == b'\n' {
                 self.line += 1;
-                self.line_start = self.at;
+                self.line_start = self.pos;
             }
         }
         taken
     }
 
-    fn take_while(&mut self, is: impl Fn(&u8) -> bool) -> &'a [u8] {
-        self.take(self.rest().iter().take_while(|byte| is(byte)).count())
+    fn take_while(&mut self, predicate: impl Fn(&u8) -> bool) -> &'a [u8] {
+        self.take(self.rest().iter().take_while(|byte| predicate(byte)).count())
     }
 
     /// Returns whether there was any.
@@ -213,10 +214,10 @@ impl<'a> Parser<'a> {
         !self.take_while(u8::is_ascii_whitespace).is_empty()
     }
 
-    fn error(&self, why: &'static str) -> TemplateError {
-        let before = self.text.get(self.line_start..self.at).unwrap_or_default();
-        let letters = before.iter().filter(|byte| !matches!(byte, 0x80..0xc0)).count();
-        TemplateError { line: self.line, column: letters + 1, why }
+    fn error(&self, reason: &'static str) -> TemplateError {
+        let before = self.text.get(self.line_start..self.pos).unwrap_or_default();
+        let chars = before.iter().filter(|byte| !matches!(byte, 0x80..0xc0)).count();
+        TemplateError { line: self.line, column: chars + 1, reason }
     }
 
     fn action(&mut self, inputs: &mut Vec<SecretName>) -> Result<TemplatePart<'a>, TemplateError> {
@@ -239,12 +240,13 @@ impl<'a> Parser<'a> {
             ));
         }
         self.skip_space();
-        let invalid = *self;
+        let name_start = *self;
         let name = str::from_utf8(&self.quoted()?).ok().and_then(|name| name.parse().ok());
-        let name: SecretName = name.ok_or_else(|| invalid.error("no secret can have this name"))?;
+        let name: SecretName =
+            name.ok_or_else(|| name_start.error("no secret can have this name"))?;
         let input = inputs.iter().position(|known| *known == name).unwrap_or(inputs.len());
         if input == MAX_TEMPLATE_INPUTS {
-            return Err(invalid.error("a template has at most 256 different secrets"));
+            return Err(name_start.error("a template has at most 256 different secrets"));
         }
         inputs.extend((input == inputs.len()).then_some(name));
         let mut functions = Vec::new();
@@ -334,7 +336,9 @@ mod tests {
         let template = ParsedTemplate::parse(text.as_bytes()).unwrap();
         let show = |part: &TemplatePart<'_>| match part {
             TemplatePart::Text(text) => String::from_utf8(text.to_vec()).unwrap(),
-            TemplatePart::Value(it) => format!("<{}{:?}>", template.inputs[it.input], it.functions),
+            TemplatePart::Value(placeholder) => {
+                format!("<{}{:?}>", template.inputs[placeholder.input], placeholder.functions)
+            }
         };
         template.parts.iter().map(show).collect()
     }
@@ -358,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_is_refused_with_its_place_and_without_its_text() {
+    fn errors_give_the_position_without_quoting_the_template() {
         for (text, place) in [
             ("ä\nä {{ if hunter2 }}", "line 2, column 6: only secret"),
             ("{{- with secret `hunter2` }}", "line 1, column 5: templates have no 'with'"),

@@ -25,7 +25,7 @@ mod tests {
     use super::Verdict::{self, No, NotKnown, Yes};
 
     #[test]
-    fn the_whole_is_no_only_if_each_part_is() {
+    fn any_is_no_only_if_every_part_is_no() {
         assert_eq!(Verdict::any([No, No]), No);
         assert_eq!(Verdict::any([No, NotKnown, No]), NotKnown);
         assert_eq!(Verdict::any([NotKnown, Yes, No]), Yes);

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_goes_back_in_no_history() {
+    fn a_node_never_accepts_an_older_revision() {
         let at = |incarnation, index| Revision { incarnation, index };
         assert!(at(1, 7).may_follow(at(1, 7)) && at(1, 8).may_follow(at(1, 7)));
         assert!(at(2, 1).may_follow(at(1, 7)), "a restore begins another history");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_history_is_newer() {
+    fn a_higher_incarnation_is_newer() {
         let old = Revision { incarnation: 1, index: 900 };
         let restored = Revision { incarnation: 2, index: 5 };
         assert!(restored > old);

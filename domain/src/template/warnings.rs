@@ -14,26 +14,29 @@ impl ParsedTemplate<'_> {
         for part in &self.parts {
             match part {
                 TemplatePart::Text(text) => quote = open_quote(quote, text),
-                TemplatePart::Value(place) => {
+                TemplatePart::Value(placeholder) => {
                     if quote.is_some()
                         && matches!(
-                            place.functions.last(),
+                            placeholder.functions.last(),
                             Some(Json | Sh | Dotenv | Env | Properties)
                         )
                     {
-                        warnings.push((place.line, DOUBLE_QUOTING));
+                        warnings.push((placeholder.line, DOUBLE_QUOTING));
                     }
                 }
             }
         }
-        if let [TemplatePart::Text(before), TemplatePart::Value(place), TemplatePart::Text(after)] =
-            &self.parts[..]
-            && place.functions.last() == Some(&Base64Decode)
+        if let [
+            TemplatePart::Text(before),
+            TemplatePart::Value(placeholder),
+            TemplatePart::Text(after),
+        ] = &self.parts[..]
+            && placeholder.functions.last() == Some(&Base64Decode)
             && before.is_empty()
             && after.contains(&b'\n')
             && after.trim_ascii().is_empty()
         {
-            warnings.push((place.line, NEWLINE_AFTER_BYTES));
+            warnings.push((placeholder.line, NEWLINE_AFTER_BYTES));
         }
         warnings.dedup();
         warnings
