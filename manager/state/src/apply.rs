@@ -36,11 +36,9 @@ pub enum Outcome {
     },
 }
 
-pub(crate) type StateDelta = CommandEffects;
-
 /// When a command is applied: the time that the caller gave it, and its index in the log.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ApplyMoment {
+pub(crate) struct ApplyContext {
     pub(crate) at: Timestamp,
     pub(crate) index: u64,
 }
@@ -62,29 +60,32 @@ impl State {
             return Err(Rejection::NotInitialised);
         }
         self.permit(envelope)?;
-        let entitlements = self.entitlements_at_stake(&envelope.command);
+        let entitlements = self.affected_entitlements(&envelope.command);
         let is_urgent = self.is_urgent(&envelope.command);
-        let ran = self.run(index, envelope);
+        let result = self.dispatch(index, envelope);
         let switches = std::mem::take(&mut self.switches);
-        let mut effects = ran.map_err(|refused| self.in_words_for(&envelope.actor, refused))?;
+        let mut effects =
+            result.map_err(|rejection| self.redact_rejection(&envelope.actor, rejection))?;
         self.track_revocations(&envelope.command, entitlements, &mut effects);
         // In this order, because the way back needs the mismatch that this command repairs.
         self.track_rollouts(envelope, switches, is_urgent, &mut effects);
         self.track_mismatches(&envelope.command, &mut effects);
         if self.level >= 2 {
-            self.sign_versions(&envelope.actor, &effects);
+            self.record_authors(&envelope.actor, &effects);
         }
         Ok(effects)
     }
 
     /// Gives the versions that the last command has made their author.
-    fn sign_versions(&mut self, actor: &Actor, effects: &CommandEffects) {
+    fn record_authors(&mut self, actor: &Actor, effects: &CommandEffects) {
         for row in &effects.rows {
             let RowKey::Version(id, _) = row else { continue };
             let newest = self.secrets.get_mut(id).and_then(|secret| secret.versions.newest_mut());
             let Some(new) = newest.filter(|newest| newest.index == self.index) else { continue };
             new.author = match actor {
-                Actor::Operator(id) => self.operators.get(id).map(|it| it.name.to_string()),
+                Actor::Operator(id) => {
+                    self.operators.get(id).map(|operator| operator.name.to_string())
+                }
                 Actor::Local { uid, login_uid, .. } => Some(local_author(*uid, *login_uid)),
                 Actor::Node(_) | Actor::Joiner { .. } | Actor::Manager(_) => None,
             }
@@ -93,44 +94,44 @@ impl State {
         }
     }
 
-    fn run(&mut self, index: u64, envelope: &Envelope) -> Result<CommandEffects, Rejection> {
+    fn dispatch(&mut self, index: u64, envelope: &Envelope) -> Result<CommandEffects, Rejection> {
         let at = envelope.at;
-        let moment = ApplyMoment { at, index };
+        let context = ApplyContext { at, index };
         match &envelope.command {
             Command::Init(init) => self.init(at, init),
             Command::CreateSecret { id, name, labels, value } => {
-                self.create_secret(moment, *id, name, labels, value)
+                self.create_secret(context, *id, name, labels, value)
             }
             Command::SetSecretLabels { id, expected, labels } => {
-                self.set_secret_labels(moment, *id, *expected, labels)
+                self.set_secret_labels(context, *id, *expected, labels)
             }
             Command::RotateSecrets { items, results, .. } => {
-                self.rotate_secrets(moment, items, results)
+                self.rotate_secrets(context, items, results)
             }
-            Command::WriteTemplate(new) => self.write_template(moment, new),
+            Command::WriteTemplate(new) => self.write_template(context, new),
             Command::RollbackSecret { id, to, results } => {
-                self.rollback_secret(moment, *id, *to, results)
+                self.rollback_secret(context, *id, *to, results)
             }
             Command::RollbackSecrets { targets, results, .. } => {
-                self.rollback_secrets(moment, targets, results)
+                self.rollback_secrets(context, targets, results)
             }
             Command::RemoveSecret { id } => self.remove_secret(*id),
             Command::CreateService { id, name, spec } => {
-                self.create_service(moment, *id, name, spec)
+                self.create_service(context, *id, name, spec)
             }
             Command::UpdateService { id, expected, spec, running } => {
-                self.releasing(|state, released| {
-                    state.update_service(moment, *id, *expected, spec, running, released)
+                self.with_released_secrets(|state, released| {
+                    state.update_service(context, *id, *expected, spec, running, released)
                 })
             }
-            Command::RollbackService { id } => {
-                self.releasing(|state, released| state.rollback_service(moment, *id, released))
-            }
+            Command::RollbackService { id } => self.with_released_secrets(|state, released| {
+                state.rollback_service(context, *id, released)
+            }),
             Command::RemoveService { id } => {
-                self.releasing(|state, released| state.remove_service(*id, released))
+                self.with_released_secrets(|state, released| state.remove_service(*id, released))
             }
-            Command::ApplyServices { changes } => self.apply_services(moment, changes),
-            Command::SyncItems { items, results, .. } => self.sync_items(moment, items, results),
+            Command::ApplyServices { changes } => self.apply_services(context, changes),
+            Command::SyncItems { items, results, .. } => self.sync_items(context, items, results),
             Command::ForgetOrigin { id } => self.forget_origin(*id),
             Command::ClaimTask { id, service, node, cgroup, pod, is_running, succeeds } => {
                 let task = Task {
@@ -144,15 +145,15 @@ impl State {
                     waits_for_node: false,
                     end: None,
                 };
-                let mut change = self.claim_task(task, *is_running)?;
-                succeeds.iter().for_each(|canary| self.move_trials(*canary, *id, &mut change));
-                Ok(change)
+                let mut effects = self.claim_task(task, *is_running)?;
+                succeeds.iter().for_each(|canary| self.transfer_canary(*canary, *id, &mut effects));
+                Ok(effects)
             }
             Command::BeginTrial { items, results, tasks, .. } => {
-                self.begin_trial(moment, items, results, tasks)
+                self.begin_trial(context, items, results, tasks)
             }
             Command::EndTrial { id, version, has_passed, .. } => {
-                self.end_trial(moment, *id, *version, *has_passed)
+                self.end_trial(context, *id, *version, *has_passed)
             }
             Command::EndTask { id, node, reason } => self.end_task(at, *id, *node, reason),
             Command::SyncTasks { node, live, seen, ca_number } => {
@@ -164,7 +165,7 @@ impl State {
             }
             Command::RemoveOperator { id } => self.remove_operator(*id),
             Command::JoinNode { id, hostname, machine } => {
-                self.join_node(moment, *id, hostname, machine)
+                self.join_node(context, *id, hostname, machine)
             }
             Command::ChangeNode { id, change } => self.change_node(index, *id, change),
             Command::RemoveNode { id, is_forced: false } => self.retire_node(*id),
@@ -203,8 +204,8 @@ impl State {
             Command::Restore(new) => self.restore(at, new),
             Command::ForceNewCluster { member } => self.force_new_cluster(at, *member),
             Command::RaiseLevel { level, members } => self.raise_level(*level, members),
-            Command::AskRotation { ids, now } => self.ask_rotation(moment, ids, *now),
-            Command::RotateAtSource { id, step } => self.source_step(moment, *id, step),
+            Command::AskRotation { ids, now } => self.ask_rotation(context, ids, *now),
+            Command::RotateAtSource { id, step } => self.apply_source_step(context, *id, step),
             Command::NoteLevel { node, level } => self.note_level(*node, *level),
             Command::NoteNodeCertificate { node, not_before } => {
                 self.note_node_certificate(*node, *not_before)

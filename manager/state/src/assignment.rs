@@ -11,8 +11,8 @@ use keyhole_domain::{
 };
 use parking_lot::Mutex;
 
-use crate::level::too_old;
-use crate::task::PAUSED;
+use crate::level::level_refusal;
+use crate::task::PAUSED_REASON;
 use crate::{Availability, Grant, Node, Service, State, Task, UnconstrainedPolicy};
 
 /// Whether a task gets secrets now.
@@ -28,26 +28,26 @@ pub enum TaskStanding {
 
 /// The files of a service, each with the version of the secret in it. If one file cannot be
 /// delivered, the tasks of the service get no files at all. The error is the reason.
-type Resolved = Result<Arc<[AssignedGrant]>, String>;
+type ResolvedGrants = Result<Arc<[AssignedGrant]>, String>;
 
 /// A cache of the files of each service. Its tasks have the same files, unless they retain others or are canaries.
 /// A comparison of two states ignores this cache, because its content follows from the rest of the state.
 #[derive(Debug, Default)]
-pub(crate) struct ResolvedGrants(Mutex<BTreeMap<ServiceId, Resolved>>);
+pub(crate) struct GrantCache(Mutex<BTreeMap<ServiceId, ResolvedGrants>>);
 
-impl Clone for ResolvedGrants {
+impl Clone for GrantCache {
     fn clone(&self) -> Self {
         Self(Mutex::new(self.0.lock().clone()))
     }
 }
 
-impl PartialEq for ResolvedGrants {
+impl PartialEq for GrantCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for ResolvedGrants {}
+impl Eq for GrantCache {}
 
 impl State {
     /// The tasks that run on a node, with their files.
@@ -81,7 +81,7 @@ impl State {
         let refusal = self
             .refusal(service, node)
             .or_else(|| pod_refusal(service, node, task.pod.as_ref(), self.level))
-            .or_else(|| task.waits_for_node.then(|| PAUSED.to_owned()));
+            .or_else(|| task.waits_for_node.then(|| PAUSED_REASON.to_owned()));
         refusal.map_or(TaskStanding::Admitted, TaskStanding::Rejected)
     }
 
@@ -111,7 +111,7 @@ impl State {
         if node.availability == Availability::Drain {
             return Some(format!("node {} is drained", node.hostname));
         }
-        if let Some(reason) = too_old(service, &node.hostname, node.level) {
+        if let Some(reason) = level_refusal(service, &node.hostname, node.level) {
             return Some(reason);
         }
         let constraints = &service.spec.constraints;
@@ -155,7 +155,7 @@ impl State {
         let on_rotate = service
             .spec
             .on_rotate()
-            .filter(|how| !(how.is_restart() && self.joins_rollouts(task.node)));
+            .filter(|action| !(action.is_restart() && self.joins_rollouts(task.node)));
         Some(AssignedTask {
             id: task.id,
             service: service.name.clone(),
@@ -167,25 +167,25 @@ impl State {
         })
     }
 
-    fn resolved_grants(&self, service: &Service) -> Resolved {
-        if let Some(known) = self.resolved.0.lock().get(&service.id) {
-            return known.clone();
+    fn resolved_grants(&self, service: &Service) -> ResolvedGrants {
+        if let Some(cached) = self.resolved.0.lock().get(&service.id) {
+            return cached.clone();
         }
         let resolved = self.resolve_grants(service);
         self.resolved.0.lock().insert(service.id, resolved.clone());
         resolved
     }
 
-    fn resolve_grants(&self, service: &Service) -> Resolved {
+    fn resolve_grants(&self, service: &Service) -> ResolvedGrants {
         service.spec.grants.iter().map(|grant| self.resolve_grant(grant, None)).collect()
     }
 
     /// Checks that the cached files match the rest of the state.
-    pub(crate) fn resolved_grants_hold(&self) -> Result<(), String> {
-        for (id, known) in &*self.resolved.0.lock() {
-            let now = self.services.get(id).map(|service| self.resolve_grants(service));
-            if now.as_ref() != Some(known) {
-                return Err(format!("service {id} grants {now:?}, its tasks get {known:?}"));
+    pub(crate) fn verify_grant_cache(&self) -> Result<(), String> {
+        for (id, cached) in &*self.resolved.0.lock() {
+            let actual = self.services.get(id).map(|service| self.resolve_grants(service));
+            if actual.as_ref() != Some(cached) {
+                return Err(format!("service {id} grants {actual:?}, its tasks get {cached:?}"));
             }
         }
         Ok(())
@@ -194,16 +194,16 @@ impl State {
     fn resolve_grant(&self, grant: &Grant, task: Option<&Task>) -> Result<AssignedGrant, String> {
         let missing = || format!("the secret of target {} is gone", grant.target);
         let secret = self.secrets.get(&grant.secret).ok_or_else(missing)?;
-        let usual = grant.pinned.unwrap_or(secret.current);
-        let version = task.map_or(usual, |task| self.version_for(task, secret, grant));
-        let kept = secret
+        let default = grant.pinned.unwrap_or(secret.current);
+        let version = task.map_or(default, |task| self.version_for(task, secret, grant));
+        let stored = secret
             .versions
             .get(version)
             .ok_or_else(|| format!("secret {} has no version {version}", secret.name))?;
         Ok(AssignedGrant {
             id: grant.id,
             value: ValueKey { secret: secret.id, version },
-            size: u32::try_from(kept.value.size()).unwrap_or(u32::MAX),
+            size: u32::try_from(stored.value.size()).unwrap_or(u32::MAX),
             name: secret.name.clone(),
             target: grant.target.clone(),
             uid: grant.uid,
@@ -214,18 +214,18 @@ impl State {
 
     /// Clears the cached files of a service, and returns the nodes that run its tasks. Every
     /// command that changes a service must call this function and notify these nodes.
-    pub(crate) fn service_changes(&self, service: ServiceId) -> BTreeSet<NodeId> {
+    pub(crate) fn invalidate_service(&self, service: ServiceId) -> BTreeSet<NodeId> {
         self.resolved.0.lock().remove(&service);
-        let live = self.tasks.of_service(service).filter(|task| task.end.is_none());
+        let live = self.tasks.by_service(service).filter(|task| task.end.is_none());
         live.map(|task| task.node).collect()
     }
 
-    /// Does the same as [`Self::service_changes`] for each service that grants this secret. Every
+    /// Does the same as [`Self::invalidate_service`] for each service that grants this secret. Every
     /// command that changes a secret's current version must call this function.
-    pub(crate) fn secret_changes(&self, secret: SecretId) -> BTreeSet<NodeId> {
+    pub(crate) fn invalidate_secret(&self, secret: SecretId) -> BTreeSet<NodeId> {
         let grants = |service: &Service| service.live_grants().any(|g| g.secret == secret);
         let users = self.services.users_of(secret).filter(|service| grants(service));
-        users.flat_map(|service| self.service_changes(service.id)).collect()
+        users.flat_map(|service| self.invalidate_service(service.id)).collect()
     }
 }
 

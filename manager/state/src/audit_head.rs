@@ -8,10 +8,10 @@
 
 use keyhole_domain::Timestamp;
 
-use crate::{Outcome, Rejection, RowKey, State, apply::StateDelta};
+use crate::{Outcome, Rejection, RowKey, State, apply::CommandEffects};
 
 /// How many reports are kept for each manager.
-const KEPT: usize = 64;
+const MAX_HEADS: usize = 64;
 
 /// The last line of a manager's audit at the time of a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl State {
         &mut self,
         member: u64,
         head: AuditHead,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if !self.members.contains_key(&member) {
             return Err(Rejection::NoMember { id: member });
         }
@@ -44,17 +44,17 @@ impl State {
             return Err(Rejection::AuditWentBack { member, seq: head.seq, noted: last.seq });
         }
         heads.push(head);
-        if heads.len() > KEPT {
-            thin(heads);
+        if heads.len() > MAX_HEADS {
+            evict_one(heads);
         }
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 }
 
 /// Drops one of the reports that may be dropped: the one with the smallest quotient of gap and age.
 /// The gap is the number of lines between the report's two neighbours. The age is the number of
 /// lines since the report.
-fn thin(heads: &mut Vec<AuditHead>) {
+fn evict_one(heads: &mut Vec<AuditHead>) {
     let newest = heads.last().map_or(0, |head| head.seq);
     let way = |(at, of): (usize, &[AuditHead])| match of {
         [before, own, after] if before.seq.leading_zeros() == own.seq.leading_zeros() => {

@@ -5,12 +5,12 @@
 //! vote. A previous root CA stays trusted until all managers, nodes and operators have a
 //! certificate of the current root CA. The trust ends earlier if an operator ends it, or at the
 //! time limit of that previous root CA (`FormerCa::until`). It also ends early if there are too
-//! many newer root CAs (`FORMER_CAS`).
+//! many newer root CAs (`MAX_FORMER_CAS`).
 
 use keyhole_domain::{NodeId, Timestamp};
 
-use crate::apply::StateDelta;
-use crate::cluster::FORMER_CAS;
+use crate::apply::CommandEffects;
+use crate::cluster::MAX_FORMER_CAS;
 use crate::{Cluster, FormerCa, Operator, Outcome, Rejection, RowKey, SealedKey, State};
 
 /// How long the previous root CAs stay trusted after a manager was removed, in nanoseconds. The
@@ -20,7 +20,7 @@ const TRUST_AFTER_REMOVAL: u64 = 20_000_000_000;
 
 /// How much time the nodes have to renew their certificates after a change of the root CA, in
 /// nanoseconds. A node that has not renewed its certificate after this time counts as offline.
-const SETTLING: u64 = 180_000_000_000;
+const RENEWAL_GRACE: u64 = 180_000_000_000;
 
 /// A new root CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,31 +41,31 @@ impl State {
         &mut self,
         at: Timestamp,
         new: &NewCa,
-    ) -> Result<StateDelta, Rejection> {
-        let holders = self.voters();
+    ) -> Result<CommandEffects, Rejection> {
+        let voters = self.voters();
         let members = self.members.keys().copied().collect();
         let cluster = self.cluster_mut()?;
-        let follows = new.number == cluster.ca_number + 1
+        let is_successor = new.number == cluster.ca_number + 1
             && new.former.certificate == cluster.ca_certificate
-            && new.key.seals.keys().eq(holders.iter());
-        if !follows {
+            && new.key.seals.keys().eq(voters.iter());
+        if !is_successor {
             return Err(Rejection::CaRaced { given: new.number, current: cluster.ca_number });
         }
-        cluster.succeed(at, &new.certificate, &new.key, &new.former);
+        cluster.replace_ca(at, &new.certificate, &new.key, &new.former);
         cluster.uncertified = members;
-        self.mark_operators(at);
+        self.mark_operators_uncertified(at);
         let mut rows = vec![RowKey::Cluster];
         for node in self.nodes.values_mut() {
             node.former_certificate = true;
             rows.push(RowKey::Node(node.id));
         }
         let nodes = self.nodes.keys().copied().collect();
-        Ok(StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Done) })
+        Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Done) })
     }
 
     /// Marks the operators that need a certificate of the new root CA. Operators whose certificate
     /// has expired are left out.
-    pub(crate) fn mark_operators(&mut self, at: Timestamp) {
+    pub(crate) fn mark_operators_uncertified(&mut self, at: Timestamp) {
         let holds = |operator: &&Operator| operator.not_after >= at.0 / 1_000_000_000;
         let ids = self.operators.values().filter(holds).map(|operator| operator.id).collect();
         if let Some(cluster) = &mut self.cluster {
@@ -79,13 +79,13 @@ impl State {
         &mut self,
         member: u64,
         number: u32,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let cluster = self.cluster_mut()?;
-        let news = number == cluster.ca_number && cluster.uncertified.remove(&member);
-        Ok(StateDelta::rows(news.then_some(RowKey::Cluster), Outcome::Done))
+        let changed = number == cluster.ca_number && cluster.uncertified.remove(&member);
+        Ok(CommandEffects::rows(changed.then_some(RowKey::Cluster), Outcome::Done))
     }
 
-    /// Whether to refuse a new certificate to the caller with this id. `shown` is the number of the
+    /// Whether to refuse a new certificate to the caller with this id. `presented_ca` is the number of the
     /// root CA that signed the caller's present certificate.
     ///
     /// A manager that votes has the key of the current root CA, so it issues its own certificates.
@@ -95,14 +95,14 @@ impl State {
     ///
     /// A caller with a certificate of the current root CA is not refused. This caller may be a
     /// manager that got its vote back and does not know it yet.
-    pub fn issues_its_own(&self, id: NodeId, shown: u32) -> bool {
-        let former = self.cluster().is_none_or(|cluster| cluster.ca_number != shown);
+    pub fn issues_its_own(&self, id: NodeId, presented_ca: u32) -> bool {
+        let former = self.cluster().is_none_or(|cluster| cluster.ca_number != presented_ca);
         former && self.members.values().any(|member| member.voter && member.node == id)
     }
 
     /// Remembers that a node used a certificate of the root CA with this number. Returns the
     /// changed row, if there is one.
-    pub(crate) fn node_certified(&mut self, id: NodeId, number: u32) -> Option<RowKey> {
+    pub(crate) fn mark_node_certified(&mut self, id: NodeId, number: u32) -> Option<RowKey> {
         let current = self.cluster.as_ref().is_some_and(|cluster| cluster.ca_number == number);
         let node = self.nodes.get_mut(&id).filter(|node| current && node.former_certificate)?;
         node.former_certificate = false;
@@ -119,24 +119,25 @@ impl State {
 
     /// Whether the leader has to make a new root CA. One reason is that a removed or demoted
     /// manager still knows the key of the present root CA. The other reason is that the present
-    /// root CA expires too early. It expires at `ends`, but has to be valid until `needed`. Until
+    /// root CA expires too early. It expires at `expires_at`, but has to be valid until `needed_until`. Until
     /// then, machines that are offline now may still renew their certificates.
-    pub fn new_ca_is_due(&self, ends: Timestamp, needed: Timestamp) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.new_ca_due || ends < needed)
+    pub fn new_ca_is_due(&self, expires_at: Timestamp, needed_until: Timestamp) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.new_ca_due || expires_at < needed_until)
     }
 
     /// The nodes that another new root CA would lock out. The caller checks which of these nodes
     /// are connected. A new root CA has to wait only for connected nodes.
     ///
-    /// Only the newest `FORMER_CAS` previous root CAs are trusted. If there are that many already,
+    /// Only the newest `MAX_FORMER_CAS` previous root CAs are trusted. If there are that many already,
     /// another new root CA ends the trust in the oldest one. A node that has not renewed its
     /// certificate yet may still have a certificate of this oldest root CA. Connected nodes renew
-    /// within a minute. After `SETTLING`, the nodes that have not renewed are offline, so the list
+    /// within a minute. After `RENEWAL_GRACE`, the nodes that have not renewed are offline, so the list
     /// is empty.
     pub fn left_behind_by_another_ca(&self, now: Timestamp) -> Vec<NodeId> {
         let settles = |cluster: &Cluster| {
             let since = cluster.ca_since.unwrap_or(cluster.created_at);
-            cluster.former_cas.len() >= FORMER_CAS && now.0.saturating_sub(since.0) < SETTLING
+            cluster.former_cas.len() >= MAX_FORMER_CAS
+                && now.0.saturating_sub(since.0) < RENEWAL_GRACE
         };
         let nodes = self.nodes.values().filter(|node| node.former_certificate).map(|node| node.id);
         if self.cluster().is_some_and(settles) { nodes.collect() } else { Vec::new() }
@@ -151,9 +152,10 @@ impl State {
     /// to learn of its removal.
     pub fn former_cas_are_done(&self, now: Timestamp) -> bool {
         let Some(cluster) = self.cluster() else { return false };
-        let told =
+        let removal_grace_elapsed =
             cluster.removed_at.is_none_or(|at| now.0.saturating_sub(at.0) >= TRUST_AFTER_REMOVAL);
-        let over = cluster.former_cas.iter().all(|former| former.until <= now);
-        !cluster.former_cas.is_empty() && (over || (told && self.former_certificates() == 0))
+        let all_expired = cluster.former_cas.iter().all(|former| former.until <= now);
+        !cluster.former_cas.is_empty()
+            && (all_expired || (removal_grace_elapsed && self.former_certificates() == 0))
     }
 }

@@ -8,7 +8,7 @@ use keyhole_domain::{ClusterId, NodeId, Timestamp};
 
 use crate::{
     AuditHead, ClusterChange, ForcedRemoval, InitCluster, Outcome, Rejection, RowKey, State,
-    StoreKeys, apply::StateDelta,
+    StoreKeys, apply::CommandEffects,
 };
 
 /// A key that is encrypted for one manager, with HPKE and the manager's public key.
@@ -166,7 +166,7 @@ pub struct Cluster {
 /// How many previous root CAs are trusted at most. There are two reasons for this limit. The
 /// library that verifies certificates (rustls-webpki) does not follow a longer chain of cross
 /// certificates. And each TLS handshake sends a cross certificate for each of these root CAs.
-pub(crate) const FORMER_CAS: usize = 6;
+pub(crate) const MAX_FORMER_CAS: usize = 6;
 
 impl Cluster {
     /// The root CAs that are trusted at the time `at`, in DER. The current root CA is first. The
@@ -185,8 +185,8 @@ impl Cluster {
     /// A peer that trusts only a previous root CA needs them to accept the manager.
     pub fn crosses(&self, at: Timestamp) -> Vec<Vec<u8>> {
         let newest = self.former_cas.iter().rev().chain(self.forgotten_cas.iter().rev());
-        let holds = newest.take(FORMER_CAS).filter(|former| at < former.until);
-        holds.map(|former| former.cross.clone()).collect()
+        let valid = newest.take(MAX_FORMER_CAS).filter(|former| at < former.until);
+        valid.map(|former| former.cross.clone()).collect()
     }
 
     /// Whether the last backup was made before the current root CA was introduced. A cluster
@@ -201,7 +201,7 @@ impl Cluster {
     }
 
     /// Makes a new root CA the current one. `former` is the root CA that is replaced.
-    pub(crate) fn succeed(
+    pub(crate) fn replace_ca(
         &mut self,
         at: Timestamp,
         certificate: &[u8],
@@ -225,7 +225,7 @@ impl Cluster {
     }
 
     fn former_cas_at(&self, at: Timestamp) -> impl DoubleEndedIterator<Item = &FormerCa> {
-        let newest = self.former_cas.iter().rev().take(FORMER_CAS).rev();
+        let newest = self.former_cas.iter().rev().take(MAX_FORMER_CAS).rev();
         newest.filter(move |former| at < former.until)
     }
 }
@@ -235,7 +235,7 @@ impl State {
         &mut self,
         at: Timestamp,
         init: &InitCluster,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if let Some(cluster) = &self.cluster {
             return Err(Rejection::AlreadyInitialised { cluster: cluster.id });
         }
@@ -274,14 +274,14 @@ impl State {
         });
         let key = RowKey::Member(init.member.id);
         self.members.insert(init.member.id, init.member.clone());
-        Ok(StateDelta::rows([RowKey::Cluster, key], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster, key], Outcome::Done))
     }
 
     pub(crate) fn rotate_token(
         &mut self,
         role: TokenRole,
         token: &TokenRecord,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let cluster = self.cluster_mut()?;
         // The token must be computed from the current value key. An older value key may already be
         // gone.
@@ -293,13 +293,13 @@ impl State {
             TokenRole::Manager => cluster.set_manager_token(token),
         }
         self.drop_unused_keys();
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     pub(crate) fn change_cluster(
         &mut self,
         change: &ClusterChange,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let used = self.values.bytes;
         if let Some(quota) = change.quota_bytes.filter(|quota| *quota < used) {
             return Err(Rejection::QuotaBelowUse { quota, used });
@@ -317,9 +317,9 @@ impl State {
         cluster.unconstrained = change.unconstrained.unwrap_or(cluster.unconstrained);
         let nodes = match (change.unconstrained, &change.address) {
             (None, None) => BTreeSet::new(),
-            _ => self.nodes_to_tell(),
+            _ => self.all_node_ids(),
         };
-        Ok(StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Done) })
+        Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Done) })
     }
 
     pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster, Rejection> {

@@ -2,7 +2,7 @@
 //! manager has already authorised the caller. The leader uses this module to check the command
 //! again.
 
-use crate::permit::act;
+use crate::permit::action_for;
 use crate::{Actor, ClusterChange, Command, Envelope, Rejection, State};
 
 const NOT_LOCAL: &str = "no caller on a manager's machine can request it";
@@ -17,7 +17,7 @@ impl State {
     pub fn admit_forwarded(&self, from: u64, envelope: &Envelope) -> Result<(), Rejection> {
         let refuse = |why| Err(Rejection::NotForwarded { from, why });
         let command = &envelope.command;
-        let votes = self.members.get(&from).is_some_and(|member| member.voter);
+        let is_voter = self.members.get(&from).is_some_and(|member| member.voter);
         match &envelope.actor {
             Actor::Manager(id) if *id != from => refuse("it is in the name of another manager"),
             Actor::Manager(_) => match command {
@@ -41,7 +41,7 @@ impl State {
                 ),
             },
             // A manager without a vote serves no callers, so it has nothing to forward.
-            _ if !votes => refuse("it has no vote, so it serves no callers"),
+            _ if !is_voter => refuse("it has no vote, so it serves no callers"),
             Actor::Node(id) => match command {
                 Command::ClaimTask { node, .. }
                 | Command::EndTask { node, .. }
@@ -70,7 +70,7 @@ impl State {
             Actor::Local { .. } => match command {
                 // A local caller has no certificate to renew.
                 Command::RenewOperator { .. } => refuse(NOT_LOCAL),
-                _ if act(command).is_some() => Ok(()),
+                _ if action_for(command).is_some() => Ok(()),
                 _ => refuse(NOT_LOCAL),
             },
             Actor::Operator(_) => self.permit(envelope),

@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::KEPT_VERSIONS;
 
-use crate::keyring::ValueCount;
+use crate::keyring::ValueStats;
 use crate::{Grant, Service, State};
 
 impl State {
     /// Checks all invariants. The error describes the first broken invariant.
     pub fn invariants(&self) -> Result<(), String> {
-        self.names_match()?;
-        self.versions_are_kept()?;
-        self.results_are_current()?;
-        self.trials_hold()?;
-        self.grants_resolve()?;
-        self.resolved_grants_hold()?;
-        self.tasks_belong()?;
-        self.members_hold_the_keys()?;
-        self.operators_are_apart()?;
-        self.stores_are_members()?;
-        self.audit_heads_rise()
+        self.verify_name_indexes()?;
+        self.verify_versions()?;
+        self.verify_results()?;
+        self.verify_canary_versions()?;
+        self.verify_grants()?;
+        self.verify_grant_cache()?;
+        self.verify_tasks()?;
+        self.verify_members()?;
+        self.verify_operator_names()?;
+        self.verify_store_keys()?;
+        self.verify_audit_heads()
     }
 
-    fn audit_heads_rise(&self) -> Result<(), String> {
+    fn verify_audit_heads(&self) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         for (member, heads) in &cluster.audit_heads {
             if !self.members.contains_key(member) || !heads.is_sorted_by(|a, b| a.seq < b.seq) {
@@ -34,7 +34,7 @@ impl State {
         Ok(())
     }
 
-    fn stores_are_members(&self) -> Result<(), String> {
+    fn verify_store_keys(&self) -> Result<(), String> {
         let Some(keys) = self.cluster.as_ref().map(|cluster| &cluster.store_keys) else {
             return Ok(());
         };
@@ -57,7 +57,7 @@ impl State {
         }
     }
 
-    fn members_hold_the_keys(&self) -> Result<(), String> {
+    fn verify_members(&self) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         if self.voters().is_empty() {
             return Err("no member has a vote".into());
@@ -74,8 +74,8 @@ impl State {
         Ok(())
     }
 
-    fn operators_are_apart(&self) -> Result<(), String> {
-        let names: BTreeSet<_> = self.operators.values().map(|one| &one.name).collect();
+    fn verify_operator_names(&self) -> Result<(), String> {
+        let names: BTreeSet<_> = self.operators.values().map(|operator| &operator.name).collect();
         if names.len() == self.operators.len() {
             Ok(())
         } else {
@@ -83,16 +83,18 @@ impl State {
         }
     }
 
-    fn names_match(&self) -> Result<(), String> {
-        let secrets: BTreeSet<_> = self.secrets.values().map(|s| (s.name.clone(), s.id)).collect();
-        let index: BTreeSet<_> = self.secret_names.iter().map(|(n, id)| (n.clone(), *id)).collect();
+    fn verify_name_indexes(&self) -> Result<(), String> {
+        let secrets: BTreeSet<_> =
+            self.secrets.values().map(|secret| (secret.name.clone(), secret.id)).collect();
+        let index: BTreeSet<_> =
+            self.secret_names.iter().map(|(name, id)| (name.clone(), *id)).collect();
         if secrets != index {
             return Err("the index of secret names differs from the secrets".into());
         }
         let services: BTreeSet<_> =
-            self.services.values().map(|s| (s.name.clone(), s.id)).collect();
+            self.services.values().map(|service| (service.name.clone(), service.id)).collect();
         let index: BTreeSet<_> =
-            self.service_names.iter().map(|(n, id)| (n.clone(), *id)).collect();
+            self.service_names.iter().map(|(name, id)| (name.clone(), *id)).collect();
         if services == index {
             Ok(())
         } else {
@@ -100,8 +102,8 @@ impl State {
         }
     }
 
-    fn versions_are_kept(&self) -> Result<(), String> {
-        let mut values = ValueCount::default();
+    fn verify_versions(&self) -> Result<(), String> {
+        let mut values = ValueStats::default();
         for secret in self.secrets.values() {
             let name = &secret.name;
             if !secret.versions.contains(secret.current) {
@@ -120,7 +122,7 @@ impl State {
         }
         let keys = self.cluster.as_ref().map(|cluster| &cluster.keyring);
         if let Some(lost) =
-            values.by_epoch.keys().find(|e| !keys.is_some_and(|k| k.contains_key(e)))
+            values.by_epoch.keys().find(|epoch| !keys.is_some_and(|keys| keys.contains_key(epoch)))
         {
             return Err(format!("values are under key epoch {lost}, which is gone"));
         }
@@ -131,9 +133,9 @@ impl State {
         }
     }
 
-    fn grants_resolve(&self) -> Result<(), String> {
+    fn verify_grants(&self) -> Result<(), String> {
         let next = self.cluster.as_ref().map_or(1, |cluster| cluster.next_grant);
-        if !self.services.match_grants() {
+        if !self.services.is_index_consistent() {
             return Err("the index of secrets' services differs from the services".into());
         }
         for service in self.services.values() {
@@ -152,17 +154,17 @@ impl State {
                     return Err(format!("service {name}: grant id {} is not assigned", grant.id.0));
                 }
             }
-            Self::targets_are_apart(service, &service.spec.grants)?;
+            Self::verify_targets(service, &service.spec.grants)?;
             for retained in &service.retained {
-                Self::targets_are_apart(service, &retained.grants)?;
+                Self::verify_targets(service, &retained.grants)?;
             }
         }
-        self.retained_grants_have_tasks()
+        self.verify_retained_grants()
     }
 
-    fn targets_are_apart(service: &Service, grants: &[Grant]) -> Result<(), String> {
-        for (at, first) in grants.iter().enumerate() {
-            for second in grants.iter().skip(at + 1) {
+    fn verify_targets(service: &Service, grants: &[Grant]) -> Result<(), String> {
+        for (index, first) in grants.iter().enumerate() {
+            for second in grants.iter().skip(index + 1) {
                 if first.target.conflicts_with(&second.target) {
                     return Err(format!(
                         "service {}: target {} twice",
@@ -174,8 +176,8 @@ impl State {
         Ok(())
     }
 
-    fn tasks_belong(&self) -> Result<(), String> {
-        if !self.tasks.match_indexes() {
+    fn verify_tasks(&self) -> Result<(), String> {
+        if !self.tasks.is_index_consistent() {
             return Err("an index of the tasks differs from them".into());
         }
         for task in self.tasks.values() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use keyhole_domain::{SecretId, Timestamp, Version};
 
 use crate::{
-    Outcome, Rejection, RowKey, SealedKey, SealedValue, State, TokenRecord, apply::StateDelta,
+    Outcome, Rejection, RowKey, SealedKey, SealedValue, State, TokenRecord, apply::CommandEffects,
 };
 
 /// A new value key with new join tokens. The tokens are computed from the new value key. So a
@@ -42,12 +42,12 @@ pub struct ResealItem {
 
 /// The size of all stored values, and how many values are encrypted with each key.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct ValueCount {
+pub(crate) struct ValueStats {
     pub(crate) bytes: u64,
     pub(crate) by_epoch: BTreeMap<u32, u64>,
 }
 
-impl ValueCount {
+impl ValueStats {
     pub(crate) fn add(&mut self, value: &SealedValue) {
         self.bytes += value.size();
         *self.by_epoch.entry(value.epoch).or_default() += 1;
@@ -72,10 +72,10 @@ impl State {
         &mut self,
         at: Timestamp,
         new: &NewKey,
-    ) -> Result<StateDelta, Rejection> {
-        let holders = self.voters();
+    ) -> Result<CommandEffects, Rejection> {
+        let voters = self.voters();
         let cluster = self.cluster_mut()?;
-        if new.epoch != cluster.epoch + 1 || !new.key.seals.keys().eq(holders.iter()) {
+        if new.epoch != cluster.epoch + 1 || !new.key.seals.keys().eq(voters.iter()) {
             return Err(Rejection::KeyringRaced { given: new.epoch, current: cluster.epoch });
         }
         cluster.keyring.insert(new.epoch, new.key.clone());
@@ -85,13 +85,13 @@ impl State {
         cluster.set_manager_token(&new.manager_token);
         cluster.rekey = false;
         self.drop_unused_keys();
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Replaces stored values by the same values, encrypted with the current value key. An item is
     /// skipped if the stored value is gone or no longer fits the item. It is also skipped if its
     /// new value is not encrypted with the current key.
-    pub(crate) fn reseal(&mut self, items: &[ResealItem]) -> Result<StateDelta, Rejection> {
+    pub(crate) fn reseal(&mut self, items: &[ResealItem]) -> Result<CommandEffects, Rejection> {
         let current = self.cluster_mut()?.epoch;
         let mut rows = vec![RowKey::Cluster];
         for item in items {
@@ -109,10 +109,10 @@ impl State {
             let value = Arc::new(item.value.clone());
             self.values.remove(&old);
             self.values.add(&value);
-            if let Some(kept) = secret.versions.get(item.version).cloned() {
+            if let Some(stored) = secret.versions.get(item.version).cloned() {
                 self.secret_mut(item.id)?
                     .versions
-                    .insert(item.version, crate::SecretVersion { value, ..kept });
+                    .insert(item.version, crate::SecretVersion { value, ..stored });
                 rows.push(RowKey::Version(item.id, item.version));
             } else if let Some(template) = self.templates.remove(item.id) {
                 self.templates.insert(crate::Template { text: value, ..template });
@@ -120,7 +120,7 @@ impl State {
             }
         }
         self.drop_unused_keys();
-        Ok(StateDelta::rows(rows, Outcome::Done))
+        Ok(CommandEffects::rows(rows, Outcome::Done))
     }
 
     /// All that is encrypted for a secret: its versions, and the text of its template.
@@ -129,7 +129,7 @@ impl State {
         secret: &'a crate::Secret,
     ) -> impl Iterator<Item = (Version, &'a Arc<SealedValue>)> {
         let text = self.template(secret.id).map(|template| (Version::TEMPLATE, &template.text));
-        secret.versions.iter().map(|(version, kept)| (version, &kept.value)).chain(text)
+        secret.versions.iter().map(|(version, stored)| (version, &stored.value)).chain(text)
     }
 
     /// The epochs of old keys that no value and no join token needs.
@@ -160,7 +160,12 @@ impl State {
     /// How many stored values are still encrypted with an old key.
     pub fn values_under_old_keys(&self) -> u64 {
         let current = self.cluster.as_ref().map_or(0, |cluster| cluster.epoch);
-        self.values.by_epoch.iter().filter(|(epoch, _)| **epoch != current).map(|(_, n)| n).sum()
+        self.values
+            .by_epoch
+            .iter()
+            .filter(|(epoch, _)| **epoch != current)
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// The values that have to be encrypted again with the current key, starting with secret
@@ -181,9 +186,9 @@ impl State {
         values
             .filter(|(_, _, value)| value.epoch != current)
             .take_while(|(_, _, value)| {
-                let fits = bytes > 0;
+                let has_budget = bytes > 0;
                 bytes = bytes.saturating_sub(value.size());
-                fits
+                has_budget
             })
             .take(count)
             .collect()

@@ -14,22 +14,22 @@ use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern, UpdateConfig};
 
 use crate::{
     Command, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest, SourceStep,
-    State, apply::StateDelta,
+    State, apply::CommandEffects,
 };
 
 /// The first release whose managers know each level, beginning with level 1.
 const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4"];
 
 /// The first release whose managers know a level, as a text for operators.
-pub(crate) fn release_of(level: u32) -> &'static str {
-    let at = usize::try_from(level).unwrap_or(usize::MAX).saturating_sub(1);
-    RELEASES.get(at).copied().unwrap_or("this one")
+pub(crate) fn first_release(level: u32) -> &'static str {
+    let index = usize::try_from(level).unwrap_or(usize::MAX).saturating_sub(1);
+    RELEASES.get(index).copied().unwrap_or("this one")
 }
 
 /// The level that a command needs, with the part of the command that needs it. `None` if the
 /// managers of all releases know the whole command.
 #[deny(clippy::wildcard_enum_match_arm, reason = "a new command must be given a level")]
-fn needs(command: &Command) -> Option<(u32, String)> {
+fn required_level(command: &Command) -> Option<(u32, String)> {
     if !command.mismatches().is_empty() {
         return Some((3, "the record of a certificate without its key".to_owned()));
     }
@@ -38,10 +38,10 @@ fn needs(command: &Command) -> Option<(u32, String)> {
     }
     let (level, what) = match command {
         Command::UpdateService { running, spec, .. } if *running != RunningTasks::default() => {
-            return with_specs((2, "other grants for running tasks"), [spec]);
+            return max_with_specs((2, "other grants for running tasks"), [spec]);
         }
         Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
-            return service_needs(spec);
+            return spec_required_level(spec);
         }
         Command::RotateAtSource { step: SourceStep::Ended { warnings, .. }, .. }
             if !warnings.is_empty() =>
@@ -71,8 +71,8 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         | Command::EndTrial { .. }
         | Command::ClaimTask { succeeds: Some(_), .. } => (2, "a trial"),
         Command::ApplyServices { changes } => {
-            let specs = changes.iter().filter_map(|change| change.spec.as_ref());
-            return with_specs((2, "a file of services"), specs);
+            let specs = changes.iter().filter_map(|effects| effects.spec.as_ref());
+            return max_with_specs((2, "a file of services"), specs);
         }
         Command::WriteTemplate(_) => (2, "a template"),
         Command::ClaimTask { pod: Some(_), .. } => (2, "the task of a pod"),
@@ -127,16 +127,17 @@ fn needs(command: &Command) -> Option<(u32, String)> {
 }
 
 /// What a command needs by itself, unless one of its specs needs a higher level.
-fn with_specs<'a>(
+fn max_with_specs<'a>(
     (level, what): (u32, &str),
     specs: impl IntoIterator<Item = &'a ServiceRequest>,
 ) -> Option<(u32, String)> {
-    let higher = specs.into_iter().filter_map(service_needs).filter(|(needed, _)| *needed > level);
+    let higher =
+        specs.into_iter().filter_map(spec_required_level).filter(|(needed, _)| *needed > level);
     higher.max().or_else(|| Some((level, what.to_owned())))
 }
 
-/// As [`needs`], for the settings of a service.
-fn service_needs(spec: &ServiceRequest) -> Option<(u32, String)> {
+/// As [`required_level`], for the settings of a service.
+fn spec_required_level(spec: &ServiceRequest) -> Option<(u32, String)> {
     // Without `..`, a new field does not compile until it has a level here.
     let ServiceRequest { labels: _, grants, constraints, pods, update } = spec;
     if *update != UpdateConfig::default() {
@@ -170,7 +171,7 @@ impl State {
 
     /// Checks that all managers know what is in a command.
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), Rejection> {
-        match needs(command) {
+        match required_level(command) {
             Some((level, what)) if level > self.level => Err(Rejection::NeedsLevel { what, level }),
             _ => Ok(()),
         }
@@ -180,7 +181,7 @@ impl State {
         &mut self,
         level: u32,
         members: &BTreeSet<u64>,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if !self.members.keys().eq(members) {
             return Err(Rejection::LevelRaced);
         }
@@ -189,24 +190,29 @@ impl State {
         }
         // Wake the streams of all nodes, so that the managers note the nodes' levels.
         let nodes = self.nodes.keys().copied().collect();
-        let mut change = StateDelta { nodes, ..StateDelta::rows([RowKey::Level], Outcome::Done) };
+        let mut effects =
+            CommandEffects { nodes, ..CommandEffects::rows([RowKey::Level], Outcome::Done) };
         if self.level < 3 && level >= 3 {
-            self.begin_tracking_revocations(&mut change);
+            self.begin_tracking_revocations(&mut effects);
         }
         self.level = level;
-        Ok(change)
+        Ok(effects)
     }
 
-    pub(crate) fn note_level(&mut self, id: NodeId, level: u32) -> Result<StateDelta, Rejection> {
+    pub(crate) fn note_level(
+        &mut self,
+        id: NodeId,
+        level: u32,
+    ) -> Result<CommandEffects, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NotAMember { node: id })?;
         node.level = level;
         let nodes = [id].into();
-        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)) })
+        Ok(CommandEffects { nodes, ..CommandEffects::rows([RowKey::Node(id)], Outcome::Node(id)) })
     }
 }
 
 /// Why a node of this level cannot run the tasks of a service; `None` if it can.
-pub(crate) fn too_old(service: &Service, hostname: &str, level: u32) -> Option<String> {
+pub(crate) fn level_refusal(service: &Service, hostname: &str, level: u32) -> Option<String> {
     if level >= 1 {
         return None;
     }
@@ -214,6 +220,6 @@ pub(crate) fn too_old(service: &Service, hostname: &str, level: u32) -> Option<S
     Some(format!(
         "the keyhole on node {hostname} is too old for the target {}; upgrade it to {} or later",
         hidden.target,
-        release_of(1)
+        first_release(1)
     ))
 }

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, Timestamp};
 
-use crate::resolve::only;
+use crate::resolve::unique_match;
 use crate::{
     Cluster, KeySeal, LookupIntent, Outcome, Rejection, RowKey, State, UnlockSeal,
-    apply::StateDelta,
+    apply::CommandEffects,
 };
 
 /// A manager that belongs to the cluster.
@@ -119,7 +119,7 @@ impl State {
         &mut self,
         member: &Member,
         keys: &MemberKeys,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let taken = self.nodes.contains_key(&member.node)
             || self.members.values().any(|known| known.node == member.node)
             || self.was_removed(member.node.as_str());
@@ -130,23 +130,28 @@ impl State {
         if member.id != cluster.next_member {
             return Err(Rejection::IdTaken { kind: "member", id: member.id.to_string() });
         }
-        cluster.seal_for(member.id, keys)?;
+        cluster.add_seals(member.id, keys)?;
         cluster.next_member += 1;
         self.members.insert(member.id, member.clone());
-        let change = StateDelta::rows([RowKey::Cluster, RowKey::Member(member.id)], Outcome::Done);
-        Ok(StateDelta { nodes: self.nodes_to_tell(), ..change })
+        let effects =
+            CommandEffects::rows([RowKey::Cluster, RowKey::Member(member.id)], Outcome::Done);
+        Ok(CommandEffects { nodes: self.all_node_ids(), ..effects })
     }
 
     /// Gives a manager its vote, and the cluster's keys.
-    pub(crate) fn promote(&mut self, id: u64, keys: &MemberKeys) -> Result<StateDelta, Rejection> {
+    pub(crate) fn promote(
+        &mut self,
+        id: u64,
+        keys: &MemberKeys,
+    ) -> Result<CommandEffects, Rejection> {
         let member = self.members.get_mut(&id).ok_or(Rejection::NoMember { id })?;
         if member.voter {
-            return Ok(StateDelta::rows([], Outcome::Done));
+            return Ok(CommandEffects::rows([], Outcome::Done));
         }
         let cluster = self.cluster.as_mut().ok_or(Rejection::NotInitialised)?;
-        cluster.seal_for(id, keys)?;
+        cluster.add_seals(id, keys)?;
         member.voter = true;
-        Ok(StateDelta::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
     }
 
     /// Takes a manager's vote and its copies of the cluster's keys. The manager still knows these
@@ -154,43 +159,43 @@ impl State {
     pub(crate) fn demote(
         &mut self,
         id: u64,
-        decided_on: &BTreeSet<u64>,
-    ) -> Result<StateDelta, Rejection> {
-        self.still_vote(id, decided_on)?;
-        self.someone_votes_without(id)?;
+        expected_voters: &BTreeSet<u64>,
+    ) -> Result<CommandEffects, Rejection> {
+        self.check_voters_unchanged(id, expected_voters)?;
+        self.check_other_voter_exists(id)?;
         let member = self.members.get_mut(&id).ok_or(Rejection::NoMember { id })?;
         member.voter = false;
         let cluster = self.cluster_mut()?;
-        cluster.unseal_for(id);
+        cluster.remove_seals(id);
         // The demoted manager's store on disk still contains the old keys. So the leader has to
         // demand that the managers rewrite their stores.
         cluster.store_keys.renewal_due = true;
-        Ok(StateDelta::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
     }
 
     pub(crate) fn remove_member(
         &mut self,
         at: Timestamp,
         id: u64,
-        decided_on: &BTreeSet<u64>,
-    ) -> Result<StateDelta, Rejection> {
-        self.still_vote(id, decided_on)?;
-        self.someone_votes_without(id)?;
+        expected_voters: &BTreeSet<u64>,
+    ) -> Result<CommandEffects, Rejection> {
+        self.check_voters_unchanged(id, expected_voters)?;
+        self.check_other_voter_exists(id)?;
         let removed = self.members.remove(&id).ok_or(Rejection::NoMember { id })?;
         let cluster = self.cluster_mut()?;
         cluster.removed_managers.insert(removed.node);
         cluster.removed_at = Some(at);
-        cluster.unseal_for(id);
+        cluster.remove_seals(id);
         cluster.store_keys.forget(id);
         cluster.audit_heads.remove(&id);
         cluster.uncertified.remove(&id);
-        let change = StateDelta::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done);
-        Ok(StateDelta { nodes: self.nodes_to_tell(), ..change })
+        let effects = CommandEffects::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done);
+        Ok(CommandEffects { nodes: self.all_node_ids(), ..effects })
     }
 
     /// All nodes. Every node must be told when a manager joins, leaves or changes its address.
     /// Otherwise, a node might one day know only managers that no longer exist.
-    pub(crate) fn nodes_to_tell(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn all_node_ids(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
@@ -200,7 +205,7 @@ impl State {
         removed.is_some_and(|removed| removed.iter().any(|id| id.as_str() == manager))
     }
 
-    fn someone_votes_without(&self, id: u64) -> Result<(), Rejection> {
+    fn check_other_voter_exists(&self, id: u64) -> Result<(), Rejection> {
         if self.members.values().any(|member| member.voter && member.id != id) {
             Ok(())
         } else {
@@ -211,8 +216,12 @@ impl State {
     /// Refuses a removal or demotion if the voters have changed since the caller's quorum check.
     /// Otherwise, two removals at the same time could both pass the check. Together, the two
     /// removals could lose the majority.
-    fn still_vote(&self, id: u64, decided_on: &BTreeSet<u64>) -> Result<(), Rejection> {
-        if decided_on.is_empty() || *decided_on == self.voters() {
+    fn check_voters_unchanged(
+        &self,
+        id: u64,
+        expected_voters: &BTreeSet<u64>,
+    ) -> Result<(), Rejection> {
+        if expected_voters.is_empty() || *expected_voters == self.voters() {
             Ok(())
         } else {
             Err(Rejection::VotersChanged { id })
@@ -237,7 +246,7 @@ impl State {
         voting: &BTreeSet<u64>,
         reached: &BTreeSet<u64>,
     ) -> Result<(), Rejection> {
-        self.someone_votes_without(id)?;
+        self.check_other_voter_exists(id)?;
         // Raft may not have carried out an earlier removal or demotion yet. So count only those
         // voters of Raft that should still vote.
         let mut left: BTreeSet<u64> = voting.intersection(&self.voters()).copied().collect();
@@ -269,9 +278,9 @@ impl State {
         let wanted = self.voters();
         // While a voter is unreachable, one more voter would make a majority harder to reach, and the
         // next failure could stop the cluster.
-        let safe = raft.unreached.is_disjoint(&wanted);
+        let can_add_voters = raft.unreached.is_disjoint(&wanted);
         let ready = wanted.intersection(&raft.learners);
-        let ready = ready.filter(|id| safe && raft.caught_up.contains(id));
+        let ready = ready.filter(|id| can_add_voters && raft.caught_up.contains(id));
         let voters: BTreeSet<u64> =
             raft.voters.intersection(&wanted).chain(ready).copied().collect();
         // Raft needs at least one voter. So the last voter keeps its vote until another member can
@@ -282,10 +291,10 @@ impl State {
         // A learner that is removed from Raft gets no more log entries. So the learner must first
         // receive the last membership change. From this change, the learner knows that it has no
         // vote. Do not wait for a learner that is far behind.
-        let told = raft.learners.difference(&raft.untold);
-        let gone: BTreeSet<u64> =
-            told.filter(|id| !self.members.contains_key(id)).copied().collect();
-        (!gone.is_empty()).then_some(MembershipStep::Remove(gone))
+        let informed = raft.learners.difference(&raft.untold);
+        let removed: BTreeSet<u64> =
+            informed.filter(|id| !self.members.contains_key(id)).copied().collect();
+        (!removed.is_empty()).then_some(MembershipStep::Remove(removed))
     }
 
     /// Finds the manager that an operator wants to change. `text` is the manager's certificate id,
@@ -308,7 +317,12 @@ impl State {
             }
             None => {
                 let begin = |member: &&Member| member.node.as_str().starts_with(text);
-                only("manager", text, LookupIntent::Change, self.members.values().filter(begin))
+                unique_match(
+                    "manager",
+                    text,
+                    LookupIntent::Change,
+                    self.members.values().filter(begin),
+                )
             }
         }
     }
@@ -317,22 +331,22 @@ impl State {
 impl Cluster {
     /// Drops a manager's copies of the cluster's keys. If there were copies, the manager knows
     /// these keys. In this case, the leader will have to make new keys.
-    pub(crate) fn unseal_for(&mut self, id: u64) {
-        let knew = self.ca_key.seals.remove(&id).is_some();
-        self.rekey |= knew;
-        self.new_ca_due |= knew;
-        self.store_keys.renewal_due |= knew && self.store_keys.unlock.is_some();
+    pub(crate) fn remove_seals(&mut self, id: u64) {
+        let had_keys = self.ca_key.seals.remove(&id).is_some();
+        self.rekey |= had_keys;
+        self.new_ca_due |= had_keys;
+        self.store_keys.renewal_due |= had_keys && self.store_keys.unlock.is_some();
         self.keyring.values_mut().for_each(|key| drop(key.seals.remove(&id)));
-        self.store_keys.unseal_for(id);
+        self.store_keys.remove_seals(id);
     }
 
     /// Adds a manager's copies of the cluster's keys to the state. This fails if the keys have
     /// changed since the copies were made.
-    fn seal_for(&mut self, id: u64, keys: &MemberKeys) -> Result<(), Rejection> {
+    fn add_seals(&mut self, id: u64, keys: &MemberKeys) -> Result<(), Rejection> {
         if !self.keyring.keys().eq(keys.keyring.keys()) || self.ca_number != keys.ca_number {
             return Err(Rejection::KeysRaced { id });
         }
-        self.store_keys.seal_for(id, keys.unlock.as_ref())?;
+        self.store_keys.add_seals(id, keys.unlock.as_ref())?;
         self.ca_key.seals.insert(id, keys.ca.clone());
         for (epoch, seal) in &keys.keyring {
             if let Some(key) = self.keyring.get_mut(epoch) {

@@ -4,7 +4,7 @@
 
 use keyhole_domain::{SecretId, ValueKey, Version};
 
-use crate::apply::StateDelta;
+use crate::apply::CommandEffects;
 use crate::{Command, Ingredient, RowKey, ScopedState, Service, State};
 
 /// A certificate and a key that once matched, and no longer do. Both may be in one secret.
@@ -82,7 +82,7 @@ impl State {
         all.find(|mismatch| !mismatch.is_forced && self.has_mismatch(service, mismatch))
     }
 
-    pub(crate) fn track_mismatches(&mut self, command: &Command, change: &mut StateDelta) {
+    pub(crate) fn track_mismatches(&mut self, command: &Command, effects: &mut CommandEffects) {
         let is_in_effect = |value: ValueKey| {
             self.secrets.get(&value.secret).is_some_and(|secret| {
                 secret.current == value.version
@@ -97,7 +97,7 @@ impl State {
         next.retain(|mismatch| is_in_effect(mismatch.certificate) && is_in_effect(mismatch.key));
         if let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.mismatches != next) {
             cluster.mismatches = next;
-            change.rows.insert(RowKey::Cluster);
+            effects.rows.insert(RowKey::Cluster);
         }
     }
 }

@@ -8,7 +8,7 @@ use keyhole_domain::{Labels, NodeFacts, NodeId, SecretId, ServiceId, Timestamp};
 
 use crate::{
     NodeChange, Outcome, Rejection, Revocation, RowKey, Service, State,
-    apply::{ApplyMoment, StateDelta},
+    apply::{ApplyContext, CommandEffects},
 };
 
 /// Whether a node may run tasks.
@@ -63,7 +63,7 @@ pub struct ForcedRemoval {
 }
 
 /// So many forced removals are remembered.
-const KEPT_FORCED_REMOVALS: usize = 100;
+const MAX_FORCED_REMOVALS: usize = 100;
 
 impl Node {
     /// Whether the node has gone on to a later certificate than the one that begins at `not_before`. Then only an old
@@ -76,8 +76,8 @@ impl Node {
     /// a copy, so it has to open a stream first. An expired one cannot do that, but a running node would have
     /// replaced it by now.
     pub fn may_renew(&self, not_before: u64, is_expired: bool) -> bool {
-        let is_present = [0, not_before].contains(&self.certified_since);
-        is_present || is_expired && !self.has_replaced(not_before)
+        let is_current = [0, not_before].contains(&self.certified_since);
+        is_current || is_expired && !self.has_replaced(not_before)
     }
 
     /// The facts that the constraints of services can refer to.
@@ -89,11 +89,11 @@ impl Node {
 impl State {
     pub(crate) fn join_node(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         id: NodeId,
         hostname: &str,
         machine: &str,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if self.nodes.contains_key(&id) {
             return Err(Rejection::IdTaken { kind: "node", id: id.to_string() });
         }
@@ -115,13 +115,13 @@ impl State {
         let is_previous = |other: &&Node| {
             !machine.is_empty() && !other.machine.is_empty() && other.hostname == hostname
         };
-        let mut change = match self.nodes.values().find(is_previous).map(|previous| previous.id) {
+        let mut effects = match self.nodes.values().find(is_previous).map(|previous| previous.id) {
             Some(previous) => self.remove_node(previous)?,
-            None => StateDelta::rows([], Outcome::Done),
+            None => CommandEffects::rows([], Outcome::Done),
         };
         self.nodes.insert(id, node);
-        change.rows.insert(RowKey::Node(id));
-        Ok(StateDelta { outcome: Outcome::Node(id), ..change })
+        effects.rows.insert(RowKey::Node(id));
+        Ok(CommandEffects { outcome: Outcome::Node(id), ..effects })
     }
 
     pub(crate) fn change_node(
@@ -129,7 +129,7 @@ impl State {
         index: u64,
         id: NodeId,
         change: &NodeChange,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(not_found(id));
         };
@@ -148,7 +148,7 @@ impl State {
         }
         let mut rows = vec![RowKey::Node(id)];
         if node.availability == Availability::Active {
-            let waiting = self.tasks.of_node(id).filter(|task| task.waits_for_node);
+            let waiting = self.tasks.by_node(id).filter(|task| task.waits_for_node);
             for waiting in waiting.map(|task| task.id).collect::<Vec<_>>() {
                 self.tasks
                     .get_mut(&waiting)
@@ -157,47 +157,47 @@ impl State {
                 rows.push(RowKey::Task(waiting));
             }
         }
-        Ok(StateDelta { nodes: [id].into(), ..StateDelta::rows(rows, Outcome::Node(id)) })
+        Ok(CommandEffects { nodes: [id].into(), ..CommandEffects::rows(rows, Outcome::Node(id)) })
     }
 
     pub(crate) fn note_node_certificate(
         &mut self,
         id: NodeId,
         not_before: u64,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NotAMember { node: id })?;
         node.certified_since = not_before;
-        Ok(StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)))
+        Ok(CommandEffects::rows([RowKey::Node(id)], Outcome::Node(id)))
     }
 
     pub(crate) fn force_remove_node(
         &mut self,
         at: Timestamp,
         id: NodeId,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let hostname = self.nodes.get(&id).ok_or_else(|| not_found(id))?.hostname.clone();
         let removals = &mut self.cluster_mut()?.forced_removals;
         removals.retain(|removal| removal.hostname != hostname);
-        if removals.len() == KEPT_FORCED_REMOVALS {
+        if removals.len() == MAX_FORCED_REMOVALS {
             removals.remove(0);
         }
         removals.push(ForcedRemoval { hostname, at });
-        let mut change = self.retire_node(id)?;
-        change.rows.insert(RowKey::Cluster);
-        Ok(change)
+        let mut effects = self.retire_node(id)?;
+        effects.rows.insert(RowKey::Cluster);
+        Ok(effects)
     }
 
     /// Removes a node for an operator. Its machine may be in other hands, so its secrets remember that.
-    pub(crate) fn retire_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
+    pub(crate) fn retire_node(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {
         let secrets = self.nodes.get(&id).map(|node| self.secrets_on(node)).unwrap_or_default();
-        let mut change = self.remove_node(id)?;
+        let mut effects = self.remove_node(id)?;
         for id in secrets {
             if let Some(secret) = self.secrets.get_mut(&id) {
                 secret.on_removed_node = Some(secret.last);
-                change.rows.insert(RowKey::Secret(id));
+                effects.rows.insert(RowKey::Secret(id));
             }
         }
-        Ok(change)
+        Ok(effects)
     }
 
     /// The secrets that a node may have had, also as inputs. Empty before cluster level 3.
@@ -205,24 +205,24 @@ impl State {
         let services = node.served.iter().filter_map(|id| self.services.get(id));
         let granted = services.flat_map(Service::all_grants).map(|grant| grant.secret);
         let revoked = node.revocations.iter().flat_map(|revocation| &revocation.secrets);
-        let files = granted.chain(revoked.clone().map(|lost| lost.id));
+        let files = granted.chain(revoked.clone().map(|secret| secret.id));
         let ingredients = files.flat_map(|id| self.ingredients_of(id)).map(|secret| secret.id);
-        ingredients.chain(revoked.flat_map(|lost| lost.inputs.iter().copied())).collect()
+        ingredients.chain(revoked.flat_map(|secret| secret.inputs.iter().copied())).collect()
     }
 
-    fn remove_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
+    fn remove_node(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {
         if self.nodes.remove(&id).is_none() {
             return Err(not_found(id));
         }
-        let mut change = StateDelta::rows([RowKey::Node(id)], Outcome::Node(id));
-        change.nodes.insert(id);
-        let tasks: Vec<_> = self.tasks.of_node(id).map(|task| (task.id, task.service)).collect();
+        let mut effects = CommandEffects::rows([RowKey::Node(id)], Outcome::Node(id));
+        effects.nodes.insert(id);
+        let tasks: Vec<_> = self.tasks.by_node(id).map(|task| (task.id, task.service)).collect();
         for (task, service) in tasks {
             self.tasks.remove(&task);
-            self.release_grants(service, task, &mut change);
-            change.rows.insert(RowKey::Task(task));
+            self.release_grants(service, task, &mut effects);
+            effects.rows.insert(RowKey::Task(task));
         }
-        Ok(change)
+        Ok(effects)
     }
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 
 use keyhole_domain::{NodeId, OperatorName, Pod, PodPattern, Timestamp};
 
-use crate::{Cluster, Outcome, Rejection, RowKey, Scope, State, apply::StateDelta};
+use crate::{Cluster, Outcome, Rejection, RowKey, Scope, State, apply::CommandEffects};
 
 /// The kind of work that an operator may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,7 +116,10 @@ impl State {
         of_id.or_else(named).ok_or_else(not_found)
     }
 
-    pub(crate) fn create_operator(&mut self, operator: &Operator) -> Result<StateDelta, Rejection> {
+    pub(crate) fn create_operator(
+        &mut self,
+        operator: &Operator,
+    ) -> Result<CommandEffects, Rejection> {
         if self.operators.values().any(|known| known.name == operator.name) {
             return Err(Rejection::Exists { kind: "operator", name: operator.name.to_string() });
         }
@@ -126,29 +129,29 @@ impl State {
             return Err(Rejection::IdTaken { kind: "operator", id: id.to_string() });
         }
         self.operators.insert(id, operator.clone());
-        Ok(StateDelta::rows([RowKey::Operator(id)], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Operator(id)], Outcome::Done))
     }
 
     pub(crate) fn renew_operator(
         &mut self,
         id: NodeId,
         not_after: u64,
-        shown: u32,
-    ) -> Result<StateDelta, Rejection> {
+        presented_ca: u32,
+    ) -> Result<CommandEffects, Rejection> {
         let operator = self.operators.get_mut(&id).ok_or_else(|| not_found(id))?;
         operator.not_after = operator.not_after.max(not_after);
         // The new certificate may get lost on its way to the operator. So the previous root CAs
         // stay trusted until the operator uses a certificate of the current root CA.
-        if self.cluster().is_some_and(|cluster| cluster.ca_number == shown) {
-            Ok(self.operator_rows(id))
+        if self.cluster().is_some_and(|cluster| cluster.ca_number == presented_ca) {
+            Ok(self.release_former_cas(id))
         } else {
-            Ok(StateDelta::rows([RowKey::Operator(id)], Outcome::Done))
+            Ok(CommandEffects::rows([RowKey::Operator(id)], Outcome::Done))
         }
     }
 
-    pub(crate) fn remove_operator(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
+    pub(crate) fn remove_operator(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {
         match self.operators.remove(&id) {
-            Some(_) => Ok(self.operator_rows(id)),
+            Some(_) => Ok(self.release_former_cas(id)),
             None => Err(not_found(id)),
         }
     }
@@ -157,11 +160,11 @@ impl State {
 impl State {
     /// Remembers that this operator no longer needs the previous root CAs. Returns the changed
     /// rows.
-    fn operator_rows(&mut self, id: NodeId) -> StateDelta {
+    fn release_former_cas(&mut self, id: NodeId) -> CommandEffects {
         let waits = |cluster: &mut Cluster| cluster.uncertified_operators.remove(&id);
         let waited = self.cluster.as_mut().is_some_and(waits);
         let rows = waited.then_some(RowKey::Cluster).into_iter().chain([RowKey::Operator(id)]);
-        StateDelta::rows(rows, Outcome::Done)
+        CommandEffects::rows(rows, Outcome::Done)
     }
 }
 

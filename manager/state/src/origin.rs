@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version, is_same_store};
 
-use crate::apply::{ApplyMoment, StateDelta};
+use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
     Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, Secret, State,
     changed_results,
@@ -117,18 +117,18 @@ impl Secret {
 }
 
 impl State {
-    /// The secrets with an origin whose names begin with `start`.
+    /// The secrets with an origin whose names begin with `prefix`.
     pub fn origins_from<'a>(
         &'a self,
-        start: &str,
+        prefix: &str,
     ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> + use<'a> {
-        let first = start.trim_end_matches(['.', '-', '_']).parse::<SecretName>().ok();
+        let first = prefix.trim_end_matches(['.', '-', '_']).parse::<SecretName>().ok();
         let names = self
             .secret_names
             .range((first.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded));
-        let start = start.to_owned();
+        let prefix = prefix.to_owned();
         let names = names.take_while(move |(name, _)| {
-            name.as_str() < start.as_str() || name.as_str().starts_with(&start)
+            name.as_str() < prefix.as_str() || name.as_str().starts_with(&prefix)
         });
         let secrets = names.filter_map(|(_, id)| self.secrets.get(id));
         secrets.filter_map(|secret| Some((secret, secret.origin.as_deref()?)))
@@ -223,11 +223,11 @@ impl State {
             return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });
         }
         self.check_seen(item, *seen)?;
-        let start = item.section.name_for(&item.name, "");
+        let prefix = item.section.name_for(&item.name, "");
         let mut names = BTreeSet::new();
         let mut check_name = |name: &SecretName| {
-            if !name.as_str().starts_with(&start) {
-                let why = format!("its name does not begin with {start}");
+            if !name.as_str().starts_with(&prefix) {
+                let why = format!("its name does not begin with {prefix}");
                 return Err(Rejection::NameTaken { name: name.to_string(), why });
             }
             if earlier.names.contains(name) || !names.insert(name.clone()) {
@@ -275,34 +275,34 @@ impl State {
 
     pub(crate) fn sync_items(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         items: &[ItemSync],
         results: &[RenderedResult],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.check_sync(items, results)?;
         let versions = items.iter().flat_map(ItemSync::new_versions).collect();
-        let mut change = StateDelta::rows([], Outcome::Secrets(versions));
+        let mut effects = CommandEffects::rows([], Outcome::Secrets(versions));
         for sync in items {
             for NewField { id, name, value } in &sync.new {
-                let created = self.create_secret(moment, *id, name, &Labels::default(), value)?;
-                change.rows.extend(created.rows);
+                let created = self.create_secret(context, *id, name, &Labels::default(), value)?;
+                effects.rows.extend(created.rows);
             }
             for version in &sync.changed {
-                self.add_version(moment, version, &mut change)?;
+                self.add_version(context, version, &mut effects)?;
             }
         }
-        self.add_results(moment, results, &mut change)?;
+        self.add_results(context, results, &mut effects)?;
         for sync in items {
-            self.set_origins(moment.index, sync, &mut change)?;
+            self.set_origins(context.index, sync, &mut effects)?;
         }
-        Ok(change)
+        Ok(effects)
     }
 
     fn set_origins(
         &mut self,
         index: u64,
         sync: &ItemSync,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
         // The fields that the item still has come later, and overwrite this.
         let mut fields: Vec<_> =
@@ -310,20 +310,20 @@ impl State {
         fields.extend(sync.new_versions().map(|(id, version)| (id, Some(version))));
         fields.extend(sync.same.iter().map(|same| (same.secret, Some(same.version))));
         for (id, taken) in fields {
-            self.drop_trial(id, change);
+            self.cancel_canary(id, effects);
             self.secret_mut(id)?.origin =
                 Some(Box::new(Origin { item: sync.item.clone(), index, taken }));
-            change.rows.insert(RowKey::Secret(id));
+            effects.rows.insert(RowKey::Secret(id));
         }
         Ok(())
     }
 
-    pub(crate) fn forget_origin(&mut self, id: SecretId) -> Result<StateDelta, Rejection> {
+    pub(crate) fn forget_origin(&mut self, id: SecretId) -> Result<CommandEffects, Rejection> {
         let secret = self.secret_mut(id)?;
         secret
             .origin
             .take()
             .ok_or_else(|| Rejection::NoOrigin { name: secret.name.to_string() })?;
-        Ok(StateDelta::rows([RowKey::Secret(id)], Outcome::Secrets(vec![(id, secret.current)])))
+        Ok(CommandEffects::rows([RowKey::Secret(id)], Outcome::Secrets(vec![(id, secret.current)])))
     }
 }

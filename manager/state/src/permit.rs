@@ -13,28 +13,28 @@ use crate::{
 
 /// What an operator's request reads or changes. This decides which roles may make the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum Permission {
     /// The request reads secrets, services or nodes. A scope limits what is visible.
-    Look,
+    Read,
     /// The request reads the audit. A scope limits what is visible.
-    Review,
+    ReadAudit,
     /// The request reads facts about the whole cluster.
-    Survey,
+    ReadCluster,
     /// The request changes secrets or services. A scope limits which ones.
-    Change,
+    Write,
     /// The request changes the credentials of secrets with a source. A scope limits which ones.
     Rotate,
     /// The request changes the cluster, its machines or its operators, or reveals the cluster's
     /// keys and tokens.
-    Rule,
+    Administer,
     /// The request makes a backup.
-    Copy,
+    Backup,
     /// The request concerns only the caller's own certificate and connection.
-    Own,
+    SelfService,
 }
 
 macro_rules! acts {
-    ($($reach:ident: $($act:ident)+;)*) => {
+    ($($permission:ident: $($act:ident)+;)*) => {
         /// All requests that an operator can make. Each variant has the name of its request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Act {
@@ -42,9 +42,9 @@ macro_rules! acts {
         }
 
         impl Act {
-            fn reach(self) -> Reach {
+            fn permission(self) -> Permission {
                 match self {
-                    $($(Self::$act)|+ => Reach::$reach,)*
+                    $($(Self::$act)|+ => Permission::$permission,)*
                 }
             }
         }
@@ -52,28 +52,28 @@ macro_rules! acts {
 }
 
 acts! {
-    Look:
+    Read:
         ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
         ListNodes InspectNode NodeTasks Search;
-    Review:
+    ReadAudit:
         AskAudit;
-    Survey:
+    ReadCluster:
         ClusterStatus ListManagers AuditHeads ListOperators InspectOperator;
-    Change:
+    Write:
         CreateSecret RotateSecrets ApplySecrets RollbackSecret UpdateSecret RemoveSecret
         CreateService UpdateService ApplyServices RollbackService RemoveService;
     Rotate:
         GetSealKey AskRotation RotateAtSource FollowStore;
-    Rule:
+    Administer:
         UpdateNode RemoveNode
         PromoteManager DemoteManager RemoveManager TransferLeader
         UpdateCluster RotateKeys RotateCa JoinToken
         CreateOperator RemoveOperator
         RotateStoreKeys Shred UnlockKey Unlock;
-    Copy:
+    Backup:
         Backup;
-    Own:
+    SelfService:
         RenewOperator FindManagers;
 }
 
@@ -82,14 +82,15 @@ impl Act {
     /// has a scope. An operator with a scope may not make requests that concern the whole cluster,
     /// not even as an admin. The names in the request are checked separately, by [`State::permit`].
     pub fn is_allowed(self, role: Role, limited: bool) -> bool {
-        match (self.reach(), role) {
-            (Reach::Own, _) => true,
-            (Reach::Look, Role::Admin | Role::Writer | Role::Auditor | Role::Rotator) => true,
-            (Reach::Review, Role::Admin | Role::Auditor) => true,
-            (Reach::Copy, Role::Admin | Role::Backup) => !limited,
-            (Reach::Change, Role::Admin | Role::Writer) => true,
-            (Reach::Rotate, Role::Admin | Role::Writer | Role::Rotator) => true,
-            (Reach::Survey, Role::Admin | Role::Auditor) | (Reach::Rule, Role::Admin) => !limited,
+        match (self.permission(), role) {
+            (Permission::SelfService, _) => true,
+            (Permission::Read, Role::Admin | Role::Writer | Role::Auditor | Role::Rotator) => true,
+            (Permission::ReadAudit, Role::Admin | Role::Auditor) => true,
+            (Permission::Backup, Role::Admin | Role::Backup) => !limited,
+            (Permission::Write, Role::Admin | Role::Writer) => true,
+            (Permission::Rotate, Role::Admin | Role::Writer | Role::Rotator) => true,
+            (Permission::ReadCluster, Role::Admin | Role::Auditor)
+            | (Permission::Administer, Role::Admin) => !limited,
             _ => false,
         }
     }
@@ -97,7 +98,7 @@ impl Act {
 
 /// The operator's request that leads to this command. `None` if no request of an operator leads to
 /// it.
-pub(crate) fn act(command: &Command) -> Option<Act> {
+pub(crate) fn action_for(command: &Command) -> Option<Act> {
     Some(match command {
         Command::CreateSecret { .. } => Act::CreateSecret,
         Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => Act::UpdateSecret,
@@ -195,24 +196,25 @@ impl State {
         let Actor::Operator(id) = &envelope.actor else {
             return Ok(());
         };
-        let Some(act) = act(&envelope.command) else {
+        let Some(act) = action_for(&envelope.command) else {
             return Err(Rejection::NotAnOperators);
         };
-        let by = PermissionCheck { state: self, operator: self.admit_operator(*id, act)? };
+        let check = PermissionCheck { state: self, operator: self.admit_operator(*id, act)? };
         match &envelope.command {
             Command::CreateSecret { name, .. } => {
-                let known = by.operator.scope.has_secret(name);
-                by.within(known, || format!("secret {name}"))
+                let in_scope = check.operator.scope.has_secret(name);
+                check.require(in_scope, || format!("secret {name}"))
             }
             Command::SetSecretLabels { id, .. }
             | Command::RollbackSecret { id, .. }
             | Command::ForgetOrigin { id }
-            | Command::RemoveSecret { id } => by.secret(*id),
+            | Command::RemoveSecret { id } => check.secret(*id),
             Command::SyncItems { items, .. } => items.iter().try_for_each(|sync| {
                 let former = self.fields_of(&sync.item).map(|(secret, _)| secret.id);
-                sync.existing().chain(former).try_for_each(|id| by.secret(id))?;
+                sync.existing().chain(former).try_for_each(|id| check.secret(id))?;
                 sync.new.iter().try_for_each(|crate::NewField { name, .. }| {
-                    by.within(by.operator.scope.has_secret(name), || format!("secret {name}"))
+                    check
+                        .require(check.operator.scope.has_secret(name), || format!("secret {name}"))
                 })
             }),
             Command::ApplyServices { changes } => changes.iter().try_for_each(|change| {
@@ -224,70 +226,70 @@ impl State {
             }),
             // Results may be outside the scope, or nobody could rotate an input that others use.
             Command::RotateSecrets { items, .. } | Command::BeginTrial { items, .. } => {
-                items.iter().try_for_each(|item| by.secret(item.id))
+                items.iter().try_for_each(|item| check.secret(item.id))
             }
             // Whoever may change one of the secrets could end the trial anyway. But a pass changes all of them.
             Command::EndTrial { id, has_passed, .. } => {
-                by.secret(*id)?;
+                check.secret(*id)?;
                 let mut inputs =
-                    self.tried_with(*id).into_iter().filter(|it| self.template(*it).is_none());
-                by.within(!has_passed || inputs.all(|it| by.secret(it).is_ok()), || {
+                    self.tried_with(*id).into_iter().filter(|id| self.template(*id).is_none());
+                check.require(!has_passed || inputs.all(|id| check.secret(id).is_ok()), || {
                     "another secret of this trial".to_owned()
                 })
             }
             Command::RollbackSecrets { targets, .. } => {
-                targets.iter().try_for_each(|target| by.secret(target.secret))
+                targets.iter().try_for_each(|target| check.secret(target.secret))
             }
-            Command::WriteTemplate(new) => by.template(new),
-            Command::AskRotation { ids, .. } => ids.iter().try_for_each(|id| by.secret(*id)),
+            Command::WriteTemplate(new) => check.template(new),
+            Command::AskRotation { ids, .. } => ids.iter().try_for_each(|id| check.secret(*id)),
             Command::RotateAtSource { id, step } => {
                 let name = match step {
                     SourceStep::Begin { name } => Some(name),
                     _ => self.rotations.get(id).map(|rotation| &rotation.name),
                 };
-                let known = name.is_none_or(|name| by.operator.scope.has_secret(name));
-                by.within(known, || "this secret".to_owned())
+                let in_scope = name.is_none_or(|name| check.operator.scope.has_secret(name));
+                check.require(in_scope, || "this secret".to_owned())
             }
             Command::CreateService { name, spec, .. } => {
-                let known = by.operator.scope.has_service(name);
-                by.within(known, || format!("service {name}"))?;
-                by.grant(name.as_str(), spec.grants.iter().map(|grant| grant.secret))
+                let in_scope = check.operator.scope.has_service(name);
+                check.require(in_scope, || format!("service {name}"))?;
+                check.grant(name.as_str(), spec.grants.iter().map(|grant| grant.secret))
             }
-            Command::UpdateService { id, spec, .. } => by.service(*id, |service| {
+            Command::UpdateService { id, spec, .. } => check.service(*id, |service| {
                 let before = service.live_grants().map(|grant| grant.secret);
-                by.grant(
+                check.grant(
                     service.name.as_str(),
                     before.chain(spec.grants.iter().map(|grant| grant.secret)),
                 )
             }),
             Command::RollbackService { id } | Command::RemoveService { id } => {
-                by.service(*id, |service| {
+                check.service(*id, |service| {
                     let all = service.all_grants().map(|grant| grant.secret);
-                    by.grant(service.name.as_str(), all)
+                    check.grant(service.name.as_str(), all)
                 })
             }
-            Command::RenewOperator { id: of, .. } => {
-                by.within(of == id, || format!("the certificate of operator {of}"))
+            Command::RenewOperator { id: renewed, .. } => {
+                check.require(renewed == id, || format!("the certificate of operator {renewed}"))
             }
-            Command::NoteBackup { recipients } => by.operator.check_recipients(recipients),
+            Command::NoteBackup { recipients } => check.operator.check_recipients(recipients),
             // Only an admin without a scope has come this far with a command about the whole cluster.
-            _ if act.reach() == Reach::Rule => Ok(()),
+            _ if act.permission() == Permission::Administer => Ok(()),
             // A new command about secrets or services is refused until it has an arm here.
-            _ => by.within(false, || "this command".to_owned()),
+            _ => check.require(false, || "this command".to_owned()),
         }
     }
 
     /// Removes names from an error message if its reader may not see them.
-    pub(crate) fn in_words_for(&self, actor: &Actor, refused: Rejection) -> Rejection {
+    pub(crate) fn redact_rejection(&self, actor: &Actor, rejection: Rejection) -> Rejection {
         let operator = match actor {
             Actor::Operator(id) => self.operators.get(id),
             _ => None,
         };
-        match (operator, refused) {
+        match (operator, rejection) {
             (Some(operator), Rejection::InUse { name, mut services }) => {
-                let seen = self.scoped_to(&operator.scope);
+                let visible = self.scoped_to(&operator.scope);
                 let all = services.len();
-                services.retain(|name| seen.has_service_named(name));
+                services.retain(|name| visible.has_service_named(name));
                 if services.len() < all {
                     services.push(format!("{} out of your scope", all - services.len()));
                 }
@@ -302,7 +304,7 @@ impl State {
                 }
                 Rejection::IsInput { name, templates }
             }
-            (_, refused) => refused,
+            (_, rejection) => rejection,
         }
     }
 }
@@ -314,8 +316,8 @@ struct PermissionCheck<'a> {
 }
 
 impl PermissionCheck<'_> {
-    fn within(&self, is: bool, what: impl FnOnce() -> String) -> Result<(), Rejection> {
-        if is {
+    fn require(&self, in_scope: bool, what: impl FnOnce() -> String) -> Result<(), Rejection> {
+        if in_scope {
             Ok(())
         } else {
             Err(Rejection::OutOfScope { name: self.operator.name.to_string(), what: what() })
@@ -325,8 +327,8 @@ impl PermissionCheck<'_> {
     /// Checks that a secret is in the operator's scope. If it is not, the error is the same as for
     /// a missing secret. So the operator cannot find out whether the secret exists.
     fn secret(&self, id: SecretId) -> Result<(), Rejection> {
-        let known = self.state.scoped_to(&self.operator.scope).secret(id).is_some();
-        if known || !self.operator.scope.is_limited() {
+        let in_scope = self.state.scoped_to(&self.operator.scope).secret(id).is_some();
+        if in_scope || !self.operator.scope.is_limited() {
             Ok(())
         } else {
             Err(Rejection::NotFound { kind: "secret", name: id.to_string() })
@@ -337,10 +339,13 @@ impl PermissionCheck<'_> {
     fn template(&self, new: &crate::NewTemplate) -> Result<(), Rejection> {
         let name = &new.name;
         let is_field = new.field.is_some() && new.inputs.len() == 1 && new.expected == 0;
-        self.within(is_field || self.operator.scope.has_secret(name), || format!("secret {name}"))?;
+        self.require(is_field || self.operator.scope.has_secret(name), || {
+            format!("secret {name}")
+        })?;
         new.inputs.iter().try_for_each(|input| self.secret(input.secret))?;
-        let mut before = self.state.template(new.result.id).into_iter().flat_map(|it| &it.inputs);
-        self.within(before.all(|input| self.secret(*input).is_ok()), || {
+        let mut before =
+            self.state.template(new.result.id).into_iter().flat_map(|template| &template.inputs);
+        self.require(before.all(|input| self.secret(*input).is_ok()), || {
             format!("a secret that {name} is made from")
         })
     }
@@ -364,9 +369,9 @@ impl PermissionCheck<'_> {
         service: &str,
         mut secrets: impl Iterator<Item = SecretId>,
     ) -> Result<(), Rejection> {
-        let seen = self.state.scoped_to(&self.operator.scope);
-        let foreign = |id| self.state.secrets.contains_key(&id) && seen.secret(id).is_none();
-        self.within(!secrets.any(foreign), || {
+        let visible = self.state.scoped_to(&self.operator.scope);
+        let foreign = |id| self.state.secrets.contains_key(&id) && visible.secret(id).is_none();
+        self.require(!secrets.any(foreign), || {
             format!("a secret that service {service} grants or granted before")
         })
     }

@@ -28,7 +28,7 @@ const DAY: u64 = 24 * HOUR;
 /// do it earlier.
 pub const SOON: u64 = 14 * DAY;
 /// As [`SOON`], for the root CA. All machines need new certificates after its replacement.
-const SOON_FOR_CA: u64 = 30 * DAY;
+const CA_EXPIRY_WARNING: u64 = 30 * DAY;
 /// A daily backup may take two hours longer than the one before.
 const MAX_BACKUP_AGE: u64 = 26 * HOUR;
 /// From this part of the quota on, the next secrets may be refused.
@@ -39,11 +39,11 @@ const ROTATION_GRACE: u64 = 5 * MINUTE;
 const REJOIN_NOTE_AGE: u64 = 30 * DAY;
 
 /// What needs a person, the worst first, as far as the scope shows it.
-pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
-    let mut list = List { seen, facts, problems: Vec::new() };
+pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
+    let mut collector = Collector { visible, facts, problems: Vec::new() };
     match &facts.cluster {
-        Some(cluster) => list.cluster(cluster),
-        None => list.add(Problem::new(
+        Some(cluster) => collector.check_cluster(cluster),
+        None => collector.add(Problem::new(
             ProblemKind::NotShown,
             "",
             "your role or scope does not show the whole cluster",
@@ -52,33 +52,33 @@ pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
     }
     // Without a quorum, this manager's state may be old, and its nodes have left.
     if facts.cluster.as_ref().is_none_or(|cluster| cluster.can_change) {
-        list.nodes();
-        list.tasks();
-        list.ends();
-        list.restarts();
-        list.problems.extend(facts.rollouts.iter().cloned());
-        list.mismatches();
-        list.refused_starts();
-        list.unmet_constraints();
-        list.old_versions();
-        list.expiries();
-        list.rotations();
-        list.trials();
-        list.sections();
-        list.unused();
+        collector.check_nodes();
+        collector.check_tasks();
+        collector.check_exits();
+        collector.check_restarts();
+        collector.problems.extend(facts.rollouts.iter().cloned());
+        collector.check_mismatches();
+        collector.check_refused_starts();
+        collector.check_constraints();
+        collector.check_old_versions();
+        collector.check_expiries();
+        collector.check_rotations();
+        collector.check_canary_versions();
+        collector.check_syncs();
+        collector.check_unused();
     }
-    let mut problems = list.problems;
+    let mut problems = collector.problems;
     problems.sort_by_key(|problem| problem.kind);
     problems
 }
 
-struct List<'a> {
-    seen: ScopedState<'a>,
+struct Collector<'a> {
+    visible: ScopedState<'a>,
     facts: &'a ProblemFacts,
     problems: Vec<Problem>,
 }
 
-impl List<'_> {
+impl Collector<'_> {
     fn add(&mut self, problem: Problem) {
         self.problems.push(problem);
     }
@@ -87,16 +87,16 @@ impl List<'_> {
         self.facts.now.0.saturating_sub(at.0)
     }
 
-    fn is_within(&self, time: u64, end: Timestamp) -> bool {
-        end.0 != 0 && end.0 <= self.facts.now.0.saturating_add(time)
+    fn expires_within(&self, period: u64, expiry: Timestamp) -> bool {
+        expiry.0 != 0 && expiry.0 <= self.facts.now.0.saturating_add(period)
     }
 
     fn hostname(&self, node: NodeId) -> String {
-        let known = self.seen.state.nodes().get(&node);
+        let known = self.visible.state.nodes().get(&node);
         known.map_or_else(|| node.to_string(), |node| node.hostname.clone())
     }
 
-    fn ending(
+    fn expiry_problem(
         &self,
         subject: &'static str,
         name: &str,
@@ -108,12 +108,12 @@ impl List<'_> {
             Some(left @ 1..) => (ProblemKind::EndsSoon, format!("in {}", short(left))),
             _ => (ProblemKind::Ended, format!("{} ago", short(self.age(at)))),
         };
-        let text = format!("{when}, {}; {what}", date(at));
+        let text = format!("{when}, {}; {what}", format_date(at));
         Problem { subject, at, ..Problem::new(kind, name, text, command) }
     }
 
-    fn cluster(&mut self, facts: &ClusterFacts) {
-        let state = self.seen.state;
+    fn check_cluster(&mut self, facts: &ClusterFacts) {
+        let state = self.visible.state;
         if facts.health != "ok" || !facts.can_change {
             let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
             let mut text = facts.health.clone();
@@ -141,12 +141,13 @@ impl List<'_> {
                 } else {
                     ("does not answer", "keyhole manager ls")
                 };
-                let away = Problem::new(ProblemKind::ManagerAway, &manager.hostname, text, command);
-                self.add(Problem { at: since, ..away });
+                let problem =
+                    Problem::new(ProblemKind::ManagerAway, &manager.hostname, text, command);
+                self.add(Problem { at: since, ..problem });
             }
             self.problems.extend(manager.problems.iter().cloned());
         }
-        self.manual_unlocks(&facts.managers);
+        self.check_manual_unlocks(&facts.managers);
         if self.facts.has_unsandboxed_rotator {
             self.add(Problem::new(
                 ProblemKind::NoSandbox,
@@ -156,23 +157,23 @@ impl List<'_> {
             ));
         }
         let Some(cluster) = state.cluster().filter(|_| facts.can_change) else { return };
-        self.stores(facts);
-        self.rejoined_nodes(&cluster.forced_removals);
-        if self.is_within(SOON_FOR_CA, facts.ca_ends) {
+        self.check_store_keys(facts);
+        self.check_rejoined_nodes(&cluster.forced_removals);
+        if self.expires_within(CA_EXPIRY_WARNING, facts.ca_ends) {
             let what = "after that, no machine can connect";
-            let ending = self.ending(
+            let problem = self.expiry_problem(
                 "root CA",
                 "root CA",
                 facts.ca_ends,
                 what,
                 "keyhole cluster ca --rotate",
             );
-            self.add(Problem { kind: ProblemKind::RootCa, ..ending });
+            self.add(Problem { kind: ProblemKind::RootCa, ..problem });
         }
         // Managers renew their certificates by themselves, long before the end.
-        if self.is_within(0, facts.certificate_ends) {
+        if self.expires_within(0, facts.certificate_ends) {
             let what = "compare its clock with those of the others";
-            self.add(self.ending(
+            self.add(self.expiry_problem(
                 "manager",
                 "this manager",
                 facts.certificate_ends,
@@ -182,24 +183,26 @@ impl List<'_> {
         }
         for operator in state.operators().values().filter(|operator| operator.pods.is_none()) {
             let name = operator.name.as_str();
-            let own_end = operator.certificate_ends();
-            let end = state.access_ends(operator);
+            let certificate_expiry = operator.certificate_ends();
+            let expiry = state.access_ends(operator);
             // A short certificate would always end soon.
             let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
-            let (what, command) = match (self.is_within(0, end), end < own_end) {
-                (true, _) => (
-                    "remove this operator, and create it again",
-                    format!("keyhole operator rm {name}"),
-                ),
-                (false, true) => {
-                    ("it ends with the previous root CA; as this operator", RENEW.to_owned())
-                }
-                (false, false) if self.is_within(soon, end) => {
-                    ("its certificate; as this operator", RENEW.to_owned())
-                }
-                (false, false) => continue,
-            };
-            self.add(self.ending("operator", name, end, what, &command));
+            let (what, command) =
+                match (self.expires_within(0, expiry), expiry < certificate_expiry) {
+                    (true, _) => (
+                        "remove this operator, and create it again",
+                        format!("keyhole operator rm {name}"),
+                    ),
+                    (false, true) => (
+                        "it ends with the previous root CA; as this operator",
+                        RENEW_COMMAND.to_owned(),
+                    ),
+                    (false, false) if self.expires_within(soon, expiry) => {
+                        ("its certificate; as this operator", RENEW_COMMAND.to_owned())
+                    }
+                    (false, false) => continue,
+                };
+            self.add(self.expiry_problem("operator", name, expiry, what, &command));
         }
         let backup = match cluster.last_backup_at {
             None if state.secrets().is_empty() => None,
@@ -235,12 +238,12 @@ impl List<'_> {
     }
 
     /// Whoever has given some managers an unlock program probably expects all of them to start by themselves.
-    fn manual_unlocks(&mut self, managers: &[ManagerFacts]) {
+    fn check_manual_unlocks(&mut self, managers: &[ManagerFacts]) {
         if !managers.iter().any(|manager| manager.has_unlock_program == Some(true)) {
             return;
         }
         for manager in managers {
-            let is_locked = self.seen.state.store_written(manager.member).under.locked;
+            let is_locked = self.visible.state.store_written(manager.member).under.locked;
             if is_locked && manager.has_unlock_program == Some(false) {
                 self.add(Problem::new(
                     ProblemKind::ManualStart,
@@ -253,8 +256,8 @@ impl List<'_> {
     }
 
     /// In Kubernetes, a machine joins again by itself, and without a join token.
-    fn rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
-        for node in self.seen.state.nodes().values().filter(|node| node.machine.is_empty()) {
+    fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
+        for node in self.visible.state.nodes().values().filter(|node| node.machine.is_empty()) {
             let age = self.age(node.joined_at);
             let follows = |removal: &ForcedRemoval| {
                 removal.hostname == node.hostname && removal.at <= node.joined_at
@@ -274,8 +277,8 @@ impl List<'_> {
         }
     }
 
-    fn stores(&mut self, facts: &ClusterFacts) {
-        let state = self.seen.state;
+    fn check_store_keys(&mut self, facts: &ClusterFacts) {
+        let state = self.visible.state;
         let command = if state.unlock_key_is_unseen() {
             "keyhole cluster unlock-key"
         } else {
@@ -295,23 +298,23 @@ impl List<'_> {
         }
     }
 
-    fn nodes(&mut self) {
-        let state = self.seen.state;
-        let former_ca_ends = state.cluster().and_then(|cluster| cluster.former_trust_ends());
+    fn check_nodes(&mut self) {
+        let state = self.visible.state;
+        let former_ca_deadline = state.cluster().and_then(|cluster| cluster.former_trust_ends());
         let is_away = |id| matches!(self.facts.nodes.get(id), Some(NodeAnswer::Away(_)));
         let connected = state.nodes().values().filter(|node| !is_away(&node.id));
         let connected: BTreeMap<_, _> = connected.map(|node| (&node.hostname, node)).collect();
         for (id, answer) in &self.facts.nodes {
             let Some(node) = state.nodes().get(id) else { continue };
-            let not_asked = |text: &str, command: &str| {
+            let unknown = |text: &str, command: &str| {
                 Problem::new(ProblemKind::NotKnown, &node.hostname, text, command)
             };
             let problem = match answer {
                 NodeAnswer::Complete => continue,
                 NodeAnswer::Away(Absence { since }) => {
-                    if let Some(end) = former_ca_ends.filter(|_| node.former_certificate) {
+                    if let Some(end) = former_ca_deadline.filter(|_| node.former_certificate) {
                         let what = "it has to connect while the previous root CA is trusted; there";
-                        self.add(self.ending(
+                        self.add(self.expiry_problem(
                             "node",
                             &node.hostname,
                             end,
@@ -335,17 +338,17 @@ impl List<'_> {
                     }
                 }
                 NodeAnswer::Silent => {
-                    not_asked("does not say what its tasks have read; there", "keyhole node status")
+                    unknown("does not say what its tasks have read; there", "keyhole node status")
                 }
-                NodeAnswer::LostRecords => not_asked(
+                NodeAnswer::LostRecords => unknown(
                     "has lost a record of what its tasks have read; this clears at the next read, or in 10 minutes; there",
                     "journalctl -u keyhole-node -g 'state file'",
                 ),
-                NodeAnswer::Cut => not_asked(
+                NodeAnswer::Cut => unknown(
                     "has more old versions in use than it can list",
                     &format!("keyhole node ps {id}"),
                 ),
-                NodeAnswer::TooOld => not_asked(
+                NodeAnswer::TooOld => unknown(
                     "is too old to vouch for its tasks; after its upgrade",
                     "keyhole node reload",
                 ),
@@ -354,20 +357,20 @@ impl List<'_> {
         }
     }
 
-    fn tasks(&mut self) {
+    fn check_tasks(&mut self) {
         let mut groups: BTreeMap<(&str, NodeId, &Option<String>), usize> = BTreeMap::new();
         for TaskWithoutFiles { node, service, refusal } in &self.facts.without_files {
             *groups.entry((service, *node, refusal)).or_default() += 1;
         }
         for ((service, node, refusal), count) in groups {
-            let known = self.seen.find_service(service, crate::LookupIntent::Grant).ok();
+            let known = self.visible.find_service(service, crate::LookupIntent::Grant).ok();
             if known.is_none() && self.facts.cluster.is_none() {
                 continue;
             }
             let hostname = self.hostname(node);
             let mut text = match (refusal, count) {
-                (Some(why), 1) => format!("1 task on {hostname} has none: {why}"),
-                (Some(why), _) => format!("{count} tasks on {hostname} have none: {why}"),
+                (Some(reason), 1) => format!("1 task on {hostname} has none: {reason}"),
+                (Some(reason), _) => format!("{count} tasks on {hostname} have none: {reason}"),
                 (None, 1) => format!("1 task on {hostname} waits for them"),
                 (None, _) => format!("{count} tasks on {hostname} wait for them"),
             };
@@ -386,7 +389,7 @@ impl List<'_> {
         }
     }
 
-    fn old_versions(&mut self) {
+    fn check_old_versions(&mut self) {
         let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
         for OldUse { secret, service, node, version } in &self.facts.old_uses {
             let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
@@ -394,16 +397,18 @@ impl List<'_> {
         }
         // One line for the input says more than one for each of its results.
         let has_old_input = |result: SecretId, service, node| {
-            let mut inputs = self.seen.state.ingredients_of(result).filter(|it| it.id != result);
-            inputs.any(|it| {
-                self.seen.secret(it.id).is_some() && oldest.contains_key(&(it.id, service, node))
+            let mut inputs =
+                self.visible.state.ingredients_of(result).filter(|input| input.id != result);
+            inputs.any(|input| {
+                self.visible.secret(input.id).is_some()
+                    && oldest.contains_key(&(input.id, service, node))
             })
         };
         let mut lines = oldest.clone();
         lines.retain(|(secret, service, node), _| !has_old_input(*secret, *service, *node));
         for ((secret, service, node), version) in lines {
             let (Some(service), Some(secret)) =
-                (self.seen.service(service), self.seen.secret(secret))
+                (self.visible.service(service), self.visible.secret(secret))
             else {
                 continue;
             };
@@ -424,16 +429,16 @@ impl List<'_> {
                     ProblemKind::StillInUse,
                     secret.name.as_str(),
                     text,
-                    status_of(secret),
+                    status_command(secret),
                 )
             });
         }
         // A secret that was never rotated has no old version, unless a restore has lost it.
-        let was_restored = self.seen.state.revision().incarnation > 1;
+        let was_restored = self.visible.state.revision().incarnation > 1;
         let mut listed = BTreeSet::new();
         for DoubtfulUse { secret, service, node } in &self.facts.doubtful_uses {
             let (Some(service), Some(secret)) =
-                (self.seen.service(*service), self.seen.secret(*secret))
+                (self.visible.service(*service), self.visible.secret(*secret))
             else {
                 continue;
             };
@@ -441,81 +446,89 @@ impl List<'_> {
             {
                 let hostname = self.hostname(*node);
                 let text = format!("may use an old version of {} on {hostname}", secret.name);
-                let doubt = Problem::new(
+                let problem = Problem::new(
                     ProblemKind::NotKnown,
                     service.name.as_str(),
                     text,
-                    status_of(secret),
+                    status_command(secret),
                 );
-                self.add(Problem { hostname, ..doubt });
+                self.add(Problem { hostname, ..problem });
             }
         }
     }
 
     /// The versions that services get, and the old ones that their programs still have.
-    fn expiries(&mut self) {
+    fn check_expiries(&mut self) {
         let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
         for OldUse { secret, service, version, .. } in &self.facts.old_uses {
             old.entry((*secret, *version)).or_default().insert(*service);
         }
         // A server that has refused a broken pair still serves the old certificate.
-        for mismatch in self.seen.state.mismatches() {
+        for mismatch in self.visible.state.mismatches() {
             let [certificate, _] = mismatch.last_match();
             old.entry((certificate.secret, certificate.version))
                 .or_default()
                 .extend(self.services_with(mismatch));
         }
-        let mut ending: Vec<_> = self.facts.expiries.iter().collect();
-        ending.sort_by_key(|(_, at)| *at);
-        for (value, at) in ending {
-            let Some(secret) = self.seen.secret(value.secret).filter(|_| self.is_within(SOON, *at))
+        let mut expiring: Vec<_> = self.facts.expiries.iter().collect();
+        expiring.sort_by_key(|(_, at)| *at);
+        for (value, at) in expiring {
+            let Some(secret) =
+                self.visible.secret(value.secret).filter(|_| self.expires_within(SOON, *at))
             else {
                 continue;
             };
             let is_current = value.version == secret.current;
             let mut users = old.remove(&(secret.id, value.version)).unwrap_or_default();
-            for carrier in self.seen.state.carriers_of(secret.id) {
+            for carrier in self.visible.state.carriers_of(secret.id) {
                 let has_it = |grant: &crate::Grant| {
                     let shown =
                         carrier.ingredient(grant.pinned.unwrap_or(carrier.current), secret.id);
                     grant.secret == carrier.id && shown == crate::Ingredient::Version(value.version)
                 };
-                let services =
-                    self.seen.state.users_of(carrier.id).filter(|it| it.live_grants().any(has_it));
+                let services = self
+                    .visible
+                    .state
+                    .users_of(carrier.id)
+                    .filter(|it| it.live_grants().any(has_it));
                 users.extend(services.map(|service| service.id));
             }
             let names =
-                users.iter().filter_map(|id| Some(self.seen.service(*id)?.name.to_string()));
+                users.iter().filter_map(|id| Some(self.visible.service(*id)?.name.to_string()));
             let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().collect();
-            let it =
+            let subject =
                 if is_current { "it".to_owned() } else { format!("version {}", value.version) };
             let what = match &names[..] {
                 // The caller must not learn whether a service outside its scope uses the secret.
                 [] if is_current && self.facts.cluster.is_none() => {
-                    format!("you see no service that uses {it}")
+                    format!("you see no service that uses {subject}")
                 }
                 [] => continue,
-                [service] => format!("{service} uses {it}"),
-                [one, two] => format!("{one} and {two} use {it}"),
-                [one, two, more @ ..] => format!("{one}, {two} and {} more use {it}", more.len()),
+                [service] => format!("{service} uses {subject}"),
+                [first, second] => format!("{first} and {second} use {subject}"),
+                [first, second, more @ ..] => {
+                    format!("{first}, {second} and {} more use {subject}", more.len())
+                }
             };
-            let command = match (is_current, self.seen.state.rotations().contains_key(&secret.id)) {
-                (false, _) => status_of(secret),
-                (true, true) => format!("keyhole secret rotate {}", secret.name),
-                (true, false) => format!("keyhole secret rotate {} FILE", secret.name),
-            };
+            let command =
+                match (is_current, self.visible.state.rotations().contains_key(&secret.id)) {
+                    (false, _) => status_command(secret),
+                    (true, true) => format!("keyhole secret rotate {}", secret.name),
+                    (true, false) => format!("keyhole secret rotate {} FILE", secret.name),
+                };
             self.add(Problem {
                 names,
-                ..self.ending("secret", secret.name.as_str(), *at, &what, &command)
+                ..self.expiry_problem("secret", secret.name.as_str(), *at, &what, &command)
             });
         }
     }
 
-    fn rotations(&mut self) {
-        let seen = self.seen;
-        for rotation in seen.state.rotations().values().filter(|it| seen.has_secret_name(&it.name))
+    fn check_rotations(&mut self) {
+        let visible = self.visible;
+        for rotation in
+            visible.state.rotations().values().filter(|it| visible.has_secret_name(&it.name))
         {
-            if let Some(note) = self.unproven(rotation) {
+            if let Some(note) = self.no_login_note(rotation) {
                 self.add(note);
             }
             if let Some((text, command)) = self.rotation(rotation) {
@@ -528,17 +541,17 @@ impl List<'_> {
             }
         }
         let foreign =
-            self.facts.rotators.keys().filter(|name| seen.state.is_foreign_to_rotators(name));
-        for name in foreign.filter(|name| seen.has_secret_name(name)) {
+            self.facts.rotators.keys().filter(|name| visible.state.is_foreign_to_rotators(name));
+        for name in foreign.filter(|name| visible.has_secret_name(name)) {
             let text = "its rotator leaves it alone, because somebody else has made it; to replace its value";
             let command = format!("keyhole rotator check --adopt {name}");
             self.add(Problem::new(ProblemKind::Rotation, name.as_str(), text.to_owned(), command));
         }
     }
 
-    fn unproven(&self, rotation: &Rotation) -> Option<Problem> {
+    fn no_login_note(&self, rotation: &Rotation) -> Option<Problem> {
         let (version, until) = self.facts.rotators.get(&rotation.name)?.unproven?;
-        self.seen
+        self.visible
             .state
             .secrets()
             .get(&rotation.secret)
@@ -552,17 +565,18 @@ impl List<'_> {
     }
 
     fn rotation(&self, rotation: &Rotation) -> Option<(String, String)> {
-        let secret = self.seen.state.secrets().get(&rotation.secret);
+        let secret = self.visible.state.secrets().get(&rotation.secret);
         let name = &rotation.name;
         let Some(rotator) = self.facts.rotators.get(name) else {
             // An operator takes a secret from its rotator by giving it a value.
-            let is_made = secret.is_some_and(|it| rotation.credentials.contains_key(&it.current));
+            let is_managed =
+                secret.is_some_and(|secret| rotation.credentials.contains_key(&secret.current));
             let text = "no rotator looks after it; on the rotator's machine";
-            return (is_made || rotation.asked.is_some())
+            return (is_managed || rotation.asked.is_some())
                 .then(|| (text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
         };
         if rotator.is_paused {
-            let state = self.seen.state;
+            let state = self.visible.state;
             let mut users =
                 state.carriers_of(rotation.secret).flat_map(|carrier| state.users_of(carrier.id));
             users.find(|service| state.tasks_of_service(service.id).next().is_some())?;
@@ -571,10 +585,10 @@ impl List<'_> {
         }
         let is_old = |(version, credential): (Version, &crate::Credential)| {
             credential.life == CredentialLife::Living
-                && secret.is_some_and(|it| it.current != version)
+                && secret.is_some_and(|secret| secret.current != version)
         };
         let command = match secret {
-            Some(secret) if rotation.living().any(is_old) => status_of(secret),
+            Some(secret) if rotation.living().any(is_old) => status_command(secret),
             // A new request cannot cure what the rotator has reported.
             Some(_) if rotation.problem.is_empty() => format!("keyhole secret rotate {name}"),
             _ => format!("keyhole rotator check {name}"),
@@ -592,15 +606,19 @@ impl List<'_> {
             .then(|| (format!("a new credential is {} late", short(late)), command))
     }
 
-    fn trials(&mut self) {
-        let seen = self.seen;
-        for (secret, trial) in seen.state.trials() {
-            if seen.secret(secret.id).is_none() || seen.state.template(secret.id).is_some() {
+    fn check_canary_versions(&mut self) {
+        let visible = self.visible;
+        for (secret, trial) in visible.state.trials() {
+            if visible.secret(secret.id).is_none() || visible.state.template(secret.id).is_some() {
                 continue;
             }
-            let at = secret.versions.get(trial.version).map(|it| it.created_at).unwrap_or_default();
+            let at = secret
+                .versions
+                .get(trial.version)
+                .map(|stored| stored.created_at)
+                .unwrap_or_default();
             let runs = |task| {
-                seen.state.tasks().get(task).is_some_and(|it: &crate::Task| it.end.is_none())
+                visible.state.tasks().get(task).is_some_and(|it: &crate::Task| it.end.is_none())
             };
             let advice = if trial.canaries.iter().all(|it| it.may_move || runs(&it.task)) {
                 format!(
@@ -623,7 +641,7 @@ impl List<'_> {
         }
     }
 
-    fn unused(&mut self) {
+    fn check_unused(&mut self) {
         let names = self.facts.unused.clone();
         let [first, others @ ..] = &names[..] else { return };
         let none = match self.facts.cluster {
@@ -640,9 +658,9 @@ impl List<'_> {
     }
 }
 
-const RENEW: &str = "keyhole operator renew";
+const RENEW_COMMAND: &str = "keyhole operator renew";
 
-fn status_of(secret: &Secret) -> String {
+fn status_command(secret: &Secret) -> String {
     format!("keyhole secret status {}", secret.name)
 }
 
@@ -656,7 +674,7 @@ pub fn short(nanos: u64) -> String {
 }
 
 /// The day in UTC, such as `2027-01-02`.
-fn date(at: Timestamp) -> String {
+fn format_date(at: Timestamp) -> String {
     let is_leap = |year: u64| {
         year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
     };

@@ -6,7 +6,7 @@ use keyhole_domain::{
     SHORT_ID_LEN, Target, Version,
 };
 
-use crate::level::release_of;
+use crate::level::first_release;
 use crate::{LookupIntent, Role};
 
 /// The kind of a refusal. It decides the gRPC status code.
@@ -39,7 +39,7 @@ pub enum Rejection {
     NotFound { kind: &'static str, name: String },
     #[error(
         "{kind} {name} not found: it is only the beginning of an id; give the name, or {}",
-        enough(intent)
+        required_id_text(intent)
     )]
     BeginningOfId { kind: &'static str, name: String, intent: LookupIntent },
     #[error("{kind} {name} is ambiguous ({count} matches found); give more of the id")]
@@ -59,9 +59,12 @@ pub enum Rejection {
     VersionRaced { name: String, given: Version, next: Version },
     #[error("secret {name} is named twice in one command")]
     Twice { name: String },
-    #[error("secret {name} has no version {version}; kept versions: {}", list(kept))]
+    #[error("secret {name} has no version {version}; kept versions: {}", join_truncated(kept))]
     NoVersion { name: String, version: Version, kept: Vec<Version> },
-    #[error("secret {name} has no version before {current}; kept versions: {}", list(kept))]
+    #[error(
+        "secret {name} has no version before {current}; kept versions: {}",
+        join_truncated(kept)
+    )]
     NothingBefore { name: String, current: Version, kept: Vec<Version> },
     #[error("secret {name}: {error}")]
     Value { name: String, error: keyhole_domain::ValueLenError },
@@ -133,7 +136,11 @@ pub enum Rejection {
         "operator {id} is not known to this cluster (any more); ask an administrator for a new certificate"
     )]
     UnknownOperator { id: NodeId },
-    #[error("operator {name} is {}{role}{}, which may not do this", article(role), limit(limited))]
+    #[error(
+        "operator {name} is {}{role}{}, which may not do this",
+        article(role),
+        scope_suffix(limited)
+    )]
     NotYourRole { name: String, role: Role, limited: bool },
     #[error("{what} is not in the scope of operator {name}")]
     OutOfScope { name: String, what: String },
@@ -154,7 +161,7 @@ pub enum Rejection {
     NotYourTask { task: String },
     #[error(
         "{what} needs cluster level {level}: run 'keyhole cluster update --level {level}'; managers older than {} can \
-         then no longer take part", release_of(*level)
+         then no longer take part", first_release(*level)
     )]
     NeedsLevel { what: String, level: u32 },
     #[error("the cluster is at level {current} and cannot go back to level {level}")]
@@ -174,7 +181,7 @@ pub enum Rejection {
     IsResult { name: String },
     #[error(
         "secret '{name}' is an input of the following template(s): {}; change or remove them first",
-        list(templates)
+        join_truncated(templates)
     )]
     IsInput { name: String, templates: Vec<String> },
     #[error("secret {name} cannot be made from a template, because {why}: choose another name")]
@@ -251,19 +258,19 @@ const MAX_LIST_BYTES: usize = 3 << 10;
 
 /// Joins the items with commas. Items that do not fit into [`MAX_LIST_BYTES`] are left out, and the
 /// text says how many there are.
-fn list<T: ToString>(all: &[T]) -> String {
+fn join_truncated<T: ToString>(items: &[T]) -> String {
     let mut text = String::new();
-    for (shown, one) in all.iter().map(ToString::to_string).enumerate() {
-        if text.len() + one.len() > MAX_LIST_BYTES {
-            return format!("{text} and {} more", all.len() - shown);
+    for (shown, item) in items.iter().map(ToString::to_string).enumerate() {
+        if text.len() + item.len() > MAX_LIST_BYTES {
+            return format!("{text} and {} more", items.len() - shown);
         }
         text += if shown == 0 { "" } else { ", " };
-        text += &one;
+        text += &item;
     }
     text
 }
 
-fn enough(intent: &LookupIntent) -> String {
+fn required_id_text(intent: &LookupIntent) -> String {
     match intent {
         LookupIntent::Grant => "the whole id".to_owned(),
         LookupIntent::Show | LookupIntent::Change => {
@@ -279,7 +286,7 @@ fn article(role: &Role) -> &'static str {
     }
 }
 
-fn limit(limited: &bool) -> &'static str {
+fn scope_suffix(limited: &bool) -> &'static str {
     match limited {
         true => " with a scope",
         false => "",
@@ -289,7 +296,7 @@ fn limit(limited: &bool) -> &'static str {
 impl Rejection {
     /// The text of [`Self::InUse`], for when no previous spec is a reason.
     pub fn in_use(name: &str, services: &[String]) -> String {
-        let services = list(services);
+        let services = join_truncated(services);
         format!(
             "secret '{name}' is in use by the following service(s): {services}; remove it from them first"
         )

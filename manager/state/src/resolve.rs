@@ -36,7 +36,7 @@ impl LookupIntent {
 
 /// The entries whose ids begin with `text`. The search uses the order of the map and does not visit
 /// other entries.
-pub(crate) fn beginning_with<'a, I: FromStr + Ord, V>(
+pub(crate) fn with_id_prefix<'a, I: FromStr + Ord, V>(
     entries: &'a BTreeMap<I, V>,
     text: &str,
 ) -> impl Iterator<Item = &'a V> {
@@ -47,7 +47,7 @@ pub(crate) fn beginning_with<'a, I: FromStr + Ord, V>(
 }
 
 /// Returns the match if there is exactly one, and if `text` is long enough for `intent`.
-pub(crate) fn only<'a, V>(
+pub(crate) fn unique_match<'a, V>(
     kind: &'static str,
     text: &str,
     intent: LookupIntent,
@@ -94,7 +94,7 @@ impl State {
             (Some(_), more) => {
                 Err(Rejection::Ambiguous { kind: "node", name: text.to_owned(), count: more + 1 })
             }
-            (None, _) => only("node", text, intent, beginning_with(&self.nodes, text)),
+            (None, _) => unique_match("node", text, intent, with_id_prefix(&self.nodes, text)),
         }
     }
 }

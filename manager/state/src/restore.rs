@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::Timestamp;
 
-use crate::apply::StateDelta;
+use crate::apply::CommandEffects;
 use crate::{
     Cluster, FormerCa, Member, Outcome, Rejection, RowKey, SealedKey, State, StoreKeys, TokenRecord,
 };
@@ -41,19 +41,19 @@ pub struct Restoration {
 impl Cluster {
     /// Sets the incarnation to the present time in Unix seconds. If the clock is behind the last
     /// incarnation, the new incarnation is the last one plus one.
-    fn begin_history(&mut self, at: Timestamp) {
+    fn begin_incarnation(&mut self, at: Timestamp) {
         let second = at.0 / 1_000_000_000;
         self.incarnation = second.max(self.incarnation + 1);
     }
 }
 
 impl State {
-    pub(crate) fn note_backup(&mut self, at: Timestamp) -> Result<StateDelta, Rejection> {
+    pub(crate) fn note_backup(&mut self, at: Timestamp) -> Result<CommandEffects, Rejection> {
         self.cluster_mut()?.last_backup_at = Some(at);
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    pub(crate) fn forget_former_cas(&mut self) -> Result<StateDelta, Rejection> {
+    pub(crate) fn forget_former_cas(&mut self) -> Result<CommandEffects, Rejection> {
         // A caller with a certificate of a forgotten root CA is told that it no longer belongs to
         // the cluster. But a node that was only slow to renew its certificate still belongs to the
         // cluster. So if there is such a node, do not remember the forgotten root CAs.
@@ -65,7 +65,7 @@ impl State {
         } else {
             cluster.forgotten_cas.extend(forgotten)
         }
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Turns the state from a backup into the state of a new cluster. The new cluster has one
@@ -75,7 +75,7 @@ impl State {
         &mut self,
         at: Timestamp,
         new: &Restoration,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         for secret in self.secrets.values() {
             let mut epochs = self.stored_values(secret).map(|(_, value)| value.epoch);
             if let Some(given) = epochs.find(|epoch| *epoch != new.epoch) {
@@ -88,10 +88,10 @@ impl State {
             return Err(Rejection::IdTaken { kind: "member", id: id.to_string() });
         }
         cluster.next_member += 1;
-        cluster.begin_history(at);
-        cluster.succeed(at, &new.ca_certificate, &new.ca_key, &new.former);
+        cluster.begin_incarnation(at);
+        cluster.replace_ca(at, &new.ca_certificate, &new.ca_key, &new.former);
         cluster.uncertified = [id].into();
-        self.mark_operators(at);
+        self.mark_operators_uncertified(at);
         let cluster = self.cluster_mut()?;
         cluster.keyring = BTreeMap::from([(new.epoch, new.value_key.clone())]);
         cluster.epoch = new.epoch;
@@ -104,7 +104,7 @@ impl State {
         for node in self.nodes.values_mut() {
             node.former_certificate = true;
         }
-        Ok(self.stand_alone(new.member.clone()))
+        Ok(self.make_sole_member(new.member.clone()))
     }
 
     /// Continues with one manager alone, after most other managers were lost for good.
@@ -112,33 +112,33 @@ impl State {
         &mut self,
         at: Timestamp,
         id: u64,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let member = self.members.get(&id).cloned().ok_or(Rejection::NoMember { id })?;
         let cluster = self.cluster_mut()?;
         if !cluster.ca_key.seals.contains_key(&id) {
             return Err(Rejection::NoKeys { id });
         }
-        cluster.begin_history(at);
+        cluster.begin_incarnation(at);
         let others: Vec<u64> =
-            cluster.ca_key.seals.keys().copied().filter(|of| *of != id).collect();
-        others.into_iter().for_each(|other| cluster.unseal_for(other));
-        Ok(self.stand_alone(Member { voter: true, ..member }))
+            cluster.ca_key.seals.keys().copied().filter(|member| *member != id).collect();
+        others.into_iter().for_each(|other| cluster.remove_seals(other));
+        Ok(self.make_sole_member(Member { voter: true, ..member }))
     }
 
-    fn stand_alone(&mut self, member: Member) -> StateDelta {
+    fn make_sole_member(&mut self, member: Member) -> CommandEffects {
         let id = member.id;
         let before = std::mem::replace(&mut self.members, BTreeMap::from([(id, member)]));
         let others = before.values().filter(|other| other.id != id).map(|other| other.node);
         if let Some(cluster) = &mut self.cluster {
             cluster.removed_managers.extend(others);
-            cluster.uncertified.retain(|of| *of == id);
-            cluster.audit_heads.retain(|of, _| *of == id);
-            cluster.store_keys.written.retain(|of, _| *of == id);
+            cluster.uncertified.retain(|member| *member == id);
+            cluster.audit_heads.retain(|member, _| *member == id);
+            cluster.store_keys.written.retain(|member, _| *member == id);
         }
         let members = before.into_keys().chain([id]).map(RowKey::Member);
         let rows =
             members.chain(self.nodes.keys().copied().map(RowKey::Node)).chain([RowKey::Cluster]);
         let nodes = self.nodes.keys().copied().collect();
-        StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Done) }
+        CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Done) }
     }
 }

@@ -5,7 +5,7 @@
 
 use keyhole_domain::{SecretId, ValueKey, Version};
 
-use crate::apply::{ApplyMoment, StateDelta};
+use crate::apply::{ApplyContext, CommandEffects};
 use crate::{Command, Rejection, RotateItem, RowKey, SecretVersion, SourceStep, State};
 
 /// A result that was rendered from the new values of a command.
@@ -65,13 +65,13 @@ impl State {
     /// Stores results that were checked. Their inputs must have their new versions already.
     pub(crate) fn add_results(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         results: &[RenderedResult],
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
         results.iter().try_for_each(|result| match result {
-            RenderedResult::Changed(item) => self.add_version(moment, item, change),
-            RenderedResult::Unchanged(key) => self.keep_result(key.secret, change),
+            RenderedResult::Changed(item) => self.add_version(context, item, effects),
+            RenderedResult::Unchanged(key) => self.keep_result(key.secret, effects),
         })
     }
 
@@ -79,21 +79,21 @@ impl State {
     pub(crate) fn keep_result(
         &mut self,
         id: SecretId,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
-        self.drop_trial(id, change);
+        self.cancel_canary(id, effects);
         // `--wait` needs these nodes to confirm the revision.
-        change.nodes.extend(self.secret_changes(id));
+        effects.nodes.extend(self.invalidate_secret(id));
         let inputs = self.current_inputs(id);
         let secret = self.secret_mut(id)?;
         let Some(current) = secret.versions.get(secret.current).cloned() else { return Ok(()) };
         // A pin of the result no longer keeps the old versions of these inputs.
-        let moved = inputs.iter().zip(&current.inputs).filter(|(new, old)| new != old);
-        let moved = moved.map(|(input, _)| input.secret).collect();
+        let changed_inputs = inputs.iter().zip(&current.inputs).filter(|(new, old)| new != old);
+        let changed_inputs = changed_inputs.map(|(input, _)| input.secret).collect();
         secret.versions.insert(secret.current, SecretVersion { inputs, ..current });
         secret.last = secret.last.next();
-        change.rows.extend([RowKey::Secret(id), RowKey::Version(id, secret.current)]);
-        self.prune_versions(moved, change);
+        effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, secret.current)]);
+        self.prune_versions(changed_inputs, effects);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{GrantId, ServiceId, TaskId};
 
-use crate::{Grant, RowKey, Service, State, apply::StateDelta};
+use crate::{Grant, RowKey, Service, State, apply::CommandEffects};
 
 /// The grants that some running tasks have in place of those of their service's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Service {
     }
 
     /// Call this just before the spec gets the grants `next`. `live` has the tasks that run.
-    pub(crate) fn prepare_running(
+    pub(crate) fn update_retained_grants(
         &mut self,
         next: &[Grant],
         running: &RunningTasks,
@@ -74,7 +74,7 @@ impl Service {
             RunningTasks::Follow { revoked } => {
                 for retained in &mut self.retained {
                     retained.grants.retain(|grant| !revoked.contains(&grant.id));
-                    retained.follow(&self.spec.grants, next);
+                    retained.apply_spec_change(&self.spec.grants, next);
                 }
             }
         }
@@ -84,7 +84,7 @@ impl Service {
 
 impl RetainedGrants {
     /// Makes the change from `before` to `next` here, too, as far as it fits.
-    fn follow(&mut self, before: &[Grant], next: &[Grant]) {
+    fn apply_spec_change(&mut self, before: &[Grant], next: &[Grant]) {
         for removed in before.iter().filter(|grant| !next.contains(grant)) {
             let keeps_secret = next.iter().any(|grant| grant.secret == removed.secret);
             self.grants.retain(|grant| {
@@ -99,13 +99,18 @@ impl RetainedGrants {
     }
 
     fn equals(&self, grants: &[Grant]) -> bool {
-        self.grants.len() == grants.len() && grants.iter().all(|it| self.grants.contains(it))
+        self.grants.len() == grants.len() && grants.iter().all(|grant| self.grants.contains(grant))
     }
 }
 
 impl State {
     /// Call this when a task has ended or is removed.
-    pub(crate) fn release_grants(&mut self, id: ServiceId, task: TaskId, change: &mut StateDelta) {
+    pub(crate) fn release_grants(
+        &mut self,
+        id: ServiceId,
+        task: TaskId,
+        effects: &mut CommandEffects,
+    ) {
         if self.services.get(&id).is_none_or(|service| service.retained_by(task).is_none()) {
             return;
         }
@@ -116,12 +121,12 @@ impl State {
             !retained.tasks.is_empty()
         });
         self.services.insert(service);
-        change.rows.insert(RowKey::Service(id));
-        self.release_secrets(secrets, change);
+        effects.rows.insert(RowKey::Service(id));
+        self.release_secrets(secrets, effects);
     }
 
     /// Checks that each retained grant has running tasks of its service, and each task one set of grants.
-    pub(crate) fn retained_grants_have_tasks(&self) -> Result<(), String> {
+    pub(crate) fn verify_retained_grants(&self) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         for service in self.services.values() {
             let mut runs = |id: &TaskId| {

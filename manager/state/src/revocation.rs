@@ -13,8 +13,8 @@ use keyhole_domain::{
     NodeId, PodPattern, ReadPattern, Revision, SecretId, ServiceId, ServiceName, TaskId,
 };
 
-use crate::apply::StateDelta;
-use crate::task::MAX_LIVE;
+use crate::apply::CommandEffects;
+use crate::task::MAX_LIVE_TASKS;
 use crate::{Command, Grant, Node, Outcome, Rejection, RowKey, Service, State};
 
 /// The secrets that one service has lost on one node.
@@ -64,7 +64,7 @@ impl Revocation {
         self.unconfirmed = later.unconfirmed;
     }
 
-    fn is_over(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.unconfirmed.is_none() && self.tasks.is_empty()
     }
 }
@@ -72,8 +72,9 @@ impl Revocation {
 impl Node {
     /// Whether a node that shows `revision` has carried out a revocation that it has not confirmed yet.
     pub fn confirms_revocation(&self, revision: Revision) -> bool {
-        let mut unconfirmed = self.revocations.iter().filter_map(|lost| lost.unconfirmed);
-        unconfirmed.any(|lost_at| lost_at <= revision)
+        let mut unconfirmed =
+            self.revocations.iter().filter_map(|revocation| revocation.unconfirmed);
+        unconfirmed.any(|revoked_at| revoked_at <= revision)
     }
 
     fn add_revocation(&mut self, new: Revocation) {
@@ -91,8 +92,9 @@ impl State {
     /// spec, and never count as confirmed.
     pub fn revocations(&self) -> Vec<(NodeId, Cow<'_, Revocation>)> {
         if self.level < 3 {
-            let estimated = self.services.values().flat_map(|service| self.estimate(service));
-            return estimated.map(|(node, lost)| (node, Cow::Owned(lost))).collect();
+            let estimated =
+                self.services.values().flat_map(|service| self.estimate_revocations(service));
+            return estimated.map(|(node, revocation)| (node, Cow::Owned(revocation))).collect();
         }
         let stored = self.nodes.values().flat_map(|node| {
             node.revocations.iter().map(|revocation| (node.id, Cow::Borrowed(revocation)))
@@ -132,7 +134,7 @@ impl State {
     }
 
     /// Call this before a command is applied, and [`Self::track_revocations`] after it.
-    pub(crate) fn entitlements_at_stake(&self, command: &Command) -> Entitlements {
+    pub(crate) fn affected_entitlements(&self, command: &Command) -> Entitlements {
         if self.level < 3 {
             return Entitlements::default();
         }
@@ -181,20 +183,20 @@ impl State {
         &mut self,
         command: &Command,
         before: Entitlements,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) {
         if self.level < 3 {
             return;
         }
         for (service, entitlement) in before.0 {
-            self.record_losses(service, entitlement, change);
+            self.record_revocations(service, entitlement, effects);
         }
         match command {
             Command::ClaimTask { id, service, node, .. } => {
                 let runs = self.tasks.get(id).is_some_and(|task| task.end.is_none());
                 if runs && self.nodes.get_mut(node).is_some_and(|node| node.served.insert(*service))
                 {
-                    change.rows.insert(RowKey::Node(*node));
+                    effects.rows.insert(RowKey::Node(*node));
                 }
             }
             Command::EndTask { id, node, .. } => {
@@ -202,11 +204,11 @@ impl State {
                 for revocation in &mut revocations {
                     revocation.tasks.remove(id);
                 }
-                self.store_revocations(*node, revocations, change);
+                self.store_revocations(*node, revocations, effects);
             }
             Command::SyncTasks { node, live, .. } => {
                 let revocations = self.synced_revocations(*node, live);
-                self.store_revocations(*node, revocations, change);
+                self.store_revocations(*node, revocations, effects);
             }
             _ => {}
         }
@@ -216,27 +218,27 @@ impl State {
         &mut self,
         node: NodeId,
         revision: Revision,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let known = self.nodes.get(&node).ok_or(Rejection::NotAMember { node })?;
         let mut revocations = known.revocations.clone();
         for revocation in &mut revocations {
-            revocation.unconfirmed.take_if(|lost_at| *lost_at <= revision);
+            revocation.unconfirmed.take_if(|revoked_at| *revoked_at <= revision);
         }
-        let mut change = StateDelta::rows([], Outcome::Done);
-        self.store_revocations(node, revocations, &mut change);
-        Ok(change)
+        let mut effects = CommandEffects::rows([], Outcome::Done);
+        self.store_revocations(node, revocations, &mut effects);
+        Ok(effects)
     }
 
     /// Call this just before the cluster level becomes 3.
-    pub(crate) fn begin_tracking_revocations(&mut self, change: &mut StateDelta) {
+    pub(crate) fn begin_tracking_revocations(&mut self, effects: &mut CommandEffects) {
         let estimated: Vec<_> =
-            self.services.values().flat_map(|service| self.estimate(service)).collect();
+            self.services.values().flat_map(|service| self.estimate_revocations(service)).collect();
         let served = self.nodes_that_served(&self.services.keys().copied().collect());
         for (service, nodes) in served {
             for node in nodes {
                 if let Some(known) = self.nodes.get_mut(&node) {
                     known.served.insert(service);
-                    change.rows.insert(RowKey::Node(node));
+                    effects.rows.insert(RowKey::Node(node));
                 }
             }
         }
@@ -262,7 +264,9 @@ impl State {
             revocation.tasks.retain(|task| listed.contains(task) || runs(task));
             if revocation.unconfirmed.is_some() {
                 // These may have started from the node's cache while it was offline.
-                revocation.tasks.extend(live.iter().filter(|task| !runs(task)).take(MAX_LIVE));
+                revocation
+                    .tasks
+                    .extend(live.iter().filter(|task| !runs(task)).take(MAX_LIVE_TASKS));
             }
         }
         revocations
@@ -276,14 +280,14 @@ impl State {
         &mut self,
         node: NodeId,
         mut revocations: Vec<Revocation>,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) {
-        revocations.retain(|revocation| !revocation.is_over());
+        revocations.retain(|revocation| !revocation.is_complete());
         if let Some(known) = self.nodes.get_mut(&node)
             && known.revocations != revocations
         {
             known.revocations = revocations;
-            change.rows.insert(RowKey::Node(node));
+            effects.rows.insert(RowKey::Node(node));
         }
     }
 
@@ -296,13 +300,18 @@ impl State {
         let nodes = allowed.map(|node| (node, self.running_tasks(node, service.id))).collect();
         Entitlement {
             name: service.name.clone(),
-            secrets: self.secrets_of(service.live_grants()),
+            secrets: self.revoked_secrets(service.live_grants()),
             pods: service.spec.pods.clone(),
             nodes,
         }
     }
 
-    fn record_losses(&mut self, id: ServiceId, before: Entitlement, change: &mut StateDelta) {
+    fn record_revocations(
+        &mut self,
+        id: ServiceId,
+        before: Entitlement,
+        effects: &mut CommandEffects,
+    ) {
         let service = self.services.get(&id);
         let admitting = service.filter(|service| !excludes_pods(&before.pods, &service.spec.pods));
         let granted: BTreeSet<SecretId> = admitting
@@ -310,44 +319,46 @@ impl State {
             .flat_map(Service::live_grants)
             .map(|grant| grant.secret)
             .collect();
-        let mut losses = Vec::new();
+        let mut revocations = Vec::new();
         for (node, tasks) in before.nodes {
             let may_serve = admitting.is_some_and(|service| self.may_serve(node, service));
-            let lost = before.secrets.iter().filter(|had| !may_serve || !granted.contains(&had.id));
-            let secrets: Vec<_> = lost.cloned().collect();
+            let revoked =
+                before.secrets.iter().filter(|secret| !may_serve || !granted.contains(&secret.id));
+            let secrets: Vec<_> = revoked.cloned().collect();
             if !secrets.is_empty() {
                 let name = before.name.clone();
                 let unconfirmed = Some(self.revision());
-                losses.push((node, Revocation { service: id, name, secrets, tasks, unconfirmed }));
+                revocations
+                    .push((node, Revocation { service: id, name, secrets, tasks, unconfirmed }));
             }
         }
         if service.is_none() {
             for node in self.nodes.values_mut() {
                 if node.served.remove(&id) {
-                    change.rows.insert(RowKey::Node(node.id));
+                    effects.rows.insert(RowKey::Node(node.id));
                 }
             }
         }
-        for (node, revocation) in losses {
+        for (node, revocation) in revocations {
             if let Some(known) = self.nodes.get_mut(&node) {
                 known.add_revocation(revocation);
-                change.rows.insert(RowKey::Node(node));
-                change.nodes.insert(node);
+                effects.rows.insert(RowKey::Node(node));
+                effects.nodes.insert(node);
             }
         }
     }
 
-    fn estimate(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
+    fn estimate_revocations(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
         let nodes = self.remembered_nodes(service.id);
         if nodes.is_empty() {
             return Vec::new();
         }
-        let had = self.secrets_of(service.all_grants());
+        let had = self.revoked_secrets(service.all_grants());
         let granted: BTreeSet<SecretId> = service.live_grants().map(|grant| grant.secret).collect();
         let revocation = |node: &Node| {
             let may_serve = self.may_serve(node.id, service);
-            let lost = had.iter().filter(|had| !may_serve || !granted.contains(&had.id));
-            let secrets: Vec<_> = lost.cloned().collect();
+            let revoked = had.iter().filter(|had| !may_serve || !granted.contains(&had.id));
+            let secrets: Vec<_> = revoked.cloned().collect();
             let index = if may_serve { service.index } else { service.index.max(node.index) };
             (!secrets.is_empty()).then(|| Revocation {
                 service: service.id,
@@ -362,7 +373,7 @@ impl State {
 
     /// The nodes of the tasks of a service that run or have run, as far as the state remembers them.
     fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
-        let tasks = self.tasks.of_service(service);
+        let tasks = self.tasks.by_service(service);
         let started = tasks.filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected));
         started.map(|task| task.node).collect()
     }
@@ -372,7 +383,7 @@ impl State {
     }
 
     /// Of several grants of one secret, the strictest `reads=` counts.
-    fn secrets_of<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Vec<RevokedSecret> {
+    fn revoked_secrets<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Vec<RevokedSecret> {
         let mut patterns: BTreeMap<SecretId, ReadPattern> = BTreeMap::new();
         for grant in grants {
             let pattern = patterns.entry(grant.secret).or_insert(grant.reads);

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version};
 
-pub(crate) use self::track::Switches;
-use crate::apply::StateDelta;
+pub(crate) use self::track::VersionSwitches;
+use crate::apply::CommandEffects;
 use crate::{Outcome, Rejection, RowKey, ServiceSpec, State};
 
 /// The rollout of one service, from cluster level 3 on.
@@ -226,15 +226,15 @@ impl State {
     pub(crate) fn update_rollouts(
         &mut self,
         updates: &[RolloutUpdate],
-    ) -> Result<StateDelta, Rejection> {
-        let mut change = StateDelta::rows([], Outcome::Done);
+    ) -> Result<CommandEffects, Rejection> {
+        let mut effects = CommandEffects::rows([], Outcome::Done);
         for RolloutUpdate { service, expected, progress } in updates {
             let Some(rollout) =
                 self.rollouts.get_mut(service).filter(|rollout| rollout.index == *expected)
             else {
                 continue;
             };
-            change.rows.insert(RowKey::Rollout(*service));
+            effects.rows.insert(RowKey::Rollout(*service));
             match progress {
                 Some(progress) => {
                     rollout.progress = progress.clone();
@@ -243,6 +243,6 @@ impl State {
                 None => _ = self.rollouts.remove(service),
             }
         }
-        Ok(change)
+        Ok(effects)
     }
 }

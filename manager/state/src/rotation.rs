@@ -10,7 +10,7 @@ use keyhole_domain::{
     Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, ValueKey, Version,
 };
 
-use crate::apply::{ApplyMoment, StateDelta};
+use crate::apply::{ApplyContext, CommandEffects};
 use crate::{Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, State};
 
 /// The longest name that a source may give a credential, in bytes.
@@ -18,7 +18,7 @@ const MAX_CREDENTIAL_BYTES: usize = 128;
 /// How many warnings an ended credential keeps.
 const MAX_WARNINGS: usize = 8;
 
-fn shortened(text: &str) -> String {
+fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_PROBLEM_BYTES)].to_owned()
 }
 
@@ -129,8 +129,10 @@ impl Rotation {
     }
 
     /// Whether this version cannot be used any more.
-    fn is_over(&self, version: Version) -> bool {
-        self.credentials.get(&version).is_some_and(|one| one.life != CredentialLife::Living)
+    fn is_revoked(&self, version: Version) -> bool {
+        self.credentials
+            .get(&version)
+            .is_some_and(|credential| credential.life != CredentialLife::Living)
     }
 }
 
@@ -142,10 +144,10 @@ impl State {
 
     pub(crate) fn ask_rotation(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         ids: &[SecretId],
         now: bool,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         for id in ids {
             let secret = self.secret(*id)?;
             secret.check_no_origin()?;
@@ -159,43 +161,47 @@ impl State {
                 rotation.asked = Some(RotationRequest { at, index, now });
             }
         }
-        Ok(StateDelta::rows(ids.iter().map(|id| RowKey::Rotation(*id)), Outcome::Done))
+        Ok(CommandEffects::rows(ids.iter().map(|id| RowKey::Rotation(*id)), Outcome::Done))
     }
 
-    pub(crate) fn source_step(
+    pub(crate) fn apply_source_step(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         id: SecretId,
         step: &SourceStep,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         match step {
-            SourceStep::Begin { name } => self.begin_run(moment.at, id, name),
+            SourceStep::Begin { name } => self.begin_run(context.at, id, name),
             SourceStep::Deliver { run, credential, version, value, results } => {
                 let item = RotateItem { id, version: *version, value: value.clone() };
-                self.deliver(moment, *run, credential, &item, results)
+                self.deliver(context, *run, credential, &item, results)
             }
-            SourceStep::Ending { version, now } => self.end_credential(id, *version, *now),
+            SourceStep::Ending { version, now } => self.begin_revocation(id, *version, *now),
             SourceStep::Ended { version, warnings, .. } => {
                 let credential = self.rotation_mut(id)?.credentials.get_mut(version);
                 // A rotator may report this twice.
                 if let Some(credential) = credential
                     && matches!(credential.life, CredentialLife::Ending { .. })
                 {
-                    credential.life = CredentialLife::Ended(moment.at);
-                    credential.warnings =
-                        warnings.iter().take(MAX_WARNINGS).map(|it| shortened(it)).collect();
+                    credential.life = CredentialLife::Ended(context.at);
+                    credential.warnings = warnings
+                        .iter()
+                        .take(MAX_WARNINGS)
+                        .map(|warning| truncated(warning))
+                        .collect();
                 }
-                Ok(StateDelta::rows([RowKey::Rotation(id)], Outcome::Done))
+                Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
             }
             SourceStep::Failed { problem } => {
-                self.rotation_mut(id)?.problem = shortened(problem);
-                Ok(StateDelta::rows([RowKey::Rotation(id)], Outcome::Done))
+                self.rotation_mut(id)?.problem = truncated(problem);
+                Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
             }
         }
     }
 
     fn rotation_mut(&mut self, id: SecretId) -> Result<&mut Rotation, Rejection> {
-        let name = self.secrets.get(&id).map_or_else(|| id.to_string(), |one| one.name.to_string());
+        let name =
+            self.secrets.get(&id).map_or_else(|| id.to_string(), |secret| secret.name.to_string());
         self.rotations.get_mut(&id).ok_or(Rejection::NoSource { name })
     }
 
@@ -204,7 +210,7 @@ impl State {
         at: Timestamp,
         id: SecretId,
         name: &SecretName,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if self.template(id).is_some() {
             return Err(Rejection::IsResult { name: name.to_string() });
         }
@@ -212,9 +218,9 @@ impl State {
         let run = self.revision();
         let known = self.secret_id(name);
         // An operator may have created the secret by hand while a first credential was made.
-        let twins =
+        let duplicates =
             self.rotations.values().filter(|other| other.name == *name && other.secret != id);
-        let twins: Vec<SecretId> = twins.map(|twin| twin.secret).collect();
+        let duplicates: Vec<SecretId> = duplicates.map(|twin| twin.secret).collect();
         let is_free = || !self.secrets.contains_key(&id) && !self.rotations.contains_key(&id);
         if !known.map_or_else(is_free, |known| known == id) {
             return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
@@ -241,9 +247,9 @@ impl State {
             old.for_each(|(_, credential)| credential.life = CredentialLife::Ended(at));
         }
         rotation.run = run;
-        self.rotations.retain(|id, _| !twins.contains(id));
-        let changed = twins.into_iter().chain([id]);
-        Ok(StateDelta::rows(changed.map(RowKey::Rotation), Outcome::Done))
+        self.rotations.retain(|id, _| !duplicates.contains(id));
+        let changed = duplicates.into_iter().chain([id]);
+        Ok(CommandEffects::rows(changed.map(RowKey::Rotation), Outcome::Done))
     }
 
     /// Whether a secret with this name exists, and no rotator has ever looked after it.
@@ -260,25 +266,25 @@ impl State {
 
     fn deliver(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         run: Revision,
         credential: &str,
         item: &RotateItem,
         results: &[RenderedResult],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let rotation = self.rotation_mut(item.id)?;
         let name = rotation.name.clone();
         if rotation.run != run {
             return Err(Rejection::OlderRun { name: name.to_string() });
         }
-        let fits = (1..=MAX_CREDENTIAL_BYTES).contains(&credential.len());
-        if !fits || credential.contains(char::is_control) {
+        let has_valid_length = (1..=MAX_CREDENTIAL_BYTES).contains(&credential.len());
+        if !has_valid_length || credential.contains(char::is_control) {
             return Err(Rejection::CredentialName { limit: MAX_CREDENTIAL_BYTES });
         }
-        let mut change = if self.secrets.contains_key(&item.id) {
-            self.rotate_secrets(moment, std::slice::from_ref(item), results)?
+        let mut effects = if self.secrets.contains_key(&item.id) {
+            self.rotate_secrets(context, std::slice::from_ref(item), results)?
         } else if item.version == Version::FIRST {
-            self.create_secret(moment, item.id, &name, &Labels::default(), &item.value)?
+            self.create_secret(context, item.id, &name, &Labels::default(), &item.value)?
         } else {
             let name = name.to_string();
             let given = item.version;
@@ -290,25 +296,30 @@ impl State {
             life: CredentialLife::Living,
             warnings: Vec::new(),
         };
-        self.rotation_mut(item.id)?.delivered(moment.at, run.index, item.version, credential);
-        change.rows.insert(RowKey::Rotation(item.id));
-        Ok(change)
+        self.rotation_mut(item.id)?.record_delivery(
+            context.at,
+            run.index,
+            item.version,
+            credential,
+        );
+        effects.rows.insert(RowKey::Rotation(item.id));
+        Ok(effects)
     }
 
     /// Notes that a rotator is about to end a credential. This is a new run. Otherwise, a run that has
     /// just given the same credential a new password could still deliver it.
-    fn end_credential(
+    fn begin_revocation(
         &mut self,
         id: SecretId,
         version: Version,
         now: bool,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let run = self.revision();
         let known = self.rotations.get(&id);
         let life = known.and_then(|known| Some(known.credentials.get(&version)?.life));
         let now = match life {
             Some(CredentialLife::Living) => {
-                self.may_end(id, version, now)?;
+                self.check_revocable(id, version, now)?;
                 now
             }
             // The rotator that has begun this did not finish.
@@ -323,10 +334,10 @@ impl State {
         if let Some(credential) = rotation.credentials.get_mut(&version) {
             credential.life = CredentialLife::Ending { now };
         }
-        Ok(StateDelta::rows([RowKey::Rotation(id)], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
     }
 
-    fn may_end(&self, id: SecretId, version: Version, now: bool) -> Result<(), Rejection> {
+    fn check_revocable(&self, id: SecretId, version: Version, now: bool) -> Result<(), Rejection> {
         let Some(secret) = self.secrets.get(&id) else { return Ok(()) };
         let name = || secret.name.to_string();
         if secret.current == version {
@@ -340,11 +351,11 @@ impl State {
     }
 
     /// The versions of a secret whose credentials are ending or have ended.
-    pub(crate) fn versions_over(&self, id: SecretId) -> BTreeSet<Version> {
+    pub(crate) fn revoked_versions(&self, id: SecretId) -> BTreeSet<Version> {
         let rotation = self.rotations.get(&id);
         let over = |rotation: &Rotation| {
             let versions = rotation.credentials.keys().copied();
-            versions.filter(|version| rotation.is_over(*version)).collect()
+            versions.filter(|version| rotation.is_revoked(*version)).collect()
         };
         rotation.map(over).unwrap_or_default()
     }
@@ -365,10 +376,10 @@ impl State {
                 .is_some_and(|it| it.versions.contains(input.version));
             self.rotations
                 .get(&input.secret)
-                .is_some_and(|it| !is_stored || it.is_over(input.version))
+                .is_some_and(|it| !is_stored || it.is_revoked(input.version))
         };
         let name = self.secret(id)?.name.to_string();
-        if self.versions_over(id).contains(&version) {
+        if self.revoked_versions(id).contains(&version) {
             Err(Rejection::Ended { name, version })
         } else if stored.is_some_and(|stored| stored.inputs.iter().any(has_ended)) {
             Err(Rejection::InputEnded { name, version })
@@ -390,7 +401,7 @@ impl State {
 }
 
 impl Rotation {
-    fn delivered(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
+    fn record_delivery(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
         let answered = |asked: &RotationRequest| asked.index < run;
         let now = self.asked.is_some_and(|asked| asked.now && answered(&asked));
         for credential in self.credentials.values_mut() {

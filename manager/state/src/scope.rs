@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 use keyhole_domain::{SecretId, SecretName, ServiceId, ServiceName};
 
-use crate::resolve::{beginning_with, only};
+use crate::resolve::{unique_match, with_id_prefix};
 use crate::{LookupIntent, Rejection, Secret, Service, State};
 
 /// The greatest number of patterns for secrets in one scope. The same limit holds for services.
@@ -40,32 +40,32 @@ impl Pattern {
     pub fn matches(&self, name: &str) -> bool {
         let pattern = self.0.as_bytes();
         let name = name.as_bytes();
-        let mut at = 0;
-        let mut of = 0;
+        let mut pattern_pos = 0;
+        let mut name_pos = 0;
         // The position of the last `*` in the pattern, and the end of the text that this `*`
         // matches. If the rest of the name does not match, the `*` has to match one more character.
         let mut star: Option<(usize, usize)> = None;
-        while of < name.len() {
-            match pattern.get(at) {
+        while name_pos < name.len() {
+            match pattern.get(pattern_pos) {
                 Some(b'*') => {
-                    star = Some((at, of));
-                    at += 1;
+                    star = Some((pattern_pos, name_pos));
+                    pattern_pos += 1;
                 }
-                Some(byte) if *byte == b'?' || name.get(of) == Some(byte) => {
-                    at += 1;
-                    of += 1;
+                Some(byte) if *byte == b'?' || name.get(name_pos) == Some(byte) => {
+                    pattern_pos += 1;
+                    name_pos += 1;
                 }
                 _ => match &mut star {
-                    Some((place, reach)) => {
-                        *reach += 1;
-                        at = *place + 1;
-                        of = *reach;
+                    Some((star_pos, star_end)) => {
+                        *star_end += 1;
+                        pattern_pos = *star_pos + 1;
+                        name_pos = *star_end;
                     }
                     None => return false,
                 },
             }
         }
-        pattern.iter().skip(at).all(|byte| *byte == b'*')
+        pattern.iter().skip(pattern_pos).all(|byte| *byte == b'*')
     }
 }
 
@@ -73,8 +73,8 @@ impl FromStr for Pattern {
     type Err = ScopeError;
 
     fn from_str(text: &str) -> Result<Self, ScopeError> {
-        let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.*?".contains(&byte);
-        if (1..=MAX_PATTERN_BYTES).contains(&text.len()) && text.bytes().all(known) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.*?".contains(&byte);
+        if (1..=MAX_PATTERN_BYTES).contains(&text.len()) && text.bytes().all(is_allowed) {
             Ok(Self(text.to_owned()))
         } else {
             Err(ScopeError::Pattern { text: text.chars().take(80).collect() })
@@ -102,7 +102,7 @@ impl Scope {
 
     /// Checks the patterns and makes a scope of them.
     pub fn new(secrets: &[String], services: &[String]) -> Result<Self, ScopeError> {
-        Ok(Self { secrets: patterns(secrets)?, services: patterns(services)? })
+        Ok(Self { secrets: parse_patterns(secrets)?, services: parse_patterns(services)? })
     }
 
     /// Whether the scope has any pattern.
@@ -135,21 +135,21 @@ impl Scope {
     /// Whether a secret is in the scope. A field belongs to the secret that it is a `field_of`, whatever its own
     /// name is. This decides for the state and for the audit.
     pub fn has_secret_named(&self, name: &str, field_of: Option<&str>) -> bool {
-        has(&self.secrets, field_of.unwrap_or(name))
+        matches_any(&self.secrets, field_of.unwrap_or(name))
     }
 
     /// As [`Self::has_service`], for a name from the audit.
     pub fn has_service_named(&self, name: &str) -> bool {
-        has(&self.services, name)
+        matches_any(&self.services, name)
     }
 
     /// Whether a service with this name is in the scope.
     pub fn has_service(&self, name: &ServiceName) -> bool {
-        has(&self.services, name.as_str())
+        matches_any(&self.services, name.as_str())
     }
 }
 
-fn patterns(texts: &[String]) -> Result<Vec<Pattern>, ScopeError> {
+fn parse_patterns(texts: &[String]) -> Result<Vec<Pattern>, ScopeError> {
     if texts.len() > MAX_PATTERNS {
         Err(ScopeError::TooMany { count: texts.len() })
     } else {
@@ -157,11 +157,11 @@ fn patterns(texts: &[String]) -> Result<Vec<Pattern>, ScopeError> {
     }
 }
 
-fn has(patterns: &[Pattern], name: &str) -> bool {
+fn matches_any(patterns: &[Pattern], name: &str) -> bool {
     patterns.is_empty() || patterns.iter().any(|pattern| pattern.matches(name))
 }
 
-fn after<I: Ord, V>(entries: &BTreeMap<I, V>, last: Option<I>) -> impl Iterator<Item = &V> {
+fn entries_after<I: Ord, V>(entries: &BTreeMap<I, V>, last: Option<I>) -> impl Iterator<Item = &V> {
     let start = last.map_or(Bound::Unbounded, Bound::Excluded);
     entries.range((start, Bound::Unbounded)).map(|(_, entry)| entry)
 }
@@ -206,7 +206,7 @@ impl<'a> ScopedState<'a> {
 
     /// The visible secrets whose ids come after `last`, in the order of their ids.
     pub fn secrets_after(self, last: Option<SecretId>) -> impl Iterator<Item = &'a Secret> {
-        let secrets = after(&self.state.secrets, last);
+        let secrets = entries_after(&self.state.secrets, last);
         secrets.filter(move |secret| self.has_secret(secret))
     }
 
@@ -217,7 +217,7 @@ impl<'a> ScopedState<'a> {
 
     /// The visible services whose ids come after `last`, in the order of their ids.
     pub fn services_after(self, last: Option<ServiceId>) -> impl Iterator<Item = &'a Service> {
-        let services = after(&self.state.services, last);
+        let services = entries_after(&self.state.services, last);
         services.filter(move |service| self.scope.has_service(&service.name))
     }
 
@@ -241,9 +241,9 @@ impl<'a> ScopedState<'a> {
         match named.and_then(|id| self.secret(*id)) {
             Some(secret) => Ok(secret),
             None => {
-                let begin = beginning_with(&self.state.secrets, text);
-                let seen = begin.filter(|secret| self.has_secret(secret));
-                only("secret", text, intent, seen)
+                let by_prefix = with_id_prefix(&self.state.secrets, text);
+                let visible = by_prefix.filter(|secret| self.has_secret(secret));
+                unique_match("secret", text, intent, visible)
             }
         }
     }
@@ -257,9 +257,9 @@ impl<'a> ScopedState<'a> {
         match named.and_then(|id| self.service(*id)) {
             Some(service) => Ok(service),
             None => {
-                let begin = beginning_with(&self.state.services, text);
-                let seen = begin.filter(|service| self.scope.has_service(&service.name));
-                only("service", text, intent, seen)
+                let by_prefix = with_id_prefix(&self.state.services, text);
+                let visible = by_prefix.filter(|service| self.scope.has_service(&service.name));
+                unique_match("service", text, intent, visible)
             }
         }
     }
@@ -272,7 +272,7 @@ impl<'a> ScopedState<'a> {
 
     /// Whether a service of this name is in the scope. It need not exist.
     pub fn has_service_named(self, name: &str) -> bool {
-        has(&self.scope.services, name)
+        matches_any(&self.scope.services, name)
     }
 }
 
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pattern_is_refused() {
+    fn invalid_patterns_are_rejected() {
         for text in ["", "a b", "[a]", "a/b", "é", "a\n", &"x".repeat(65)] {
             assert!(text.parse::<Pattern>().is_err(), "{text:?}");
         }
@@ -324,7 +324,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matching_is_what_the_naive_one_says(text in "[ab*?]{1,8}", name in "[ab]{0,8}") {
+        fn matches_agrees_with_a_naive_implementation(text in "[ab*?]{1,8}", name in "[ab]{0,8}") {
             prop_assert_eq!(pattern(&text).matches(&name), naive(text.as_bytes(), name.as_bytes()));
         }
     }

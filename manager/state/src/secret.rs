@@ -13,7 +13,7 @@ use keyhole_domain::{
 use crate::{
     Command, Envelope, Outcome, Rejection, RenderedResult, RotateItem, Rotation, RowKey, State,
     Versions,
-    apply::{ApplyMoment, StateDelta},
+    apply::{ApplyContext, CommandEffects},
     changed_results,
 };
 
@@ -112,7 +112,7 @@ impl Secret {
 
     /// Whether a rollback may go back to this version. The versions between the previous one and
     /// the present one were taken back before, because they did not work.
-    fn is_before(&self, version: Version) -> bool {
+    fn is_rollback_candidate(&self, version: Version) -> bool {
         self.previous().map_or(version < self.current, |previous| version <= previous)
             && self.versions.get(version).is_some_and(|stored| !stored.has_failed)
     }
@@ -139,12 +139,12 @@ impl Secret {
 impl State {
     pub(crate) fn create_secret(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         id: SecretId,
         name: &SecretName,
         labels: &Labels,
         value: &SealedValue,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if self.secret_names.contains_key(name) {
             return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
@@ -187,16 +187,16 @@ impl State {
             },
         );
         let rows = [RowKey::Secret(id), RowKey::Version(id, Version::FIRST)];
-        Ok(StateDelta::rows(rows, Outcome::Secrets(vec![(id, Version::FIRST)])))
+        Ok(CommandEffects::rows(rows, Outcome::Secrets(vec![(id, Version::FIRST)])))
     }
 
     pub(crate) fn set_secret_labels(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         id: SecretId,
         expected: u64,
         labels: &Labels,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let secret = self.secret_mut(id)?;
         if expected != 0 && expected != secret.index {
             let name = secret.name.to_string();
@@ -207,37 +207,37 @@ impl State {
         secret.updated_at = at;
         secret.index = index;
         let outcome = Outcome::Secrets(vec![(id, secret.current)]);
-        Ok(StateDelta::rows([RowKey::Secret(id)], outcome))
+        Ok(CommandEffects::rows([RowKey::Secret(id)], outcome))
     }
 
     pub(crate) fn rotate_secrets(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         items: &[RotateItem],
         results: &[RenderedResult],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.check_rotation(items, results, 0)?;
-        let made = items.iter().map(|item| (item.id, item.version)).collect();
-        let mut change = StateDelta::rows([], Outcome::Secrets(made));
-        items.iter().try_for_each(|item| self.add_version(moment, item, &mut change))?;
-        self.add_results(moment, results, &mut change)?;
-        Ok(change)
+        let versions = items.iter().map(|item| (item.id, item.version)).collect();
+        let mut effects = CommandEffects::rows([], Outcome::Secrets(versions));
+        items.iter().try_for_each(|item| self.add_version(context, item, &mut effects))?;
+        self.add_results(context, results, &mut effects)?;
+        Ok(effects)
     }
 
     /// Stores a version that was checked, and makes it the current one.
     pub(crate) fn add_version(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         item: &RotateItem,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
-        self.drop_trial(item.id, change);
-        change.nodes.extend(self.secret_changes(item.id));
-        let knows_order = self.level >= 1;
+        self.cancel_canary(item.id, effects);
+        effects.nodes.extend(self.invalidate_secret(item.id));
+        let records_previous = self.level >= 1;
         let inputs = self.current_inputs(item.id);
         let secret = self.secret_mut(item.id)?;
         let value = Arc::new(item.value.clone());
-        let after = knows_order.then_some(secret.current);
+        let after = records_previous.then_some(secret.current);
         secret.versions.insert(
             item.version,
             SecretVersion {
@@ -256,8 +256,8 @@ impl State {
         secret.index = index;
         self.values.add(&item.value);
         self.switches.insert(item.id, after);
-        change.rows.extend([RowKey::Secret(item.id), RowKey::Version(item.id, item.version)]);
-        self.prune_versions([item.id].into(), change);
+        effects.rows.extend([RowKey::Secret(item.id), RowKey::Version(item.id, item.version)]);
+        self.prune_versions([item.id].into(), effects);
         Ok(())
     }
 
@@ -276,11 +276,11 @@ impl State {
 
     pub(crate) fn check_versions(
         &self,
-        all: Vec<&RotateItem>,
+        new_versions: Vec<&RotateItem>,
         added: u64,
     ) -> Result<(), Rejection> {
         let mut seen = BTreeSet::new();
-        for item in &all {
+        for item in &new_versions {
             let secret = self.secret(item.id)?;
             if !seen.insert(item.id) {
                 return Err(Rejection::Twice { name: secret.name.to_string() });
@@ -295,7 +295,7 @@ impl State {
         let size =
             |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
         if self.level < 1 {
-            return self.check_quota(size(&all), 1);
+            return self.check_quota(size(&new_versions), 1);
         }
         // A leaked password can also be replaced when the quota is used up. But old versions may be
         // pinned, and then they stay. So the rotations together cannot use more than twice the quota.
@@ -304,11 +304,11 @@ impl State {
             let before = self.secrets.get(&item.id).and_then(current);
             before.is_none_or(|before| item.value.size() > before)
         };
-        let larger: Vec<&RotateItem> = all.iter().copied().filter(grows).collect();
+        let larger: Vec<&RotateItem> = new_versions.iter().copied().filter(grows).collect();
         if !larger.is_empty() {
             self.check_quota(size(&larger), 1)?;
         }
-        self.check_quota(size(&all), 2)
+        self.check_quota(size(&new_versions), 2)
     }
 
     /// Checks that this state would take all of these commands of one caller. The new secrets have to
@@ -357,12 +357,13 @@ impl State {
         if self.template(id).is_some() {
             return Err(Rejection::IsResult { name });
         }
-        let previous = secret.versions.numbers().rfind(|version| secret.is_before(*version));
+        let previous =
+            secret.versions.numbers().rfind(|version| secret.is_rollback_candidate(*version));
         match to.or(previous) {
             None => {
                 Err(Rejection::NothingBefore { name, current: secret.current, kept: secret.kept() })
             }
-            Some(version) if self.versions_over(id).contains(&version) => {
+            Some(version) if self.revoked_versions(id).contains(&version) => {
                 Err(Rejection::Ended { name, version })
             }
             Some(version)
@@ -377,26 +378,26 @@ impl State {
 
     pub(crate) fn rollback_secret(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         id: SecretId,
         to: Option<Version>,
         results: &[RenderedResult],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.secret(id)?;
         if to.is_none() && !results.is_empty() && self.template(id).is_none() {
             return Err(Rejection::ResultsRaced);
         }
         let version = self.check_rollback(id, to)?;
-        self.make_current(moment, vec![(id, version)], results)
+        self.make_current(context, vec![(id, version)], results)
     }
 
     /// A target that is current already changes nothing, so the command can be repeated.
     pub(crate) fn rollback_secrets(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         targets: &[ValueKey],
         results: &[RenderedResult],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let mut seen = BTreeSet::new();
         let mut changed = Vec::new();
         for &ValueKey { secret: id, version } in targets {
@@ -409,67 +410,71 @@ impl State {
                 changed.push((id, version));
             }
         }
-        let mut change = self.make_current(moment, changed, results)?;
-        seen.into_iter().for_each(|id| self.drop_trial(id, &mut change));
-        change.outcome = Outcome::Secrets(
+        let mut effects = self.make_current(context, changed, results)?;
+        seen.into_iter().for_each(|id| self.cancel_canary(id, &mut effects));
+        effects.outcome = Outcome::Secrets(
             targets.iter().map(|target| (target.secret, target.version)).collect(),
         );
-        Ok(change)
+        Ok(effects)
     }
 
     fn make_current(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         versions: Vec<(SecretId, Version)>,
         results: &[RenderedResult],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.check_results(&Vec::from_iter(versions.iter().map(|(id, _)| *id)), results)?;
         if !results.is_empty() {
             self.check_versions(changed_results(results).collect(), 0)?;
         }
-        let mut change = StateDelta::rows([], Outcome::Secrets(versions.clone()));
+        let mut effects = CommandEffects::rows([], Outcome::Secrets(versions.clone()));
         for (id, version) in versions {
-            change.nodes.extend(self.secret_changes(id));
-            change.rows.insert(RowKey::Secret(id));
+            effects.nodes.extend(self.invalidate_secret(id));
+            effects.rows.insert(RowKey::Secret(id));
             let secret = self.secret_mut(id)?;
             secret.current = version;
-            secret.updated_at = moment.at;
-            secret.index = moment.index;
-            self.drop_trial(id, &mut change);
+            secret.updated_at = context.at;
+            secret.index = context.index;
+            self.cancel_canary(id, &mut effects);
             self.switches.insert(id, None);
         }
-        self.add_results(moment, results, &mut change)?;
-        Ok(change)
+        self.add_results(context, results, &mut effects)?;
+        Ok(effects)
     }
 
-    pub(crate) fn remove_secret(&mut self, id: SecretId) -> Result<StateDelta, Rejection> {
+    pub(crate) fn remove_secret(&mut self, id: SecretId) -> Result<CommandEffects, Rejection> {
         let name = self.secret(id)?.name.clone();
         let services = self.services_using(id);
         if !services.is_empty() {
             return Err(Rejection::InUse { name: name.to_string(), services });
         }
-        let mut change = StateDelta::rows([], Outcome::Done);
-        self.release_input(&name, id, &mut change)?;
-        self.erase_secret(id, &mut change);
-        Ok(change)
+        let mut effects = CommandEffects::rows([], Outcome::Done);
+        self.release_input(&name, id, &mut effects)?;
+        self.erase_secret(id, &mut effects);
+        Ok(effects)
     }
 
-    pub(crate) fn erase_secret(&mut self, id: SecretId, change: &mut StateDelta) {
-        self.drop_trial(id, change);
+    pub(crate) fn erase_secret(&mut self, id: SecretId, effects: &mut CommandEffects) {
+        self.cancel_canary(id, effects);
         let Some(secret) = self.secrets.remove(&id) else { return };
-        change.rows.insert(RowKey::Secret(id));
-        for (version, kept) in secret.versions.iter() {
-            self.values.remove(&kept.value);
-            change.rows.insert(RowKey::Version(id, version));
+        effects.rows.insert(RowKey::Secret(id));
+        for (version, stored) in secret.versions.iter() {
+            self.values.remove(&stored.value);
+            effects.rows.insert(RowKey::Version(id, version));
         }
         self.secret_names.remove(&secret.name);
-        change.rows.extend(self.rotations.remove(&id).map(|_| RowKey::Rotation(id)));
-        change.rows.extend(self.remove_template(id).map(|_| RowKey::Template(id)));
+        effects.rows.extend(self.rotations.remove(&id).map(|_| RowKey::Rotation(id)));
+        effects.rows.extend(self.remove_template(id).map(|_| RowKey::Template(id)));
     }
 
     /// Drops those versions of these secrets that are no longer needed. Adds the rows of the
-    /// dropped versions to `change`.
-    pub(crate) fn prune_versions(&mut self, secrets: BTreeSet<SecretId>, change: &mut StateDelta) {
+    /// dropped versions to `effects`.
+    pub(crate) fn prune_versions(
+        &mut self,
+        secrets: BTreeSet<SecretId>,
+        effects: &mut CommandEffects,
+    ) {
         for id in secrets {
             let mut pinned = self.pinned_versions(id);
             // The rotator still has to end these credentials.
@@ -483,10 +488,10 @@ impl State {
             pinned.extend(taken.into_iter().flat_map(TakenVersions::versions));
             for (version, value) in secret.prune(&pinned) {
                 self.values.remove(&value);
-                change.rows.insert(RowKey::Version(id, version));
+                effects.rows.insert(RowKey::Version(id, version));
             }
             if self.forget_credentials(id) {
-                change.rows.insert(RowKey::Rotation(id));
+                effects.rows.insert(RowKey::Rotation(id));
             }
         }
     }
@@ -515,10 +520,10 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the quota, multiplied by `times`, has room for `wanted` more bytes.
-    pub(crate) fn check_quota(&self, wanted: u64, times: u64) -> Result<(), Rejection> {
+    /// Checks that the quota, multiplied by `factor`, has room for `wanted` more bytes.
+    pub(crate) fn check_quota(&self, wanted: u64, factor: u64) -> Result<(), Rejection> {
         let quota = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?.quota_bytes;
-        if self.values.bytes.saturating_add(wanted) > quota.saturating_mul(times) {
+        if self.values.bytes.saturating_add(wanted) > quota.saturating_mul(factor) {
             return Err(Rejection::Quota { quota, used: self.values.bytes, wanted });
         }
         Ok(())

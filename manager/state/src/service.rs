@@ -11,7 +11,7 @@ use keyhole_domain::{
 
 use crate::{
     GrantRequest, Outcome, Rejection, RetainedGrants, RowKey, RunningTasks, State,
-    apply::{ApplyMoment, StateDelta},
+    apply::{ApplyContext, CommandEffects},
 };
 
 /// A grant gives the tasks of a service one secret as a file.
@@ -141,11 +141,11 @@ impl ServiceSpec {
 impl State {
     pub(crate) fn create_service(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         id: ServiceId,
         name: &ServiceName,
         request: &ServiceRequest,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if self.service_names.contains_key(name) {
             return Err(Rejection::Exists { kind: "service", name: name.to_string() });
         }
@@ -165,18 +165,18 @@ impl State {
             retained: Vec::new(),
         });
         // The cluster's row is written too, because it has the counter of grant ids.
-        Ok(StateDelta::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
+        Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
     }
 
     pub(crate) fn update_service(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         id: ServiceId,
         expected: u64,
         request: &ServiceRequest,
         running: &RunningTasks,
         released: &mut BTreeSet<SecretId>,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let service = self.service(id)?;
         if service.index != expected {
             let name = service.name.to_string();
@@ -185,7 +185,7 @@ impl State {
         }
         let before: Vec<Grant> = service.live_grants().cloned().collect();
         let spec = self.spec(request, &before)?;
-        self.replace_spec(moment, id, spec, running, released)
+        self.replace_spec(context, id, spec, running, released)
     }
 
     /// Checks what the operator wants. Grants that are also in `before` keep their ids.
@@ -196,7 +196,7 @@ impl State {
     ) -> Result<ServiceSpec, Rejection> {
         self.check_spec(request)?;
         let ServiceRequest { labels, grants, constraints, pods, update } = request.clone();
-        let grants = self.number_grants(&grants, before)?;
+        let grants = self.assign_grant_ids(&grants, before)?;
         Ok(ServiceSpec { labels, grants, constraints, pods, update })
     }
 
@@ -207,10 +207,10 @@ impl State {
     }
 
     /// Makes a change of services, which collects the secrets of the grants that it drops.
-    pub(crate) fn releasing(
+    pub(crate) fn with_released_secrets(
         &mut self,
-        change: impl FnOnce(&mut Self, &mut BTreeSet<SecretId>) -> Result<StateDelta, Rejection>,
-    ) -> Result<StateDelta, Rejection> {
+        change: impl FnOnce(&mut Self, &mut BTreeSet<SecretId>) -> Result<CommandEffects, Rejection>,
+    ) -> Result<CommandEffects, Rejection> {
         let mut released = BTreeSet::new();
         let mut change = change(self, &mut released)?;
         self.release_secrets(released, &mut change);
@@ -219,10 +219,10 @@ impl State {
 
     pub(crate) fn rollback_service(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         id: ServiceId,
         released: &mut BTreeSet<SecretId>,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let service = self.service(id)?;
         let Some(previous) = service.previous.clone() else {
             return Err(Rejection::NoPreviousSpec { name: service.name.to_string() });
@@ -230,46 +230,47 @@ impl State {
         for grant in &previous.grants {
             self.check_credential(grant.secret, grant.pinned)?;
         }
-        self.replace_spec(moment, id, previous, &RunningTasks::default(), released)
+        self.replace_spec(context, id, previous, &RunningTasks::default(), released)
     }
 
     pub(crate) fn remove_service(
         &mut self,
         id: ServiceId,
         released: &mut BTreeSet<SecretId>,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let name = self.service(id)?.name.clone();
-        let nodes = self.service_changes(id);
+        let nodes = self.invalidate_service(id);
         let rows = [RowKey::Service(id)];
-        let mut change = StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) };
-        let tasks: Vec<_> = self.tasks.of_service(id).map(|task| task.id).collect();
+        let mut effects =
+            CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Service(id)) };
+        let tasks: Vec<_> = self.tasks.by_service(id).map(|task| task.id).collect();
         for task in tasks {
             if let Some(task) = self.tasks.remove(&task) {
-                change.rows.insert(RowKey::Task(task.id));
+                effects.rows.insert(RowKey::Task(task.id));
             }
         }
         self.service_names.remove(&name);
         if let Some(service) = self.services.remove(id) {
             released.extend(service.all_grants().map(|grant| grant.secret));
         }
-        Ok(change)
+        Ok(effects)
     }
 
     fn replace_spec(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         id: ServiceId,
         spec: ServiceSpec,
         running: &RunningTasks,
         released: &mut BTreeSet<SecretId>,
-    ) -> Result<StateDelta, Rejection> {
-        let nodes = self.service_changes(id);
+    ) -> Result<CommandEffects, Rejection> {
+        let nodes = self.invalidate_service(id);
         let Some(mut service) = self.services.remove(id) else {
             return Err(not_found(id));
         };
-        released.extend(service.retained_grants().map(|g| g.secret));
-        let live = self.tasks.of_service(id).filter(|task| task.end.is_none());
-        service.prepare_running(&spec.grants, running, live.map(|task| task.id));
+        released.extend(service.retained_grants().map(|grant| grant.secret));
+        let live = self.tasks.by_service(id).filter(|task| task.end.is_none());
+        service.update_retained_grants(&spec.grants, running, live.map(|task| task.id));
         let dropped = service.previous.replace(std::mem::replace(&mut service.spec, spec));
         service.updated_at = at;
         service.index = index;
@@ -277,13 +278,13 @@ impl State {
         let rows = [RowKey::Cluster, RowKey::Service(id)];
         // `dropped` is the spec before the previous one, which is gone now. Some versions were kept
         // only because this spec pinned them. Drop these versions.
-        released.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret));
-        Ok(StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) })
+        released.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|grant| grant.secret));
+        Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Service(id)) })
     }
 
     /// Gives each grant a number. A grant that did not change keeps its
     /// number. So its file keeps the same inode.
-    fn number_grants(
+    fn assign_grant_ids(
         &mut self,
         requests: &[GrantRequest],
         before: &[Grant],

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{ServiceId, ServiceName};
 
-use crate::apply::{ApplyMoment, StateDelta};
+use crate::apply::{ApplyContext, CommandEffects};
 use crate::{Command, Outcome, Rejection, RunningTasks, ServiceRequest, State};
 
 /// What one service should be.
@@ -42,7 +42,9 @@ impl State {
             }
             let known = self.services.get(id);
             let actual = known.map_or(0, |service| service.index);
-            if actual != *expected || self.service_names.get(name) != known.map(|it| &it.id) {
+            if actual != *expected
+                || self.service_names.get(name) != known.map(|service| &service.id)
+            {
                 let name = name.to_string();
                 return Err(Rejection::OutOfSequence {
                     kind: "service",
@@ -61,30 +63,30 @@ impl State {
 
     pub(crate) fn apply_services(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         changes: &[ServiceChange],
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.check_service_changes(changes)?;
-        let mut all = StateDelta::rows([], Outcome::Done);
+        let mut combined = CommandEffects::rows([], Outcome::Done);
         // A field or a version that one service gives up has to stay if a later one takes it.
         let mut released = BTreeSet::new();
         for ServiceChange { id, name, expected, spec } in changes {
-            let change = match spec {
+            let effects = match spec {
                 None => self.remove_service(*id, &mut released)?,
-                Some(spec) if *expected == 0 => self.create_service(moment, *id, name, spec)?,
+                Some(spec) if *expected == 0 => self.create_service(context, *id, name, spec)?,
                 Some(spec) => {
                     let retained = self.service(*id)?.retained_grants();
                     let unwanted =
                         retained.filter(|it| !spec.grants.iter().any(|wanted| it.is(wanted)));
                     let revoked = unwanted.map(|it| it.id).collect();
                     let running = RunningTasks::Follow { revoked };
-                    self.update_service(moment, *id, *expected, spec, &running, &mut released)?
+                    self.update_service(context, *id, *expected, spec, &running, &mut released)?
                 }
             };
-            all.rows.extend(change.rows);
-            all.nodes.extend(change.nodes);
+            combined.rows.extend(effects.rows);
+            combined.nodes.extend(effects.nodes);
         }
-        self.release_secrets(released, &mut all);
-        Ok(all)
+        self.release_secrets(released, &mut combined);
+        Ok(combined)
     }
 }

@@ -11,13 +11,13 @@ use keyhole_domain::{SecretId, ServiceId, Version};
 use crate::Service;
 
 /// An index entry: a secret, a service that grants it, and the pinned version, if there is one.
-type Use = (SecretId, ServiceId, Option<Version>);
+type IndexEntry = (SecretId, ServiceId, Option<Version>);
 
 /// The table of services. It can be read like a map by id.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ServiceTable {
     by_id: BTreeMap<ServiceId, Service>,
-    uses: BTreeSet<Use>,
+    uses: BTreeSet<IndexEntry>,
 }
 
 impl Deref for ServiceTable {
@@ -36,7 +36,7 @@ impl FromIterator<Service> for ServiceTable {
     }
 }
 
-fn uses(service: &Service) -> impl Iterator<Item = Use> {
+fn uses(service: &Service) -> impl Iterator<Item = IndexEntry> {
     service.all_grants().map(|grant| (grant.secret, service.id, grant.pinned))
 }
 
@@ -50,15 +50,15 @@ impl ServiceTable {
     /// again.
     pub(crate) fn remove(&mut self, id: ServiceId) -> Option<Service> {
         let service = self.by_id.remove(&id)?;
-        for one in uses(&service) {
-            self.uses.remove(&one);
+        for entry in uses(&service) {
+            self.uses.remove(&entry);
         }
         Some(service)
     }
 
-    fn uses_of(&self, secret: SecretId) -> impl Iterator<Item = &Use> {
+    fn uses_of(&self, secret: SecretId) -> impl Iterator<Item = &IndexEntry> {
         let first = (secret, ServiceId::MIN, None);
-        self.uses.range(first..).take_while(move |(of, ..)| *of == secret)
+        self.uses.range(first..).take_while(move |(id, ..)| *id == secret)
     }
 
     /// The services that use a secret, in the order of their ids.
@@ -73,7 +73,7 @@ impl ServiceTable {
     }
 
     /// Whether the index matches the services.
-    pub(crate) fn match_grants(&self) -> bool {
+    pub(crate) fn is_index_consistent(&self) -> bool {
         self.uses == self.by_id.values().flat_map(uses).collect()
     }
 }

@@ -6,9 +6,9 @@ use std::ops::Bound;
 
 use keyhole_domain::{NodeId, Revision, SecretId, SecretName, ServiceId, ServiceName, TaskId};
 
-use crate::assignment::ResolvedGrants;
-use crate::keyring::ValueCount;
-use crate::rollout::Switches;
+use crate::assignment::GrantCache;
+use crate::keyring::ValueStats;
+use crate::rollout::VersionSwitches;
 use crate::services::ServiceTable;
 use crate::tasks::TaskTable;
 use crate::templates::TemplateTable;
@@ -27,7 +27,7 @@ pub struct State {
     pub(crate) secrets: BTreeMap<SecretId, Secret>,
     pub(crate) secret_names: BTreeMap<SecretName, SecretId>,
     /// The secrets with a version on trial.
-    pub(crate) on_trial: BTreeSet<SecretId>,
+    pub(crate) canary_secrets: BTreeSet<SecretId>,
     pub(crate) services: ServiceTable,
     pub(crate) service_names: BTreeMap<ServiceName, ServiceId>,
     pub(crate) tasks: TaskTable,
@@ -37,11 +37,11 @@ pub struct State {
     pub(crate) templates: TemplateTable,
     pub(crate) rollouts: BTreeMap<ServiceId, Rollout>,
     /// Empty between two commands.
-    pub(crate) switches: Switches,
+    pub(crate) switches: VersionSwitches,
     /// The total size of all stored values, and the number of values under each value key. The size
     /// is for the quota, and the numbers are for key rotation.
-    pub(crate) values: ValueCount,
-    pub(crate) resolved: ResolvedGrants,
+    pub(crate) values: ValueStats,
+    pub(crate) resolved: GrantCache,
 }
 
 impl State {
@@ -111,18 +111,18 @@ impl State {
     /// The tasks of a service in the order of their ids, including ended tasks that the state still
     /// remembers.
     pub fn tasks_of_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
-        self.tasks.of_service(service)
+        self.tasks.by_service(service)
     }
 
     /// The ended tasks of a service that the state still remembers.
     pub fn ended_tasks(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
-        self.tasks.ended_of_service(service)
+        self.tasks.ended_by_service(service)
     }
 
     /// The tasks of a node in the order of their ids, including ended tasks that the state still
     /// remembers.
     pub fn tasks_of_node(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks.of_node(node)
+        self.tasks.by_node(node)
     }
 
     /// All nodes, by id.
@@ -189,15 +189,18 @@ impl State {
         let mut versions = versions.into_iter().peekable();
         secrets.sort_unstable_by_key(|(id, _)| *id);
         for (id, secret) in &mut secrets {
-            while versions.next_if(|(of, ..)| of < id).is_some() {}
-            while let Some((_, number, version)) = versions.next_if(|(of, ..)| of == id) {
+            while versions.next_if(|(owner, ..)| owner < id).is_some() {}
+            while let Some((_, number, version)) = versions.next_if(|(owner, ..)| owner == id) {
                 secret.versions.insert(number, version);
             }
         }
         state.secret_names =
             secrets.iter().map(|(id, secret)| (secret.name.clone(), *id)).collect();
-        state.on_trial =
-            secrets.iter().filter(|(_, it)| it.trial.is_some()).map(|(id, _)| *id).collect();
+        state.canary_secrets = secrets
+            .iter()
+            .filter(|(_, secret)| secret.trial.is_some())
+            .map(|(id, _)| *id)
+            .collect();
         state.secrets = secrets.into_iter().collect();
         state.service_names =
             services.iter().map(|service| (service.name.clone(), service.id)).collect();
@@ -224,8 +227,8 @@ impl State {
                 Row::Secret(bare)
             }),
             RowKey::Version(id, version) => {
-                let kept = self.secrets.get(&id)?.versions.get(version)?;
-                Some(Row::Version(id, version, kept.clone()))
+                let stored = self.secrets.get(&id)?.versions.get(version)?;
+                Some(Row::Version(id, version, stored.clone()))
             }
             RowKey::Service(id) => self.services.get(&id).cloned().map(Row::Service),
             RowKey::Task(id) => self.tasks.get(&id).cloned().map(Row::Task),

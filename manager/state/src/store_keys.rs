@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::Timestamp;
 
-use crate::{KeySeal, Outcome, Rejection, RowKey, SealedKey, State, apply::StateDelta};
+use crate::{KeySeal, Outcome, Rejection, RowKey, SealedKey, State, apply::CommandEffects};
 
 /// The last demand for new store keys, and the managers' reports about the keys of their stores.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -135,7 +135,10 @@ pub enum ShredStanding {
 }
 
 impl State {
-    pub(crate) fn renew_store_keys(&mut self, new: &NewStoreKeys) -> Result<StateDelta, Rejection> {
+    pub(crate) fn renew_store_keys(
+        &mut self,
+        new: &NewStoreKeys,
+    ) -> Result<CommandEffects, Rejection> {
         let index = self.index;
         let voters = self.voters();
         let ready = self.shredding() == Some(ShredStanding::Ready);
@@ -162,31 +165,31 @@ impl State {
         if let Some(shred) = keys.shred.as_mut().filter(|_| new.why == RenewalReason::Shred) {
             shred.stores = Some((new.number, index));
         }
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Starts a shredding. First, the leader has to make a new value key. The stores are rewritten
     /// later.
-    pub(crate) fn shred(&mut self, at: Timestamp) -> Result<StateDelta, Rejection> {
+    pub(crate) fn shred(&mut self, at: Timestamp) -> Result<CommandEffects, Rejection> {
         let cluster = self.cluster_mut()?;
         cluster.rekey = true;
         let epoch = cluster.epoch + 1;
         cluster.store_keys.shred = Some(Shred { at, epoch, stores: None });
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Checks that there is an unlock key to show. The command changes nothing, but it is recorded
     /// in the audit.
-    pub(crate) fn show_unlock_key(&mut self) -> Result<StateDelta, Rejection> {
+    pub(crate) fn show_unlock_key(&mut self) -> Result<CommandEffects, Rejection> {
         match self.cluster_mut()?.store_keys.unlock {
-            Some(_) => Ok(StateDelta::rows([], Outcome::Done)),
+            Some(_) => Ok(CommandEffects::rows([], Outcome::Done)),
             None => Err(Rejection::Autolock { on: false }),
         }
     }
 
     /// Remembers that an operator has received the unlock key. From then on, managers may encrypt
     /// their stores with this key.
-    pub(crate) fn note_unlock_key(&mut self, number: u64) -> Result<StateDelta, Rejection> {
+    pub(crate) fn note_unlock_key(&mut self, number: u64) -> Result<CommandEffects, Rejection> {
         let keys = &mut self.cluster_mut()?.store_keys;
         if keys.unlock.is_none() {
             return Err(Rejection::Autolock { on: false });
@@ -195,7 +198,7 @@ impl State {
             return Err(Rejection::StoreKeysRaced { given: number, current: keys.number });
         }
         keys.seen = number;
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     pub(crate) fn note_store(
@@ -203,7 +206,7 @@ impl State {
         at: Timestamp,
         member: u64,
         under: StoreUnder,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if !self.members.contains_key(&member) {
             return Err(Rejection::NoMember { id: member });
         }
@@ -212,12 +215,12 @@ impl State {
             return Err(Rejection::StoreKeysRaced { given: under.number, current: keys.number });
         }
         keys.written.insert(member, StoreWritten { under, at });
-        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
+        Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// The keys that a manager's store should be encrypted with. A manager without a vote has no
     /// unlock key, so a key file opens its store.
-    fn store_wanted(&self, member: u64) -> StoreUnder {
+    fn desired_store_keys(&self, member: u64) -> StoreUnder {
         let keys = self.cluster.as_ref().map(|cluster| &cluster.store_keys);
         let unlock = keys.and_then(|keys| keys.unlock.as_ref());
         StoreUnder {
@@ -233,47 +236,49 @@ impl State {
     }
 
     /// Whether a manager has to wait before it rewrites its store. It has to wait until an operator
-    /// has received the new unlock key. `has` are the keys that the store is encrypted with now.
-    pub fn store_waits_for_unlock_key(&self, member: u64, has: StoreUnder) -> bool {
-        let unseen = self.store_wanted(member).locked && self.unlock_key_is_unseen();
-        unseen && self.store_is_to_change(member, has)
+    /// has received the new unlock key. `current` are the keys that the store is encrypted with now.
+    pub fn store_waits_for_unlock_key(&self, member: u64, current: StoreUnder) -> bool {
+        let unseen = self.desired_store_keys(member).locked && self.unlock_key_is_unseen();
+        unseen && self.store_needs_rewrite(member, current)
     }
 
-    fn store_is_to_change(&self, member: u64, has: StoreUnder) -> bool {
-        let wanted = self.store_wanted(member);
+    fn store_needs_rewrite(&self, member: u64, current: StoreUnder) -> bool {
+        let wanted = self.desired_store_keys(member);
         // If the store has a higher number, the store was written for a newer demand. This state
         // has not applied that demand yet.
-        self.members.contains_key(&member) && has != wanted && has.number <= wanted.number
+        self.members.contains_key(&member) && current != wanted && current.number <= wanted.number
     }
 
     /// The next thing that a manager has to do to its store. `None` if there is nothing to do now.
-    /// `has` are the keys that the store is encrypted with now.
-    pub fn pending_rewrite(&self, member: u64, has: StoreUnder) -> Option<StoreDue> {
-        let wanted = self.store_wanted(member);
-        let waits = self.store_waits_for_unlock_key(member, has);
-        if waits || !self.store_is_to_change(member, has) {
+    /// `current` are the keys that the store is encrypted with now.
+    pub fn pending_rewrite(&self, member: u64, current: StoreUnder) -> Option<StoreDue> {
+        let wanted = self.desired_store_keys(member);
+        let waits = self.store_waits_for_unlock_key(member, current);
+        if waits || !self.store_needs_rewrite(member, current) {
             return None;
         }
         let keys = self.cluster.as_ref().map(|cluster| &cluster.store_keys);
         let stores = keys.and_then(|keys| keys.shred).and_then(|shred| shred.stores);
-        let shred = stores.filter(|(number, _)| has.number < *number).map(|(_, index)| index);
+        let shred = stores.filter(|(number, _)| current.number < *number).map(|(_, index)| index);
         // While a manager votes, it gets copies of the cluster's keys through the Raft log. After a
         // demotion, these log entries are still on its disk. So the demoted manager has to delete
         // them.
         let votes = self.members.get(&member).is_some_and(|member| member.voter);
-        let demoted = keys.filter(|keys| !votes && has.number < keys.number).map(|keys| keys.index);
+        let demoted =
+            keys.filter(|keys| !votes && current.number < keys.number).map(|keys| keys.index);
         Some(StoreDue { under: wanted, purge: shred.max(demoted) })
     }
 
     /// The keys that a manager's store is encrypted with, as the manager last reported.
     pub fn store_written(&self, member: u64) -> StoreWritten {
-        let written = self.cluster.as_ref().and_then(|c| c.store_keys.written.get(&member));
+        let written =
+            self.cluster.as_ref().and_then(|cluster| cluster.store_keys.written.get(&member));
         written.copied().unwrap_or_default()
     }
 
     /// Whether a manager's store still has to be rewritten with other keys.
     pub fn store_is_behind(&self, member: u64) -> bool {
-        self.store_written(member).under != self.store_wanted(member)
+        self.store_written(member).under != self.desired_store_keys(member)
     }
 
     /// How far the last shredding is. `None` if there never was a shredding.
@@ -295,12 +300,12 @@ impl State {
 impl StoreKeys {
     /// Forgets a removed manager's store, so that no shredding waits for it.
     pub(crate) fn forget(&mut self, member: u64) {
-        self.unseal_for(member);
+        self.remove_seals(member);
         self.written.remove(&member);
     }
 
     /// Drops a manager's copy of the unlock key.
-    pub(crate) fn unseal_for(&mut self, member: u64) {
+    pub(crate) fn remove_seals(&mut self, member: u64) {
         if let Some(key) = &mut self.unlock {
             key.seals.remove(&member);
         }
@@ -308,7 +313,7 @@ impl StoreKeys {
 
     /// Adds a manager's copy of the unlock key to the state. This fails if the copy is not of the
     /// present unlock key. With autolock, the copy must not be missing.
-    pub(crate) fn seal_for(
+    pub(crate) fn add_seals(
         &mut self,
         id: u64,
         unlock: Option<&UnlockSeal>,

@@ -6,18 +6,19 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding, apply::StateDelta,
+    Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding,
+    apply::CommandEffects,
 };
 
 /// How many ended tasks are remembered for each service. This is also Docker's default.
-const HISTORY: usize = 5;
+const MAX_ENDED_TASKS: usize = 5;
 
 /// How many running tasks a node may have. Without this limit, somebody with a stolen node key
 /// could fill the managers' memory with claims.
-pub(crate) const MAX_LIVE: usize = 4096;
+pub(crate) const MAX_LIVE_TASKS: usize = 4096;
 
 /// Why a new task gets no files on a paused node.
-pub(crate) const PAUSED: &str = "the node is paused and takes no new tasks";
+pub(crate) const PAUSED_REASON: &str = "the node is paused and takes no new tasks";
 
 /// How and why a task ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +62,7 @@ impl State {
         &mut self,
         task: Task,
         is_running: bool,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let Task { id, service, node, claimed_at: at, .. } = task;
         self.service(service)?;
         let Some(claimant) = self.nodes.get(&node) else {
@@ -69,13 +70,17 @@ impl State {
         };
         let paused = claimant.availability == Availability::Pause;
         // Counting takes long, and is needed only for a node with very many tasks.
-        let is_full =
-            self.tasks.count_of_node(node) >= MAX_LIVE && self.live_tasks(node).count() >= MAX_LIVE;
+        let is_full = self.tasks.count_by_node(node) >= MAX_LIVE_TASKS
+            && self.live_tasks(node).count() >= MAX_LIVE_TASKS;
         if let Some(known) = self.tasks.get(&id) {
             // A node may repeat a claim for two reasons. The answer to the first claim was lost. Or
             // the task ended only because it was missing in the node's list.
-            let lives = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
-            if known.node != node || known.service != service || known.pod != task.pod || !lives {
+            let can_reclaim = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
+            if known.node != node
+                || known.service != service
+                || known.pod != task.pod
+                || !can_reclaim
+            {
                 return Err(Rejection::IdTaken { kind: "task", id: id.to_string() });
             }
             self.tasks.insert(Task {
@@ -83,31 +88,34 @@ impl State {
                 claimed_index: task.claimed_index,
                 ..known.clone()
             });
-            return Ok(self.claimed(id, None));
+            return Ok(self.claim_effects(id, None));
         }
         if is_full {
-            return Err(Rejection::TooManyTasks { node, limit: MAX_LIVE });
+            return Err(Rejection::TooManyTasks { node, limit: MAX_LIVE_TASKS });
         }
         if is_running {
             self.tasks.insert(Task { waits_for_node: paused, ..task });
-            return Ok(self.claimed(id, None));
+            return Ok(self.claim_effects(id, None));
         }
         let reason = match self.standing(&task) {
             TaskStanding::Rejected(reason) => Some(reason),
-            _ if paused => Some(PAUSED.to_owned()),
+            _ if paused => Some(PAUSED_REASON.to_owned()),
             _ => None,
         };
         let end =
             reason.clone().map(|reason| TaskEnd { at, rejected: true, missed: false, reason });
         self.tasks.insert(Task { end, ..task });
-        let mut change = self.claimed(id, reason);
-        self.forget_history(service, &mut change);
-        Ok(change)
+        let mut effects = self.claim_effects(id, reason);
+        self.prune_ended_tasks(service, &mut effects);
+        Ok(effects)
     }
 
-    fn claimed(&self, id: TaskId, rejected: Option<String>) -> StateDelta {
+    fn claim_effects(&self, id: TaskId, rejected: Option<String>) -> CommandEffects {
         let nodes = self.tasks.get(&id).map(|task| task.node).into_iter().collect();
-        StateDelta { nodes, ..StateDelta::rows([RowKey::Task(id)], Outcome::Claimed { rejected }) }
+        CommandEffects {
+            nodes,
+            ..CommandEffects::rows([RowKey::Task(id)], Outcome::Claimed { rejected })
+        }
     }
 
     pub(crate) fn end_task(
@@ -116,15 +124,15 @@ impl State {
         id: TaskId,
         node: NodeId,
         reason: &str,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         match self.tasks.get(&id) {
             Some(task) if task.node != node => {
                 return Err(Rejection::NotYourTask { task: id.to_string() });
             }
             // The task has ended already. A node repeats its report if the answer to the first
             // report was lost.
-            Some(task) if task.end.is_some() => return Ok(StateDelta::rows([], Outcome::Done)),
-            None => return Ok(StateDelta::rows([], Outcome::Done)),
+            Some(task) if task.end.is_some() => return Ok(CommandEffects::rows([], Outcome::Done)),
+            None => return Ok(CommandEffects::rows([], Outcome::Done)),
             Some(_) => {}
         }
         Ok(self.end_tasks(at, [id], false, reason))
@@ -137,7 +145,7 @@ impl State {
         live: &[TaskId],
         seen: Option<Revision>,
         ca_number: u32,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         if !self.nodes.contains_key(&node) {
             return Err(Rejection::NotAMember { node });
         }
@@ -149,19 +157,19 @@ impl State {
         // were claimed at a higher log index than the index of `seen`. If `seen` is of another
         // incarnation, its index cannot be compared with the index of a claim. So no task ends
         // here. The node reports later which tasks have ended.
-        let said_at = match seen {
+        let listed_at = match seen {
             Some(seen) if seen.incarnation == self.revision().incarnation => seen.index,
             Some(_) => 0,
             None => u64::MAX,
         };
         let gone: Vec<TaskId> = self
             .live_tasks(node)
-            .filter(|task| task.claimed_index <= said_at && !live.contains(&task.id))
+            .filter(|task| task.claimed_index <= listed_at && !live.contains(&task.id))
             .map(|task| task.id)
             .collect();
-        let mut change = self.end_tasks(at, gone, true, "the node no longer has it");
-        change.rows.extend(self.node_certified(node, ca_number));
-        Ok(change)
+        let mut effects = self.end_tasks(at, gone, true, "the node no longer has it");
+        effects.rows.extend(self.mark_node_certified(node, ca_number));
+        Ok(effects)
     }
 
     fn end_tasks(
@@ -170,8 +178,8 @@ impl State {
         ids: impl IntoIterator<Item = TaskId>,
         missed: bool,
         reason: &str,
-    ) -> StateDelta {
-        let mut change = StateDelta::rows([], Outcome::Done);
+    ) -> CommandEffects {
+        let mut effects = CommandEffects::rows([], Outcome::Done);
         for id in ids {
             let Some(task) = self.tasks.get(&id) else {
                 continue;
@@ -179,25 +187,25 @@ impl State {
             let Task { node, service, .. } = *task;
             let end = Some(TaskEnd { at, rejected: false, missed, reason: reason.to_owned() });
             self.tasks.insert(Task { end, ..task.clone() });
-            change.nodes.insert(node);
-            change.rows.insert(RowKey::Task(id));
-            self.release_grants(service, id, &mut change);
-            self.forget_history(service, &mut change);
+            effects.nodes.insert(node);
+            effects.rows.insert(RowKey::Task(id));
+            self.release_grants(service, id, &mut effects);
+            self.prune_ended_tasks(service, &mut effects);
         }
-        change
+        effects
     }
 
-    fn forget_history(&mut self, service: ServiceId, change: &mut StateDelta) {
+    fn prune_ended_tasks(&mut self, service: ServiceId, effects: &mut CommandEffects) {
         let mut ended: Vec<(Timestamp, TaskId)> = self
             .tasks
-            .ended_of_service(service)
+            .ended_by_service(service)
             .filter_map(|task| task.end.as_ref().map(|end| (end.at, task.id)))
             .collect();
         ended.sort_unstable();
-        let excess = ended.len().saturating_sub(HISTORY);
+        let excess = ended.len().saturating_sub(MAX_ENDED_TASKS);
         for (_, id) in ended.into_iter().take(excess) {
             self.tasks.remove(&id);
-            change.rows.insert(RowKey::Task(id));
+            effects.rows.insert(RowKey::Task(id));
         }
     }
 
@@ -221,11 +229,11 @@ impl State {
     pub fn past_nodes(&self, service: &Service) -> BTreeSet<NodeId> {
         let ended = self
             .tasks
-            .ended_of_service(service.id)
+            .ended_by_service(service.id)
             .filter_map(|task| Some((task, task.end.as_ref()?)));
         let (rejected, ran): (Vec<_>, Vec<_>) = ended.partition(|(_, end)| end.rejected);
         let mut nodes: BTreeSet<NodeId> = ran.iter().map(|(task, _)| task.node).collect();
-        if rejected.len() + ran.len() >= HISTORY {
+        if rejected.len() + ran.len() >= MAX_ENDED_TASKS {
             let meets = |node: &&Node| {
                 service.spec.constraints.iter().all(|it| it.admits(&node.facts(), self.level))
             };
@@ -236,6 +244,6 @@ impl State {
 
     /// The tasks of a node that have not ended.
     pub fn live_tasks(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks.of_node(node).filter(|task| task.end.is_none())
+        self.tasks.by_node(node).filter(|task| task.end.is_none())
     }
 }

@@ -15,10 +15,10 @@ use crate::Task;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct TaskTable {
     by_id: BTreeMap<TaskId, Task>,
-    of_node: BTreeMap<NodeId, BTreeSet<TaskId>>,
+    by_node: BTreeMap<NodeId, BTreeSet<TaskId>>,
     // One set for all services, because most services have few tasks. Separate sets would waste
     // memory.
-    of_service: BTreeSet<(ServiceId, TaskId)>,
+    by_service: BTreeSet<(ServiceId, TaskId)>,
     /// A service may have thousands of running tasks, and each start or end looks at the few ended ones.
     ended: BTreeSet<(ServiceId, TaskId)>,
 }
@@ -34,14 +34,14 @@ impl Deref for TaskTable {
 impl FromIterator<Task> for TaskTable {
     fn from_iter<I: IntoIterator<Item = Task>>(tasks: I) -> Self {
         let by_id: BTreeMap<TaskId, Task> = tasks.into_iter().map(|task| (task.id, task)).collect();
-        let mut of_node: BTreeMap<NodeId, BTreeSet<TaskId>> = BTreeMap::new();
+        let mut by_node: BTreeMap<NodeId, BTreeSet<TaskId>> = BTreeMap::new();
         for task in by_id.values() {
-            of_node.entry(task.node).or_default().insert(task.id);
+            by_node.entry(task.node).or_default().insert(task.id);
         }
-        let of_service = by_id.values().map(|task| (task.service, task.id)).collect();
+        let by_service = by_id.values().map(|task| (task.service, task.id)).collect();
         let ended = by_id.values().filter(|task| task.end.is_some());
         let ended = ended.map(|task| (task.service, task.id)).collect();
-        Self { by_id, of_node, of_service, ended }
+        Self { by_id, by_node, by_service, ended }
     }
 }
 
@@ -49,8 +49,8 @@ impl TaskTable {
     /// Adds a task, or replaces the task with the same id. The replaced task must have the same
     /// node and service.
     pub(crate) fn insert(&mut self, task: Task) {
-        self.of_node.entry(task.node).or_default().insert(task.id);
-        self.of_service.insert((task.service, task.id));
+        self.by_node.entry(task.node).or_default().insert(task.id);
+        self.by_service.insert((task.service, task.id));
         if task.end.is_some() {
             self.ended.insert((task.service, task.id));
         } else {
@@ -67,12 +67,12 @@ impl TaskTable {
 
     pub(crate) fn remove(&mut self, id: &TaskId) -> Option<Task> {
         let task = self.by_id.remove(id)?;
-        self.of_service.remove(&(task.service, task.id));
+        self.by_service.remove(&(task.service, task.id));
         self.ended.remove(&(task.service, task.id));
-        if let Some(tasks) = self.of_node.get_mut(&task.node) {
+        if let Some(tasks) = self.by_node.get_mut(&task.node) {
             tasks.remove(id);
             if tasks.is_empty() {
-                self.of_node.remove(&task.node);
+                self.by_node.remove(&task.node);
             }
         }
         Some(task)
@@ -80,23 +80,23 @@ impl TaskTable {
 
     /// The tasks of a node in the order of their ids, including ended tasks that the state still
     /// remembers.
-    pub(crate) fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        self.of_node.get(&node).into_iter().flatten().filter_map(|id| self.by_id.get(id))
+    pub(crate) fn by_node(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+        self.by_node.get(&node).into_iter().flatten().filter_map(|id| self.by_id.get(id))
     }
 
     /// The number of a node's tasks, including ended tasks that the state still remembers.
-    pub(crate) fn count_of_node(&self, node: NodeId) -> usize {
-        self.of_node.get(&node).map_or(0, BTreeSet::len)
+    pub(crate) fn count_by_node(&self, node: NodeId) -> usize {
+        self.by_node.get(&node).map_or(0, BTreeSet::len)
     }
 
     /// The tasks of a service in the order of their ids, including ended tasks that the state still
     /// remembers.
-    pub(crate) fn of_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
-        self.listed_in(&self.of_service, service)
+    pub(crate) fn by_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        self.listed_in(&self.by_service, service)
     }
 
     /// The ended tasks of a service that the state still remembers.
-    pub(crate) fn ended_of_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+    pub(crate) fn ended_by_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
         self.listed_in(&self.ended, service)
     }
 
@@ -106,12 +106,12 @@ impl TaskTable {
         service: ServiceId,
     ) -> impl Iterator<Item = &'a Task> {
         let first = (service, TaskId::MIN);
-        let own = index.range(first..).take_while(move |(of, _)| *of == service);
+        let own = index.range(first..).take_while(move |(id, _)| *id == service);
         own.filter_map(|(_, id)| self.by_id.get(id))
     }
 
     /// Whether the indexes match the tasks.
-    pub(crate) fn match_indexes(&self) -> bool {
+    pub(crate) fn is_index_consistent(&self) -> bool {
         *self == self.by_id.values().cloned().collect()
     }
 }

@@ -12,7 +12,7 @@ use keyhole_domain::{
     ValueKey, Version,
 };
 
-use crate::apply::{ApplyMoment, StateDelta};
+use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
     Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, Secret, SecretVersion,
     State, changed_results,
@@ -74,8 +74,8 @@ impl Secret {
         if stored.inputs.is_empty() && version != self.current {
             return Ingredient::Unknown;
         }
-        let found = stored.inputs.iter().find(|made_from| made_from.secret == input);
-        found.map_or(Ingredient::Absent, |made_from| Ingredient::Version(made_from.version))
+        let found = stored.inputs.iter().find(|key| key.secret == input);
+        found.map_or(Ingredient::Absent, |key| Ingredient::Version(key.version))
     }
 
     fn current_size(&self) -> u64 {
@@ -91,12 +91,14 @@ impl State {
 
     /// The templates that have this input now.
     pub fn templates_of(&self, input: SecretId) -> impl Iterator<Item = &Template> {
-        self.templates.ever_made_from(input).filter(move |it| !it.former_inputs.contains(&input))
+        self.templates
+            .ever_using(input)
+            .filter(move |template| !template.former_inputs.contains(&input))
     }
 
     /// The secrets through which a program may have a value of this one: itself, and all that were ever made from it.
     pub fn carriers_of(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
-        let results = self.templates.ever_made_from(secret).map(|template| template.secret);
+        let results = self.templates.ever_using(secret).map(|template| template.secret);
         [secret].into_iter().chain(results).filter_map(|id| self.secrets.get(&id))
     }
 
@@ -135,19 +137,19 @@ impl State {
 
     pub(crate) fn write_template(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         new: &NewTemplate,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.check_template(new, 0)?;
         let id = new.result.id;
-        let mut change = if self.secrets.contains_key(&id) {
-            StateDelta::rows([], Outcome::Secrets(vec![(id, new.result.version)]))
+        let mut effects = if self.secrets.contains_key(&id) {
+            CommandEffects::rows([], Outcome::Secrets(vec![(id, new.result.version)]))
         } else {
-            self.create_secret(moment, id, &new.name, &new.labels, &new.result.value)?
+            self.create_secret(context, id, &new.name, &new.labels, &new.result.value)?
         };
         let inputs: Vec<SecretId> = new.inputs.iter().map(|input| input.secret).collect();
         // The new result is made from the current versions, and would not follow a verdict.
-        inputs.iter().for_each(|input| self.drop_trial(*input, &mut change));
+        inputs.iter().for_each(|input| self.cancel_canary(*input, &mut effects));
         let before = self.remove_template(id);
         let former =
             before.iter().flat_map(Template::all_inputs).filter(|input| !inputs.contains(input));
@@ -161,16 +163,16 @@ impl State {
             former_inputs,
             field: new.field.clone(),
         });
-        change.rows.insert(RowKey::Template(id));
+        effects.rows.insert(RowKey::Template(id));
         let secret = self.secret_mut(id)?;
         secret.labels = new.labels.clone();
         match secret.versions.get(new.result.version).cloned() {
             Some(first) => secret
                 .versions
                 .insert(Version::FIRST, SecretVersion { inputs: new.inputs.clone(), ..first }),
-            None => self.add_version(moment, &new.result, &mut change)?,
+            None => self.add_version(context, &new.result, &mut effects)?,
         }
-        Ok(change)
+        Ok(effects)
     }
 
     /// `added` is the number of bytes that other commands store first.
@@ -180,7 +182,7 @@ impl State {
         let before = self.secrets.get(&result.id);
         let actual = before.map_or(0, |secret| secret.index);
         if actual != *expected
-            || result.version != before.map_or(Version::FIRST, |it| it.last.next())
+            || result.version != before.map_or(Version::FIRST, |secret| secret.last.next())
         {
             return Err(Rejection::OutOfSequence {
                 kind: "secret",
@@ -196,11 +198,11 @@ impl State {
         if self.rotations.contains_key(&result.id) {
             return refuse("a rotator makes its value");
         }
-        if self.template(result.id).is_some_and(|it| it.field.is_some()) {
+        if self.template(result.id).is_some_and(|template| template.field.is_some()) {
             return refuse("it belongs to a grant with field=");
         }
-        if self.templates.ever_made_from(result.id).next().is_some()
-            || inputs.iter().any(|it| it.secret == result.id)
+        if self.templates.ever_using(result.id).next().is_some()
+            || inputs.iter().any(|input| input.secret == result.id)
         {
             return refuse("a template is or was made from it");
         }
@@ -218,7 +220,7 @@ impl State {
             }
             let others = self.templates_of(*secret).filter(|other| other.secret != result.id);
             let sizes: Vec<u64> = others
-                .filter_map(|it| self.secrets.get(&it.secret))
+                .filter_map(|template| self.secrets.get(&template.secret))
                 .map(Secret::current_size)
                 .collect();
             if sizes.len() >= MAX_TEMPLATES_OF_INPUT
@@ -255,23 +257,26 @@ impl State {
         }
         let results: Vec<&RotateItem> = changed_results(results).collect();
         // A result that grows also counts for its other inputs, which must stay able to change.
-        let size = |id: SecretId| match results.binary_search_by_key(&id, |it| it.id) {
+        let size = |id: SecretId| match results.binary_search_by_key(&id, |template| template.id) {
             Ok(at) => results[at].value.size(),
             Err(_) => self.secrets.get(&id).map_or(0, Secret::current_size),
         };
-        let grows = |it: &&RotateItem| {
-            self.secrets.get(&it.id).is_some_and(|known| known.current_size() < it.value.size())
+        let grows = |template: &&RotateItem| {
+            self.secrets
+                .get(&template.id)
+                .is_some_and(|known| known.current_size() < template.value.size())
         };
         let burdened = results
             .iter()
             .copied()
             .filter(grows)
-            .filter_map(|it| self.template(it.id))
-            .flat_map(|it| &it.inputs);
+            .filter_map(|template| self.template(template.id))
+            .flat_map(|template| &template.inputs);
         let is_over = |input: &SecretId| {
-            self.templates_of(*input).map(|it| size(it.secret)).sum::<u64>() > MAX_RESULTS_BYTES
+            self.templates_of(*input).map(|template| size(template.secret)).sum::<u64>()
+                > MAX_RESULTS_BYTES
         };
-        let total: u64 = results.iter().map(|it| it.value.size()).sum();
+        let total: u64 = results.iter().map(|template| template.value.size()).sum();
         if total > MAX_RESULTS_BYTES || burdened.collect::<BTreeSet<_>>().into_iter().any(is_over) {
             return Err(Rejection::ResultsTooLarge);
         }
@@ -292,16 +297,17 @@ impl State {
         &mut self,
         input: &SecretName,
         id: SecretId,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
         let (fields, templates): (Vec<&Template>, Vec<_>) =
-            self.templates_of(id).partition(|it| it.field.is_some());
+            self.templates_of(id).partition(|template| template.field.is_some());
         let name = input.to_string();
         if !templates.is_empty() {
-            let names = templates.iter().filter_map(|it| self.secrets.get(&it.secret));
+            let results =
+                templates.iter().filter_map(|template| self.secrets.get(&template.secret));
             return Err(Rejection::IsInput {
                 name,
-                templates: names.map(|it| it.name.to_string()).collect(),
+                templates: results.map(|result| result.name.to_string()).collect(),
             });
         }
         let has_it = |result: &Secret, version| {
@@ -312,7 +318,7 @@ impl State {
             let is_field = fields.iter().any(|field| field.secret == result.id);
             let holds = |grant: &crate::Grant| {
                 grant.secret == result.id
-                    && (is_field || grant.pinned.is_some_and(|it| has_it(result, it)))
+                    && (is_field || grant.pinned.is_some_and(|template| has_it(result, template)))
             };
             let users = self.users_of(result.id).filter(|user| user.all_grants().any(holds));
             services.extend(users.map(|user| user.name.to_string()));
@@ -320,47 +326,55 @@ impl State {
         if !services.is_empty() {
             return Err(Rejection::InUse { name, services: services.into_iter().collect() });
         }
-        for mut template in self.templates.ever_made_from(id).cloned().collect::<Vec<_>>() {
+        for mut template in self.templates.ever_using(id).cloned().collect::<Vec<_>>() {
             let result = template.secret;
             if template.field.is_some() {
-                self.erase_secret(result, change);
+                self.erase_secret(result, effects);
                 continue;
             }
             let secret = self.secret(result)?;
             let old: Vec<Version> =
-                secret.versions.numbers().filter(|it| has_it(secret, *it)).collect();
+                secret.versions.numbers().filter(|template| has_it(secret, *template)).collect();
             for version in old {
-                self.drop_trial(result, change);
+                self.cancel_canary(result, effects);
                 if let Some(dropped) = self.secret_mut(result)?.versions.remove(version) {
                     self.values.remove(&dropped.value);
-                    change.rows.insert(RowKey::Version(result, version));
+                    effects.rows.insert(RowKey::Version(result, version));
                 }
             }
             template.former_inputs.remove(&id);
             self.templates.insert(template);
-            change.rows.insert(RowKey::Template(result));
+            effects.rows.insert(RowKey::Template(result));
         }
         Ok(())
     }
 
     /// Call this when a service no longer has some grants of these secrets.
-    pub(crate) fn release_secrets(&mut self, secrets: BTreeSet<SecretId>, change: &mut StateDelta) {
-        let all = secrets.iter().flat_map(|id| self.ingredients_of(*id)).map(|it| it.id).collect();
+    pub(crate) fn release_secrets(
+        &mut self,
+        secrets: BTreeSet<SecretId>,
+        effects: &mut CommandEffects,
+    ) {
+        let all = secrets
+            .iter()
+            .flat_map(|id| self.ingredients_of(*id))
+            .map(|secret| secret.id)
+            .collect();
         for id in secrets {
-            if self.template(id).is_some_and(|it| it.field.is_some())
+            if self.template(id).is_some_and(|template| template.field.is_some())
                 && self.users_of(id).next().is_none()
             {
-                self.erase_secret(id, change);
+                self.erase_secret(id, effects);
             }
         }
-        self.prune_versions(all, change);
+        self.prune_versions(all, effects);
     }
 
     pub(crate) fn remove_template(&mut self, id: SecretId) -> Option<Template> {
         self.templates.remove(id).inspect(|removed| self.values.remove(&removed.text))
     }
 
-    pub(crate) fn results_are_current(&self) -> Result<(), String> {
+    pub(crate) fn verify_results(&self) -> Result<(), String> {
         for template in self.templates.values() {
             let result = self.secrets.get(&template.secret).ok_or("a template has no result")?;
             let made_from = result.versions.get(result.current).map(|current| &current.inputs);
@@ -379,7 +393,7 @@ impl State {
             }
         }
         self.templates
-            .match_inputs()
+            .is_index_consistent()
             .then_some(())
             .ok_or_else(|| "the index of inputs differs from the templates".into())
     }

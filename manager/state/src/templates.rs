@@ -39,21 +39,21 @@ impl TemplateTable {
 
     pub(crate) fn remove(&mut self, result: SecretId) -> Option<Template> {
         let template = self.by_result.remove(&result)?;
-        for one in uses(&template) {
-            self.uses.remove(&one);
+        for entry in uses(&template) {
+            self.uses.remove(&entry);
         }
         Some(template)
     }
 
     /// The templates that have or had this input, in the order of their results' ids.
-    pub(crate) fn ever_made_from(&self, input: SecretId) -> impl Iterator<Item = &Template> {
+    pub(crate) fn ever_using(&self, input: SecretId) -> impl Iterator<Item = &Template> {
         let uses =
-            self.uses.range((input, SecretId::MIN)..).take_while(move |(of, _)| *of == input);
+            self.uses.range((input, SecretId::MIN)..).take_while(move |(id, _)| *id == input);
         uses.filter_map(|(_, result)| self.by_result.get(result))
     }
 
     /// Whether the index matches the templates.
-    pub(crate) fn match_inputs(&self) -> bool {
+    pub(crate) fn is_index_consistent(&self) -> bool {
         self.uses == self.by_result.values().flat_map(uses).collect()
     }
 }

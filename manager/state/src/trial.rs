@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, Version};
 
-use crate::apply::{ApplyMoment, StateDelta};
+use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
     Grant, Outcome, Rejection, RenderedResult, RotateItem, RowKey, Secret, SecretVersion, State,
     Task, TaskStanding, changed_results,
@@ -39,15 +39,17 @@ pub struct Canary {
 }
 
 impl Secret {
-    fn trial_of(&self, task: TaskId) -> Option<&VersionTrial> {
-        self.trial.as_deref().filter(|trial| trial.canaries.iter().any(|it| it.task == task))
+    fn canary_version_for(&self, task: TaskId) -> Option<&VersionTrial> {
+        self.trial
+            .as_deref()
+            .filter(|trial| trial.canaries.iter().any(|canary| canary.task == task))
     }
 }
 
 impl State {
     /// The secrets that have a version on trial.
     pub fn trials(&self) -> impl Iterator<Item = (&Secret, &VersionTrial)> {
-        let secrets = self.on_trial.iter().filter_map(|id| self.secrets.get(id));
+        let secrets = self.canary_secrets.iter().filter_map(|id| self.secrets.get(id));
         secrets.filter_map(|secret| Some((secret, secret.trial.as_deref()?)))
     }
 
@@ -64,27 +66,27 @@ impl State {
 
     /// Whether a task sees some version on trial. An older node would lend it to other tasks.
     pub fn is_canary(&self, task: &Task) -> bool {
-        self.trials().any(|(secret, _)| secret.trial_of(task.id).is_some())
+        self.trials().any(|(secret, _)| secret.canary_version_for(task.id).is_some())
             && self.nodes.get(&task.node).is_some_and(|node| node.level >= 2)
     }
 
     /// The version that a grant of `secret` gives a task.
     pub fn version_for(&self, task: &Task, secret: &Secret, grant: &Grant) -> Version {
-        let tried = secret.trial_of(task.id).filter(|_| self.is_canary(task));
+        let tried = secret.canary_version_for(task.id).filter(|_| self.is_canary(task));
         grant.pinned.or(tried.map(|trial| trial.version)).unwrap_or(secret.current)
     }
 
     /// The running tasks that would get a new version of one of these secrets.
     pub fn followers(&self, secrets: &BTreeSet<SecretId>) -> Vec<&Task> {
         let services: BTreeSet<ServiceId> =
-            secrets.iter().flat_map(|id| self.users_of(*id)).map(|it| it.id).collect();
+            secrets.iter().flat_map(|id| self.users_of(*id)).map(|service| service.id).collect();
         let follows = |task: &&Task| {
             let mut grants =
                 self.services.get(&task.service).into_iter().flat_map(|it| it.grants_of(task.id));
             grants.any(|grant| grant.pinned.is_none() && secrets.contains(&grant.secret))
                 && self.standing(task) == TaskStanding::Admitted
         };
-        services.into_iter().flat_map(|id| self.tasks.of_service(id)).filter(follows).collect()
+        services.into_iter().flat_map(|id| self.tasks.by_service(id)).filter(follows).collect()
     }
 
     fn canaries(
@@ -104,13 +106,13 @@ impl State {
             if self.nodes.get(&task.node).is_none_or(|node| node.level < 2) {
                 return Err(refuse("its node is older than 0.3"));
             }
-            let how = self.service(task.service)?.spec.on_rotate();
-            if task.pod.is_none() && how == Some(OnRotate::TERMINATE) {
+            let on_rotate = self.service(task.service)?.spec.on_rotate();
+            if task.pod.is_none() && on_rotate == Some(OnRotate::TERMINATE) {
                 return Err(refuse(
                     "signal:TERM would end it, and no successor would get the version; give its service --on-rotate restart",
                 ));
             }
-            let may_move = how == Some(OnRotate::Restart);
+            let may_move = on_rotate == Some(OnRotate::Restart);
             Ok(Canary { task: *id, service: task.service, node: task.node, may_move })
         };
         tasks.iter().map(canary).collect()
@@ -118,19 +120,19 @@ impl State {
 
     pub(crate) fn begin_trial(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        ApplyContext { at, index }: ApplyContext,
         items: &[RotateItem],
         results: &[RenderedResult],
         tasks: &BTreeSet<TaskId>,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         self.check_rotation(items, results, 0)?;
-        let all: BTreeSet<SecretId> =
+        let group: BTreeSet<SecretId> =
             items.iter().chain(changed_results(results)).map(|item| item.id).collect();
-        let canaries = self.canaries(&all, tasks)?;
-        let made = items.iter().map(|item| (item.id, item.version)).collect();
-        let mut change = StateDelta::rows([], Outcome::Secrets(made));
+        let canaries = self.canaries(&group, tasks)?;
+        let versions = items.iter().map(|item| (item.id, item.version)).collect();
+        let mut effects = CommandEffects::rows([], Outcome::Secrets(versions));
         for id in items.iter().map(|item| item.id).chain(results.iter().map(RenderedResult::id)) {
-            self.drop_trial(id, &mut change);
+            self.cancel_canary(id, &mut effects);
         }
         for RotateItem { id, version, value } in items.iter().chain(changed_results(results)) {
             let mut inputs = self.current_inputs(*id);
@@ -160,21 +162,21 @@ impl State {
             let current = secret.current;
             self.switches.insert(*id, Some(current));
             self.values.add(value);
-            self.on_trial.insert(*id);
-            change.rows.extend([RowKey::Secret(*id), RowKey::Version(*id, *version)]);
+            self.canary_secrets.insert(*id);
+            effects.rows.extend([RowKey::Secret(*id), RowKey::Version(*id, *version)]);
         }
-        change.nodes.extend(canaries.iter().map(|canary| canary.node));
-        self.prune_versions(all, &mut change);
-        Ok(change)
+        effects.nodes.extend(canaries.iter().map(|canary| canary.node));
+        self.prune_versions(group, &mut effects);
+        Ok(effects)
     }
 
     pub(crate) fn end_trial(
         &mut self,
-        moment: ApplyMoment,
+        context: ApplyContext,
         id: SecretId,
         version: Version,
         has_passed: bool,
-    ) -> Result<StateDelta, Rejection> {
+    ) -> Result<CommandEffects, Rejection> {
         let secret = self.secret(id)?;
         if secret.trial.as_ref().is_none_or(|trial| trial.version != version) {
             return Err(Rejection::NoTrial {
@@ -184,25 +186,25 @@ impl State {
             });
         }
         let current = if has_passed { version } else { secret.current };
-        let mut change = StateDelta::rows([], Outcome::Secrets(vec![(id, current)]));
+        let mut effects = CommandEffects::rows([], Outcome::Secrets(vec![(id, current)]));
         if !has_passed {
-            self.close_trial(id, true, &mut change);
-            return Ok(change);
+            self.close_canary_group(id, true, &mut effects);
+            return Ok(effects);
         }
-        let all = self.tried_with(id);
-        for id in &all {
-            change.nodes.extend(self.secret_changes(*id));
+        let group = self.tried_with(id);
+        for id in &group {
+            effects.nodes.extend(self.invalidate_secret(*id));
             let has_other_inputs = self
                 .template(*id)
-                .is_some_and(|it| it.inputs.iter().any(|input| !all.contains(input)));
-            let Some(secret) =
-                self.take_trial(*id, &mut change, |tried| tried.created_at = moment.at)
+                .is_some_and(|template| template.inputs.iter().any(|input| !group.contains(input)));
+            let Some(secret) = self
+                .clear_canary_version(*id, &mut effects, |stored| stored.created_at = context.at)
             else {
                 continue;
             };
             let previous = std::mem::replace(&mut secret.current, secret.last);
-            secret.updated_at = moment.at;
-            secret.index = moment.index;
+            secret.updated_at = context.at;
+            secret.index = context.index;
             // A rotation of another input may be on its way, with a result from the values before this verdict.
             if has_other_inputs {
                 secret.last = secret.last.next();
@@ -210,76 +212,81 @@ impl State {
             self.switches.insert(*id, Some(previous));
         }
         let results =
-            all.iter().flat_map(|id| self.templates_of(*id)).map(|template| template.secret);
-        for unchanged in BTreeSet::from_iter(results.filter(|id| !all.contains(id))) {
-            self.keep_result(unchanged, &mut change)?;
+            group.iter().flat_map(|id| self.templates_of(*id)).map(|template| template.secret);
+        for unchanged in BTreeSet::from_iter(results.filter(|id| !group.contains(id))) {
+            self.keep_result(unchanged, &mut effects)?;
         }
-        self.prune_versions(all.into_iter().collect(), &mut change);
-        Ok(change)
+        self.prune_versions(group.into_iter().collect(), &mut effects);
+        Ok(effects)
     }
 
     /// Ends the trial of a secret, and of those that are tried with it, without a verdict. Does nothing if there is none.
-    pub(crate) fn drop_trial(&mut self, id: SecretId, change: &mut StateDelta) {
+    pub(crate) fn cancel_canary(&mut self, id: SecretId, effects: &mut CommandEffects) {
         // A result is not in the trial of its input if the canary version leaves its bytes unchanged.
         let inputs = self.template(id).into_iter().flat_map(|template| &template.inputs);
-        let tried: Vec<SecretId> =
-            inputs.chain([&id]).filter(|id| self.on_trial.contains(id)).copied().collect();
-        for id in tried {
-            self.close_trial(id, self.level < 3, change);
+        let affected: Vec<SecretId> =
+            inputs.chain([&id]).filter(|id| self.canary_secrets.contains(id)).copied().collect();
+        for id in affected {
+            self.close_canary_group(id, self.level < 3, effects);
         }
     }
 
-    fn close_trial(&mut self, id: SecretId, has_failed: bool, change: &mut StateDelta) {
+    fn close_canary_group(&mut self, id: SecretId, has_failed: bool, effects: &mut CommandEffects) {
         for id in self.tried_with(id) {
-            self.take_trial(id, change, |tried| tried.has_failed = has_failed);
+            self.clear_canary_version(id, effects, |stored| stored.has_failed = has_failed);
         }
     }
 
-    fn take_trial(
+    fn clear_canary_version(
         &mut self,
         id: SecretId,
-        change: &mut StateDelta,
+        effects: &mut CommandEffects,
         mark: impl FnOnce(&mut SecretVersion),
     ) -> Option<&mut Secret> {
-        self.on_trial.remove(&id);
+        self.canary_secrets.remove(&id);
         let secret = self.secrets.get_mut(&id)?;
         let trial = secret.trial.take()?;
         self.switches.entry(id).or_default();
         mark(secret.versions.newest_mut()?);
-        change.rows.extend([RowKey::Secret(id), RowKey::Version(id, trial.version)]);
-        change.nodes.extend(trial.canaries.iter().map(|canary| canary.node));
+        effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, trial.version)]);
+        effects.nodes.extend(trial.canaries.iter().map(|canary| canary.node));
         Some(secret)
     }
 
     /// Gives a new task the place of a canary that its node has restarted.
-    pub(crate) fn move_trials(&mut self, from: TaskId, to: TaskId, change: &mut StateDelta) {
+    pub(crate) fn transfer_canary(
+        &mut self,
+        from: TaskId,
+        to: TaskId,
+        effects: &mut CommandEffects,
+    ) {
         let Some(task) = self.tasks.get(&to).filter(|task| task.end.is_none()) else { return };
         let before = Canary { task: from, service: task.service, node: task.node, may_move: true };
-        for id in &self.on_trial {
+        for id in &self.canary_secrets {
             let trial = self.secrets.get_mut(id).and_then(|secret| secret.trial.as_mut());
             if let Some(canary) =
-                trial.and_then(|trial| trial.canaries.iter_mut().find(|it| **it == before))
+                trial.and_then(|trial| trial.canaries.iter_mut().find(|canary| **canary == before))
             {
                 *canary = Canary { task: to, may_move: false, ..before };
-                change.rows.insert(RowKey::Secret(*id));
+                effects.rows.insert(RowKey::Secret(*id));
             }
         }
     }
 
-    pub(crate) fn trials_hold(&self) -> Result<(), String> {
+    pub(crate) fn verify_canary_versions(&self) -> Result<(), String> {
         for secret in self.secrets.values() {
-            let is_sound = secret.trial.as_ref().is_none_or(|trial| {
+            let is_valid = secret.trial.as_ref().is_none_or(|trial| {
                 let tried_with = self.tried_with(secret.id);
                 trial.version == secret.last
                     && trial.version != secret.current
                     && secret.versions.contains(trial.version)
                     && self.templates_of(secret.id).all(|template| {
                         let may_be_unchanged =
-                            self.level >= 3 && !self.on_trial.contains(&template.secret);
+                            self.level >= 3 && !self.canary_secrets.contains(&template.secret);
                         may_be_unchanged || tried_with.contains(&template.secret)
                     })
             });
-            if !is_sound || secret.trial.is_some() != self.on_trial.contains(&secret.id) {
+            if !is_valid || secret.trial.is_some() != self.canary_secrets.contains(&secret.id) {
                 return Err(format!("secret {} has {:?}", secret.name, secret.trial));
             }
         }

@@ -14,7 +14,7 @@ pub struct Versions(Vec<(Version, SecretVersion)>);
 impl Versions {
     /// The version with this number, if it is stored.
     pub fn get(&self, number: Version) -> Option<&SecretVersion> {
-        self.find(number).ok().and_then(|at| self.0.get(at)).map(|(_, version)| version)
+        self.find(number).ok().and_then(|index| self.0.get(index)).map(|(_, version)| version)
     }
 
     pub(crate) fn newest_mut(&mut self) -> Option<&mut SecretVersion> {
@@ -49,17 +49,17 @@ impl Versions {
     /// Adds a version. If there is a version with the same number, it is replaced.
     pub(crate) fn insert(&mut self, number: Version, version: SecretVersion) {
         match self.find(number) {
-            Ok(at) => self.0[at].1 = version,
-            Err(at) => {
+            Ok(index) => self.0[index].1 = version,
+            Err(index) => {
                 self.0.reserve_exact(1);
-                self.0.insert(at, (number, version));
+                self.0.insert(index, (number, version));
             }
         }
     }
 
     /// Drops the version with this number, if it is stored.
     pub(crate) fn remove(&mut self, number: Version) -> Option<SecretVersion> {
-        self.find(number).ok().map(|at| self.0.remove(at).1)
+        self.find(number).ok().map(|index| self.0.remove(index).1)
     }
 
     fn find(&self, number: Version) -> Result<usize, usize> {
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_map_whatever_the_order() {
+    fn behaves_like_a_map_for_any_operation_order() {
         let mut versions = Versions::default();
         let mut map = BTreeMap::new();
         let mut seed = 7_u32;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{ServiceId, Timestamp, ValueKey, rollback_command};
 
-use super::{List, MINUTE, Problem, ProblemKind, RefusedStart, short};
+use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short};
 use crate::{LookupIntent, Mismatch, Task, TaskStanding};
 
 /// The kubelet tries a waiting pod again every two minutes, so its line stays.
@@ -13,9 +13,9 @@ const REFUSAL_AGE: u64 = 10 * MINUTE;
 /// Each service is compared with all nodes, so only the most recently changed ones are.
 const MAX_COMPARED_SERVICES: usize = 100;
 
-impl List<'_> {
+impl Collector<'_> {
     pub(super) fn services_with(&self, mismatch: &Mismatch) -> BTreeSet<ServiceId> {
-        let state = self.seen.state;
+        let state = self.visible.state;
         let users = state
             .carriers_of(mismatch.certificate.secret)
             .flat_map(|carrier| state.users_of(carrier.id));
@@ -25,11 +25,11 @@ impl List<'_> {
             .collect()
     }
 
-    pub(super) fn mismatches(&mut self) {
-        let seen = self.seen;
-        for mismatch in seen.state.mismatches() {
+    pub(super) fn check_mismatches(&mut self) {
+        let visible = self.visible;
+        for mismatch in visible.state.mismatches() {
             let Some(secret) =
-                seen.secret(mismatch.certificate.secret).or(seen.secret(mismatch.key.secret))
+                visible.secret(mismatch.certificate.secret).or(visible.secret(mismatch.key.secret))
             else {
                 continue;
             };
@@ -37,8 +37,9 @@ impl List<'_> {
                 continue;
             }
             let target = |value: ValueKey| {
-                let version = seen.state.check_rollback(value.secret, Some(value.version)).ok()?;
-                Some((&seen.secret(value.secret)?.name, version))
+                let version =
+                    visible.state.check_rollback(value.secret, Some(value.version)).ok()?;
+                Some((&visible.secret(value.secret)?.name, version))
             };
             let targets: Option<BTreeSet<_>> =
                 mismatch.last_match().into_iter().map(target).collect();
@@ -49,15 +50,15 @@ impl List<'_> {
             let held = if mismatch.is_forced { "" } else { ", so programs are not notified" };
             let text = format!(
                 "{}{held}; rotate the other file, or go back",
-                seen.describe_mismatch(mismatch)
+                visible.describe_mismatch(mismatch)
             );
             self.add(Problem::new(ProblemKind::Mismatch, secret.name.as_str(), text, command));
         }
     }
 
     /// A refusal counts only while the same start would be refused again.
-    pub(super) fn refused_starts(&mut self) {
-        let state = self.seen.state;
+    pub(super) fn check_refused_starts(&mut self) {
+        let state = self.visible.state;
         if state.level() < 3 {
             return;
         }
@@ -72,20 +73,22 @@ impl List<'_> {
                 .nodes()
                 .get(&task.node)
                 .is_some_and(|node| node.availability == crate::Availability::Pause);
-            if let TaskStanding::Rejected(why) =
+            if let TaskStanding::Rejected(reason) =
                 state.standing(&Task { end: None, waits_for_node, ..task.clone() })
                 && newest.get(&(task.service, task.node)).is_none_or(|(at, ..)| *at < end.at)
             {
-                newest.insert((task.service, task.node), (end.at, task, why));
+                newest.insert((task.service, task.node), (end.at, task, reason));
             }
         }
-        for (at, task, why) in newest.into_values() {
-            let Some(service) = self.seen.service(task.service) else { continue };
+        for (at, task, reason) in newest.into_values() {
+            let Some(service) = self.visible.service(task.service) else { continue };
             let hostname = self.hostname(task.node);
             let who =
                 task.pod.as_ref().map_or_else(|| "a task".to_owned(), |pod| format!("pod {pod}"));
-            let text =
-                format!("{who} on {hostname} could not start {} ago: {why}", short(self.age(at)));
+            let text = format!(
+                "{who} on {hostname} could not start {} ago: {reason}",
+                short(self.age(at))
+            );
             let command = format!("keyhole service ps {}", service.name);
             self.add(Problem {
                 at,
@@ -95,8 +98,8 @@ impl List<'_> {
         }
         for RefusedStart { node, service } in &self.facts.unknown_services {
             let name = service.as_str();
-            if self.seen.has_service_named(name)
-                && self.seen.find_service(name, LookupIntent::Grant).is_err()
+            if self.visible.has_service_named(name)
+                && self.visible.find_service(name, LookupIntent::Grant).is_err()
             {
                 let hostname = self.hostname(*node);
                 let text = format!(
@@ -110,15 +113,15 @@ impl List<'_> {
         }
     }
 
-    pub(super) fn unmet_constraints(&mut self) {
-        let seen = self.seen;
-        let mut idle: Vec<_> = seen.services().collect();
+    pub(super) fn check_constraints(&mut self) {
+        let visible = self.visible;
+        let mut idle: Vec<_> = visible.services().collect();
         idle.retain(|service| {
-            seen.state.tasks_of_service(service.id).all(|task| task.end.is_some())
+            visible.state.tasks_of_service(service.id).all(|task| task.end.is_some())
         });
         idle.sort_by_key(|service| Reverse(service.index));
         for service in idle.into_iter().take(MAX_COMPARED_SERVICES) {
-            if let Some(constraint) = seen.state.unmet_constraint(&service.spec.constraints) {
+            if let Some(constraint) = visible.state.unmet_constraint(&service.spec.constraints) {
                 let text = format!("no node meets its constraint {constraint}");
                 self.add(Problem::new(
                     ProblemKind::NoNode,

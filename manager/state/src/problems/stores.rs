@@ -2,12 +2,12 @@
 
 use keyhole_domain::{SectionName, rollback_command};
 
-use super::{List, Problem, ProblemKind, ROTATION_GRACE, SectionFacts, short};
+use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, SectionFacts, short};
 
-impl List<'_> {
-    pub(super) fn sections(&mut self) {
+impl Collector<'_> {
+    pub(super) fn check_syncs(&mut self) {
         for (name, facts) in &self.facts.sections {
-            if let Some(problem) = self.section(name, facts) {
+            if let Some(problem) = self.sync_problem(name, facts) {
                 self.add(problem);
             }
             if facts.is_followed && !facts.warnings.is_empty() {
@@ -27,7 +27,7 @@ impl List<'_> {
         }
     }
 
-    fn section(&self, name: &SectionName, facts: &SectionFacts) -> Option<Problem> {
+    fn sync_problem(&self, name: &SectionName, facts: &SectionFacts) -> Option<Problem> {
         let age = self.age(facts.last_success);
         let find_rotator = if self.facts.kubernetes.is_some() {
             "kubectl get pods -A -l app.kubernetes.io/component=rotator"
@@ -40,7 +40,7 @@ impl List<'_> {
                 find_rotator.to_owned(),
             )
         } else if !facts.problem.is_empty() {
-            (self.with_templates(facts), check_command(name))
+            (self.describe_failure(facts), check_command(name))
         } else if age > facts.every.saturating_add(ROTATION_GRACE) {
             ("its run has not finished".to_owned(), check_command(name))
         } else {
@@ -56,9 +56,9 @@ impl List<'_> {
     }
 
     /// The viewer may see templates that are outside the rotator's scope.
-    fn with_templates(&self, facts: &SectionFacts) -> String {
+    fn describe_failure(&self, facts: &SectionFacts) -> String {
         let mut text = facts.problem.clone();
-        for template in facts.templates.iter().filter_map(|id| self.seen.secret(*id)) {
+        for template in facts.templates.iter().filter_map(|id| self.visible.secret(*id)) {
             text += &format!("; the template {} blocks a change", template.name);
         }
         text

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{SecretId, ServiceId, Timestamp, Version};
 
 use super::{ChangedSecret, Restart, Rollout, RolloutChange, RolloutProgress};
-use crate::apply::StateDelta;
+use crate::apply::CommandEffects;
 use crate::{Command, Envelope, Grant, RowKey, Service, State};
 
 const MAX_EARLIER_CHANGES: usize = 3;
@@ -13,7 +13,7 @@ const MAX_EARLIER_CHANGES: usize = 3;
 const MAX_SHARED_SECRETS: usize = 16;
 
 /// The secrets of which the running command has shown tasks another version, each with its way back.
-pub(crate) type Switches = BTreeMap<SecretId, Option<Version>>;
+pub(crate) type VersionSwitches = BTreeMap<SecretId, Option<Version>>;
 
 impl Rollout {
     /// Adds the crashed units and containers to a paused batch, so that the next change starts them first.
@@ -49,9 +49,9 @@ impl State {
     pub(crate) fn track_rollouts(
         &mut self,
         envelope: &Envelope,
-        mut switches: Switches,
+        mut switches: VersionSwitches,
         is_urgent: bool,
-        delta: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) {
         if self.level < 3 {
             return;
@@ -65,7 +65,9 @@ impl State {
         };
         if matches!(envelope.command, Command::Restore(_) | Command::ForceNewCluster { .. }) {
             // Tasks may have versions that this history never had.
-            delta.rows.extend(std::mem::take(&mut self.rollouts).into_keys().map(RowKey::Rollout));
+            effects
+                .rows
+                .extend(std::mem::take(&mut self.rollouts).into_keys().map(RowKey::Rollout));
             let paced = self.services.values().filter(|service| service.spec.is_paced());
             switches.extend(paced.flat_map(Service::live_grants).map(|grant| (grant.secret, None)));
         }
@@ -81,24 +83,28 @@ impl State {
                     .collect(),
             );
         }
-        let services = delta.rows.iter().filter_map(|row| match row {
+        let services = effects.rows.iter().filter_map(|row| match row {
             RowKey::Service(id) => Some(*id),
             _ => None,
         });
         for id in Vec::from_iter(services) {
-            affected.entry(id).or_default().extend(self.follow_spec(id, envelope.at, delta));
+            affected.entry(id).or_default().extend(self.track_spec_change(
+                id,
+                envelope.at,
+                effects,
+            ));
         }
         if let Command::ClaimTask { service, is_running: true, .. } = envelope.command {
-            affected.entry(service).or_default().extend(self.follow_late_task(service, delta));
+            affected.entry(service).or_default().extend(self.track_late_task(service, effects));
         }
         for (service, carriers) in affected {
-            if !carriers.is_empty() && self.tasks.of_service(service).next().is_some() {
+            if !carriers.is_empty() && self.tasks.by_service(service).next().is_some() {
                 let secrets = self.changed_secrets(service, &carriers, &switches);
                 self.begin_rollout(
                     service,
                     carriers,
                     RolloutChange { secrets, ..change.clone() },
-                    delta,
+                    effects,
                 );
             }
         }
@@ -106,20 +112,20 @@ impl State {
             self.resume_rollouts(
                 &targets.iter().map(|target| target.secret).collect(),
                 &change,
-                delta,
+                effects,
             );
         }
     }
 
     /// Follows a write of a service's row. Returns the secrets of the files that have other content now.
-    fn follow_spec(
+    fn track_spec_change(
         &mut self,
         id: ServiceId,
         at: Timestamp,
-        delta: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) -> BTreeSet<SecretId> {
         let Some(service) = self.services.get(&id) else {
-            delta.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
+            effects.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
             return BTreeSet::new();
         };
         let (Some(before), true) = (&service.previous, service.index == self.index) else {
@@ -139,25 +145,29 @@ impl State {
             .collect();
         if before.is_paced() != service.spec.is_paced() {
             // A new `--on-rotate` holds from the next rotation on.
-            delta.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
+            effects.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
         } else if let Some(rollout) = self.rollouts.get_mut(&id).filter(|_| changed.is_empty()) {
             // The pause stays: an unrelated update must not give a bad value to the next replica.
-            let is_bare = *before == service.spec;
-            if is_bare && rollout.progress.pause.is_some() {
+            let is_spec_unchanged = *before == service.spec;
+            if is_spec_unchanged && rollout.progress.pause.is_some() {
                 rollout.progress.restarts.clear();
-            } else if !is_bare && service.spec.is_paced() {
+            } else if !is_spec_unchanged && service.spec.is_paced() {
                 rollout.keep_lost_replicas();
             }
             rollout.progress.failure = None;
             rollout.progress.judged_until = at;
             rollout.index = self.index;
-            delta.rows.insert(RowKey::Rollout(id));
+            effects.rows.insert(RowKey::Rollout(id));
         }
         changed
     }
 
     /// A task that has started from its node's cache may have any old version. Returns the secrets for a new rollout.
-    fn follow_late_task(&mut self, id: ServiceId, delta: &mut StateDelta) -> BTreeSet<SecretId> {
+    fn track_late_task(
+        &mut self,
+        id: ServiceId,
+        effects: &mut CommandEffects,
+    ) -> BTreeSet<SecretId> {
         let paced = self.services.get(&id).filter(|service| service.spec.is_paced());
         let granted = paced
             .into_iter()
@@ -169,7 +179,7 @@ impl State {
         if let Some(rollout) = self.rollouts.get_mut(&id) {
             rollout.secrets.append(&mut rotated);
             rollout.index = self.index;
-            delta.rows.insert(RowKey::Rollout(id));
+            effects.rows.insert(RowKey::Rollout(id));
         }
         rotated
     }
@@ -179,9 +189,9 @@ impl State {
         &self,
         service: ServiceId,
         carriers: &BTreeSet<SecretId>,
-        switches: &Switches,
+        switches: &VersionSwitches,
     ) -> Vec<ChangedSecret> {
-        let mut secrets: Switches = if switches.len() <= MAX_SHARED_SECRETS {
+        let mut secrets: VersionSwitches = if switches.len() <= MAX_SHARED_SECRETS {
             switches.clone()
         } else {
             let own = carriers.iter().flat_map(|id| self.ingredients_of(*id));
@@ -216,7 +226,7 @@ impl State {
         service: ServiceId,
         carriers: BTreeSet<SecretId>,
         change: RolloutChange,
-        delta: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) {
         let (mut secrets, mut earlier, progress) = match self.rollouts.remove(&service) {
             Some(mut known) => {
@@ -233,7 +243,7 @@ impl State {
             service,
             Rollout { service, index: self.index, secrets, change, earlier, progress },
         );
-        delta.rows.insert(RowKey::Rollout(service));
+        effects.rows.insert(RowKey::Rollout(service));
     }
 
     /// A rollback to the current version changes no file, but tries a paused rollout again.
@@ -241,7 +251,7 @@ impl State {
         &mut self,
         named: &BTreeSet<SecretId>,
         change: &RolloutChange,
-        delta: &mut StateDelta,
+        effects: &mut CommandEffects,
     ) {
         let is_resumed = |rollout: &&Rollout| {
             let mut inputs = rollout.secrets.iter().flat_map(|id| self.ingredients_of(*id));
@@ -255,7 +265,7 @@ impl State {
                 service,
                 BTreeSet::new(),
                 RolloutChange { secrets, ..change.clone() },
-                delta,
+                effects,
             );
         }
     }
