@@ -97,7 +97,7 @@ struct EventLine {
 }
 
 #[derive(Deserialize)]
-struct Dated {
+struct Timestamped {
     #[serde(deserialize_with = "read_time")]
     at: u64,
 }
@@ -108,12 +108,12 @@ struct OtherLine {
     backup: Option<EventLine>,
     same_values: Option<EventLine>,
     refused: Option<EventLine>,
-    file: Option<Dated>,
-    snapshot: Option<Dated>,
-    missing: Option<Dated>,
-    rewritten: Option<Dated>,
-    unknown: Option<Dated>,
-    lost_reads: Option<Dated>,
+    file: Option<Timestamped>,
+    snapshot: Option<Timestamped>,
+    missing: Option<Timestamped>,
+    rewritten: Option<Timestamped>,
+    unknown: Option<Timestamped>,
+    lost_reads: Option<Timestamped>,
     lost: Option<IgnoredAny>,
     suppressed: Option<IgnoredAny>,
     at: Option<String>,
@@ -134,7 +134,7 @@ pub struct Decoded {
 pub struct Decoder {
     needs: Needs,
     /// The parts of a large event so far.
-    begun: Option<EventLine>,
+    partial: Option<EventLine>,
 }
 
 const SUPPRESSED: &str = "has only counted some refused requests, because there were too many";
@@ -142,18 +142,18 @@ const SUPPRESSED: &str = "has only counted some refused requests, because there 
 impl Decoder {
     /// A decoder for the first line of a file.
     pub fn new(needs: Needs) -> Self {
-        Self { needs, begun: None }
+        Self { needs, partial: None }
     }
 
     /// Whether the last line was a part that needs further ones.
     pub fn is_inside_event(&self) -> bool {
-        self.begun.is_some()
+        self.partial.is_some()
     }
 
     /// Decodes the next line, unless it is of a kind that is not needed.
     pub fn decode(&mut self, line: &[u8]) -> Decoded {
         let Needs { reads, tasks } = self.needs;
-        if (!reads && line.starts_with(b"{\"read\":")) || (!tasks && is_about_task(line)) {
+        if (!reads && line.starts_with(b"{\"read\":")) || (!tasks && is_task_event(line)) {
             return Decoded::default();
         }
         self.decode_any(line)
@@ -162,30 +162,31 @@ impl Decoder {
     /// Decodes the next line.
     pub fn decode_any(&mut self, line: &[u8]) -> Decoded {
         let decoded = if line.starts_with(CHANGE_START.as_bytes()) {
-            serde_json::from_slice(line).map(|line| self.change(line))
+            serde_json::from_slice(line).map(|line| self.decode_change(line))
         } else {
             serde_json::from_slice(line).map(OtherLine::decoded)
         };
         decoded.unwrap_or(Decoded { is_damaged: true, ..Decoded::default() })
     }
 
-    fn change(&mut self, line: EventLine) -> Decoded {
+    fn decode_change(&mut self, line: EventLine) -> Decoded {
         let mut decoded = Decoded { at: Some(line.at), ..Decoded::default() };
-        let line = match self.begun.take() {
-            Some(mut begun)
-                if begun.index == line.index && begun.part.map(PartNumber::next) == line.part =>
+        let line = match self.partial.take() {
+            Some(mut partial)
+                if partial.index == line.index
+                    && partial.part.map(PartNumber::next) == line.part =>
             {
-                begun.append(line);
-                begun
+                partial.append(line);
+                partial
             }
-            begun => {
+            partial => {
                 decoded.is_damaged =
-                    begun.is_some() || line.part.is_some_and(|part| part.number != 1);
+                    partial.is_some() || line.part.is_some_and(|part| part.number != 1);
                 line
             }
         };
         if line.part.is_some_and(|part| part.number < part.of) {
-            self.begun = Some(line);
+            self.partial = Some(line);
         } else {
             let event = line.into_event();
             let gap = gap_before(&event);
@@ -230,7 +231,7 @@ impl EventLine {
             }
             None => {
                 let Self { objects, why, details, secrets, service, .. } = self;
-                legacy::complete(
+                legacy::recover_facts(
                     &mut event,
                     TextFields { objects, why, details, secrets, service },
                 );
@@ -240,7 +241,7 @@ impl EventLine {
     }
 
     fn into_same_values(mut self) -> Event {
-        let old = || self.objects.iter().filter_map(|text| legacy::version(text)).collect();
+        let old = || self.objects.iter().filter_map(|text| legacy::parse_version(text)).collect();
         let values: Vec<Value> = self.values.take().unwrap_or_else(old);
         let objects = values.into_iter().map(Object::Unchanged).collect();
         Self { facts: Some(Facts { objects, ..Facts::default() }), ..self }.into_event()
@@ -274,7 +275,7 @@ impl OtherLine {
             return one(file.at, None);
         }
         let at = self.at.as_deref().and_then(parse_time);
-        let time = |dated: Option<Dated>| dated.map(|dated| dated.at);
+        let time = |dated: Option<Timestamped>| dated.map(|dated| dated.at);
         let gaps = [
             (time(self.snapshot), Missing::Changes, "got the earlier changes as a snapshot"),
             (time(self.missing), Missing::All, "has lost lines of its audit"),
@@ -284,7 +285,8 @@ impl OtherLine {
             (self.lost.and(at), Missing::All, "could not write some lines"),
             (self.suppressed.and(at), Missing::Refusals, SUPPRESSED),
         ];
-        let gap = gaps.into_iter().find_map(|(at, missing, why)| Some(Gap::new(at?, missing, why)));
+        let gap =
+            gaps.into_iter().find_map(|(at, missing, reason)| Some(Gap::new(at?, missing, reason)));
         gap.map_or_else(Decoded::default, |gap| one(gap.until, Some(Entry::Gap(gap))))
     }
 }
@@ -294,7 +296,7 @@ fn gap_before(event: &Event) -> Option<Gap> {
     let had_old_node = event.facts.changes.iter().any(|change| {
         matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < super::READS_LEVEL)
     });
-    let (missing, why) = match &*event.action {
+    let (missing, reason) = match &*event.action {
         _ if event.format == Format::ObjectsOnly => (Missing::All, "ran a release before 0.3"),
         _ if had_old_node => (Missing::Reads, "had a node before 0.3, which reported no reads"),
         "cluster.restore" => (Missing::All, "was restored from a backup"),
@@ -304,11 +306,11 @@ fn gap_before(event: &Event) -> Option<Gap> {
         }
         _ => return None,
     };
-    Some(Gap::new(event.at, missing, why))
+    Some(Gap::new(event.at, missing, reason))
 }
 
 /// JSON escapes the quotes in a text, so only the field itself can match.
-fn is_about_task(line: &[u8]) -> bool {
+fn is_task_event(line: &[u8]) -> bool {
     /// The fields of a node's command end before this.
     const HEAD_BYTES: usize = 200;
     let head = line.get(..HEAD_BYTES).unwrap_or(line);
@@ -320,12 +322,13 @@ fn is_zero(count: &u64) -> bool {
     *count == 0
 }
 
-fn write_time<S: serde::Serializer>(nanos: &u64, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&format_time(*nanos))
+fn write_time<S: serde::Serializer>(nanos: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&format_time(*nanos))
 }
 
-fn read_time<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    parse_time(<&str>::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("not a time"))
+fn read_time<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    parse_time(<&str>::deserialize(deserializer)?)
+        .ok_or_else(|| serde::de::Error::custom("not a time"))
 }
 
 /// The opposite of [`format_time`].

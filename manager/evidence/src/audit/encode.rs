@@ -95,7 +95,7 @@ impl Event {
 
     fn fields_since_0_3(&self) -> FieldsSince0_3<'_> {
         let mut names = self.facts.services().map(|service| service.name.as_str());
-        let (service, services) = if self.is_service_file() {
+        let (service, services) = if self.is_service_apply() {
             (None, names.collect())
         } else {
             (names.find(|name| !name.is_empty()), Vec::new())

@@ -321,11 +321,11 @@ impl Event {
     }
 
     /// Whether this is one command for several services.
-    pub(super) fn is_service_file(&self) -> bool {
+    pub(super) fn is_service_apply(&self) -> bool {
         self.action == "service.apply"
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn succeeded(&self) -> bool {
         self.facts.refusal.is_none()
     }
 

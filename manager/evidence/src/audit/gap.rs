@@ -55,8 +55,8 @@ impl Gaps {
         newest.until = newest.until.max(gap.until);
     }
 
-    pub(super) fn remove(&mut self, why: &str) {
-        self.0.remove(why);
+    pub(super) fn remove(&mut self, reason: &str) {
+        self.0.remove(reason);
     }
 
     /// The gaps, in the order of their reasons.

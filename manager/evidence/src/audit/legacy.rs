@@ -27,7 +27,7 @@ pub(super) struct TextFields {
 /// The secrets of a line, by name.
 type Secrets = BTreeMap<String, SecretRef>;
 
-pub(super) fn complete(event: &mut Event, fields: TextFields) {
+pub(super) fn recover_facts(event: &mut Event, fields: TextFields) {
     let TextFields { objects, why, details, mut secrets, service } = fields;
     event.format = if details.is_some() { Format::Text } else { Format::ObjectsOnly };
     for value in event.values_mut() {
@@ -41,13 +41,15 @@ pub(super) fn complete(event: &mut Event, fields: TextFields) {
     event.facts.refusal =
         why.map(|text| Refusal { kind: RefusalKind::Unknown, users: Vec::new(), text: Some(text) });
     event.facts.objects = (0..objects.len())
-        .map(|place| object(&event.action, &objects, place, &secrets, service.as_deref()))
+        .map(|position| {
+            parse_object(&event.action, &objects, position, &secrets, service.as_deref())
+        })
         .collect();
     let details = details.unwrap_or_default().into_iter();
     event.facts.changes =
-        details.map(|text| change(event, text, &secrets, service.as_deref())).collect();
+        details.map(|text| parse_change(event, text, &secrets, service.as_deref())).collect();
     event.facts.secrets = secrets.into_values().collect();
-    if event.is_done() {
+    if event.succeeded() {
         event.facts.routes = routes(event);
         add_ended_canaries(event);
     }
@@ -78,35 +80,37 @@ fn secret_refs(names: &[String]) -> Secrets {
 }
 
 /// Parses `app.env v3 from db v2 and api_key v1`.
-pub(super) fn version(text: &str) -> Option<Value> {
-    let plain = |text: &str| {
+pub(super) fn parse_version(text: &str) -> Option<Value> {
+    let parse_plain_version = |text: &str| {
         let (name, version) = text.split_once(" v")?;
         let value =
             Value { secret: name.into(), version: version.parse().ok()?, ..Value::default() };
         (!name.contains(' ')).then_some(value)
     };
-    let Some((result, inputs)) = text.split_once(" from ") else { return plain(text) };
+    let Some((result, inputs)) = text.split_once(" from ") else {
+        return parse_plain_version(text);
+    };
     let words: Vec<&str> = inputs.split(' ').collect();
     // An input may be called `and`, so the words are counted.
-    let inputs = words.chunks(3).map(|input| plain(&input.get(..2)?.join(" ")));
+    let inputs = words.chunks(3).map(|input| parse_plain_version(&input.get(..2)?.join(" ")));
     let inputs: Vec<Value> = inputs.collect::<Option<_>>()?;
-    let result = plain(result)?;
+    let result = parse_plain_version(result)?;
     Some(Value { field_of: source_of_field(&result.secret, &inputs), inputs, ..result })
 }
 
-fn object(
+fn parse_object(
     action: &str,
     objects: &[String],
-    place: usize,
+    position: usize,
     secrets: &Secrets,
     service: Option<&str>,
 ) -> Object {
-    let text = &objects[place];
+    let text = &objects[position];
     let service_named = |name: &str| ServiceRef { id: String::new(), name: name.to_owned() };
     let family = action.split('.').next().unwrap_or_default();
     let named = text.strip_suffix(')').and_then(|text| text.rsplit_once(" ("));
-    match (family, action, place, named) {
-        ("secret", ..) => secret_object(text, place == 0, secrets),
+    match (family, action, position, named) {
+        ("secret", ..) => parse_secret_object(text, position == 0, secrets),
         ("service", ..) | (_, "task.claim", 1, _) => Object::Service(service_named(text)),
         (_, "task.claim" | "task.end", 0, _) => {
             Object::Task { id: text.clone(), service: service_named(service.unwrap_or_default()) }
@@ -129,12 +133,12 @@ fn object(
     }
 }
 
-fn secret_object(text: &str, is_first: bool, secrets: &Secrets) -> Object {
+fn parse_secret_object(text: &str, is_first: bool, secrets: &Secrets) -> Object {
     let unchanged = text.strip_suffix(" unchanged").and_then(|name| secrets.get(name));
-    if let Some(value) = version(text) {
+    if let Some(value) = parse_version(text) {
         Object::Version(value)
     } else if let Some(secret) = unchanged {
-        Object::Unchanged(Value::of(secret.clone(), 0))
+        Object::Unchanged(Value::new(secret.clone(), 0))
     } else if let Some(secret) = secrets.get(text) {
         Object::Secret(secret.clone())
     } else if is_first {
@@ -153,7 +157,7 @@ fn rights(objects: &[String]) -> Option<Rights> {
     Some(Rights { role, secrets: patterns("secrets "), services: patterns("services ") })
 }
 
-fn change(event: &Event, text: String, secrets: &Secrets, service: Option<&str>) -> Change {
+fn parse_change(event: &Event, text: String, secrets: &Secrets, service: Option<&str>) -> Change {
     let dropped = text.strip_prefix("dropped input ").and_then(|name| secrets.get(name));
     let level = text.strip_prefix("upgraded from level ").and_then(|level| level.parse().ok());
     match (&*event.action, dropped, level) {
@@ -166,7 +170,7 @@ fn change(event: &Event, text: String, secrets: &Secrets, service: Option<&str>)
         _ => {}
     }
     let (service, text) = match text.split_once(": ") {
-        Some((service, text)) if event.is_service_file() => (Some(service), text),
+        Some((service, text)) if event.is_service_apply() => (Some(service), text),
         _ => (service, text.as_str()),
     };
     let words = text.split([' ', ',', '(', ')']);

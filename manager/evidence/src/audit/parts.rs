@@ -30,7 +30,7 @@ struct Splitter {
 }
 
 impl Splitter {
-    fn add<T: Serialize + Clone>(&mut self, items: &[T], put: impl Fn(&mut Event, T)) {
+    fn add<T: Serialize + Clone>(&mut self, items: &[T], push: impl Fn(&mut Event, T)) {
         for item in items {
             let bytes = serde_json::to_vec(item).map_or(0, |json| json.len() + 1);
             if self.last_bytes + bytes > MAX_LIST_BYTES {
@@ -38,7 +38,7 @@ impl Splitter {
                 self.last_bytes = 0;
             }
             self.last_bytes += bytes;
-            put(&mut self.last, item.clone());
+            push(&mut self.last, item.clone());
         }
     }
 }

@@ -28,24 +28,24 @@ use super::undo::Value;
 
 /// The lines of one manager.
 pub trait Log {
-    /// Goes through the lines from `since` on, the newest file first. `pick` sees the entries of each file in
-    /// their order, and keeps what it needs. Then `take` gets the last `most` of these, the newest first.
+    /// Goes through the lines from `since` on, the newest file first. `select` sees the entries of each file in
+    /// their order, and keeps what it needs. Then `consume` gets the last `limit` of these, the newest first.
     fn scan<T>(
         &self,
         since: u64,
         needs: Needs,
-        most: usize,
-        pick: impl FnMut(Entry) -> Option<T>,
-        take: impl FnMut(T) -> ControlFlow<()>,
+        limit: usize,
+        select: impl FnMut(Entry) -> Option<T>,
+        consume: impl FnMut(T) -> ControlFlow<()>,
     ) -> io::Result<()>;
 
     /// Visits all entries from `since` on, in no particular order.
     fn for_each(&self, since: u64, needs: Needs, mut visit: impl FnMut(Entry)) -> io::Result<()> {
-        let pick = |entry| {
+        let select = |entry| {
             visit(entry);
             None
         };
-        self.scan(since, needs, 0, pick, ControlFlow::Continue)
+        self.scan(since, needs, 0, select, ControlFlow::Continue)
     }
 }
 
@@ -71,7 +71,7 @@ pub struct Question {
 /// A question from a viewer with a scope.
 #[derive(Debug)]
 pub struct Query {
-    question: Question,
+    filter: Question,
     scope: Scope,
     /// The id that the question's actor has now. Lines before 0.3 have no names of operators.
     actor_id: Option<String>,
@@ -107,64 +107,64 @@ impl Question {
     }
 
     /// Old lines have no ids, so there the name has to do.
-    fn wants(&self, name: &str, id: &str) -> bool {
+    fn matches_secret(&self, name: &str, id: &str) -> bool {
         self.secret.as_ref().is_none_or(|wanted| wanted == name || wanted == id)
             && self.secret_id.as_ref().is_none_or(|wanted| wanted == id || id.is_empty())
     }
 
-    fn wants_any(&self, secrets: &[SecretRef]) -> bool {
-        secrets.iter().any(|secret| self.wants(&secret.name, &secret.id))
+    fn matches_any_secret(&self, secrets: &[SecretRef]) -> bool {
+        secrets.iter().any(|secret| self.matches_secret(&secret.name, &secret.id))
     }
 
-    fn wants_value(&self, value: &Value) -> bool {
-        self.wants(&value.secret, &value.id)
+    fn matches_value(&self, value: &Value) -> bool {
+        self.matches_secret(&value.secret, &value.id)
     }
 
     /// Whether these facts have the secret, the service and the node of the question.
-    fn fits(&self, facts: &Facts) -> bool {
-        let is_named = |object: &Object| match object {
-            Object::Secret(secret) => self.wants(&secret.name, &secret.id),
-            Object::Version(value) => self.wants_value(value),
+    fn matches_facts(&self, facts: &Facts) -> bool {
+        let matches_name = |object: &Object| match object {
+            Object::Secret(secret) => self.matches_secret(&secret.name, &secret.id),
+            Object::Version(value) => self.matches_value(value),
             _ => false,
         };
         let has_service = |name: &String| facts.services().any(|service| service.name == *name);
         (self.secret.is_none()
-            || self.wants_any(&facts.secrets)
-            || facts.objects.iter().any(is_named))
+            || self.matches_any_secret(&facts.secrets)
+            || facts.objects.iter().any(matches_name))
             && self.service.as_ref().is_none_or(has_service)
-            && self.node.as_ref().is_none_or(|node| facts.names_machine(node))
+            && self.node.as_ref().is_none_or(|node| facts.mentions_machine(node))
     }
 }
 
 impl Facts {
-    fn names_machine(&self, text: &str) -> bool {
+    fn mentions_machine(&self, text: &str) -> bool {
         self.objects.iter().any(|object| match object {
-            Object::Node(machine) | Object::Manager(machine) => machine.is_named(text),
+            Object::Node(machine) | Object::Manager(machine) => machine.matches_name(text),
             _ => false,
         })
     }
 }
 
 impl MachineRef {
-    fn is_named(&self, text: &str) -> bool {
+    fn matches_name(&self, text: &str) -> bool {
         self.hostname.as_ref().is_some_and(|hostname| names_node(text, &self.id, hostname))
     }
 }
 
 impl Query {
     /// Prepares a question. The answers need no state, so that it is not locked while the files are read.
-    pub fn new(state: &State, question: Question, scope: Scope) -> Self {
-        let actor_id = question.actor.as_deref().and_then(|actor| {
+    pub fn new(state: &State, filter: Question, scope: Scope) -> Self {
+        let actor_id = filter.actor.as_deref().and_then(|actor| {
             let operator = state.find_operator(actor).map(|operator| operator.id);
             let node = || state.find_node(actor, LookupIntent::Change).map(|node| node.id);
             operator.or_else(|_| node()).ok()
         });
-        Self { question, scope, actor_id: actor_id.map(|id| id.to_string()) }
+        Self { filter, scope, actor_id: actor_id.map(|id| id.to_string()) }
     }
 
     /// Whether `who` is the question's actor.
     fn is_actor(&self, who: &Who) -> bool {
-        let Some(actor) = &self.question.actor else { return false };
+        let Some(actor) = &self.filter.actor else { return false };
         let has_id = |id: &String| self.actor_id.as_ref() == Some(id);
         match who {
             Who::Operator { id, name } => has_id(id) || names_node(actor, id, name),
@@ -177,14 +177,16 @@ impl Query {
     }
 
     /// Whether the viewer may learn from these facts that the names of the question have existed.
-    fn recognises(&self, facts: Facts) -> bool {
-        let Question { secret, service, .. } = &self.question;
-        if !self.question.fits(&facts) {
+    fn reveals_subject(&self, facts: Facts) -> bool {
+        let Question { secret, service, .. } = &self.filter;
+        if !self.filter.matches_facts(&facts) {
             return false;
         }
         // No scope hides nodes.
         (secret.is_none() && service.is_none())
-            || facts.restricted(&self.scope).is_some_and(|visible| self.question.fits(&visible))
+            || facts
+                .restricted(&self.scope)
+                .is_some_and(|visible| self.filter.matches_facts(&visible))
     }
 }
 
@@ -197,7 +199,7 @@ pub fn is_line_visible(line: &[u8], scope: &Scope) -> bool {
     match decoded.entries {
         // The names that a part concerns may stand in another part.
         _ if decoded.is_damaged => false,
-        [Some(Entry::Change(event)), _] => event.is_wholly_in(scope),
+        [Some(Entry::Change(event)), _] => event.is_fully_visible(scope),
         [Some(Entry::Read(read)), _] => {
             !read.removed
                 && scope.has_service_named(&read.service)

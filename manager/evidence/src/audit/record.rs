@@ -15,7 +15,7 @@ use keyhole_state::{
 
 pub use changes::service_changes;
 pub(super) use deliveries::{count_tasks, granted_values};
-pub(super) use objects::rights_of;
+pub(super) use objects::operator_rights;
 
 use super::event::{
     ChangeKind, Event, Facts, Format, Object, Refusal, RefusalKind, SecretRef, ServiceRef, Who,
@@ -51,7 +51,7 @@ impl Draft {
         let Envelope { at, actor, via, command } = envelope;
         let action = objects::action(command)?;
         let name = match actor {
-            Actor::Operator(id) => state.operators().get(id).map(|known| known.name.as_str()),
+            Actor::Operator(id) => state.operators().get(id).map(|operator| operator.name.as_str()),
             _ => None,
         };
         let event = Event {
@@ -59,7 +59,7 @@ impl Draft {
             facts: Facts { objects: objects::objects(state, command), ..Facts::default() },
             ..Event::new(index, at.0, Who::new(actor, name), action)
         };
-        let changes = ChangeList::of(state, command);
+        let changes = ChangeList::new(state, command);
         let named = objects::named_secrets(state, command).into_iter();
         let named = named.chain(changes.secrets.iter().copied());
         Some(Self {
@@ -90,7 +90,8 @@ impl Draft {
                 }
                 self.event.undo = self.deliveries.undo(state, command);
                 if matches!(self.event.actor, Who::Operator { .. } | Who::Local { .. }) {
-                    self.event.facts.routes = routes::of(state, effects, &self.event, self.policy);
+                    self.event.facts.routes =
+                        routes::changed_routes(state, effects, &self.event, self.policy);
                 }
             }
         }
@@ -127,7 +128,7 @@ impl Draft {
             }
             let Some(secret) = SecretRef::of(state, id) else { continue };
             self.secrets.insert(secret.clone());
-            self.changes.add(None, ChangeKind::CanaryEnded(Value::of(secret, version.get())));
+            self.changes.add(None, ChangeKind::CanaryEnded(Value::new(secret, version.get())));
         }
     }
 }
@@ -144,7 +145,7 @@ fn refusal(state: &State, rejection: &Rejection) -> Refusal {
     };
     let service = |name: &String| {
         let service = state.find_service(name, keyhole_state::LookupIntent::Grant).ok()?;
-        Some(Object::Service(ServiceRef::of(state, service.id)))
+        Some(Object::Service(ServiceRef::lookup(state, service.id)))
     };
     let template = |name: &String| {
         SecretRef::of(state, state.secret_id(&name.parse().ok()?)?).map(Object::Secret)
@@ -171,7 +172,7 @@ impl SecretRef {
         })
     }
 
-    fn or_id(state: &State, id: SecretId) -> Self {
+    fn lookup_or_id(state: &State, id: SecretId) -> Self {
         Self::of(state, id).unwrap_or_else(|| Self::named(id, &id))
     }
 
@@ -181,7 +182,7 @@ impl SecretRef {
 }
 
 impl ServiceRef {
-    fn of(state: &State, id: ServiceId) -> Self {
+    fn lookup(state: &State, id: ServiceId) -> Self {
         let name = state.services().get(&id).map(|service| service.name.to_string());
         Self { id: id.to_string(), name: name.unwrap_or_default() }
     }
@@ -190,12 +191,12 @@ impl ServiceRef {
 impl Value {
     /// A version of a secret that is no field, without its inputs.
     pub fn plain(id: SecretId, name: &impl ToString, version: Version) -> Self {
-        Self::of(SecretRef::named(id, name), version.get())
+        Self::new(SecretRef::named(id, name), version.get())
     }
 
     /// A version of a secret with its inputs. Those of a version that is no longer stored have the number 0.
     pub fn stored(state: &State, id: SecretId, version: Version) -> Option<Self> {
-        let plain = |id, version| Some(Self::of(SecretRef::of(state, id)?, version));
+        let plain = |id, version| Some(Self::new(SecretRef::of(state, id)?, version));
         let inputs = match state.secrets().get(&id)?.versions.get(version) {
             Some(stored) => {
                 let inputs = stored.inputs.iter();

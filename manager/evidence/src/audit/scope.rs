@@ -33,7 +33,7 @@ impl Value {
         } else if self.inputs.is_empty() {
             None
         } else {
-            Some(Self { inputs: self.inputs, ..Self::of(SecretRef::hidden(), self.version) })
+            Some(Self { inputs: self.inputs, ..Self::new(SecretRef::hidden(), self.version) })
         }
     }
 }
@@ -68,12 +68,12 @@ impl Object {
 }
 
 impl Change {
-    pub(super) fn is_of_hidden_service(&self, scope: &Scope) -> bool {
+    pub(super) fn concerns_hidden_service(&self, scope: &Scope) -> bool {
         self.service.as_ref().is_some_and(|service| !scope.has_service_named(service))
     }
 
     fn restricted(self, scope: &Scope) -> Option<Self> {
-        if self.is_of_hidden_service(scope) {
+        if self.concerns_hidden_service(scope) {
             return None;
         }
         let what = match self.what {
@@ -153,7 +153,7 @@ impl Facts {
 
 impl Event {
     /// Whether the scope hides nothing of this event, so that its line can be shown as it is.
-    pub(super) fn is_wholly_in(&self, scope: &Scope) -> bool {
+    pub(super) fn is_fully_visible(&self, scope: &Scope) -> bool {
         let undo = &self.undo;
         let granted = undo.grants.iter().flat_map(|change| change.came.iter().chain(&change.went));
         let values = granted.chain(&undo.replaced).chain(&self.written);

@@ -16,7 +16,7 @@ impl Event {
         let changes = self.facts.changes.iter();
         changes
             .map(|change| match (&change.service, &change.what) {
-                (Some(service), what) if self.is_service_file() => format!("{service}: {what}"),
+                (Some(service), what) if self.is_service_apply() => format!("{service}: {what}"),
                 (service, what @ ChangeKind::TaskEnded { .. }) => {
                     format!("{what} of {}", service.as_deref().unwrap_or_default())
                 }
@@ -42,11 +42,11 @@ impl Event {
 
 /// The beginning of a text that a caller can make as long as a whole request.
 pub fn shortened(text: &str, max_chars: usize) -> String {
-    let mut beginning: String = text.chars().take(max_chars).collect();
-    if beginning.len() < text.len() {
-        beginning.push('…');
+    let mut prefix: String = text.chars().take(max_chars).collect();
+    if prefix.len() < text.len() {
+        prefix.push('…');
     }
-    beginning
+    prefix
 }
 
 fn joined(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
@@ -78,7 +78,7 @@ impl Display for Value {
 
 impl Display for Object {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let named = |f: &mut Formatter<'_>, name: &Option<String>, id: &str| match name {
+        let write_named = |f: &mut Formatter<'_>, name: &Option<String>, id: &str| match name {
             Some(name) => write!(f, "{name} ({id})"),
             None => f.write_str(id),
         };
@@ -90,9 +90,9 @@ impl Display for Object {
             Self::Service(service) => f.write_str(&service.name),
             Self::Task { id, .. } => f.write_str(id),
             Self::Node(machine) | Self::Manager(machine) => {
-                named(f, &machine.hostname, &machine.id)
+                write_named(f, &machine.hostname, &machine.id)
             }
-            Self::Operator { id, name, .. } => named(f, name, id),
+            Self::Operator { id, name, .. } => write_named(f, name, id),
             Self::Token(Token::Worker) => f.write_str("worker"),
             Self::Token(Token::Manager) => f.write_str("manager"),
             Self::Setting(text) | Self::Text(text) => f.write_str(text),

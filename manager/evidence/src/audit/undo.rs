@@ -64,7 +64,7 @@ pub struct Undo {
 }
 
 impl Value {
-    pub(super) fn of(secret: SecretRef, version: u64) -> Self {
+    pub(super) fn new(secret: SecretRef, version: u64) -> Self {
         let SecretRef { id, name, field_of } = secret;
         Self { secret: name, id, version, field_of, ..Self::default() }
     }

@@ -6,7 +6,7 @@ use std::io;
 use keyhole_domain::SecretId;
 use keyhole_state::{Grant, Ingredient, Node, Role, Scope, Secret, Service, State};
 
-use super::walk::{Present, Walk, Watch};
+use super::walk::{Present, Subject, Walk};
 use super::{Answer, Log, Query};
 use crate::audit::event::{ChangeKind, Event, Object, Who};
 use crate::audit::gap::{Gap, Gaps};
@@ -57,12 +57,12 @@ pub fn access_today(
     secret: SecretId,
     holders: &[Holder],
 ) -> Vec<AccessRow> {
-    let seen = state.scoped_to(scope);
+    let visible = state.scoped_to(scope);
     let mut services = grantees(state, secret);
-    services.retain(|(service, _)| seen.service(service.id).is_some());
+    services.retain(|(service, _)| visible.service(service.id).is_some());
     let mut rows = Vec::new();
     for (service, carrier) in &services {
-        let how = match seen.secret(carrier.id) {
+        let how = match visible.secret(carrier.id) {
             Some(carrier) if carrier.id == secret => "has a grant".to_owned(),
             Some(carrier) => format!("has a grant of {}", carrier.name),
             None => "has a grant of a template's result".to_owned(),
@@ -84,7 +84,7 @@ pub fn access_today(
     rows.extend(nodes_without_grant(state, scope, holders));
     if !scope.is_limited() {
         for operator in state.operators().values() {
-            if let Some(way) = way_to_secret(state, operator.role, &operator.scope, secret) {
+            if let Some(way) = access_path(state, operator.role, &operator.scope, secret) {
                 let how = format!("{}: {way}", operator.role);
                 rows.push(AccessKind::Operator.row(&operator.name, how));
             }
@@ -113,8 +113,8 @@ fn grantees(state: &State, secret: SecretId) -> Vec<(&Service, &Secret)> {
 }
 
 fn may_run(state: &State, node: &Node, service: &Service) -> bool {
-    let fits_pods = service.spec.pods.is_empty() || !node.machine.is_empty();
-    fits_pods && state.may_serve(node.id, service)
+    let supports_pods = service.spec.pods.is_empty() || !node.machine.is_empty();
+    supports_pods && state.may_serve(node.id, service)
 }
 
 /// The nodes that may still have a secret for a service that may no longer get it there.
@@ -129,36 +129,36 @@ fn nodes_without_grant(state: &State, scope: &Scope, holders: &[Holder]) -> Vec<
         {
             continue;
         }
-        let place = (&node.hostname, node.id, &holder.service);
+        let key = (&node.hostname, node.id, &holder.service);
         if matches!(holder.reason, Reason::Revocation { .. } | Reason::File) {
-            reasons.insert(place, "has not confirmed the revocation for");
+            reasons.insert(key, "has not confirmed the revocation for");
         } else {
-            reasons.entry(place).or_insert("may still have it in a process of");
+            reasons.entry(key).or_insert("may still have it in a process of");
         }
     }
     reasons
         .into_iter()
-        .map(|((hostname, _, service), why)| {
-            AccessKind::Node.row(hostname, format!("{why} {service}"))
+        .map(|((hostname, _, service), reason)| {
+            AccessKind::Node.row(hostname, format!("{reason} {service}"))
         })
         .collect()
 }
 
 /// How an operator with this role and scope could get a secret.
-pub(super) fn way_to_secret(
+pub(super) fn access_path(
     state: &State,
     role: Role,
     scope: &Scope,
     secret: SecretId,
 ) -> Option<&'static str> {
-    let seen = state.scoped_to(scope);
+    let visible = state.scoped_to(scope);
     match role {
         Role::Admin | Role::Writer => state
             .carriers_of(secret)
-            .any(|carrier| seen.secret(carrier.id).is_some())
+            .any(|carrier| visible.secret(carrier.id).is_some())
             .then_some("can grant it to a task"),
         Role::Rotator => {
-            let known = seen.secret(secret)?;
+            let known = visible.secret(secret)?;
             let has_source = state.rotations().contains_key(&secret) || known.origin.is_some();
             has_source.then_some("makes its values")
         }
@@ -174,7 +174,7 @@ impl Query {
         log: &impl Log,
         present: Present,
     ) -> io::Result<Answer<Vec<AccessRow>>> {
-        let watch = Watch::Secret(self.question.clone());
+        let subject = Subject::Secret(self.filter.clone());
         let mut gaps = Gaps::default();
         // Who has taken the secret from each service. `None` if the service still has it.
         let mut services: BTreeMap<String, Option<String>> = BTreeMap::new();
@@ -186,8 +186,8 @@ impl Query {
             }
         };
         let mut rows = BTreeSet::new();
-        let see = |event| rows.extend(self.dropping_template(event));
-        self.walk_back(log, present, &watch, &mut gaps, after, see)?;
+        let see = |event| rows.extend(self.dropped_input_row(event));
+        self.walk_back(log, present, &subject, &mut gaps, after, see)?;
         for (service, actor) in services {
             if !self.scope.has_service_named(&service) {
                 gaps.add(Gap::HIDDEN_SERVICES);
@@ -200,9 +200,10 @@ impl Query {
         Ok(Answer { found: rows.into_iter().collect(), gaps, is_known: true })
     }
 
-    fn dropping_template(&self, event: Event) -> Option<AccessRow> {
-        let is_dropped = |what: &ChangeKind| matches!(what, ChangeKind::InputDropped(input) if self.question.wants(&input.name, &input.id));
-        if !event.is_done() || !event.facts.changes.iter().any(|change| is_dropped(&change.what)) {
+    fn dropped_input_row(&self, event: Event) -> Option<AccessRow> {
+        let is_dropped = |what: &ChangeKind| matches!(what, ChangeKind::InputDropped(input) if self.filter.matches_secret(&input.name, &input.id));
+        if !event.succeeded() || !event.facts.changes.iter().any(|change| is_dropped(&change.what))
+        {
             return None;
         }
         let Some(Object::Version(result)) = event.facts.objects.first() else { return None };

@@ -38,22 +38,22 @@ pub struct ChangeRow {
 impl Query {
     /// The newest changes that fit the question, the newest first.
     pub fn changes(&self, log: &impl Log) -> io::Result<Answer<Vec<ChangeRow>>> {
-        let question = &self.question;
-        let mut answer = Answer { found: Vec::new(), gaps: Gaps::default(), is_known: false };
+        let filter = &self.filter;
+        let mut result = Answer { found: Vec::new(), gaps: Gaps::default(), is_known: false };
         let mut index = 0;
-        let pick = |entry| match entry {
+        let select = |entry| match entry {
             Entry::Change(event) => {
                 index = event.index;
-                self.change_row(event, &mut answer)
+                self.change_row(event, &mut result)
             }
             // The index of the change before it gives the row its place.
-            Entry::Request(event) if !event.is_done() && question.actor.is_some() => {
-                self.change_row(Event { index, ..event }, &mut answer)
+            Entry::Request(event) if !event.succeeded() && filter.actor.is_some() => {
+                self.change_row(Event { index, ..event }, &mut result)
             }
             Entry::Gap(gap) => {
-                let may_hide_refusals = gap.may_hide(Missing::Refusals) && question.actor.is_some();
+                let may_hide_refusals = gap.may_hide(Missing::Refusals) && filter.actor.is_some();
                 if gap.may_hide(Missing::Changes) || may_hide_refusals {
-                    answer.gaps.add(gap);
+                    result.gaps.add(gap);
                 }
                 None
             }
@@ -61,97 +61,105 @@ impl Query {
         };
         let mut rows = Vec::new();
         let mut bytes = 0;
-        let mut left_out = None;
-        let take = |row: ChangeRow| {
+        let mut truncation = None;
+        let consume = |row: ChangeRow| {
             bytes += row.text.len();
             if rows.len() == MAX_CHANGES || bytes > MAX_ANSWER_BYTES {
-                left_out = Some(Gap::new(row.at, Missing::All, TOO_MANY_CHANGES));
+                truncation = Some(Gap::new(row.at, Missing::All, TOO_MANY_CHANGES));
                 return ControlFlow::Break(());
             }
             rows.push(row);
             ControlFlow::Continue(())
         };
-        let needs =
-            Needs { reads: false, tasks: question.node.is_some() || question.actor.is_some() };
-        log.scan(question.since, needs, MAX_CHANGES + 1, pick, take)?;
-        if let Some(gap) = left_out {
-            answer.gaps.add(gap);
+        let needs = Needs { reads: false, tasks: filter.node.is_some() || filter.actor.is_some() };
+        log.scan(filter.since, needs, MAX_CHANGES + 1, select, consume)?;
+        if let Some(gap) = truncation {
+            result.gaps.add(gap);
         }
-        Ok(Answer { found: rows, ..answer })
+        Ok(Answer { found: rows, ..result })
     }
 
-    fn change_row<T>(&self, mut event: Event, answer: &mut Answer<T>) -> Option<ChangeRow> {
-        let question = &self.question;
-        if !question.fits(&event.facts) || question.actor.is_some() && !self.is_actor(&event.actor)
+    fn change_row<T>(&self, mut event: Event, result: &mut Answer<T>) -> Option<ChangeRow> {
+        let filter = &self.filter;
+        if !filter.matches_facts(&event.facts)
+            || filter.actor.is_some() && !self.is_actor(&event.actor)
         {
             return None;
         }
-        if question.covers(event.at) && self.hides_a_service_with_a_secret(&event.facts) {
-            answer.gaps.add(Gap::HIDDEN_SERVICES);
+        if filter.covers(event.at) && self.hides_grantee(&event.facts) {
+            result.gaps.add(Gap::HIDDEN_SERVICES);
         }
-        event.facts = event.facts.restricted(&self.scope).filter(|facts| question.fits(facts))?;
-        answer.is_known = true;
+        event.facts =
+            event.facts.restricted(&self.scope).filter(|facts| filter.matches_facts(facts))?;
+        result.is_known = true;
         // Tasks come and go all day, so their lines need a question about them.
         let is_routine = matches!(event.actor, Who::Node { .. })
-            && question.node.is_none()
-            && question.actor.is_none();
-        if is_routine || !question.covers(event.at) {
+            && filter.node.is_none()
+            && filter.actor.is_none();
+        if is_routine || !filter.covers(event.at) {
             return None;
         }
         self.narrow(&mut event)?;
         Some(self.render(event))
     }
 
-    fn hides_a_service_with_a_secret(&self, facts: &Facts) -> bool {
+    fn hides_grantee(&self, facts: &Facts) -> bool {
         let is_hidden = |name: &str| !self.scope.has_service_named(name);
         // For a question about one service, the gap would tell that it exists.
-        if self.question.service.is_some() || !facts.services().any(|one| is_hidden(&one.name)) {
+        if self.filter.service.is_some()
+            || !facts.services().any(|service| is_hidden(&service.name))
+        {
             return false;
         }
         let of_hidden =
-            facts.changes.iter().filter(|change| change.is_of_hidden_service(&self.scope));
+            facts.changes.iter().filter(|change| change.concerns_hidden_service(&self.scope));
         of_hidden.flat_map(|change| change.secrets()).any(|secret| {
-            secret.is_in(&self.scope) && self.question.wants(&secret.name, &secret.id)
+            secret.is_in(&self.scope) && self.filter.matches_secret(&secret.name, &secret.id)
         })
     }
 
     /// Leaves of a command for many objects what the question is about. `None` if nothing is left.
     fn narrow(&self, event: &mut Event) -> Option<()> {
-        let question = &self.question;
+        let filter = &self.filter;
         let is_template = event.action == "secret.template";
-        let is_service_file = event.is_service_file();
+        let is_service_apply = event.is_service_apply();
         let facts = &mut event.facts;
-        if is_service_file && let Some(name) = &question.service {
-            facts.objects.retain(|object| object.service().is_some_and(|one| one.name == *name));
+        if is_service_apply && let Some(name) = &filter.service {
+            facts
+                .objects
+                .retain(|object| object.service().is_some_and(|service| service.name == *name));
             facts.changes.retain(|change| change.service.as_ref() == Some(name));
         }
-        if question.secret.is_none() {
+        if filter.secret.is_none() {
             return Some(());
         }
         if facts.services().next().is_none() {
-            facts.objects.retain(|object| is_template || question.wants_any(&object.secrets()));
-            return Some(());
-        }
-        facts.changes.retain(|change| question.wants_any(&change.secrets()));
-        if is_service_file {
-            let changed: BTreeSet<_> =
-                facts.changes.iter().flat_map(|change| &change.service).collect();
             facts
                 .objects
-                .retain(|object| object.service().is_some_and(|one| changed.contains(&one.name)));
+                .retain(|object| is_template || filter.matches_any_secret(&object.secrets()));
+            return Some(());
+        }
+        facts.changes.retain(|change| filter.matches_any_secret(&change.secrets()));
+        if is_service_apply {
+            let changed: BTreeSet<_> =
+                facts.changes.iter().flat_map(|change| &change.service).collect();
+            facts.objects.retain(|object| {
+                object.service().is_some_and(|service| changed.contains(&service.name))
+            });
         }
         (!facts.objects.is_empty()).then_some(())
     }
 
     fn render(&self, event: Event) -> ChangeRow {
-        let question = &self.question;
+        let filter = &self.filter;
         let mut text = event.summary();
-        if text.len() > MAX_TEXT_BYTES && question.secret.is_none() && question.service.is_none() {
+        if text.len() > MAX_TEXT_BYTES && filter.secret.is_none() && filter.service.is_none() {
             text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
             text += "… (--secret or --service shows the rest)";
         }
         let facts = &event.facts;
-        let wanted = facts.secrets.iter().filter(|secret| question.wants(&secret.name, &secret.id));
+        let wanted =
+            facts.secrets.iter().filter(|secret| filter.matches_secret(&secret.name, &secret.id));
         let names: BTreeSet<&String> = wanted.map(|secret| &secret.name).collect();
         ChangeRow {
             index: event.index,
@@ -166,7 +174,7 @@ impl Query {
                 }
                 _ => None,
             },
-            is_refused: !event.is_done(),
+            is_refused: !event.succeeded(),
             action: event.action.into_owned(),
         }
     }

@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 
 use keyhole_state::{Scope, State};
 
-use super::operator::Influence;
-use super::walk::{Cause, Finding, Findings, Present, Walk, Watch};
+use super::operator::OperatorHistory;
+use super::walk::{Cause, Finding, Findings, Present, Subject, Walk};
 use super::{Answer, Log, Query};
 use crate::audit::decode::{Entry, Needs};
 use crate::audit::event::{Event, Who};
@@ -18,7 +18,7 @@ use crate::audit::undo::Undo;
 #[derive(Debug)]
 pub struct Exposure {
     findings: Findings,
-    operator: Option<Influence>,
+    operator: Option<OperatorHistory>,
 }
 
 /// The versions of one secret that the party has got in one way.
@@ -46,53 +46,54 @@ struct Step {
 impl Query {
     /// What the node, the service or else the actor of the question may know.
     pub fn exposed(&self, log: &impl Log, present: Present) -> io::Result<Answer<Exposure>> {
-        let question = &self.question;
+        let filter = &self.filter;
         let mut gaps = Gaps::default();
-        let (watch, operator) = match (&question.node, &question.service) {
-            (Some(node), _) => (Watch::Node(node.clone()), None),
-            (None, Some(service)) => (Watch::Service(service.clone()), None),
+        let (subject, operator) = match (&filter.node, &filter.service) {
+            (Some(node), _) => (Subject::Node(node.clone()), None),
+            (None, Some(service)) => (Subject::Service(service.clone()), None),
             (None, None) => {
-                let influence = Influence::of(self, log, present.index, &mut gaps)?;
-                (influence.watch(), Some(influence))
+                let history = OperatorHistory::load(self, log, present.index, &mut gaps)?;
+                (history.subject(), Some(history))
             }
         };
-        let mut is_known = operator.as_ref().is_some_and(Influence::is_known);
+        let mut is_known = operator.as_ref().is_some_and(OperatorHistory::is_known);
         let walk = self.walk_back(
             log,
             present,
-            &watch,
+            &subject,
             &mut gaps,
             |_, _| {},
             |event| {
                 if operator.is_none() && !is_known {
-                    is_known = self.recognises(event.facts);
+                    is_known = self.reveals_subject(event.facts);
                 }
             },
         )?;
         Ok(Answer { found: Exposure { findings: walk.findings, operator }, gaps, is_known })
     }
 
-    /// Takes back all changes of the period. `see` gets each event, in no particular order. `after` is called
+    /// Takes back all changes of the period. `on_event` gets each event, in no particular order. `on_step` is called
     /// with the actor of each change that was taken back, if the walk is for a secret.
     pub(super) fn walk_back<'a>(
         &self,
         log: &impl Log,
         present: Present,
-        watch: &'a Watch,
+        subject: &'a Subject,
         gaps: &mut Gaps,
-        mut after: impl FnMut(&mut Walk<'a>, Option<&Who>),
-        mut see: impl FnMut(Event),
+        mut on_step: impl FnMut(&mut Walk<'a>, Option<&Who>),
+        mut on_event: impl FnMut(Event),
     ) -> io::Result<Walk<'a>> {
-        let last = present.index;
-        let mut walk = Walk::new(present, watch);
-        after(&mut walk, None);
-        let pick = |entry| match entry {
-            Entry::Change(mut event) if event.index <= last => {
+        let last_index = present.index;
+        let mut walk = Walk::new(present, subject);
+        on_step(&mut walk, None);
+        let select = |entry| match entry {
+            Entry::Change(mut event) if event.index <= last_index => {
                 let mut undo = std::mem::take(&mut event.undo);
-                watch.narrow(&mut undo);
-                let actor = matches!(watch, Watch::Secret(_)).then(|| event.actor.clone().into());
+                subject.narrow(&mut undo);
+                let actor =
+                    matches!(subject, Subject::Secret(_)).then(|| event.actor.clone().into());
                 let step = Step { index: event.index, undo, actor };
-                see(event);
+                on_event(event);
                 (!step.undo.is_empty()).then_some(ControlFlow::Continue(step))
             }
             // What lies before a gap cannot be taken back.
@@ -102,17 +103,23 @@ impl Query {
             }
             _ => None,
         };
-        let mut is_cut_off = false;
-        let take = |step: ControlFlow<(), Step>| {
-            is_cut_off = step.is_break();
+        let mut hit_gap = false;
+        let consume = |step: ControlFlow<(), Step>| {
+            hit_gap = step.is_break();
             let Step { index, undo, actor } = step?;
             walk.undo(index, undo);
-            after(&mut walk, actor.as_deref());
+            on_step(&mut walk, actor.as_deref());
             ControlFlow::Continue(())
         };
-        log.scan(self.question.since, Needs { reads: false, tasks: true }, usize::MAX, pick, take)?;
+        log.scan(
+            self.filter.since,
+            Needs { reads: false, tasks: true },
+            usize::MAX,
+            select,
+            consume,
+        )?;
         // No change between the beginning of the period and the operator's removal may have had an undo.
-        if !is_cut_off {
+        if !hit_gap {
             walk.enter_period();
         }
         Ok(walk)
@@ -133,19 +140,20 @@ impl Exposure {
         }
         let mut rows = Vec::new();
         for (Finding { secret, service, cause }, versions) in findings.0 {
-            if !secret.is_in(&query.scope) || !query.question.wants(&secret.name, &secret.id) {
+            if !secret.is_in(&query.scope) || !query.filter.matches_secret(&secret.name, &secret.id)
+            {
                 continue;
             }
             if service.as_ref().is_some_and(|name| !query.scope.has_service_named(name)) {
                 // For a question about one service, the gap would tell that it exists.
-                if query.question.service.is_none() {
+                if query.filter.service.is_none() {
                     gaps.add(Gap::HIDDEN_SERVICES);
                 }
                 continue;
             }
             let secret_id = if secret.id.is_empty() {
-                let today = secret.name.parse().ok().and_then(|name| state.secret_id(&name));
-                today.map(|id| id.to_string())
+                let current = secret.name.parse().ok().and_then(|name| state.secret_id(&name));
+                current.map(|id| id.to_string())
             } else {
                 Some(secret.id)
             };

@@ -11,7 +11,7 @@ use std::io;
 
 use keyhole_state::{Secret, State};
 
-use super::walk::{Cause, Finding, Findings, Watch};
+use super::walk::{Cause, Finding, Findings, Subject};
 use super::{Log, Query, names_node, parse_uid};
 use crate::audit::decode::{Entry, Needs};
 use crate::audit::event::{Event, Object, Rights, Route, SecretRef, Token};
@@ -36,7 +36,7 @@ struct Moment {
 impl Moment {
     const NEVER: Self = Self { at: u64::MAX, index: u64::MAX };
 
-    fn of(event: &Event) -> Self {
+    fn from_event(event: &Event) -> Self {
         Self { at: event.at, index: event.index }
     }
 }
@@ -60,13 +60,13 @@ impl TokenHistory {
 
 /// What the lines say about one operator, or about all that have had one name.
 #[derive(Debug, Default)]
-pub(super) struct Influence {
+pub(super) struct OperatorHistory {
     name: String,
     /// The beginning of the period.
     since: u64,
-    has_lines: bool,
+    has_events: bool,
     /// Whether they can still give commands.
-    is_present: bool,
+    is_active: bool,
     created_at: Option<u64>,
     removed: Option<Moment>,
     /// Up to this time, some of their routes may be unknown.
@@ -88,56 +88,56 @@ pub(super) struct Influence {
     removed_secrets: Vec<(SecretRef, u64)>,
 }
 
-impl Influence {
-    /// Reads the lines up to the log index `last`.
-    pub(super) fn of(
+impl OperatorHistory {
+    /// Reads the lines up to the log index `last_index`.
+    pub(super) fn load(
         query: &Query,
         log: &impl Log,
-        last: u64,
+        last_index: u64,
         gaps: &mut Gaps,
     ) -> io::Result<Self> {
-        let name = query.question.actor.clone().unwrap_or_default();
-        let is_present = query.actor_id.is_some() || parse_uid(&name).is_some();
-        let since = query.question.since;
-        let mut influence = Self { name, since, is_present, ..Self::default() };
+        let name = query.filter.actor.clone().unwrap_or_default();
+        let is_active = query.actor_id.is_some() || parse_uid(&name).is_some();
+        let since = query.filter.since;
+        let mut history = Self { name, since, is_active, ..Self::default() };
         let needs = Needs { reads: false, tasks: false };
         let mut snapshot_at = 0;
         log.for_each(0, needs, |entry| match entry {
             Entry::Change(event) | Entry::Request(event)
-                if event.is_done() && event.index <= last =>
+                if event.succeeded() && event.index <= last_index =>
             {
-                influence.add_any(&event);
+                history.record_event(&event);
                 if query.is_actor(&event.actor) {
-                    influence.add_own(event, gaps);
+                    history.record_own_event(event, gaps);
                 }
             }
             Entry::Gap(gap) if gap.may_hide(Missing::Changes) => {
                 if gap.missing == Missing::Changes {
                     snapshot_at = gap.until.max(snapshot_at);
                 }
-                influence.add_gap(gap, gaps);
+                history.add_gap(gap, gaps);
             }
             _ => {}
         })?;
         // Their removal or a new token may be among the changes that only other managers have.
         if snapshot_at > 0 {
-            influence.worker_token.seen.retain(|seen| seen.at > snapshot_at);
-            influence.manager_token.seen.retain(|seen| seen.at > snapshot_at);
-            if !is_present && influence.removed.is_none() {
-                influence.routes.clear();
+            history.worker_token.seen.retain(|seen| seen.at > snapshot_at);
+            history.manager_token.seen.retain(|seen| seen.at > snapshot_at);
+            if !is_active && history.removed.is_none() {
+                history.routes.clear();
             }
         }
-        if !is_present && influence.has_lines && influence.rights.is_empty() {
+        if !is_active && history.has_events && history.rights.is_empty() {
             gaps.add(UNKNOWN_RIGHTS);
         }
-        if influence.may_have_hidden_routes() {
+        if history.may_have_hidden_routes() {
             gaps.add(EARLIER_ROUTES);
         }
-        Ok(influence)
+        Ok(history)
     }
 
     pub(super) fn is_known(&self) -> bool {
-        self.has_lines
+        self.has_events
     }
 
     fn add_gap(&mut self, gap: Gap, gaps: &mut Gaps) {
@@ -152,12 +152,12 @@ impl Influence {
         let Some(until) = self.unknown_until else { return false };
         let was_created_later = self.created_at.is_some_and(|at| at > until);
         let left_at = self.removed.map_or(until, |removed| removed.at);
-        !was_created_later && (self.is_present || left_at >= self.since)
+        !was_created_later && (self.is_active || left_at >= self.since)
     }
 
     /// Notes what matters in anybody's command.
-    fn add_any(&mut self, event: &Event) {
-        let moment = Moment::of(event);
+    fn record_event(&mut self, event: &Event) {
+        let moment = Moment::from_event(event);
         for first in event.written.iter().filter(|value| value.version == 1) {
             self.created.insert(first.id.clone(), event.at);
         }
@@ -165,7 +165,7 @@ impl Influence {
             (action, Some(Object::Operator { id, name: Some(name), rights }))
                 if names_node(&self.name, id, name) =>
             {
-                self.has_lines = true;
+                self.has_events = true;
                 if let Some(rights) = rights {
                     self.rights.insert(id.clone(), rights.clone());
                 }
@@ -194,11 +194,11 @@ impl Influence {
         }
     }
 
-    fn add_own(&mut self, event: Event, gaps: &mut Gaps) {
-        self.has_lines = true;
-        let moment = Moment::of(&event);
+    fn record_own_event(&mut self, event: Event, gaps: &mut Gaps) {
+        self.has_events = true;
+        let moment = Moment::from_event(&event);
         if event.at >= self.since {
-            self.add_values(&event);
+            self.record_values(&event);
         }
         match event.facts.objects.first() {
             Some(Object::Token(token)) => self.token(*token).seen.push(moment),
@@ -229,9 +229,9 @@ impl Influence {
         }
     }
 
-    fn add_values(&mut self, event: &Event) {
+    fn record_values(&mut self, event: &Event) {
         if event.action == "cluster.backup" {
-            self.backups.push(Moment::of(event));
+            self.backups.push(Moment::from_event(event));
         }
         for value in &event.written {
             self.sent.add(value, None, Cause::Wrote);
@@ -251,14 +251,14 @@ impl Influence {
     }
 
     /// What the walk has to look for.
-    pub(super) fn watch(&self) -> Watch {
+    pub(super) fn subject(&self) -> Subject {
         let end = match self.removed {
-            Some(removed) if !self.is_present => removed,
+            Some(removed) if !self.is_active => removed,
             _ => Moment::NEVER,
         };
         let until = end.index;
         if end.at < self.since {
-            return Watch::Routes { routes: BTreeMap::new(), until };
+            return Subject::Routes { routes: BTreeMap::new(), until };
         }
         let mut routes = self.routes.clone();
         // A node that has joined with a token that they knew may be their own.
@@ -269,7 +269,7 @@ impl Influence {
                 add_route(&mut routes, Route::Node(node.clone()), *index, Cause::WorkerToken);
             }
         }
-        Watch::Routes { routes, until }
+        Subject::Routes { routes, until }
     }
 
     /// Adds the values that they have sent, and all that a backup or a manager of theirs has had.

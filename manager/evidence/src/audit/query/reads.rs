@@ -62,7 +62,13 @@ impl SecretNames {
     /// Copies the names, so that the state is not locked while the files are read.
     pub fn of(state: &State) -> Self {
         let secrets = state.secrets().values();
-        Self(secrets.map(|s| (s.name.to_string(), (s.id.to_string(), s.created_at.0))).collect())
+        Self(
+            secrets
+                .map(|secret| {
+                    (secret.name.to_string(), (secret.id.to_string(), secret.created_at.0))
+                })
+                .collect(),
+        )
     }
 
     fn id_at(&self, name: &str, at: u64) -> &str {
@@ -83,13 +89,13 @@ impl Query {
     pub fn reads(&self, log: &impl Log, names: &SecretNames) -> io::Result<Answer<Vec<ReadRow>>> {
         self.collect_reads(log, names, |read, value, rows, gaps| {
             for secret in value.with_inputs() {
-                if !self.question.wants_value(secret) || !secret.is_in(&self.scope) {
+                if !self.filter.matches_value(secret) || !secret.is_in(&self.scope) {
                     continue;
                 }
                 if !self.scope.has_service_named(&read.service) {
                     // For a question about one service, the gap would tell that it exists.
-                    if self.question.service.is_none()
-                        && self.question.actor.as_ref() != Some(&read.service)
+                    if self.filter.service.is_none()
+                        && self.filter.actor.as_ref() != Some(&read.service)
                     {
                         gaps.add(Gap::HIDDEN_SERVICES);
                     }
@@ -103,10 +109,10 @@ impl Query {
                     program: read.program.clone(),
                     outcome: read.outcome.clone(),
                     through: is_input.then(|| value.secret.clone()),
-                    ..ReadRow::of(secret, read, names)
+                    ..ReadRow::new(secret, read, names)
                 };
                 if rows.len() < MAX_ROWS || rows.contains_key(&row) {
-                    add(rows, row, read);
+                    merge_read(rows, row, read);
                 } else {
                     gaps.add(TOO_MANY);
                 }
@@ -125,7 +131,7 @@ impl Query {
                 && value.is_in(&self.scope)
                 && self.scope.has_service_named(&read.service)
             {
-                add(rows, ReadRow::of(value, read, names), read);
+                merge_read(rows, ReadRow::new(value, read, names), read);
             }
         })?;
         // A removed secret has no grants.
@@ -139,16 +145,16 @@ impl Query {
         names: &SecretNames,
         mut add_read: impl FnMut(&Read, &Value, &mut Rows, &mut Gaps),
     ) -> io::Result<Answer<Vec<ReadRow>>> {
-        let question = &self.question;
-        let since = day_start(question.since);
+        let filter = &self.filter;
+        let since = day_start(filter.since);
         let mut rows = Rows::new();
         let mut gaps = Gaps::default();
         let mut is_known = false;
         log.for_each(since, Needs { reads: true, tasks: false }, |entry| match entry {
-            Entry::Read(mut read) if read.first >= since && self.is_asked_for(&read) => {
+            Entry::Read(mut read) if read.first >= since && self.matches_read(&read) => {
                 let value = take_value(&mut read, names);
                 let is_hidden = read.removed && self.scope.is_limited();
-                if is_hidden || read.removed && !question.wants_value(&value) {
+                if is_hidden || read.removed && !filter.matches_value(&value) {
                     gaps.add(Gap::new(
                         end_of_day(read.first),
                         Missing::Reads,
@@ -162,8 +168,8 @@ impl Query {
                 gaps.add(Gap { until: end_of_day(gap.until), ..gap });
             }
             // Operators read no values, so a question for their reads is a mistake.
-            Entry::Change(event) if question.actor.is_none() && !is_known => {
-                is_known = self.recognises(event.facts);
+            Entry::Change(event) if filter.actor.is_none() && !is_known => {
+                is_known = self.reveals_subject(event.facts);
             }
             _ => {}
         })?;
@@ -172,19 +178,19 @@ impl Query {
         Ok(Answer { found: found.collect(), gaps, is_known })
     }
 
-    fn is_asked_for(&self, read: &Read) -> bool {
-        let question = &self.question;
+    fn matches_read(&self, read: &Read) -> bool {
+        let filter = &self.filter;
         let is_node = |text: &String| names_node(text, &read.node, &read.hostname);
         let is_reader = |text| [&read.service, &read.program].contains(&text) || is_node(text);
-        question.service.as_ref().is_none_or(|service| *service == read.service)
-            && question.node.as_ref().is_none_or(is_node)
-            && question.actor.as_ref().is_none_or(is_reader)
-            && question.until.is_none_or(|until| read.first <= until)
+        filter.service.as_ref().is_none_or(|service| *service == read.service)
+            && filter.node.as_ref().is_none_or(is_node)
+            && filter.actor.as_ref().is_none_or(is_reader)
+            && filter.until.is_none_or(|until| read.first <= until)
     }
 }
 
 impl ReadRow {
-    fn of(secret: &Value, read: &Read, names: &SecretNames) -> Self {
+    fn new(secret: &Value, read: &Read, names: &SecretNames) -> Self {
         Self {
             is_of_earlier_secret: names.is_reused(secret),
             secret: secret.secret.clone(),
@@ -207,7 +213,7 @@ fn take_value(read: &mut Read, names: &SecretNames) -> Value {
     }
 }
 
-fn add(rows: &mut Rows, row: ReadRow, read: &Read) {
+fn merge_read(rows: &mut Rows, row: ReadRow, read: &Read) {
     let (first, last, count) = rows.entry(row).or_insert((u64::MAX, 0, 0));
     *first = read.first.min(*first);
     *last = read.first.max(*last);

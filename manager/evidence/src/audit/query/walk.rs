@@ -71,7 +71,7 @@ impl Findings {
 
 /// Whose values the walk looks for.
 #[derive(Debug)]
-pub(super) enum Watch {
+pub(super) enum Subject {
     /// The tasks on all nodes that have had this host name, id or beginning of an id.
     Node(String),
     /// The tasks of all services that have had this name.
@@ -82,16 +82,16 @@ pub(super) enum Watch {
     Routes { routes: BTreeMap<Route, (u64, Cause)>, until: u64 },
 }
 
-impl Watch {
+impl Subject {
     /// Drops what cannot matter, because a walk keeps the changes of a whole file in memory.
     pub(super) fn narrow(&self, undo: &mut Undo) {
-        undo.tasks.retain(|count| self.has_tasks(count));
+        undo.tasks.retain(|count| self.includes_tasks(count));
         if let Self::Service(name) = self {
             undo.grants.retain(|change| change.service == *name);
         }
     }
 
-    fn has_tasks(&self, count: &TaskCount) -> bool {
+    fn includes_tasks(&self, count: &TaskCount) -> bool {
         match self {
             Self::Node(text) => names_node(text, &count.node, &count.hostname),
             Self::Service(name) => *name == count.service,
@@ -118,9 +118,9 @@ impl Watch {
     fn cause_for_value(&self, value: &Value, index: u64) -> Option<Cause> {
         match self {
             Self::Node(_) | Self::Service(_) => None,
-            Self::Secret(question) => value
+            Self::Secret(filter) => value
                 .with_inputs()
-                .any(|value| question.wants_value(value))
+                .any(|value| filter.matches_value(value))
                 .then_some(Cause::Delivered),
             Self::Routes { .. } => self.cause_for_route(&Route::Result(value.id.clone()), index),
         }
@@ -163,13 +163,13 @@ struct PastService {
     /// By the secret's id and the pinned version.
     values: BTreeMap<(String, Option<u64>), Value>,
     /// Whether all of `values` are among the findings.
-    is_found: bool,
+    is_recorded: bool,
 }
 
 /// A walk back through the changes.
 #[derive(Debug)]
 pub(super) struct Walk<'a> {
-    watch: &'a Watch,
+    subject: &'a Subject,
     /// The index of the last change that was taken back. `None` while the walk is after the watched period.
     index: Option<u64>,
     services: BTreeMap<String, PastService>,
@@ -179,9 +179,9 @@ pub(super) struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(present: Present, watch: &'a Watch) -> Self {
+    pub(super) fn new(present: Present, subject: &'a Subject) -> Self {
         let mut walk = Self {
-            watch,
+            subject,
             index: None,
             services: BTreeMap::new(),
             users: BTreeMap::new(),
@@ -190,10 +190,10 @@ impl<'a> Walk<'a> {
         for (name, values) in present.services {
             values.into_iter().for_each(|value| walk.grant(&name, value));
         }
-        for count in present.tasks.into_iter().filter(|count| watch.has_tasks(count)) {
+        for count in present.tasks.into_iter().filter(|count| subject.includes_tasks(count)) {
             walk.add_tasks(&count, count.more);
         }
-        if !matches!(watch, Watch::Routes { until, .. } if *until < u64::MAX) {
+        if !matches!(subject, Subject::Routes { until, .. } if *until < u64::MAX) {
             walk.enter_period();
         }
         walk
@@ -201,7 +201,7 @@ impl<'a> Walk<'a> {
 
     /// Takes back the newest change that was not taken back yet. It has to be [narrowed](Watch::narrow).
     pub(super) fn undo(&mut self, index: u64, undo: Undo) {
-        if matches!(self.watch, Watch::Routes { until, .. } if index < *until) {
+        if matches!(self.subject, Subject::Routes { until, .. } if index < *until) {
             self.enter_period();
         }
         self.index = self.index.map(|_| index);
@@ -211,9 +211,12 @@ impl<'a> Walk<'a> {
         }
         for value in undo.replaced {
             let users = self.users.get(&value.id).cloned().unwrap_or_default();
-            let followed = key(&value);
+            let replaced_key = grant_key(&value);
             for name in users {
-                if self.services.get(&name).is_some_and(|user| user.values.contains_key(&followed))
+                if self
+                    .services
+                    .get(&name)
+                    .is_some_and(|user| user.values.contains_key(&replaced_key))
                 {
                     self.grant(&name, value.clone());
                 }
@@ -222,12 +225,12 @@ impl<'a> Walk<'a> {
         for change in undo.grants {
             let service = self.services.entry(change.service.clone()).or_default();
             for value in &change.came {
-                service.values.remove(&key(value));
+                service.values.remove(&grant_key(value));
             }
             change.went.into_iter().for_each(|value| self.grant(&change.service, value));
         }
         for count in undo.tasks.iter().filter(|count| count.more < 0) {
-            self.find_all(&count.service);
+            self.record_service(&count.service);
         }
     }
 
@@ -236,14 +239,14 @@ impl<'a> Walk<'a> {
         if self.index.is_none() {
             self.index = Some(u64::MAX);
             let names: Vec<String> = self.services.keys().cloned().collect();
-            names.iter().for_each(|name| self.find_all(name));
+            names.iter().for_each(|name| self.record_service(name));
         }
     }
 
-    fn add_tasks(&mut self, count: &TaskCount, more: i64) {
+    fn add_tasks(&mut self, count: &TaskCount, delta: i64) {
         let tasks = &mut self.services.entry(count.service.clone()).or_default().tasks;
         let on_node = tasks.entry(count.node.clone()).or_default();
-        *on_node = on_node.saturating_add(more);
+        *on_node = on_node.saturating_add(delta);
         if *on_node == 0 {
             tasks.remove(&count.node);
         }
@@ -253,33 +256,35 @@ impl<'a> Walk<'a> {
         self.users.entry(value.id.clone()).or_default().insert(name.to_owned());
         let service = self.services.entry(name.to_owned()).or_default();
         let cause = self.index.and_then(|index| {
-            let of_service = self.watch.cause_for_service(name, service, index);
-            of_service.or_else(|| self.watch.cause_for_value(&value, index))
+            let service_cause = self.subject.cause_for_service(name, service, index);
+            service_cause.or_else(|| self.subject.cause_for_value(&value, index))
         });
         match cause {
             Some(cause) => self.findings.add(&value, Some(name), cause),
-            None => service.is_found = false,
+            None => service.is_recorded = false,
         }
-        service.values.insert(key(&value), value);
+        service.values.insert(grant_key(&value), value);
     }
 
-    fn find_all(&mut self, name: &str) {
+    fn record_service(&mut self, name: &str) {
         let (Some(index), Some(service)) = (self.index, self.services.get_mut(name)) else {
             return;
         };
-        if service.is_found {
+        if service.is_recorded {
             return;
         }
-        let of_service = self.watch.cause_for_service(name, service, index);
+        let service_cause = self.subject.cause_for_service(name, service, index);
         for value in service.values.values() {
-            if let Some(cause) = of_service.or_else(|| self.watch.cause_for_value(value, index)) {
+            if let Some(cause) =
+                service_cause.or_else(|| self.subject.cause_for_value(value, index))
+            {
                 self.findings.add(value, Some(name), cause);
             }
         }
-        service.is_found = of_service.is_some();
+        service.is_recorded = service_cause.is_some();
     }
 }
 
-fn key(value: &Value) -> (String, Option<u64>) {
+fn grant_key(value: &Value) -> (String, Option<u64>) {
     (value.id.clone(), value.pinned.then_some(value.version))
 }

@@ -23,13 +23,13 @@ pub(super) struct ChangeList {
 
 /// What a change does to the spec of its service.
 pub fn service_changes(state: &State, change: &ServiceChange) -> Vec<ChangeKind> {
-    let changes = ChangeList::of(state, &change.alone()).changes;
+    let changes = ChangeList::new(state, &change.alone()).changes;
     changes.into_iter().map(|change| change.what).collect()
 }
 
 impl ChangeList {
     /// Call this before the command is applied.
-    pub(super) fn of(state: &State, command: &Command) -> Self {
+    pub(super) fn new(state: &State, command: &Command) -> Self {
         let mut list = Self::default();
         list.add_command(state, command);
         list
@@ -40,12 +40,12 @@ impl ChangeList {
     }
 
     fn add_command(&mut self, state: &State, command: &Command) {
-        let name = |id: ServiceId| ServiceRef::of(state, id).name;
+        let name = |id: ServiceId| ServiceRef::lookup(state, id).name;
         let spec = |id| state.services().get(id).map(|old| old.spec.request()).unwrap_or_default();
-        let nothing = &ServiceRequest::default();
+        let empty = &ServiceRequest::default();
         match command {
             Command::CreateService { name, spec, .. } => {
-                self.add_spec(state, name.as_str(), nothing, spec);
+                self.add_spec(state, name.as_str(), empty, spec);
             }
             Command::UpdateService { id, spec: next, .. } => {
                 self.add_spec(state, &name(*id), &spec(id), next);
@@ -57,7 +57,7 @@ impl ChangeList {
                     self.add_spec(state, &name(*id), &spec(id), &previous.request());
                 }
             }
-            Command::RemoveService { id } => self.add_spec(state, &name(*id), &spec(id), nothing),
+            Command::RemoveService { id } => self.add_spec(state, &name(*id), &spec(id), empty),
             Command::ApplyServices { changes } => {
                 for change in changes {
                     let name = change.name.as_str();
@@ -84,7 +84,7 @@ impl ChangeList {
             }
             Command::RollbackSecrets { targets, .. } if targets.len() > 1 => {
                 for target in targets {
-                    let secret = SecretRef::or_id(state, target.secret);
+                    let secret = SecretRef::lookup_or_id(state, target.secret);
                     self.add(
                         None,
                         ChangeKind::SecretRolledBack { secret, version: target.version.get() },
@@ -282,7 +282,7 @@ fn grant(state: &State, request: &GrantRequest) -> Grant {
     let GrantRequest { secret, target, uid, gid, mode, pinned, reads } = request;
     let inputs = state.ingredients_of(*secret).skip(1);
     Grant {
-        secret: SecretRef::or_id(state, *secret),
+        secret: SecretRef::lookup_or_id(state, *secret),
         inputs: inputs.filter_map(|input| SecretRef::of(state, input.id)).collect(),
         pinned: pinned.map(|version| version.get()),
         target: target.to_string(),

@@ -22,7 +22,7 @@ pub(super) struct Footprint<'a> {
 
 impl<'a> Footprint<'a> {
     /// The match is exhaustive, so that a new command cannot change an assignment unnoticed.
-    pub(super) fn of(state: &'a State, command: &Command) -> Self {
+    pub(super) fn new(state: &'a State, command: &Command) -> Self {
         let secrets = |first: &[SecretId], results: &[RenderedResult]| {
             // Unchanged results count too, because they stand for other versions of their inputs now.
             let results = results.iter().map(RenderedResult::id);
@@ -50,9 +50,9 @@ impl<'a> Footprint<'a> {
             }
             Command::EndTrial { id, has_passed: true, .. } => {
                 let mut all = BTreeSet::new();
-                for tried in state.tried_with(*id) {
+                for secret in state.tried_with(*id) {
                     all.extend(
-                        state.templates_of(tried).map(|template| template.secret).chain([tried]),
+                        state.templates_of(secret).map(|template| template.secret).chain([secret]),
                     );
                 }
                 secrets(&Vec::from_iter(all), &[])
@@ -139,10 +139,10 @@ struct ServiceValues {
 
 impl Deliveries {
     pub(super) fn before(state: &State, command: &Command) -> Self {
-        let Footprint { secrets, services, tasks } = Footprint::of(state, command);
+        let Footprint { secrets, services, tasks } = Footprint::new(state, command);
         // Retained grants go with their last task.
-        let of_tasks = tasks.iter().filter_map(|task| state.services().get(&task.service));
-        let retaining = of_tasks.filter(|service| !service.retained.is_empty());
+        let task_services = tasks.iter().filter_map(|task| state.services().get(&task.service));
+        let retaining = task_services.filter(|service| !service.retained.is_empty());
         // Many commands end a canary, and canaries are few.
         let canaries = state.trials().flat_map(|(_, trial)| &trial.canaries);
         let services: BTreeSet<_> = services
@@ -153,21 +153,21 @@ impl Deliveries {
         let granted = secrets.into_iter().filter(|id| state.users_of(*id).next().is_some());
         Self {
             tasks: count_tasks(state, tasks),
-            services: services.into_iter().map(|id| (id, ServiceValues::of(state, id))).collect(),
+            services: services.into_iter().map(|id| (id, ServiceValues::new(state, id))).collect(),
             current: granted.filter_map(|id| granted_value(state, id, None)).collect(),
         }
     }
 
     /// Compares these deliveries with those of `state`, which has applied the command.
     pub(super) fn undo(&mut self, state: &State, command: &Command) -> Undo {
-        let mut tasks = count_tasks(state, Footprint::of(state, command).tasks);
+        let mut tasks = count_tasks(state, Footprint::new(state, command).tasks);
         for (key, before) in std::mem::take(&mut self.tasks) {
             let more = before.more;
             tasks.entry(key).or_insert(TaskCount { more: 0, ..before }).more -= more;
         }
         let mut grants = Vec::new();
         for (id, before) in std::mem::take(&mut self.services) {
-            let now = ServiceValues::of(state, id).unwrap_or_default();
+            let now = ServiceValues::new(state, id).unwrap_or_default();
             let before =
                 before.unwrap_or(ServiceValues { name: now.name, values: BTreeSet::new() });
             if before.values != now.values {
@@ -187,7 +187,7 @@ impl Deliveries {
 }
 
 impl ServiceValues {
-    fn of(state: &State, id: ServiceId) -> Option<Self> {
+    fn new(state: &State, id: ServiceId) -> Option<Self> {
         let service = state.services().get(&id)?;
         Some(Self { name: service.name.to_string(), values: granted_values(state, service) })
     }
@@ -204,7 +204,8 @@ pub(in crate::audit) fn granted_values(state: &State, service: &Service) -> BTre
     for grant in service.live_grants() {
         values.extend(granted_value(state, grant.secret, grant.pinned));
         if grant.pinned.is_none()
-            && let Some(trial) = state.secrets().get(&grant.secret).and_then(|s| s.trial.as_ref())
+            && let Some(trial) =
+                state.secrets().get(&grant.secret).and_then(|secret| secret.trial.as_ref())
             && trial.canaries.iter().any(|canary| canary.service == service.id)
         {
             values.extend(granted_value(state, grant.secret, Some(trial.version)));

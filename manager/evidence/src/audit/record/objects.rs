@@ -85,7 +85,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
 
 /// The secrets that a command names or gives another current version.
 pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
-    let mut named = Footprint::of(state, command).secrets;
+    let mut named = Footprint::new(state, command).secrets;
     match command {
         Command::SetSecretLabels { id, .. }
         | Command::RemoveSecret { id }
@@ -106,8 +106,8 @@ pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
 }
 
 pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
-    let secret = |id: &SecretId| Object::Secret(SecretRef::or_id(state, *id));
-    let service = |id| Object::Service(ServiceRef::of(state, id));
+    let secret = |id: &SecretId| Object::Secret(SecretRef::lookup_or_id(state, *id));
+    let service = |id| Object::Service(ServiceRef::lookup(state, id));
     match command {
         Command::Init(init) => vec![Object::Setting(init.id.to_string())],
         Command::CreateSecret { id, name, .. } => vec![Object::Secret(SecretRef::named(*id, name))],
@@ -120,25 +120,25 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
             targets
                 .iter()
                 .map(|target| secret(&target.secret))
-                .chain(made_from(state, &changed, results))
+                .chain(rendered_results(state, &changed, results))
                 .collect()
         }
         Command::RollbackSecret { id, to, results } => {
             let changed = to.iter().map(|version| (*id, *version)).collect();
-            [secret(id)].into_iter().chain(made_from(state, &changed, results)).collect()
+            [secret(id)].into_iter().chain(rendered_results(state, &changed, results)).collect()
         }
         Command::EndTrial { id, .. } => {
             let all = state.tried_with(*id);
             if all.is_empty() {
                 return vec![secret(id)];
             }
-            let tried = state.trials().filter(|(secret, _)| all.contains(&secret.id));
-            tried.map(|(secret, trial)| version(state, secret.id, trial.version)).collect()
+            let canaries = state.trials().filter(|(secret, _)| all.contains(&secret.id));
+            canaries.map(|(secret, trial)| version(state, secret.id, trial.version)).collect()
         }
         Command::RotateSecrets { items, results, .. }
         | Command::BeginTrial { items, results, .. } => {
             let versions = items.iter().map(|item| version(state, item.id, item.version));
-            versions.chain(made_from(state, &versions_of(items), results)).collect()
+            versions.chain(rendered_results(state, &new_versions(items), results)).collect()
         }
         Command::WriteTemplate(new) => vec![written_template(state, new)],
         Command::AskRotation { ids, now } => {
@@ -160,15 +160,15 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id }
         | Command::RemoveService { id } => vec![service(*id)],
-        Command::ClaimTask { id, service: of, node: on, pod, .. } => {
-            let task = Object::Task { id: id.to_string(), service: ServiceRef::of(state, *of) };
+        Command::ClaimTask { id, service: of, node: node_id, pod, .. } => {
+            let task = Object::Task { id: id.to_string(), service: ServiceRef::lookup(state, *of) };
             let pod = pod.iter().map(|pod| Object::Setting(format!("pod {pod}")));
-            [task, service(*of), node(state, on)].into_iter().chain(pod).collect()
+            [task, service(*of), node(state, node_id)].into_iter().chain(pod).collect()
         }
-        Command::EndTask { id, node: on, .. } => {
-            let service = state.tasks().get(id).map(|task| ServiceRef::of(state, task.service));
+        Command::EndTask { id, node: node_id, .. } => {
+            let service = state.tasks().get(id).map(|task| ServiceRef::lookup(state, task.service));
             let task = Object::Task { id: id.to_string(), service: service.unwrap_or_default() };
-            vec![task, node(state, on)]
+            vec![task, node(state, node_id)]
         }
         Command::SyncTasks { node: id, .. }
         | Command::NoteNodeCertificate { node: id, .. }
@@ -221,15 +221,15 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
 }
 
 fn version(state: &State, id: SecretId, version: Version) -> Object {
-    Object::Version(Value::of(SecretRef::or_id(state, id), version.get()))
+    Object::Version(Value::new(SecretRef::lookup_or_id(state, id), version.get()))
 }
 
-fn versions_of(items: &[RotateItem]) -> BTreeMap<SecretId, Version> {
+fn new_versions(items: &[RotateItem]) -> BTreeMap<SecretId, Version> {
     items.iter().map(|item| (item.id, item.version)).collect()
 }
 
 /// The results of templates. `changed` has the versions that the command gives to their inputs.
-fn made_from(
+fn rendered_results(
     state: &State,
     changed: &BTreeMap<SecretId, Version>,
     results: &[RenderedResult],
@@ -246,33 +246,33 @@ fn made_from(
 
 fn result(state: &State, secret: SecretRef, version: Version, inputs: &[ValueKey]) -> Object {
     let input =
-        |key: &ValueKey| Some(Value::of(SecretRef::of(state, key.secret)?, key.version.get()));
+        |key: &ValueKey| Some(Value::new(SecretRef::of(state, key.secret)?, key.version.get()));
     let inputs = inputs.iter().filter_map(input).collect();
-    Object::Version(Value { inputs, ..Value::of(secret, version.get()) })
+    Object::Version(Value { inputs, ..Value::new(secret, version.get()) })
 }
 
 fn written_template(state: &State, new: &NewTemplate) -> Object {
     let mut secret = SecretRef::named(new.result.id, &new.name);
     if new.field.is_some() {
         secret.field_of =
-            new.inputs.first().map(|input| SecretRef::or_id(state, input.secret).name);
+            new.inputs.first().map(|input| SecretRef::lookup_or_id(state, input.secret).name);
     }
     result(state, secret, new.result.version, &new.inputs)
 }
 
 fn synced(state: &State, items: &[ItemSync], results: &[RenderedResult]) -> Vec<Object> {
     let new = items.iter().flat_map(|sync| &sync.new).map(|field| {
-        Object::Version(Value::of(SecretRef::named(field.id, &field.name), Version::FIRST.get()))
+        Object::Version(Value::new(SecretRef::named(field.id, &field.name), Version::FIRST.get()))
     });
     let changed = items
         .iter()
         .flat_map(|sync| &sync.changed)
         .map(|item| version(state, item.id, item.version));
     let same = items.iter().flat_map(|sync| &sync.same).map(|key| {
-        Object::Unchanged(Value::of(SecretRef::or_id(state, key.secret), key.version.get()))
+        Object::Unchanged(Value::new(SecretRef::lookup_or_id(state, key.secret), key.version.get()))
     });
     let results =
-        made_from(state, &items.iter().flat_map(ItemSync::new_versions).collect(), results);
+        rendered_results(state, &items.iter().flat_map(ItemSync::new_versions).collect(), results);
     new.chain(changed).chain(same).chain(results).collect()
 }
 
@@ -280,9 +280,9 @@ fn source_step(state: &State, id: SecretId, step: &SourceStep) -> Vec<Object> {
     let rotation = state.rotations().get(&id);
     let secret = match rotation {
         Some(rotation) => SecretRef::named(id, &rotation.name),
-        None => SecretRef::or_id(state, id),
+        None => SecretRef::lookup_or_id(state, id),
     };
-    let numbered = |version: &Version| Object::Version(Value::of(secret.clone(), version.get()));
+    let numbered = |version: &Version| Object::Version(Value::new(secret.clone(), version.get()));
     let credential = |version| {
         let known = rotation.and_then(|rotation| rotation.credentials.get(version));
         Object::Setting(known.map(|known| known.id.clone()).unwrap_or_default())
@@ -290,7 +290,7 @@ fn source_step(state: &State, id: SecretId, step: &SourceStep) -> Vec<Object> {
     match step {
         SourceStep::Begin { name } => vec![Object::Secret(SecretRef::named(id, name))],
         SourceStep::Deliver { credential, version, results, .. } => {
-            let results = made_from(state, &[(id, *version)].into(), results);
+            let results = rendered_results(state, &[(id, *version)].into(), results);
             [numbered(version), Object::Setting(credential.clone())]
                 .into_iter()
                 .chain(results)
@@ -319,11 +319,11 @@ fn operator(id: NodeId, known: Option<&Operator>) -> Object {
     Object::Operator {
         id: id.to_string(),
         name: known.map(|known| known.name.to_string()),
-        rights: known.map(rights_of),
+        rights: known.map(operator_rights),
     }
 }
 
-pub(in crate::audit) fn rights_of(operator: &Operator) -> Rights {
+pub(in crate::audit) fn operator_rights(operator: &Operator) -> Rights {
     Rights {
         role: operator.role.to_string(),
         secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),

@@ -10,7 +10,7 @@ use keyhole_state::{CommandEffects, RowKey, State, UnconstrainedPolicy};
 use crate::audit::event::{Event, Route};
 
 /// `state` has applied the command. `policy` is from before it.
-pub(super) fn of(
+pub(super) fn changed_routes(
     state: &State,
     effects: &CommandEffects,
     event: &Event,

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 
 use keyhole_state::{Role, Scope, Secret, State};
 
-use super::{Influence, Moment};
+use super::{Moment, OperatorHistory};
 use crate::audit::event::Rights;
-use crate::audit::query::access::way_to_secret;
+use crate::audit::query::access::access_path;
 use crate::audit::query::parse_uid;
-use crate::audit::record::rights_of;
+use crate::audit::record::operator_rights;
 
-impl Influence {
+impl OperatorHistory {
     /// One sentence for each thing that the rows do not show.
     pub(in crate::audit::query) fn notes(&self, state: &State, viewer: &Scope) -> Vec<String> {
         let name = &self.name;
-        let mut notes: Vec<String> = self.reach(state, viewer).into_iter().collect();
-        if !self.is_present && !self.routes.is_empty() {
+        let mut notes: Vec<String> = self.describe_reach(state, viewer).into_iter().collect();
+        if !self.is_active && !self.routes.is_empty() {
             notes.push(format!(
                 "their changes still apply, and may send new values to them, too; before you rotate, review \
                  'keyhole audit changes --actor {name}'"
@@ -34,7 +34,7 @@ impl Influence {
         }
         let operators = state.operators().values().map(|operator| operator.name.as_str());
         let created: Vec<&str> =
-            operators.filter(|one| self.created_operators.contains(*one)).collect();
+            operators.filter(|name| self.created_operators.contains(*name)).collect();
         if !created.is_empty() {
             notes.push(format!(
                 "they have created these operators, and may have kept their files: {}",
@@ -45,10 +45,10 @@ impl Influence {
     }
 
     /// How much their role and scope could reach.
-    fn reach(&self, state: &State, viewer: &Scope) -> Option<String> {
+    fn describe_reach(&self, state: &State, viewer: &Scope) -> Option<String> {
         let name = &self.name;
         let mut all: Vec<Rights> = self.rights.values().cloned().collect();
-        all.extend(state.find_operator(name).map(rights_of));
+        all.extend(state.find_operator(name).map(operator_rights));
         if all.is_empty() {
             parse_uid(name)?;
             return Some(format!("{name} is a user on a manager, and so could reach every secret"));
@@ -56,9 +56,7 @@ impl Influence {
         let parsed: Vec<(Role, Scope)> = all.iter().filter_map(Rights::parse).collect();
         let visible: Vec<&Secret> = state.scoped_to(viewer).secrets().collect();
         let reached = visible.iter().filter(|secret| {
-            parsed
-                .iter()
-                .any(|(role, scope)| way_to_secret(state, *role, scope, secret.id).is_some())
+            parsed.iter().any(|(role, scope)| access_path(state, *role, scope, secret.id).is_some())
         });
         let share = format!("{} of today's {} secrets", reached.count(), visible.len());
         // The patterns of another scope may have names outside the viewer's.
