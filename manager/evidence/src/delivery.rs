@@ -36,8 +36,8 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
         Change::Unknown => true,
     };
     let (caller, tasks): (_, Vec<&Task>) = match change {
-        Change::Secrets(secrets) => (Caller::RotationWait, followers(state, secrets)),
-        Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, followers(state, secrets)),
+        Change::Secrets(secrets) => (Caller::RotationWait, unpinned_tasks(state, secrets)),
+        Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, unpinned_tasks(state, secrets)),
         Change::Services(services) if state.level() >= 3 || all_exist(state, services) => {
             let known = services.iter().filter_map(|name| state.service_id(name));
             let tasks = known.flat_map(|service| state.tasks_of_service(service));
@@ -63,8 +63,9 @@ fn all_exist(state: &State, services: &BTreeSet<ServiceName>) -> bool {
 }
 
 /// The tasks with a file that follows one of these secrets, also through a result.
-fn followers<'a>(state: &'a State, secrets: &BTreeSet<SecretId>) -> Vec<&'a Task> {
-    let results = secrets.iter().flat_map(|id| state.templates_of(*id)).map(|made| made.secret);
+fn unpinned_tasks<'a>(state: &'a State, secrets: &BTreeSet<SecretId>) -> Vec<&'a Task> {
+    let results =
+        secrets.iter().flat_map(|id| state.templates_of(*id)).map(|template| template.secret);
     let changed: BTreeSet<SecretId> = results.chain(secrets.iter().copied()).collect();
     let users = changed.iter().flat_map(|secret| state.users_of(*secret));
     let users: BTreeMap<_, _> = users.map(|service| (service.id, service)).collect();

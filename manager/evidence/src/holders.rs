@@ -18,7 +18,7 @@ pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder>
     let mut holders = Vec::new();
     for route in &routes {
         let task = if let Link::Task { id, .. } = route.link { Some(id) } else { None };
-        let findings = on_route(route, Carrier::new(state, route.carrier, secret), reports);
+        let findings = route_findings(route, Carrier::new(state, route.carrier, secret), reports);
         holders.extend(findings.into_iter().map(|(version, reason)| Holder {
             service: route.service_name.to_string(),
             service_id: Some(route.service),
@@ -29,8 +29,8 @@ pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder>
             reason,
         }));
     }
-    holders.extend(in_unclaimed_tasks(state, reports, secret, &routes));
-    holders.extend(of_services(state, reports, secret, &routes));
+    holders.extend(unclaimed_task_holders(state, reports, secret, &routes));
+    holders.extend(pins_and_copies(state, reports, secret, &routes));
     holders
 }
 
@@ -50,37 +50,38 @@ pub fn reported_holders<'a>(
         return Vec::new();
     };
     let revocations = state.nodes().get(&node).into_iter().flat_map(|node| &node.revocations);
-    let lost = revocations.filter(|revocation| revocation.tasks.contains(&task));
-    let lost = lost.flat_map(|revocation| &revocation.secrets).find(|lost| lost.id == carrier);
+    let revoked = revocations.filter(|revocation| revocation.tasks.contains(&task));
+    let revoked =
+        revoked.flat_map(|revocation| &revocation.secrets).find(|revoked| revoked.id == carrier);
     let granted = service.live_grants().filter(|grant| grant.secret == carrier);
-    let pattern = granted.map(|grant| grant.reads).min().or(lost.map(|lost| lost.reads));
-    if pattern.is_none() && !shows_secret(reads) {
+    let pattern = granted.map(|grant| grant.reads).min().or(revoked.map(|revoked| revoked.reads));
+    if pattern.is_none() && !proves_access(reads) {
         return Vec::new();
     }
-    let secrets: BTreeSet<SecretId> = match lost {
-        Some(lost) => contents_of(state, lost).collect(),
+    let secrets: BTreeSet<SecretId> = match revoked {
+        Some(revoked) => contents_of(state, revoked).collect(),
         None => state.ingredients_of(carrier).map(|secret| secret.id).collect(),
     };
     let mut holders = Vec::new();
     for secret in secrets.iter().filter_map(|id| state.secrets().get(id)) {
         let findings =
-            in_task(reads, Carrier::new(state, carrier, secret), pattern.unwrap_or_default());
+            task_findings(reads, Carrier::new(state, carrier, secret), pattern.unwrap_or_default());
         for finding in findings {
-            let holder = of_service(service, carrier, finding);
+            let holder = service_holder(service, carrier, finding);
             holders.push((secret, Holder { node: Some(node), task: Some(task), ..holder }));
         }
     }
     holders
 }
 
-fn on_route(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec<Finding> {
+fn route_findings(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec<Finding> {
     let report = reports.get(&route.node);
     let answer = report.and_then(|report| report.answers.get(&route.carrier));
     let reason = match route.link {
         Link::Task { .. } if report.is_none() => Reason::OfflineTask,
         Link::Task { id, is_entitled } => match answer.and_then(|answer| answer.tasks.get(&id)) {
             Some(reads) => {
-                let mut findings = in_task(reads, carrier, route.reads);
+                let mut findings = task_findings(reads, carrier, route.reads);
                 if is_entitled && reads.files.is_empty() {
                     findings.push((HeldVersion::Any, Reason::FilePending));
                 }
@@ -103,7 +104,7 @@ fn on_route(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec<Findi
     vec![(HeldVersion::Any, reason)]
 }
 
-fn in_task(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) -> Vec<Finding> {
+fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in &reads.files {
         let version = file.map_or(Some(HeldVersion::Any), |version| carrier.contents(version));
@@ -125,7 +126,7 @@ fn in_task(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) -> Vec
 }
 
 /// A node may report tasks that the state does not have yet, because they started while it was offline.
-fn in_unclaimed_tasks(
+fn unclaimed_task_holders(
     state: &State,
     reports: &Reports,
     secret: &Secret,
@@ -135,14 +136,17 @@ fn in_unclaimed_tasks(
     let mut holders = Vec::new();
     for (node, carrier, answer) in answers(reports) {
         for (task, reads) in &answer.tasks {
-            if !shows_secret(reads) || routed.contains(&(node, carrier, *task)) {
+            if !proves_access(reads) || routed.contains(&(node, carrier, *task)) {
                 continue;
             }
             let name = reads.service.as_deref().unwrap_or_default();
             let service = state.find_service(name, LookupIntent::Grant).ok();
             let pattern = service.and_then(|known| state.read_patterns(known.id).remove(&carrier));
-            let findings =
-                in_task(reads, Carrier::new(state, carrier, secret), pattern.unwrap_or_default());
+            let findings = task_findings(
+                reads,
+                Carrier::new(state, carrier, secret),
+                pattern.unwrap_or_default(),
+            );
             holders.extend(findings.into_iter().map(|(version, reason)| Holder {
                 service: service.map_or(name, |known| known.name.as_str()).to_owned(),
                 service_id: service.map(|known| known.id),
@@ -159,13 +163,18 @@ fn in_unclaimed_tasks(
 
 /// Whether a report alone shows that a task has had the secret. Nodes also list the tasks of which they have no
 /// record, whatever their service.
-fn shows_secret(reads: &TaskReads) -> bool {
+fn proves_access(reads: &TaskReads) -> bool {
     !reads.files.is_empty()
         || reads.processes.iter().any(|process| process.version != Err(Doubt::Unrecorded))
 }
 
 /// Pins, and copies: an installer writes a password into a configuration file, and never reads it again.
-fn of_services(state: &State, reports: &Reports, secret: &Secret, routes: &[Route]) -> Vec<Holder> {
+fn pins_and_copies(
+    state: &State,
+    reports: &Reports,
+    secret: &Secret,
+    routes: &[Route],
+) -> Vec<Holder> {
     let histories = read_histories(state, reports, routes);
     let mut holders = Vec::new();
     for (id, service, pattern) in grantees(state, secret.id) {
@@ -185,7 +194,7 @@ fn of_services(state: &State, reports: &Reports, secret: &Secret, routes: &[Rout
                 findings.push((HeldVersion::UpTo(newest), Reason::LostReads));
             }
         }
-        holders.extend(findings.into_iter().map(|finding| of_service(service, id, finding)));
+        holders.extend(findings.into_iter().map(|finding| service_holder(service, id, finding)));
     }
     holders
 }
@@ -256,7 +265,7 @@ fn answers(reports: &Reports) -> impl Iterator<Item = (NodeId, SecretId, &Answer
     })
 }
 
-fn of_service(service: &Service, carrier: SecretId, (version, reason): Finding) -> Holder {
+fn service_holder(service: &Service, carrier: SecretId, (version, reason): Finding) -> Holder {
     Holder {
         service: service.name.to_string(),
         service_id: Some(service.id),

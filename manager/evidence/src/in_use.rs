@@ -35,11 +35,11 @@ pub enum KnownTo {
 /// Whether one of these versions is current, pinned or in a canary, or its source still accepts it. The number 0
 /// stands for any version.
 pub fn is_given_out(state: &State, secret: SecretId, versions: &[u64]) -> bool {
-    let mut given = given_out(state, secret).into_iter();
+    let mut given = active_versions(state, secret).into_iter();
     given.any(|version| versions.contains(&version.get()) || versions.contains(&0))
 }
 
-fn given_out(state: &State, id: SecretId) -> BTreeSet<Version> {
+fn active_versions(state: &State, id: SecretId) -> BTreeSet<Version> {
     let mut versions = state.pinned_versions(id);
     if let Some(secret) = state.secrets().get(&id) {
         versions.insert(secret.current);
@@ -62,7 +62,7 @@ pub fn still_in_use(
 ) -> Option<StillInUse> {
     let exposed = || exposed.iter().filter_map(|number| Version::new(*number));
     let is_stored = |version: &Version| secret.versions.contains(*version);
-    for version in given_out(state, secret.id).into_iter().filter(is_stored) {
+    for version in active_versions(state, secret.id).into_iter().filter(is_stored) {
         if let Some(exposed) =
             exposed().filter(is_stored).find(|old| have_same_value(*old, version))
         {
@@ -88,7 +88,9 @@ pub fn known_to(state: &State, secret: &Secret, version: Version) -> Vec<KnownTo
     // A user on a manager is no operator. And a name can be used again.
     if let Ok(author) = stored.author.parse::<OperatorName>() {
         let mut operators = state.operators().values();
-        if !operators.any(|one| one.name == author && one.created_at <= stored.created_at) {
+        if !operators
+            .any(|operator| operator.name == author && operator.created_at <= stored.created_at)
+        {
             known.push(KnownTo::RemovedOperator(author.to_string()));
         }
     }

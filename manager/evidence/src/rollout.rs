@@ -67,7 +67,7 @@ struct Inputs<'a> {
     state: &'a State,
     service: &'a Service,
     rollout: &'a Rollout,
-    seen: &'a Observation,
+    observed: &'a Observation,
 }
 
 /// Judges a service, and takes its rollout one step further.
@@ -75,13 +75,13 @@ pub fn assess(
     state: &State,
     service: &Service,
     rollout: &Rollout,
-    seen: &Observation,
+    observed: &Observation,
 ) -> Assessment {
-    let inputs = Inputs { state, service, rollout, seen };
+    let inputs = Inputs { state, service, rollout, observed };
     let mut progress = rollout.progress.clone();
     progress.skipped = inputs.skipped();
     if progress.skipped < rollout.progress.skipped {
-        progress.active_at = seen.now;
+        progress.active_at = observed.now;
     }
     let faults = inputs.faults();
     inputs.track_failure(&faults, &mut progress);
@@ -90,19 +90,19 @@ pub fn assess(
         None => inputs.advance(&faults, &mut progress),
     };
     let is_proven =
-        |replica: &&Replica| inputs.has_change(replica) && inputs.doubt(replica).is_none();
-    let left_alone = inputs.outdated().filter(|replica| !inputs.comes_back(&replica.id));
+        |replica: &&Replica| inputs.has_change(replica) && inputs.unproven(replica).is_none();
+    let left_alone = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
     Assessment {
         is_over: !matches!(phase, Phase::Held(_))
             && !progress.needs_attention()
             && progress.restarts.is_empty()
             && progress.skipped == 0
-            && seen.silent.is_empty()
+            && observed.silent.is_empty()
             && inputs.outdated().next().is_none()
-            && between(progress.active_at, seen.now)
+            && elapsed(progress.active_at, observed.now)
                 > WATCH_PERIOD.saturating_add(inputs.monitor()),
-        healthy: seen.replicas.iter().filter(is_proven).count(),
-        outdated: inputs.due().count(),
+        healthy: observed.replicas.iter().filter(is_proven).count(),
+        outdated: inputs.pending_restarts().count(),
         left_alone: left_alone.map(|replica| replica.id.clone()).collect(),
         progress,
         phase,
@@ -119,11 +119,11 @@ impl<'a> Inputs<'a> {
         let running =
             self.state.tasks_of_service(self.service.id).filter(|task| task.end.is_none());
         let refused = running.filter(|task| self.state.standing(task) != TaskStanding::Admitted);
-        (self.seen.offline.len() + refused.count()).try_into().unwrap_or(u32::MAX)
+        (self.observed.offline.len() + refused.count()).try_into().unwrap_or(u32::MAX)
     }
 
     fn has_answered(self, node: NodeId) -> bool {
-        !self.seen.silent.contains(&node) && !self.seen.offline.contains(&node)
+        !self.observed.silent.contains(&node) && !self.observed.offline.contains(&node)
     }
 
     fn has_change(self, replica: &Replica) -> bool {
@@ -135,16 +135,16 @@ impl<'a> Inputs<'a> {
     }
 
     fn outdated(self) -> impl Iterator<Item = &'a Replica> {
-        self.seen.replicas.iter().filter(move |replica| self.needs_restart(replica))
+        self.observed.replicas.iter().filter(move |replica| self.needs_restart(replica))
     }
 
     /// The replicas that this rollout still has to restart.
-    fn due(self) -> impl Iterator<Item = &'a Replica> {
-        self.outdated().filter(move |replica| self.comes_back(&replica.id))
+    fn pending_restarts(self) -> impl Iterator<Item = &'a Replica> {
+        self.outdated().filter(move |replica| self.is_restartable(&replica.id))
     }
 
     /// Whether a replica is meant to keep running, and something can start it again.
-    fn comes_back(self, replica: &ReplicaRef) -> bool {
+    fn is_restartable(self, replica: &ReplicaRef) -> bool {
         match replica.platform {
             Platform::Unit | Platform::Container | Platform::Pod | Platform::Supervised => true,
             Platform::Process => self.service.spec.on_rotate() == Some(OnRotate::TERMINATE),
@@ -154,7 +154,7 @@ impl<'a> Inputs<'a> {
 
     /// A start that takes too long has failed.
     fn health(self, replica: &Replica) -> Health {
-        let is_late = between(replica.health_since, replica.observed_at) > PROGRESS_TIMEOUT;
+        let is_late = elapsed(replica.health_since, replica.observed_at) > PROGRESS_TIMEOUT;
         if replica.health == Health::Starting && is_late {
             Health::Unhealthy
         } else {
@@ -163,16 +163,16 @@ impl<'a> Inputs<'a> {
     }
 
     /// `None` if the replica has been healthy for the monitor period since it got its newest version.
-    fn doubt(self, replica: &Replica) -> Option<Finding> {
+    fn unproven(self, replica: &Replica) -> Option<Finding> {
         if replica.health != Health::Healthy {
             return Some(finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone()));
         }
-        let watched = between(replica.health_since.max(replica.receipt.at), replica.observed_at);
+        let watched = elapsed(replica.health_since.max(replica.receipt.at), replica.observed_at);
         (watched < self.monitor()).then(|| finding(&replica.id, FindingKind::Monitored, None))
     }
 
     fn replicas_of(self, task: TaskId) -> impl Iterator<Item = &'a Replica> {
-        self.seen.replicas.iter().filter(move |replica| replica.id.task == task)
+        self.observed.replicas.iter().filter(move |replica| replica.id.task == task)
     }
 }
 
@@ -181,6 +181,6 @@ fn finding(replica: &ReplicaRef, kind: FindingKind, detail: Option<String>) -> F
 }
 
 /// Zero if `later` is not later.
-fn between(earlier: Timestamp, later: Timestamp) -> Duration {
+fn elapsed(earlier: Timestamp, later: Timestamp) -> Duration {
     Duration::from_nanos(later.0.saturating_sub(earlier.0))
 }

@@ -31,11 +31,11 @@ pub(crate) enum Link {
 
 /// The nodes to ask about each secret in which tasks may have this one.
 pub fn questions(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet<NodeId>> {
-    let mut questions: BTreeMap<SecretId, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut nodes: BTreeMap<SecretId, BTreeSet<NodeId>> = BTreeMap::new();
     for route in routes(state, secret) {
-        questions.entry(route.carrier).or_default().insert(route.node);
+        nodes.entry(route.carrier).or_default().insert(route.node);
     }
-    questions
+    nodes
 }
 
 /// The secrets that running tasks have lost. A question about all secrets has to name them.
@@ -89,20 +89,22 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
     // Most secrets have no revocation, and need no such set.
     let mut listed = None;
     for (node, revocation) in state.revocations() {
-        let Revocation { service, name, secrets, tasks: lost_by, unconfirmed } = &*revocation;
-        for lost in secrets.iter().filter(|lost| contents_of(state, lost).any(|id| id == secret)) {
+        let Revocation { service, name, secrets, tasks: revoked_tasks, unconfirmed } = &*revocation;
+        for revoked in
+            secrets.iter().filter(|revoked| contents_of(state, revoked).any(|id| id == secret))
+        {
             let tasks = listed.get_or_insert_with(|| routed_tasks(&routes));
-            let has_tasks = !lost_by.is_empty();
-            let revoked = unconfirmed.map(|at| Link::Revoked { at, has_tasks });
-            let unlisted = lost_by.iter().filter(|id| tasks.insert((node, lost.id, **id)));
+            let has_tasks = !revoked_tasks.is_empty();
+            let pending = unconfirmed.map(|at| Link::Revoked { at, has_tasks });
+            let unlisted = revoked_tasks.iter().filter(|id| tasks.insert((node, revoked.id, **id)));
             let links =
-                unlisted.map(|id| Link::Task { id: *id, is_entitled: false }).chain(revoked);
+                unlisted.map(|id| Link::Task { id: *id, is_entitled: false }).chain(pending);
             routes.extend(links.map(|link| Route {
-                carrier: lost.id,
+                carrier: revoked.id,
                 service: *service,
                 service_name: name.as_str().into(),
                 node,
-                reads: lost.reads,
+                reads: revoked.reads,
                 link,
             }));
         }
@@ -120,7 +122,10 @@ pub(crate) fn routed_tasks(routes: &[Route]) -> BTreeSet<(NodeId, SecretId, Task
 }
 
 /// A lost secret, and all that it may have been made from.
-pub(crate) fn contents_of(state: &State, lost: &RevokedSecret) -> impl Iterator<Item = SecretId> {
-    let today = state.ingredients_of(lost.id).map(|secret| secret.id);
-    today.chain(lost.inputs.iter().copied())
+pub(crate) fn contents_of(
+    state: &State,
+    revoked: &RevokedSecret,
+) -> impl Iterator<Item = SecretId> {
+    let current = state.ingredients_of(revoked.id).map(|secret| secret.id);
+    current.chain(revoked.inputs.iter().copied())
 }

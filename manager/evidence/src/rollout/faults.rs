@@ -7,7 +7,7 @@ use keyhole_state::{
 
 use super::successors::{Occupant, is_same_run};
 use super::{
-    Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, between,
+    Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, elapsed,
     finding,
 };
 
@@ -30,7 +30,7 @@ pub(super) struct Fault<'a> {
 }
 
 impl Fault<'_> {
-    pub(super) fn ran_before(&self) -> bool {
+    pub(super) fn predates_change(&self) -> bool {
         self.started_at <= self.change.at
     }
 }
@@ -53,8 +53,8 @@ impl ExitStatus {
 impl<'a> Inputs<'a> {
     /// The faults that are not over or dismissed, oldest first.
     pub(super) fn faults(self) -> Vec<Fault<'a>> {
-        let exits = self.seen.exits.iter().filter_map(|exit| self.exit_fault(exit));
-        let checks = self.seen.replicas.iter().filter_map(|replica| self.health_fault(replica));
+        let exits = self.observed.exits.iter().filter_map(|exit| self.exit_fault(exit));
+        let checks = self.observed.replicas.iter().filter_map(|replica| self.health_fault(replica));
         let mut faults: Vec<_> = exits.chain(checks).collect();
         faults.retain(|fault| fault.at > self.rollout.progress.judged_until);
         faults.sort_by_key(|fault| fault.at);
@@ -62,9 +62,13 @@ impl<'a> Inputs<'a> {
     }
 
     /// The newest change that a replica had got. A replica that starts much later says nothing about it.
-    fn change_of(self, receipt: Receipt, started_at: Timestamp) -> Option<&'a RolloutChange> {
+    fn last_received_change(
+        self,
+        receipt: Receipt,
+        started_at: Timestamp,
+    ) -> Option<&'a RolloutChange> {
         let rollout = self.rollout;
-        if between(rollout.progress.active_at, started_at) > WATCH_PERIOD {
+        if elapsed(rollout.progress.active_at, started_at) > WATCH_PERIOD {
             return None;
         }
         rollout
@@ -75,23 +79,25 @@ impl<'a> Inputs<'a> {
     }
 
     fn exit_fault(self, exit: &'a Exit) -> Option<Fault<'a>> {
-        let change = self.change_of(exit.receipt, exit.started_at)?;
+        let change = self.last_received_change(exit.receipt, exit.started_at)?;
         let mut restarts = self.rollout.progress.restarts.iter();
         if restarts.any(|restart| is_same_run(&restart.replica, &exit.id)) {
             return None;
         }
-        let ran_before = exit.started_at <= change.at;
+        let predates_change = exit.started_at <= change.at;
         let repeats = |is_alike: &dyn Fn(&Exit) -> bool| {
-            let same_change = self.seen.exits.iter().filter(|other| {
+            let same_change = self.observed.exits.iter().filter(|other| {
                 (change.revision..=exit.receipt.revision).contains(&other.receipt.revision)
             });
             same_change.filter(|other| is_alike(other)).nth(REPEATED_EXITS - 1).is_some()
         };
         let kind = match exit.status {
             ExitStatus::Stopped => return None,
-            status if ran_before && self.is_own_signal(status) => FindingKind::UnhandledSignal,
-            ExitStatus::Unknown if ran_before => FindingKind::Crashed,
-            status if status.is_error() && (ran_before || self.comes_back(&exit.id)) => {
+            status if predates_change && self.is_rotate_signal(status) => {
+                FindingKind::UnhandledSignal
+            }
+            ExitStatus::Unknown if predates_change => FindingKind::Crashed,
+            status if status.is_error() && (predates_change || self.is_restartable(&exit.id)) => {
                 FindingKind::Crashed
             }
             // One failed command, such as a `grep` under `keyhole run`, is no outage.
@@ -109,10 +115,10 @@ impl<'a> Inputs<'a> {
         Some(Fault { change, finding, exit: Some(exit), started_at: exit.started_at, at: exit.at })
     }
 
-    fn is_own_signal(self, status: ExitStatus) -> bool {
+    fn is_rotate_signal(self, status: ExitStatus) -> bool {
         match self.service.spec.on_rotate() {
-            Some(how @ OnRotate::Signal(signal)) => {
-                !how.is_restart() && status.signal() == Some(signal.number())
+            Some(action @ OnRotate::Signal(signal)) => {
+                !action.is_restart() && status.signal() == Some(signal.number())
             }
             _ => false,
         }
@@ -120,15 +126,15 @@ impl<'a> Inputs<'a> {
 
     fn health_fault(self, replica: &Replica) -> Option<Fault<'a>> {
         let Replica { receipt, started_at, health_since, .. } = *replica;
-        let change = self.change_of(receipt, started_at)?;
+        let change = self.last_received_change(receipt, started_at)?;
         let progress = &self.rollout.progress;
         // A successor may fail its checks while it starts. The rollout's own timeout judges it.
         let may_be_starting =
             !progress.restarts.is_empty() && progress.pause.is_none() && started_at > change.at;
-        let has_turned = self.health(replica) == Health::Unhealthy
+        let became_unhealthy = self.health(replica) == Health::Unhealthy
             && health_since >= change.at
-            && between(receipt.at, health_since) <= WATCH_PERIOD;
-        if !has_turned || may_be_starting || replica.id.platform == Platform::Job {
+            && elapsed(receipt.at, health_since) <= WATCH_PERIOD;
+        if !became_unhealthy || may_be_starting || replica.id.platform == Platform::Job {
             return None;
         }
         let finding = finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone());
@@ -143,9 +149,9 @@ impl<'a> Inputs<'a> {
                 && (!exit.id.keeps_name() || exit.id.is_same_place(&fault.finding.replica))
                 && exit.receipt.revision < fault.change.revision
                 && exit.at <= fault.started_at
-                && between(exit.at, fault.change.at) < RECOVERY_PERIOD
+                && elapsed(exit.at, fault.change.at) < RECOVERY_PERIOD
         };
-        self.seen.exits.iter().filter(is_earlier_crash).count() < REPEATED_EXITS
+        self.observed.exits.iter().filter(is_earlier_crash).count() < REPEATED_EXITS
     }
 
     pub(super) fn track_failure(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
@@ -165,7 +171,8 @@ impl<'a> Inputs<'a> {
             }
             // Without a lasting name, each round of a crash loop would count as one more replica.
             let replica = &fault.finding.replica;
-            let is_first_round = fault.ran_before() && fault.change.revision.index == failure.since;
+            let is_first_round =
+                fault.predates_change() && fault.change.revision.index == failure.since;
             if fault.exit.is_some()
                 && replica.platform != Platform::Job
                 && (replica.keeps_name() || is_first_round)
@@ -182,7 +189,7 @@ impl<'a> Inputs<'a> {
             progress.failure = None;
             // Between the last fault and now, far enough from both for any difference between clocks.
             let margin = (RECOVERY_PERIOD / 2).as_nanos().try_into().unwrap_or(u64::MAX);
-            progress.judged_until = Timestamp(self.seen.now.0.saturating_sub(margin));
+            progress.judged_until = Timestamp(self.observed.now.0.saturating_sub(margin));
         }
     }
 
@@ -192,33 +199,33 @@ impl<'a> Inputs<'a> {
 
     /// No running replica is no evidence, unless a job has succeeded since.
     fn has_recovered(self, failure: &ServiceFailure) -> bool {
-        let seen = self.seen;
+        let observed = self.observed;
         let is_steady = |replica: &Replica| {
             replica.health == Health::Healthy
-                && between(replica.health_since, replica.observed_at) >= RECOVERY_PERIOD
+                && elapsed(replica.health_since, replica.observed_at) >= RECOVERY_PERIOD
         };
-        let crashes = seen
+        let crashes = observed
             .exits
             .iter()
             .filter(|exit| exit.status.is_error() || self.exit_fault(exit).is_some());
         let last_crash = crashes.map(|exit| exit.at).max().unwrap_or(failure.change.at);
         let has_succeeded =
             |exit: &Exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash;
-        let is_well = |replica: &Replica| {
+        let is_acceptable = |replica: &Replica| {
             if replica.id.is_same_place(&failure.finding.replica) {
                 is_steady(replica)
             } else {
                 replica.health == Health::Healthy || replica.health_since < failure.change.at
             }
         };
-        seen.silent.is_empty()
+        observed.silent.is_empty()
             && self.has_answered(failure.finding.replica.node)
-            && between(last_crash, seen.now) >= RECOVERY_PERIOD
-            && seen.replicas.iter().all(is_well)
+            && elapsed(last_crash, observed.now) >= RECOVERY_PERIOD
+            && observed.replicas.iter().all(is_acceptable)
             && self
                 .occupants_of_lost(failure)
                 .iter()
                 .all(|occupant| occupant.replica().is_some_and(is_steady))
-            && (seen.replicas.iter().any(is_steady) || seen.exits.iter().any(has_succeeded))
+            && (observed.replicas.iter().any(is_steady) || observed.exits.iter().any(has_succeeded))
     }
 }

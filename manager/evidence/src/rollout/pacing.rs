@@ -7,22 +7,22 @@ use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout
 
 use super::faults::Fault;
 use super::successors::Occupant;
-use super::{ExitStatus, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, between, finding};
+use super::{ExitStatus, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding};
 
 /// This bounds the size of a rollout's row, and of a question to the nodes.
 const MAX_BATCH: usize = 1024;
 
 impl<'a> Inputs<'a> {
     pub(super) fn advance(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) -> Phase {
-        self.bring_back(faults, progress);
-        let mut obstacles = self.follow_batch(progress);
+        self.restart_crashed(faults, progress);
+        let mut obstacles = self.update_batch(progress);
         obstacles.extend(self.other_obstacles(progress));
         let obstacle = obstacles.into_iter().min_by_key(|obstacle| obstacle.kind);
         let fatal = self.fatal(faults, obstacle.as_ref(), progress);
-        let has_work = !progress.restarts.is_empty() || self.due().next().is_some();
+        let has_work = !progress.restarts.is_empty() || self.pending_restarts().next().is_some();
         // The replicas of a node that is offline may still need their restart.
-        let may_have_work =
-            self.service.spec.is_paced() && (progress.skipped > 0 || !self.seen.silent.is_empty());
+        let may_have_work = self.service.spec.is_paced()
+            && (progress.skipped > 0 || !self.observed.silent.is_empty());
         if !has_work && !may_have_work {
             progress.pause = None;
         } else if has_work && progress.pause.is_none() && !self.rollout.change.is_urgent {
@@ -31,11 +31,15 @@ impl<'a> Inputs<'a> {
         if progress.pause.is_none() {
             self.begin_restarts(obstacle.is_none(), progress);
         }
-        let begun = progress
+        let stopping = progress
             .restarts
             .first()
             .map(|restart| finding(&restart.replica, FindingKind::Stopping, None));
-        match (progress.pause.clone().or(fatal), obstacle.or(begun), self.seen.silent.first()) {
+        match (
+            progress.pause.clone().or(fatal),
+            obstacle.or(stopping),
+            self.observed.silent.first(),
+        ) {
             (Some(cause), ..) => Phase::Failed(cause),
             (None, _, Some(node)) => Phase::Unanswered(*node),
             (None, Some(obstacle), None) => Phase::Waiting(obstacle),
@@ -43,7 +47,7 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    fn order(self, replica: &ReplicaRef) -> Restart {
+    fn new_restart(self, replica: &ReplicaRef) -> Restart {
         let mut replica = replica.clone();
         // The replacement of a canary pod would get the current version.
         let task = self.state.tasks().get(&replica.task);
@@ -60,7 +64,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Starts the units and containers that an earlier change has left down.
-    fn bring_back(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
+    fn restart_crashed(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
         for fault in faults {
             let Some(exit) = fault.exit.filter(|exit| exit.can_start && exit.id.keeps_name())
             else {
@@ -72,7 +76,7 @@ impl<'a> Inputs<'a> {
                 && progress.restarts.len() < MAX_BATCH
                 && !progress.restarts.iter().any(|restart| restart.replica.is_same_place(&exit.id))
             {
-                progress.restarts.push(self.order(&exit.id));
+                progress.restarts.push(self.new_restart(&exit.id));
             }
         }
     }
@@ -82,7 +86,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Returns what the batch waits for. It ends as a whole, because successors without a name are interchangeable.
-    fn follow_batch(self, progress: &mut RolloutProgress) -> Vec<Finding> {
+    fn update_batch(self, progress: &mut RolloutProgress) -> Vec<Finding> {
         if progress.restarts.is_empty() {
             return Vec::new();
         }
@@ -91,26 +95,26 @@ impl<'a> Inputs<'a> {
         for (mut restart, occupant) in
             std::mem::take(&mut progress.restarts).into_iter().zip(occupants)
         {
-            if !self.is_needless(&restart, occupant) {
-                obstacles.extend(self.follow_restart(&mut restart, occupant));
+            if !self.is_obsolete(&restart, occupant) {
+                obstacles.extend(self.update_restart(&mut restart, occupant));
                 progress.restarts.push(restart);
             }
         }
         if obstacles.is_empty() {
             progress.restarts.clear();
-            progress.active_at = self.seen.now;
+            progress.active_at = self.observed.now;
         }
         obstacles
     }
 
     fn failed_order(self, restart: &Restart) -> Option<&'a Option<String>> {
         let ReplicaRef { task, run, .. } = &restart.replica;
-        let mut orders = self.seen.failed_orders.iter();
+        let mut orders = self.observed.failed_orders.iter();
         orders.find(|order| order.task == *task && order.run == *run).map(|order| &order.why)
     }
 
     /// An order that a node may be carrying out cannot be taken back. A refused one can.
-    fn is_needless(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
+    fn is_obsolete(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
         match occupant {
             Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
             // A replica that has proved itself waits for its turn with the next change.
@@ -118,7 +122,7 @@ impl<'a> Inputs<'a> {
                 restart.change != self.rollout.change.revision.index
                     && replica.id.keeps_name()
                     && self.needs_restart(replica)
-                    && self.doubt(replica).is_none()
+                    && self.unproven(replica).is_none()
             }
             Occupant::Nobody => {
                 restart.replica.keeps_name()
@@ -131,8 +135,8 @@ impl<'a> Inputs<'a> {
 
     /// Whether somebody has stopped the successor, and no replica is left that could follow it.
     fn is_shut_down(self, restart: &Restart) -> bool {
-        self.due().next().is_none()
-            && self.seen.silent.is_empty()
+        self.pending_restarts().next().is_none()
+            && self.observed.silent.is_empty()
             && self.last_exit(&restart.replica).is_some_and(|exit| {
                 exit.status == ExitStatus::Stopped
                     && exit.id.run != restart.replica.run
@@ -140,16 +144,16 @@ impl<'a> Inputs<'a> {
             })
     }
 
-    fn follow_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
+    fn update_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
         let change = self.rollout.change.revision.index;
         // Only a new change restarts a successor. So one that stays outdated cannot cause a loop.
         if restart.change != change
-            && self.seen.silent.is_empty()
+            && self.observed.silent.is_empty()
             && self.has_answered(restart.replica.node)
         {
             if let Some(replica) = occupant.replica().filter(|replica| self.needs_restart(replica))
             {
-                *restart = self.order(&replica.id);
+                *restart = self.new_restart(&replica.id);
                 return Some(finding(&replica.id, FindingKind::Stopping, None));
             }
             restart.change = change;
@@ -159,9 +163,9 @@ impl<'a> Inputs<'a> {
         if let Occupant::Original(replica) = occupant
             && (restart.replica.platform, replica.id.platform)
                 == (Platform::Pod, Platform::Supervised)
-            && self.seen.is_without_pod_rights
+            && self.observed.is_without_pod_rights
         {
-            *restart = self.order(&replica.id);
+            *restart = self.new_restart(&replica.id);
         }
         match (occupant, self.failed_order(restart).filter(|why| why.is_some())) {
             (Occupant::Successor(replica), _) => {
@@ -169,7 +173,7 @@ impl<'a> Inputs<'a> {
                 if is_unread && replica.health == Health::Healthy {
                     return Some(finding(&replica.id, FindingKind::Unread, None));
                 }
-                self.doubt(replica)
+                self.unproven(replica)
             }
             (_, Some(why)) => {
                 restart.refusal.clone_from(why);
@@ -197,18 +201,19 @@ impl<'a> Inputs<'a> {
         if let Some(failure) = &progress.failure {
             for (lost, occupant) in failure.lost.iter().zip(self.occupants_of_lost(failure)) {
                 obstacles.extend(match occupant.replica() {
-                    Some(replica) => self.doubt(replica),
+                    Some(replica) => self.unproven(replica),
                     None => {
-                        let is_manual = self.stays_down(lost, progress) || !self.comes_back(lost);
+                        let is_manual =
+                            self.stays_down(lost, progress) || !self.is_restartable(lost);
                         let detail = is_manual.then(|| "start it yourself".to_owned());
                         Some(finding(lost, FindingKind::Missing, detail))
                     }
                 });
             }
         }
-        let is_restarting = self.due().next().is_some();
-        for replica in &self.seen.replicas {
-            let Some(doubt) = self.doubt(replica) else { continue };
+        let is_restarting = self.pending_restarts().next().is_some();
+        for replica in &self.observed.replicas {
+            let Some(unproven) = self.unproven(replica) else { continue };
             let counts = match self.health(replica) {
                 // New jobs may start all the time, and must not keep anybody waiting.
                 Health::Healthy => {
@@ -219,7 +224,7 @@ impl<'a> Inputs<'a> {
                 Health::Starting | Health::Unknown => self.has_change(replica) || is_restarting,
             };
             if counts {
-                obstacles.push(doubt);
+                obstacles.push(unproven);
             }
         }
         obstacles
@@ -241,21 +246,21 @@ impl<'a> Inputs<'a> {
     ) -> Option<Finding> {
         let is_fatal = |fault: &&Fault<'_>| {
             let counts = if self.service.spec.is_paced() {
-                fault.exit.is_some() && self.comes_back(&fault.finding.replica)
+                fault.exit.is_some() && self.is_restartable(&fault.finding.replica)
             } else {
-                fault.ran_before()
-                    || fault.exit.is_some() && self.comes_back(&fault.finding.replica)
+                fault.predates_change()
+                    || fault.exit.is_some() && self.is_restartable(&fault.finding.replica)
             };
             counts && fault.change.revision == self.rollout.change.revision
         };
-        let is_late = between(progress.active_at, self.seen.now) > PROGRESS_TIMEOUT;
-        let hopeless = obstacle.filter(|obstacle| match obstacle.kind {
+        let is_late = elapsed(progress.active_at, self.observed.now) > PROGRESS_TIMEOUT;
+        let permanent = obstacle.filter(|obstacle| match obstacle.kind {
             FindingKind::RestartFailed => true,
             FindingKind::Missing if self.stays_down(&obstacle.replica, progress) => true,
             FindingKind::Monitored => false,
             _ => is_late,
         });
-        faults.iter().find(is_fatal).map(|fault| &fault.finding).or(hopeless).cloned()
+        faults.iter().find(is_fatal).map(|fault| &fault.finding).or(permanent).cloned()
     }
 
     /// Whether only the health check may have failed, because it reads a newer value than the application has.
@@ -267,39 +272,39 @@ impl<'a> Inputs<'a> {
         })
     }
 
-    /// `is_whole` says that no replica is missing or in doubt.
-    fn begin_restarts(self, is_whole: bool, progress: &mut RolloutProgress) {
+    /// `all_healthy` says that no replica is missing or in doubt.
+    fn begin_restarts(self, all_healthy: bool, progress: &mut RolloutProgress) {
         // A container with several volumes is several tasks, and restarts once.
-        let place = |replica: &'a Replica| (replica.id.node, &replica.id.name);
-        let mut taken: BTreeSet<_> = self
+        let key = |replica: &'a Replica| (replica.id.node, &replica.id.name);
+        let mut covered: BTreeSet<_> = self
             .occupants_of_batch(progress)
             .into_iter()
             .filter_map(Occupant::replica)
-            .map(place)
+            .map(key)
             .collect();
-        let mut due: Vec<&Replica> =
-            self.due().filter(|replica| taken.insert(place(replica))).collect();
+        let mut pending: Vec<&Replica> =
+            self.pending_restarts().filter(|replica| covered.insert(key(replica))).collect();
         // After a bad value, the youngest replicas are the ones that have it.
-        due.sort_by_key(|replica| Reverse(replica.started_at));
-        let with =
-            |health| due.iter().copied().filter(move |replica| self.health(replica) == health);
-        let down = with(Health::Unhealthy).filter(|replica| !self.may_still_serve(replica));
+        pending.sort_by_key(|replica| Reverse(replica.started_at));
+        let with_health =
+            |health| pending.iter().copied().filter(move |replica| self.health(replica) == health);
+        let down = with_health(Health::Unhealthy).filter(|replica| !self.may_still_serve(replica));
         let size = self.service.spec.update.batch_size();
-        let may_begin = progress.restarts.is_empty() && self.seen.silent.is_empty();
+        let may_begin = progress.restarts.is_empty() && self.observed.silent.is_empty();
         let next: Vec<&Replica> = if self.rollout.change.is_urgent {
-            due.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
+            pending.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
         } else if !may_begin || down.clone().next().is_some() {
             down.collect()
-        } else if with(Health::Unhealthy).next().is_some() {
-            with(Health::Unhealthy).take(size).collect()
-        } else if is_whole {
-            with(Health::Healthy).take(size).collect()
+        } else if with_health(Health::Unhealthy).next().is_some() {
+            with_health(Health::Unhealthy).take(size).collect()
+        } else if all_healthy {
+            with_health(Health::Healthy).take(size).collect()
         } else {
-            with(Health::Starting).take(size).collect()
+            with_health(Health::Starting).take(size).collect()
         };
         for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.restarts.len())) {
-            progress.restarts.push(self.order(&replica.id));
-            progress.active_at = self.seen.now;
+            progress.restarts.push(self.new_restart(&replica.id));
+            progress.active_at = self.observed.now;
         }
     }
 }

@@ -35,11 +35,11 @@ pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
 }
 
 impl<'a> Inputs<'a> {
-    pub(super) fn last_exit(self, place: &ReplicaRef) -> Option<&'a Exit> {
-        self.seen
+    pub(super) fn last_exit(self, slot: &ReplicaRef) -> Option<&'a Exit> {
+        self.observed
             .exits
             .iter()
-            .filter(|exit| exit.id.is_same_place(place))
+            .filter(|exit| exit.id.is_same_place(slot))
             .max_by_key(|exit| exit.at)
     }
 
@@ -54,7 +54,8 @@ impl<'a> Inputs<'a> {
     /// Whether a container has been removed, and a newer one runs on its node. Compose gives that one a new number.
     pub(super) fn is_recreated(self, lost: &ReplicaRef) -> bool {
         let Some(exit) = self.last_exit(lost) else { return false };
-        let mut on_node = self.seen.replicas.iter().filter(|replica| replica.id.node == lost.node);
+        let mut on_node =
+            self.observed.replicas.iter().filter(|replica| replica.id.node == lost.node);
         lost.platform == Platform::Container
             && !exit.can_start
             && !exit.is_restarted
@@ -62,47 +63,47 @@ impl<'a> Inputs<'a> {
             && on_node.any(|replica| {
                 replica.id.platform == lost.platform
                     && replica.started_at > exit.at
-                    && self.doubt(replica).is_none()
+                    && self.unproven(replica).is_none()
             })
     }
 
     /// The occupant of each place. Under another name, only a task claimed after the given log index counts.
     pub(super) fn occupants<'p>(
         self,
-        places: impl Iterator<Item = (&'p ReplicaRef, u64)>,
+        slots: impl Iterator<Item = (&'p ReplicaRef, u64)>,
     ) -> Vec<Occupant<'a>> {
-        let mut free: BTreeMap<_, Vec<&Replica>> = BTreeMap::new();
-        for replica in &self.seen.replicas {
-            free.entry((replica.id.node, replica.id.name.clone())).or_default().push(replica);
+        let mut unmatched: BTreeMap<_, Vec<&Replica>> = BTreeMap::new();
+        for replica in &self.observed.replicas {
+            unmatched.entry((replica.id.node, replica.id.name.clone())).or_default().push(replica);
         }
-        let by_name = places.map(|(place, since)| {
-            (place, since, free.remove(&(place.node, place.name.clone())).unwrap_or_default())
+        let by_name = slots.map(|(slot, since)| {
+            (slot, since, unmatched.remove(&(slot.node, slot.name.clone())).unwrap_or_default())
         });
         let by_name: Vec<_> = by_name.collect();
         // The oldest come first, so that a passing command does not take the place of a real successor.
-        let mut free: Vec<&Replica> = free.into_values().flatten().collect();
-        free.sort_by_key(|replica| replica.started_at);
+        let mut unmatched: Vec<&Replica> = unmatched.into_values().flatten().collect();
+        unmatched.sort_by_key(|replica| replica.started_at);
         let mut occupants = Vec::new();
-        for (place, since, named) in by_name {
+        for (slot, since, named) in by_name {
             let is_new = |replica: &&Replica| {
-                replica.id.platform == place.platform
+                replica.id.platform == slot.platform
                     && self
                         .state
                         .tasks()
                         .get(&replica.id.task)
                         .is_some_and(|task| task.claimed_index > since)
             };
-            let original = named.iter().find(|replica| is_same_run(place, &replica.id));
+            let original = named.iter().find(|replica| is_same_run(slot, &replica.id));
             let successor =
                 named.iter().max_by_key(|replica| (replica.is_outdated, replica.has_read));
             occupants.push(match (original, successor) {
                 (Some(original), _) => Occupant::Original(original),
                 (None, Some(successor)) => Occupant::Successor(successor),
-                (None, None) if place.keeps_name() || !self.has_answered(place.node) => {
+                (None, None) if slot.keeps_name() || !self.has_answered(slot.node) => {
                     Occupant::Nobody
                 }
-                (None, None) => match free.iter().position(is_new) {
-                    Some(position) => Occupant::Successor(free.remove(position)),
+                (None, None) => match unmatched.iter().position(is_new) {
+                    Some(position) => Occupant::Successor(unmatched.remove(position)),
                     None => Occupant::Nobody,
                 },
             });

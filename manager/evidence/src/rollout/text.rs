@@ -40,13 +40,13 @@ impl<'a> Report<'a> {
         viewer: ScopedState<'a>,
         service: &'a Service,
         rollout: &'a Rollout,
-        seen: &'a Observation,
+        observed: &'a Observation,
     ) -> Self {
         let state = viewer.state;
         Self {
             viewer,
-            inputs: Inputs { state, service, rollout, seen },
-            assessment: assess(state, service, rollout, seen),
+            inputs: Inputs { state, service, rollout, observed },
+            assessment: assess(state, service, rollout, observed),
         }
     }
 
@@ -91,36 +91,41 @@ impl<'a> Report<'a> {
         };
         let (purpose, command) = self.remedy(change, finding);
         let mut lines = vec![format!("{purpose}: {command}")];
-        if let (Some(_), Some(retry)) = (&self.assessment.progress.pause, self.retry()) {
-            lines.push(format!("to try again: {retry}"));
+        if let (Some(_), Some(retry_command)) =
+            (&self.assessment.progress.pause, self.retry_command())
+        {
+            lines.push(format!("to try again: {retry_command}"));
         }
         if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
-            lines.push(format!("if that task is not meant to run again: {}", self.dismissal()));
+            lines.push(format!(
+                "if that task is not meant to run again: {}",
+                self.dismiss_command()
+            ));
         }
         lines
     }
 
     /// What the rollout leaves out.
     pub fn notes(&self) -> Vec<String> {
-        let Inputs { state, service, seen, .. } = self.inputs;
+        let Inputs { state, service, observed, .. } = self.inputs;
         let mut notes = Vec::from_iter(
-            self.assessment.left_alone.first().map(|replica| self.why_left(replica)),
+            self.assessment.left_alone.first().map(|replica| self.explain_not_restarted(replica)),
         );
         let has_task =
             |node: &&NodeId| state.live_tasks(**node).any(|task| task.service == service.id);
-        if let Some(node) = seen.offline.iter().find(has_task) {
+        if let Some(node) = observed.offline.iter().find(has_task) {
             notes.push(format!(
                 "node {} is offline, so its tasks are skipped until it is back",
                 self.hostname(*node)
             ));
         } else if is_in_project(service)
-            && seen.replicas.is_empty()
+            && observed.replicas.is_empty()
             && self.assessment.phase == Phase::Healthy
         {
             // A task outlives its container for a moment.
             notes.push(NO_CONTAINER.to_owned());
         }
-        if seen.is_without_pod_rights {
+        if observed.is_without_pod_rights {
             notes.push(NO_POD_RIGHTS.to_owned());
         }
         notes
@@ -137,20 +142,20 @@ impl<'a> Report<'a> {
             return Some((FindingKind::Missing, text));
         }
         replicas
-            .find_map(|replica| self.inputs.doubt(replica))
-            .map(|doubt| (doubt.kind, self.describe(&doubt)))
+            .find_map(|replica| self.inputs.unproven(replica))
+            .map(|unproven| (unproven.kind, self.describe(&unproven)))
     }
 
     /// The lines for `keyhole status`.
     pub fn problems(&self) -> Vec<Problem> {
-        let Inputs { service, rollout, seen, .. } = self.inputs;
+        let Inputs { service, rollout, observed, .. } = self.inputs;
         let Assessment { progress, phase, left_alone, .. } = &self.assessment;
         let line = |kind, text: String, command| Problem {
             at: rollout.change.at,
             ..Problem::new(kind, service.name.as_str(), text, command)
         };
         let mut problems =
-            Vec::from_iter(progress.failure.as_ref().map(|failure| self.failure_line(failure)));
+            Vec::from_iter(progress.failure.as_ref().map(|failure| self.failure_problem(failure)));
         let summary = self.summary().unwrap_or_default();
         if let (Some(cause), Phase::Failed(_)) = (&progress.pause, phase) {
             let (purpose, command) = self.remedy(&rollout.change, cause);
@@ -158,22 +163,26 @@ impl<'a> Report<'a> {
         } else if !progress.restarts.is_empty() {
             let command = match self.secrets(&rollout.change).next() {
                 Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
-                None => self.task_list(),
+                None => self.ps_command(),
             };
             problems.push(line(ProblemKind::Rollout, summary, command));
         }
         if let Some(replica) =
             left_alone.iter().find(|replica| replica.platform == Platform::Process)
         {
-            problems.push(line(ProblemKind::Restart, self.why_left(replica), self.task_list()));
+            problems.push(line(
+                ProblemKind::Restart,
+                self.explain_not_restarted(replica),
+                self.ps_command(),
+            ));
         }
-        if seen.is_without_pod_rights && service.spec.is_paced() {
-            problems.push(line(ProblemKind::Restart, NO_POD_RIGHTS.to_owned(), self.task_list()));
+        if observed.is_without_pod_rights && service.spec.is_paced() {
+            problems.push(line(ProblemKind::Restart, NO_POD_RIGHTS.to_owned(), self.ps_command()));
         }
         problems
     }
 
-    fn failure_line(&self, failure: &ServiceFailure) -> Problem {
+    fn failure_problem(&self, failure: &ServiceFailure) -> Problem {
         let ServiceFailure { change, finding, .. } = failure;
         let names: Vec<String> =
             self.secrets(change).map(|(secret, _)| secret.name.to_string()).collect();
@@ -186,12 +195,12 @@ impl<'a> Report<'a> {
         let is_replaced = latest.revision != change.revision
             && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
         let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
-            let dismissal = self.dismissal();
+            let dismiss_command = self.dismiss_command();
             (
                 format!(
-                    "this clears when its tasks have been healthy for a minute, or with '{dismissal}'"
+                    "this clears when its tasks have been healthy for a minute, or with '{dismiss_command}'"
                 ),
-                self.task_list(),
+                self.ps_command(),
             )
         } else {
             let (purpose, command) = self.remedy(change, finding);
@@ -209,23 +218,24 @@ impl<'a> Report<'a> {
     /// A command, after its purpose.
     fn remedy(&self, change: &RolloutChange, finding: &Finding) -> (&'static str, String) {
         if finding.kind == FindingKind::UnhandledSignal {
-            let how = if self.inputs.comes_back(&finding.replica) { "restart" } else { "none" };
+            let action =
+                if self.inputs.is_restartable(&finding.replica) { "restart" } else { "none" };
             let name = &self.inputs.service.name;
             return (
                 "start it again, and give it a handler or stop the signals",
-                format!("keyhole service update --on-rotate {how} {name}"),
+                format!("keyhole service update --on-rotate {action} {name}"),
             );
         }
-        let way_back = self.secrets(change).filter_map(|(secret, previous)| {
+        let rollback_targets = self.secrets(change).filter_map(|(secret, previous)| {
             Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
         });
-        match &Vec::from_iter(way_back)[..] {
-            [] => ("see its log, and its tasks", self.task_list()),
+        match &Vec::from_iter(rollback_targets)[..] {
+            [] => ("see its log, and its tasks", self.ps_command()),
             targets => ("to go back", rollback_command(targets)),
         }
     }
 
-    fn retry(&self) -> Option<String> {
+    fn retry_command(&self) -> Option<String> {
         let Inputs { state, rollout, .. } = self.inputs;
         let inputs = rollout.secrets.iter().flat_map(|id| state.ingredients_of(*id));
         let usable = inputs.filter(|secret| {
@@ -237,11 +247,11 @@ impl<'a> Report<'a> {
         Some(rollback_command(&[(&secret.name, secret.current)]))
     }
 
-    fn dismissal(&self) -> String {
+    fn dismiss_command(&self) -> String {
         format!("keyhole service update --force {}", self.inputs.service.name)
     }
 
-    fn task_list(&self) -> String {
+    fn ps_command(&self) -> String {
         format!("keyhole service ps {}", self.inputs.service.name)
     }
 
@@ -270,24 +280,24 @@ impl<'a> Report<'a> {
             FindingKind::Stopping => "is being restarted",
             FindingKind::Monitored => "is healthy, and being monitored",
         };
-        let place = self.place(&finding.replica);
+        let location = self.location(&finding.replica);
         match &finding.detail {
-            Some(detail) => format!("{place} {what} ({detail})"),
-            None => format!("{place} {what}"),
+            Some(detail) => format!("{location} {what} ({detail})"),
+            None => format!("{location} {what}"),
         }
     }
 
-    fn why_left(&self, replica: &ReplicaRef) -> String {
-        let why = match replica.platform {
+    fn explain_not_restarted(&self, replica: &ReplicaRef) -> String {
+        let reason = match replica.platform {
             Platform::Job => "it is a job or a one-off container",
             _ => {
                 "it is neither a unit nor a container of a reachable engine, so nothing would start it again"
             }
         };
-        format!("{} is not restarted: {why}", self.place(replica))
+        format!("{} is not restarted: {reason}", self.location(replica))
     }
 
-    fn place(&self, replica: &ReplicaRef) -> String {
+    fn location(&self, replica: &ReplicaRef) -> String {
         format!("{} on {}", replica.name, self.hostname(replica.node))
     }
 
