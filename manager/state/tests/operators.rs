@@ -43,7 +43,7 @@ fn create(n: u8, name: &str) -> Command {
     Command::CreateSecret { id: secret(n), name, labels: Labels::default(), value: value() }
 }
 
-fn serve(n: u8, name: &str, grants: &[u8]) -> Command {
+fn create_service(n: u8, name: &str, grants: &[u8]) -> Command {
     Command::CreateService {
         id: service(n),
         name: name.parse().unwrap(),
@@ -60,7 +60,7 @@ fn serve(n: u8, name: &str, grants: &[u8]) -> Command {
 /// A previous root CA must stay trusted until all operators have renewed their certificates.
 /// Otherwise, an operator with a valid old certificate would be locked out (G26).
 #[test]
-fn a_former_ca_is_believed_until_operators_have_renewed() {
+fn a_former_ca_is_trusted_until_operators_have_renewed() {
     let mut cluster = Cluster::new();
     let late = Timestamp(u64::MAX - 1);
     let holders = cluster.state.cluster().unwrap().ca_key.clone();
@@ -71,23 +71,23 @@ fn a_former_ca_is_believed_until_operators_have_renewed() {
         key: holders,
         former: FormerCa { certificate: former, cross: vec![7], until: Timestamp(u64::MAX) },
     };
-    cluster.done(LOCAL, Command::RotateCa(Box::new(new)));
-    cluster.done(Actor::Manager(1), Command::NoteCertificate { member: 1, ca_number: 1 });
+    cluster.run_ok(LOCAL, Command::RotateCa(Box::new(new)));
+    cluster.run_ok(Actor::Manager(1), Command::NoteCertificate { member: 1, ca_number: 1 });
     let ids: Vec<NodeId> = cluster.state.operators().keys().copied().collect();
     assert_eq!(cluster.state.former_certificates(), ids.len());
     let (first, rest) = ids.split_first().unwrap();
     let renew = |ca_number| Command::RenewOperator { id: *first, not_after: 1 << 40, ca_number };
-    cluster.done(Actor::Operator(*first), renew(0));
+    cluster.run_ok(Actor::Operator(*first), renew(0));
     assert_eq!(
         cluster.state.former_certificates(),
         ids.len(),
         "the new one may be lost on its way"
     );
-    cluster.done(Actor::Operator(*first), renew(1));
+    cluster.run_ok(Actor::Operator(*first), renew(1));
     assert_eq!(cluster.state.former_certificates(), ids.len() - 1, "the operator has it");
     for id in rest {
         assert!(!cluster.state.former_cas_are_done(late));
-        cluster.done(LOCAL, Command::RemoveOperator { id: *id });
+        cluster.run_ok(LOCAL, Command::RemoveOperator { id: *id });
     }
     assert!(cluster.state.former_cas_are_done(late));
 }
@@ -103,16 +103,16 @@ impl Cluster {
     /// to 15 have no scope, and operators 21 to 25 have the scope `web*`.
     fn new() -> Self {
         let mut cluster = Self { state: State::default(), index: 0 };
-        cluster.done(LOCAL, init());
-        cluster.done(LOCAL, Command::RaiseLevel { level: 2, members: [1].into() });
+        cluster.run_ok(LOCAL, init());
+        cluster.run_ok(LOCAL, Command::RaiseLevel { level: 2, members: [1].into() });
         for (n, name) in [(1, "web-a"), (2, "web-b"), (3, "db")] {
-            cluster.done(LOCAL, create(n, name));
+            cluster.run_ok(LOCAL, create(n, name));
         }
-        cluster.done(LOCAL, serve(1, "web", &[1]));
-        cluster.done(LOCAL, serve(2, "api", &[3]));
+        cluster.run_ok(LOCAL, create_service(1, "web", &[1]));
+        cluster.run_ok(LOCAL, create_service(2, "api", &[3]));
         for (n, role) in (11..).zip(Role::ALL) {
-            cluster.done(LOCAL, new_operator(n, role, &[]));
-            cluster.done(LOCAL, new_operator(n + 10, role, &["web*"]));
+            cluster.run_ok(LOCAL, new_operator(n, role, &[]));
+            cluster.run_ok(LOCAL, new_operator(n + 10, role, &["web*"]));
         }
         cluster
     }
@@ -132,17 +132,17 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn done(&mut self, actor: Actor, command: Command) {
+    fn run_ok(&mut self, actor: Actor, command: Command) {
         self.run(actor, command).unwrap();
     }
 
     #[track_caller]
-    fn refused(&mut self, n: u8, command: Command, words: &str) {
-        let refused = self.run(by(n), command).unwrap_err();
-        assert!(refused.to_string().contains(words), "{refused}");
+    fn assert_refused(&mut self, n: u8, command: Command, message: &str) {
+        let refused = self.run(as_operator(n), command).unwrap_err();
+        assert!(refused.to_string().contains(message), "{refused}");
     }
 
-    fn update(&self, n: u8, grants: &[u8], on: &[&str]) -> Command {
+    fn update(&self, n: u8, grants: &[u8], constraints: &[&str]) -> Command {
         Command::UpdateService {
             running: RunningTasks::default(),
             id: service(n),
@@ -150,7 +150,7 @@ impl Cluster {
             spec: ServiceRequest {
                 labels: Labels::default(),
                 grants: grants.iter().map(|n| grant(*n)).collect(),
-                constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+                constraints: constraints.iter().map(|text| text.parse().unwrap()).collect(),
                 pods: Vec::new(),
                 update: Default::default(),
             },
@@ -158,17 +158,17 @@ impl Cluster {
     }
 }
 
-fn by(n: u8) -> Actor {
+fn as_operator(n: u8) -> Actor {
     Actor::Operator(operator(n))
 }
 
-fn new_operator(n: u8, role: Role, only: &[&str]) -> Command {
-    let only: Vec<String> = only.iter().map(|text| (*text).to_owned()).collect();
+fn new_operator(n: u8, role: Role, patterns: &[&str]) -> Command {
+    let patterns: Vec<String> = patterns.iter().map(|text| (*text).to_owned()).collect();
     Command::CreateOperator(Box::new(Operator {
         id: operator(n),
         name: format!("op{n}").parse().unwrap(),
         role,
-        scope: Scope::new(&only, &only).unwrap(),
+        scope: Scope::new(&patterns, &patterns).unwrap(),
         public_key: [n; 32],
         created_at: Timestamp(1),
         seconds: 60,
@@ -207,7 +207,7 @@ fn commands(cluster: &Cluster) -> Vec<(Act, Command)> {
             Command::RollbackSecret { id: secret(1), to: None, results: Vec::new() },
         ),
         (Act::RemoveSecret, Command::RemoveSecret { id: secret(2) }),
-        (Act::CreateService, serve(9, "web-z", &[1])),
+        (Act::CreateService, create_service(9, "web-z", &[1])),
         (Act::UpdateService, cluster.update(1, &[1, 2], &[])),
         (Act::RollbackService, Command::RollbackService { id: service(1) }),
         (Act::RemoveService, Command::RemoveService { id: service(1) }),
@@ -232,7 +232,7 @@ fn denied(result: &Result<CommandEffects, Rejection>) -> bool {
 /// things decide whether a command is refused: the operator's role, and whether the operator has a
 /// scope.
 #[test]
-fn a_role_may_what_the_table_says_and_nothing_else() {
+fn each_role_has_exactly_the_permissions_in_the_table() {
     for (n, role, limited) in
         (0..6).map(|at| (11 + at % 3 + at / 3 * 10, Role::ALL[usize::from(at % 3)], at > 2))
     {
@@ -240,7 +240,7 @@ fn a_role_may_what_the_table_says_and_nothing_else() {
         for at in 0..count {
             let mut cluster = Cluster::new();
             let (act, command) = commands(&cluster).swap_remove(at);
-            let result = cluster.run(by(n), command);
+            let result = cluster.run(as_operator(n), command);
             assert_eq!(
                 denied(&result),
                 !act.is_allowed(role, limited),
@@ -253,18 +253,18 @@ fn a_role_may_what_the_table_says_and_nothing_else() {
 /// An operator's name may look like the id of another operator. If names were looked up first, this
 /// id would find the wrong operator. Somebody could then remove the wrong operator.
 #[test]
-fn an_id_means_its_operator_also_if_another_ones_name_looks_like_it() {
+fn an_operator_id_takes_precedence_over_an_identical_name() {
     let mut cluster = Cluster::new();
     let real = operator(11);
     let Command::CreateOperator(decoy) = new_operator(1, Role::Admin, &[]) else { panic!("one") };
     let decoy = Operator { name: real.as_str().parse().unwrap(), ..*decoy };
     let name = decoy.name.clone();
-    cluster.done(by(11), Command::CreateOperator(Box::new(decoy)));
+    cluster.run_ok(as_operator(11), Command::CreateOperator(Box::new(decoy)));
     assert_eq!(cluster.state.find_operator(name.as_str()).unwrap().id, real);
 }
 
 #[test]
-fn what_no_operator_does_is_refused_to_the_highest() {
+fn internal_commands_are_denied_even_to_admins() {
     let mut cluster = Cluster::new();
     let address = ClusterChange { address: Some((1, "evil:1".into())), ..Default::default() };
     for command in [
@@ -274,7 +274,7 @@ fn what_no_operator_does_is_refused_to_the_highest() {
         Command::Reseal { items: vec![] },
         Command::SyncTasks { node: operator(98), live: vec![], seen: None, ca_number: 0 },
     ] {
-        cluster.refused(11, command, "operators may not do this");
+        cluster.assert_refused(11, command, "operators may not do this");
     }
 }
 
@@ -282,22 +282,22 @@ fn what_no_operator_does_is_refused_to_the_highest() {
 #[test]
 fn a_removed_operator_creates_no_secret() {
     let mut cluster = Cluster::new();
-    cluster.done(by(12), create(8, "before"));
-    cluster.done(LOCAL, Command::RemoveOperator { id: operator(12) });
-    cluster.refused(12, create(9, "after"), "is not known to this cluster");
+    cluster.run_ok(as_operator(12), create(8, "before"));
+    cluster.run_ok(LOCAL, Command::RemoveOperator { id: operator(12) });
+    cluster.assert_refused(12, create(9, "after"), "is not known to this cluster");
 }
 
 #[test]
-fn an_operator_with_a_scope_changes_nothing_shared() {
+fn a_scoped_operator_cannot_make_cluster_wide_changes() {
     let mut cluster = Cluster::new();
-    let words = "op21 is an admin with a scope, which may not do this";
+    let message = "op21 is an admin with a scope, which may not do this";
     for command in [
         new_operator(60, Role::Admin, &[]),
         Command::RemoveOperator { id: operator(11) },
         Command::ChangeNode { id: operator(99), change: NodeChange::default() },
         Command::ChangeCluster(ClusterChange::default()),
     ] {
-        cluster.refused(21, command, words);
+        cluster.assert_refused(21, command, message);
     }
     for act in [Act::ClusterStatus, Act::AuditHeads, Act::ListOperators] {
         assert!(!act.is_allowed(Role::Auditor, true) && !act.is_allowed(Role::Writer, false));
@@ -305,11 +305,19 @@ fn an_operator_with_a_scope_changes_nothing_shared() {
 }
 
 #[test]
-fn names_out_of_the_scope_are_neither_changed_nor_known() {
+fn out_of_scope_objects_cannot_be_changed_or_seen() {
     let mut cluster = Cluster::new();
     for n in [21, 22] {
-        cluster.refused(n, create(8, "db2"), "secret db2 is not in the scope of operator op2");
-        cluster.refused(n, serve(8, "api2", &[]), "service api2 is not in the scope");
+        cluster.assert_refused(
+            n,
+            create(8, "db2"),
+            "secret db2 is not in the scope of operator op2",
+        );
+        cluster.assert_refused(
+            n,
+            create_service(8, "api2", &[]),
+            "service api2 is not in the scope",
+        );
         // These objects are outside the scope. The error must be the same as for missing objects.
         for command in [
             rotate(3, 2),
@@ -320,13 +328,13 @@ fn names_out_of_the_scope_are_neither_changed_nor_known() {
             Command::RollbackService { id: service(2) },
             cluster.update(2, &[], &[]),
         ] {
-            cluster.refused(n, command, "not found");
+            cluster.assert_refused(n, command, "not found");
         }
         let both = [rotate(1, 2), rotate(3, 2)].map(|command| match command {
             Command::RotateSecrets { mut items, .. } => items.remove(0),
             other => panic!("{other:?}"),
         });
-        cluster.refused(
+        cluster.assert_refused(
             n,
             Command::RotateSecrets {
                 items: both.to_vec(),
@@ -337,29 +345,33 @@ fn names_out_of_the_scope_are_neither_changed_nor_known() {
         );
     }
     let scope = &cluster.state.operators()[&operator(22)].scope;
-    let seen = cluster.state.scoped_to(scope);
-    assert_eq!(seen.secrets().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["web-a", "web-b"]);
-    assert_eq!(seen.services().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["web"]);
+    let visible = cluster.state.scoped_to(scope);
+    assert_eq!(visible.secrets().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["web-a", "web-b"]);
+    assert_eq!(visible.services().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["web"]);
     for text in ["db", secret(3).as_str(), &secret(3).as_str()[..20]] {
-        let unknown = seen.find_secret(text, LookupIntent::Show).unwrap_err().to_string();
+        let unknown = visible.find_secret(text, LookupIntent::Show).unwrap_err().to_string();
         assert_eq!(unknown, format!("secret {text} not found"));
     }
     for text in ["api", service(2).as_str()] {
-        assert!(seen.find_service(text, LookupIntent::Show).is_err(), "{text}");
+        assert!(visible.find_service(text, LookupIntent::Show).is_err(), "{text}");
     }
-    assert_eq!(seen.find_secret("web-a", LookupIntent::Show).unwrap().id, secret(1));
+    assert_eq!(visible.find_secret("web-a", LookupIntent::Show).unwrap().id, secret(1));
     let web = service(1);
-    assert_eq!(seen.find_service(&web.as_str()[..20], LookupIntent::Show).unwrap().id, web);
+    assert_eq!(visible.find_service(&web.as_str()[..20], LookupIntent::Show).unwrap().id, web);
 }
 
 #[test]
-fn what_a_service_grants_before_and_after_has_to_be_in_the_scope() {
+fn old_and_new_grants_of_a_service_must_be_in_scope() {
     let mut cluster = Cluster::new();
-    let words = "a secret that service web grants or granted before";
-    cluster.refused(22, serve(8, "web-x", &[3]), "a secret that service web-x grants");
+    let message = "a secret that service web grants or granted before";
+    cluster.assert_refused(
+        22,
+        create_service(8, "web-x", &[3]),
+        "a secret that service web-x grants",
+    );
     let add = cluster.update(1, &[1, 3], &[]);
-    cluster.refused(22, add.clone(), words);
-    cluster.done(LOCAL, add);
+    cluster.assert_refused(22, add.clone(), message);
+    cluster.run_ok(LOCAL, add);
     // Now `web` also grants `db`, which is outside the writer's scope. So the writer may no longer
     // change this service at all. The writer may not even remove `db` from it.
     for command in [
@@ -369,23 +381,24 @@ fn what_a_service_grants_before_and_after_has_to_be_in_the_scope() {
         Command::RollbackService { id: service(1) },
         Command::RemoveService { id: service(1) },
     ] {
-        cluster.refused(22, command, words);
+        cluster.assert_refused(22, command, message);
     }
     let without = cluster.update(1, &[1], &[]);
-    cluster.done(LOCAL, without);
+    cluster.run_ok(LOCAL, without);
     // The previous spec still grants `db`.
-    cluster.refused(22, Command::RollbackService { id: service(1) }, words);
-    cluster.refused(22, Command::RemoveService { id: service(1) }, words);
+    cluster.assert_refused(22, Command::RollbackService { id: service(1) }, message);
+    cluster.assert_refused(22, Command::RemoveService { id: service(1) }, message);
     let mine = cluster.update(1, &[1, 2], &["node.hostname==mine"]);
-    cluster.done(by(22), mine);
-    cluster.done(by(22), Command::RollbackService { id: service(1) });
+    cluster.run_ok(as_operator(22), mine);
+    cluster.run_ok(as_operator(22), Command::RollbackService { id: service(1) });
 }
 
 #[test]
-fn a_refusal_names_nothing_out_of_the_scope() {
+fn a_rejection_reveals_no_out_of_scope_names() {
     let mut cluster = Cluster::new();
-    cluster.done(LOCAL, serve(5, "other", &[2]));
-    let refused = cluster.run(by(22), Command::RemoveSecret { id: secret(2) }).unwrap_err();
+    cluster.run_ok(LOCAL, create_service(5, "other", &[2]));
+    let refused =
+        cluster.run(as_operator(22), Command::RemoveSecret { id: secret(2) }).unwrap_err();
     assert_eq!(
         refused,
         Rejection::InUse { name: "web-b".into(), services: vec!["1 out of your scope".into()] }
@@ -393,45 +406,45 @@ fn a_refusal_names_nothing_out_of_the_scope() {
 }
 
 #[test]
-fn an_operator_created_again_is_another_one() {
+fn a_recreated_operator_has_a_new_identity() {
     let mut cluster = Cluster::new();
-    cluster.done(by(11), Command::RemoveOperator { id: operator(12) });
-    cluster.refused(12, rotate(1, 2), "not known to this cluster");
+    cluster.run_ok(as_operator(11), Command::RemoveOperator { id: operator(12) });
+    cluster.assert_refused(12, rotate(1, 2), "not known to this cluster");
     let Command::CreateOperator(mut again) = new_operator(50, Role::Writer, &[]) else {
         panic!("new_operator makes another command")
     };
     again.name = "op12".parse().unwrap();
-    cluster.done(LOCAL, Command::CreateOperator(again.clone()));
-    cluster.refused(12, rotate(1, 2), "not known to this cluster");
-    cluster.done(by(50), rotate(1, 2));
+    cluster.run_ok(LOCAL, Command::CreateOperator(again.clone()));
+    cluster.assert_refused(12, rotate(1, 2), "not known to this cluster");
+    cluster.run_ok(as_operator(50), rotate(1, 2));
     again.id = operator(51);
-    cluster.refused(11, Command::CreateOperator(again), "already exists");
+    cluster.assert_refused(11, Command::CreateOperator(again), "already exists");
 }
 
 #[test]
 fn a_certificate_is_renewed_by_its_own_operator() {
     let mut cluster = Cluster::new();
     let renew = |n| Command::RenewOperator { id: operator(n), not_after: 500, ca_number: 0 };
-    cluster.refused(11, renew(12), "not in the scope");
-    cluster.done(by(23), renew(23));
+    cluster.assert_refused(11, renew(12), "not in the scope");
+    cluster.run_ok(as_operator(23), renew(23));
     assert_eq!(cluster.state.operators()[&operator(23)].not_after, 500);
     let earlier = Command::RenewOperator { id: operator(23), not_after: 400, ca_number: 0 };
-    cluster.done(by(23), earlier);
+    cluster.run_ok(as_operator(23), earlier);
     assert_eq!(cluster.state.operators()[&operator(23)].not_after, 500);
 }
 
 #[test]
-fn what_a_follower_passes_on_is_judged_again() {
+fn forwarded_commands_are_authorised_again() {
     let cluster = Cluster::new();
-    let pass = |n, command| {
-        let envelope = Envelope { at: Timestamp(1), actor: by(n), via: 1, command };
+    let forward = |n, command| {
+        let envelope = Envelope { at: Timestamp(1), actor: as_operator(n), via: 1, command };
         cluster.state.admit_forwarded(1, &envelope)
     };
-    assert_eq!(pass(22, rotate(1, 2)), Ok(()));
-    assert_eq!(pass(11, new_operator(60, Role::Writer, &[])), Ok(()));
-    assert!(pass(22, rotate(3, 2)).is_err(), "out of the scope");
-    assert!(pass(13, rotate(1, 2)).is_err(), "an auditor");
-    assert!(pass(77, rotate(1, 2)).is_err(), "nobody");
+    assert_eq!(forward(22, rotate(1, 2)), Ok(()));
+    assert_eq!(forward(11, new_operator(60, Role::Writer, &[])), Ok(()));
+    assert!(forward(22, rotate(3, 2)).is_err(), "out of the scope");
+    assert!(forward(13, rotate(1, 2)).is_err(), "an auditor");
+    assert!(forward(77, rotate(1, 2)).is_err(), "nobody");
 }
 
 fn step() -> impl Strategy<Value = (bool, u8, Vec<u8>, u8)> {
@@ -443,10 +456,10 @@ fn step() -> impl Strategy<Value = (bool, u8, Vec<u8>, u8)> {
 type Foreign = BTreeMap<ServiceId, (BTreeSet<SecretId>, Vec<String>)>;
 
 fn foreign(state: &State, scope: &Scope) -> Foreign {
-    let seen = state.scoped_to(scope);
+    let visible = state.scoped_to(scope);
     let of = |service: &Service| {
         let grants = service.spec.grants.iter().map(|grant| grant.secret);
-        let foreign: BTreeSet<_> = grants.filter(|id| seen.secret(*id).is_none()).collect();
+        let foreign: BTreeSet<_> = grants.filter(|id| visible.secret(*id).is_none()).collect();
         let nodes = service.spec.constraints.iter().map(ToString::to_string).collect();
         (service.id, (foreign, nodes))
     };
@@ -471,17 +484,17 @@ proptest! {
         for (admin, kind, mut grants, n) in steps {
             grants.sort_unstable();
             grants.dedup();
-            let there = cluster.state.services().contains_key(&service(n));
+            let exists = cluster.state.services().contains_key(&service(n));
             let name = ["web", "api"][usize::from(n) - 1];
             let command = match kind {
-                0 => serve(n, name, &grants),
-                1 if there => cluster.update(n, &grants, &[]),
-                2 if there => cluster.update(n, &grants, &["node.hostname==mine"]),
+                0 => create_service(n, name, &grants),
+                1 if exists => cluster.update(n, &grants, &[]),
+                2 if exists => cluster.update(n, &grants, &["node.hostname==mine"]),
                 3 => Command::RollbackService { id: service(n) },
                 _ => Command::RemoveService { id: service(n) },
             };
             let before = foreign(&cluster.state, &scope);
-            let actor = if admin { LOCAL } else { by(22) };
+            let actor = if admin { LOCAL } else { as_operator(22) };
             let _ = cluster.run(actor, command);
             if !admin {
                 prop_assert_eq!(before, foreign(&cluster.state, &scope));

@@ -23,14 +23,14 @@ fn value(content: Vec<u8>) -> SealedValue {
 }
 
 /// What a manager would render from these versions. Like a field, it changes only with every second one.
-fn filled(inputs: &[ValueKey]) -> SealedValue {
+fn rendered(inputs: &[ValueKey]) -> SealedValue {
     let fields = Vec::from_iter(inputs.iter().map(|input| (input.secret, input.version.get() / 2)));
     value(format!("{fields:?}").into_bytes())
 }
 
 fn current(state: &State, inputs: &[SecretId], changed: &[ValueKey]) -> Option<Vec<ValueKey>> {
     let version = |secret: &SecretId| {
-        let new = changed.iter().find(|it| it.secret == *secret).copied();
+        let new = changed.iter().find(|key| key.secret == *secret).copied();
         new.or(Some(ValueKey { secret: *secret, version: state.secrets().get(secret)?.current }))
     };
     inputs.iter().map(version).collect()
@@ -41,12 +41,13 @@ fn next(state: &State, id: SecretId) -> Version {
 }
 
 fn results(state: &State, changed: &[ValueKey]) -> Vec<RenderedResult> {
-    let due = changed.iter().flat_map(|it| state.templates_of(it.secret));
-    let due: BTreeMap<SecretId, &Template> = due.map(|it| (it.secret, it)).collect();
+    let due = changed.iter().flat_map(|key| state.templates_of(key.secret));
+    let due: BTreeMap<SecretId, &Template> =
+        due.map(|template| (template.secret, template)).collect();
     let result = |(id, template): (SecretId, &Template)| {
         let version = next(state, id);
-        let value = filled(&current(state, &template.inputs, changed).unwrap());
-        if state.level() >= 3 && value == filled(&state.current_inputs(id)) {
+        let value = rendered(&current(state, &template.inputs, changed).unwrap());
+        if state.level() >= 3 && value == rendered(&state.current_inputs(id)) {
             RenderedResult::Unchanged(ValueKey { secret: id, version })
         } else {
             RenderedResult::Changed(RotateItem { id, version, value })
@@ -56,7 +57,7 @@ fn results(state: &State, changed: &[ValueKey]) -> Vec<RenderedResult> {
 }
 
 #[derive(Debug, Clone)]
-enum Wish {
+enum Request {
     Create(u8),
     Rotate(BTreeSet<u8>),
     Rollback(u8),
@@ -66,7 +67,7 @@ enum Wish {
     Unpin,
 }
 
-impl Wish {
+impl Request {
     fn command(&self, state: &State) -> Option<Command> {
         let service = ServiceId::from_entropy([1; 16]);
         Some(match self {
@@ -81,9 +82,9 @@ impl Wish {
                     .iter()
                     .map(|n| ValueKey { secret: id(*n), version: next(state, id(*n)) })
                     .collect();
-                let items = changed.iter().map(|it| RotateItem {
-                    id: it.secret,
-                    version: it.version,
+                let items = changed.iter().map(|key| RotateItem {
+                    id: key.secret,
+                    version: key.version,
                     value: value(vec![1]),
                 });
                 Command::RotateSecrets {
@@ -102,13 +103,13 @@ impl Wish {
                 Command::WriteTemplate(Box::new(NewTemplate {
                     name: format!("s{n}").parse().unwrap(),
                     labels: Labels::default(),
-                    expected: state.secrets().get(&id(*n)).map_or(0, |it| it.index),
+                    expected: state.secrets().get(&id(*n)).map_or(0, |secret| secret.index),
                     text: value(vec![1]),
                     field: None,
                     result: RotateItem {
                         id: id(*n),
                         version: next(state, id(*n)),
-                        value: filled(&inputs),
+                        value: rendered(&inputs),
                     },
                     inputs,
                 }))
@@ -140,16 +141,16 @@ impl Wish {
     }
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn request() -> impl Strategy<Value = Request> {
     let any = || 0..INPUTS + 2;
     prop_oneof![
-        8 => prop::collection::btree_set(0..INPUTS, 1..3).prop_map(Wish::Rotate),
-        1 => any().prop_map(|n| Wish::Rotate([n].into())),
-        3 => any().prop_map(Wish::Rollback),
-        3 => (INPUTS..INPUTS + 2, prop::collection::vec(0..INPUTS + 1, 0..3)).prop_map(|(n, inputs)| Wish::Write(n, inputs)),
-        1 => (0..INPUTS).prop_map(Wish::Remove),
-        1 => (any(), 1..6u64).prop_map(|(n, version)| Wish::Pin(n, version)),
-        1 => Just(Wish::Unpin),
+        8 => prop::collection::btree_set(0..INPUTS, 1..3).prop_map(Request::Rotate),
+        1 => any().prop_map(|n| Request::Rotate([n].into())),
+        3 => any().prop_map(Request::Rollback),
+        3 => (INPUTS..INPUTS + 2, prop::collection::vec(0..INPUTS + 1, 0..3)).prop_map(|(n, inputs)| Request::Write(n, inputs)),
+        1 => (0..INPUTS).prop_map(Request::Remove),
+        1 => (any(), 1..6u64).prop_map(|(n, version)| Request::Pin(n, version)),
+        1 => Just(Request::Unpin),
     ]
 }
 
@@ -165,7 +166,7 @@ impl Cluster {
         let mut cluster = Self::default();
         cluster.run(Command::Init(Box::new(fixture::init_cluster()))).unwrap();
         cluster.run(Command::RaiseLevel { level: 2, members: [1].into() }).unwrap();
-        (0..INPUTS).for_each(|n| cluster.grant(Wish::Create(n)).unwrap());
+        (0..INPUTS).for_each(|n| cluster.submit(Request::Create(n)).unwrap());
         cluster
     }
 
@@ -179,14 +180,14 @@ impl Cluster {
         Ok(())
     }
 
-    fn grant(&mut self, wish: Wish) -> Result<(), Rejection> {
-        self.run(wish.command(&self.state).unwrap())
+    fn submit(&mut self, request: Request) -> Result<(), Rejection> {
+        self.run(request.command(&self.state).unwrap())
     }
 
     /// Writes a template whose result has this size.
     fn write(&mut self, n: u16, inputs: &[u8], size: usize) -> Result<(), Rejection> {
         let Some(Command::WriteTemplate(mut new)) =
-            Wish::Write(9, inputs.into()).command(&self.state)
+            Request::Write(9, inputs.into()).command(&self.state)
         else {
             panic!()
         };
@@ -204,14 +205,14 @@ impl Cluster {
 
 proptest! {
     #[test]
-    fn each_result_is_made_from_the_current_inputs(wishes in prop::collection::vec((wish(), 0..3usize), 1..80), level in 2..=3u32) {
+    fn each_result_is_rendered_from_the_current_inputs(requests in prop::collection::vec((request(), 0..3usize), 1..80), level in 2..=3u32) {
         let mut cluster = Cluster::new();
         cluster.run(Command::RaiseLevel { level, members: [1].into() }).unwrap();
         let mut past = vec![cluster.state.clone()];
-        for (wish, age) in wishes {
-            let Some(command) = wish.command(&past[past.len().saturating_sub(1 + age)]) else { continue };
+        for (request, age) in requests {
+            let Some(command) = request.command(&past[past.len().saturating_sub(1 + age)]) else { continue };
             let outcome = cluster.run(command);
-            prop_assert!(age > 0 || outcome != Err(Rejection::ResultsRaced), "{wish:?} was not overtaken");
+            prop_assert!(age > 0 || outcome != Err(Rejection::ResultsRaced), "{request:?} was not overtaken");
             let state = &cluster.state;
             state.invariants().unwrap();
             // This also shows that a refused command has changed nothing.
@@ -220,7 +221,7 @@ proptest! {
             prop_assert_eq!(state.row_keys(), cluster.rows.keys().copied().collect::<BTreeSet<_>>());
             for result in state.secrets().values() {
                 let Some(template) = state.template(result.id) else { continue };
-                let wanted = filled(&current(state, &template.inputs, &[]).unwrap());
+                let wanted = rendered(&current(state, &template.inputs, &[]).unwrap());
                 prop_assert_eq!(&*result.versions.get(result.current).unwrap().value, &wanted);
             }
             past.push(state.clone());
@@ -229,20 +230,20 @@ proptest! {
 }
 
 #[test]
-fn a_removed_input_takes_its_old_results_along_unless_one_is_pinned() {
+fn removing_an_input_drops_its_old_results_unless_one_is_pinned() {
     let mut cluster = Cluster::new();
-    cluster.grant(Wish::Write(3, vec![0, 1])).unwrap();
-    assert!(matches!(cluster.grant(Wish::Remove(0)), Err(Rejection::IsInput { .. })));
-    cluster.grant(Wish::Pin(3, 1)).unwrap();
-    (0..15).for_each(|_| cluster.grant(Wish::Rotate([0].into())).unwrap());
+    cluster.submit(Request::Write(3, vec![0, 1])).unwrap();
+    assert!(matches!(cluster.submit(Request::Remove(0)), Err(Rejection::IsInput { .. })));
+    cluster.submit(Request::Pin(3, 1)).unwrap();
+    (0..15).for_each(|_| cluster.submit(Request::Rotate([0].into())).unwrap());
     assert!(
         cluster.state.secrets()[&id(0)].versions.contains(Version::FIRST),
         "the pin counts for the input"
     );
-    cluster.grant(Wish::Write(3, vec![1])).unwrap();
-    assert!(matches!(cluster.grant(Wish::Remove(0)), Err(Rejection::InUse { .. })));
-    cluster.grant(Wish::Unpin).unwrap();
-    cluster.grant(Wish::Remove(0)).unwrap();
+    cluster.submit(Request::Write(3, vec![1])).unwrap();
+    assert!(matches!(cluster.submit(Request::Remove(0)), Err(Rejection::InUse { .. })));
+    cluster.submit(Request::Unpin).unwrap();
+    cluster.submit(Request::Remove(0)).unwrap();
     assert_eq!(
         Vec::from_iter(cluster.state.secrets()[&id(3)].versions.numbers().map(Version::get)),
         [17]
@@ -258,7 +259,7 @@ fn the_limits_keep_each_input_able_to_rotate() {
     assert!(matches!(cluster.write(1016, &[1], 512_000), Err(Rejection::TooManyResults { .. })));
     cluster.write(1016, &[1, 2], 1).unwrap();
     let Some(Command::RotateSecrets { items, mut results, .. }) =
-        Wish::Rotate([2].into()).command(&cluster.state)
+        Request::Rotate([2].into()).command(&cluster.state)
     else {
         panic!()
     };
@@ -268,5 +269,5 @@ fn the_limits_keep_each_input_able_to_rotate() {
         cluster.run(Command::RotateSecrets { items, results, mismatches: Vec::new() }),
         Err(Rejection::ResultsTooLarge)
     );
-    (0..INPUTS).for_each(|n| cluster.grant(Wish::Rotate([n].into())).unwrap());
+    (0..INPUTS).for_each(|n| cluster.submit(Request::Rotate([n].into())).unwrap());
 }

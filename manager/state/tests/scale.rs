@@ -129,11 +129,11 @@ type Work = fn(&mut State) -> usize;
 const WORK: [(&str, Work); 4] = [
     ("secrets with their services and pinned versions", |state| {
         let scope = Scope::ALL;
-        let seen = state.scoped_to(&scope);
+        let visible = state.scoped_to(&scope);
         let used = |secret: &Secret| {
-            seen.users_of(secret.id).len() + state.pinned_versions(secret.id).len()
+            visible.users_of(secret.id).len() + state.pinned_versions(secret.id).len()
         };
-        seen.secrets().map(used).sum()
+        visible.secrets().map(used).sum()
     }),
     ("services with their tasks", |state| {
         let tasks = |id: &ServiceId| {
@@ -174,17 +174,20 @@ fn time(work: Work, count: usize) -> Duration {
 /// With quadratic time, `secret ls` would block the manager for 30 s in a cluster with 10,000
 /// secrets and 10,000 services.
 #[test]
-fn the_time_of_a_list_or_a_change_grows_with_what_it_is_about() {
+fn lists_and_changes_take_less_than_quadratic_time() {
     const FEW: usize = 300;
     const TIMES: u32 = 30;
     // The larger state has 30 times as many objects. Work on it may take more than 30 times as
     // long, because it does not fit into the processor's caches. Quadratic work would take 900
     // times as long.
-    const MOST: u32 = 250;
+    const MAX_SLOWDOWN: u32 = 250;
     for (what, work) in WORK {
         let few = time(work, FEW);
         let many = time(work, FEW * TIMES as usize);
         println!("{what}: {few:?} for {FEW}, {many:?} for {TIMES} times as many");
-        assert!(many < MOST * few, "{what}: {few:?} for {FEW}, {many:?} for {TIMES} times as many");
+        assert!(
+            many < MAX_SLOWDOWN * few,
+            "{what}: {few:?} for {FEW}, {many:?} for {TIMES} times as many"
+        );
     }
 }

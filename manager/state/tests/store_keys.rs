@@ -15,8 +15,8 @@ fn seal() -> KeySeal {
     KeySeal { enc: vec![1], ciphertext: vec![2] }
 }
 
-fn sealed(holders: &[u64]) -> SealedKey {
-    SealedKey { seals: holders.iter().map(|id| (*id, seal())).collect() }
+fn sealed(voters: &[u64]) -> SealedKey {
+    SealedKey { seals: voters.iter().map(|id| (*id, seal())).collect() }
 }
 
 fn token(epoch: u32) -> TokenRecord {
@@ -32,8 +32,8 @@ fn keys(unlock: Option<u64>) -> MemberKeys {
     MemberKeys { ca: seal(), keyring: [(1, seal())].into(), ca_number: 0, unlock }
 }
 
-fn renewal(number: u64, holders: &[u64], why: RenewalReason) -> Command {
-    let unlock = (!holders.is_empty()).then(|| sealed(holders));
+fn renewal(number: u64, voters: &[u64], why: RenewalReason) -> Command {
+    let unlock = (!voters.is_empty()).then(|| sealed(voters));
     Command::RenewStoreKeys(Box::new(NewStoreKeys { number, unlock, why }))
 }
 
@@ -45,11 +45,11 @@ impl Cluster {
     /// A cluster with three managers and one secret.
     fn new() -> Self {
         let mut cluster = Self { state: State::default(), index: 0 };
-        cluster.ok(Command::Init(Box::new(fixture::init_cluster())));
+        cluster.run_ok(Command::Init(Box::new(fixture::init_cluster())));
         for id in [2, 3] {
-            cluster.ok(Command::AddMember { member: member(id), keys: keys(None) });
+            cluster.run_ok(Command::AddMember { member: member(id), keys: keys(None) });
         }
-        cluster.ok(Command::CreateSecret {
+        cluster.run_ok(Command::CreateSecret {
             id: SecretId::from_entropy([1; 16]),
             name: "a".parse().unwrap(),
             labels: Labels::default(),
@@ -76,21 +76,21 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn ok(&mut self, command: Command) {
+    fn run_ok(&mut self, command: Command) {
         self.run(command).unwrap();
     }
 
     /// An operator receives the unlock key.
-    fn see(&mut self, number: u64) {
-        self.ok(Command::NoteUnlockKey { number });
+    fn receive_unlock_key(&mut self, number: u64) {
+        self.run_ok(Command::NoteUnlockKey { number });
     }
 
     /// These managers rewrite their stores with the keys that the state asks for.
-    fn write(&mut self, members: &[u64]) {
+    fn rewrite_stores(&mut self, members: &[u64]) {
         for member in members {
-            let has = self.state.store_written(*member).under;
-            let due = self.state.pending_rewrite(*member, has).unwrap();
-            self.ok(Command::NoteStore { member: *member, under: due.under });
+            let current = self.state.store_written(*member).under;
+            let due = self.state.pending_rewrite(*member, current).unwrap();
+            self.run_ok(Command::NoteStore { member: *member, under: due.under });
         }
     }
 
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     fn reseal(&mut self, epoch: u32) {
-        self.ok(Command::Reseal {
+        self.run_ok(Command::Reseal {
             items: vec![ResealItem {
                 id: SecretId::from_entropy([1; 16]),
                 version: Version::FIRST,
@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     fn new_key(&mut self, epoch: u32) {
-        self.ok(Command::RotateKeyring(Box::new(NewKey {
+        self.run_ok(Command::RotateKeyring(Box::new(NewKey {
             epoch,
             key: sealed(&[1, 2, 3]),
             worker_token: token(epoch),
@@ -121,7 +121,7 @@ impl Cluster {
 }
 
 #[test]
-fn autolock_makes_every_voters_store_due_under_the_unlock_key_and_back() {
+fn toggling_autolock_makes_every_voter_rewrite_its_database() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.behind(), [0; 0]);
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)), None);
@@ -130,9 +130,9 @@ fn autolock_makes_every_voters_store_due_under_the_unlock_key_and_back() {
         assert_eq!(refused, Rejection::Autolock { on: false });
     }
     assert_eq!(cluster.run(Command::ShowUnlockKey).unwrap_err(), Rejection::Autolock { on: false });
-    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     assert_eq!(cluster.behind(), [1, 2, 3]);
-    cluster.see(1);
+    cluster.receive_unlock_key(1);
     let due = StoreDue { under: under(1, true), purge: None };
     assert_eq!(cluster.state.pending_rewrite(2, under(0, false)), Some(due));
     assert_eq!(
@@ -140,34 +140,34 @@ fn autolock_makes_every_voters_store_due_under_the_unlock_key_and_back() {
         None,
         "it knows more than this state"
     );
-    cluster.write(&[1, 3]);
+    cluster.rewrite_stores(&[1, 3]);
     assert_eq!(cluster.behind(), [2]);
     assert_eq!(
         cluster.state.store_written(3),
         StoreWritten { under: under(1, true), at: Timestamp(cluster.index) }
     );
-    cluster.ok(Command::ShowUnlockKey);
+    cluster.run_ok(Command::ShowUnlockKey);
     let refused = cluster.run(renewal(2, &[1, 2, 3], RenewalReason::Autolock)).unwrap_err();
     assert_eq!(refused, Rejection::Autolock { on: true });
-    cluster.ok(renewal(2, &[], RenewalReason::NoAutolock));
+    cluster.run_ok(renewal(2, &[], RenewalReason::NoAutolock));
     assert_eq!(cluster.behind(), [1, 2, 3]);
-    cluster.write(&[1, 2, 3]);
+    cluster.rewrite_stores(&[1, 2, 3]);
     assert!(cluster.behind().is_empty() && !cluster.state.store_written(1).under.locked);
 }
 
 /// The manager that made the unlock key may crash before an operator gets the key. If the stores
 /// were already encrypted with this key, nobody could open them after a restart.
 #[test]
-fn no_store_is_due_under_an_unlock_key_that_no_operator_has() {
+fn rewrites_wait_until_an_operator_has_the_unlock_key() {
     let mut cluster = Cluster::new();
     let refused = cluster.run(Command::NoteUnlockKey { number: 0 }).unwrap_err();
     assert_eq!(refused, Rejection::Autolock { on: false });
     assert!(!cluster.state.unlock_key_is_unseen());
-    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
-    cluster.ok(Command::ShowUnlockKey);
-    let waits = |cluster: &Cluster, has| {
-        let waits = cluster.state.store_waits_for_unlock_key(1, has);
-        assert!(!(waits && cluster.state.pending_rewrite(1, has).is_some()));
+    cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    cluster.run_ok(Command::ShowUnlockKey);
+    let waits = |cluster: &Cluster, current| {
+        let waits = cluster.state.store_waits_for_unlock_key(1, current);
+        assert!(!(waits && cluster.state.pending_rewrite(1, current).is_some()));
         waits
     };
     assert!(cluster.state.unlock_key_is_unseen() && waits(&cluster, under(0, false)));
@@ -175,29 +175,29 @@ fn no_store_is_due_under_an_unlock_key_that_no_operator_has() {
         let raced = cluster.run(Command::NoteUnlockKey { number }).unwrap_err();
         assert_eq!(raced, Rejection::StoreKeysRaced { given: number, current: 1 });
     }
-    cluster.see(1);
+    cluster.receive_unlock_key(1);
     assert!(!cluster.state.unlock_key_is_unseen() && !waits(&cluster, under(0, false)));
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)).unwrap().under, under(1, true));
-    cluster.write(&[1, 2, 3]);
+    cluster.rewrite_stores(&[1, 2, 3]);
     // There is a new unlock key, but no operator has received it yet. So the stores stay encrypted
     // with the previous unlock key. A manager without a vote does not wait, because a key file
     // opens its store.
-    cluster.ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
+    cluster.run_ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
     assert!(waits(&cluster, under(1, true)) && waits(&cluster, under(0, false)));
     assert!(!waits(&cluster, under(3, true)), "it knows more than this state");
-    cluster.ok(Command::DemoteMember { id: 3, voters: [].into() });
+    cluster.run_ok(Command::DemoteMember { id: 3, voters: [].into() });
     assert_eq!(cluster.state.pending_rewrite(3, under(1, true)).unwrap().under, under(2, false));
-    cluster.see(2);
-    cluster.write(&[1, 2, 3]);
-    cluster.ok(renewal(3, &[], RenewalReason::NoAutolock));
+    cluster.receive_unlock_key(2);
+    cluster.rewrite_stores(&[1, 2, 3]);
+    cluster.run_ok(renewal(3, &[], RenewalReason::NoAutolock));
     assert!(!cluster.state.unlock_key_is_unseen());
-    cluster.write(&[1, 2, 3]);
+    cluster.rewrite_stores(&[1, 2, 3]);
 }
 
 /// A demand for new store keys is refused if it was made from an older state. Otherwise a manager
 /// that has got a vote since then would have no copy of the unlock key.
 #[test]
-fn a_demand_must_follow_the_last_one_and_be_sealed_for_exactly_those_that_vote() {
+fn a_renewal_needs_the_next_number_and_seals_for_exactly_the_voters() {
     let mut cluster = Cluster::new();
     for command in [
         renewal(2, &[1, 2, 3], RenewalReason::Autolock),
@@ -210,10 +210,10 @@ fn a_demand_must_follow_the_last_one_and_be_sealed_for_exactly_those_that_vote()
         let refused = cluster.run(command).unwrap_err();
         assert!(matches!(refused, Rejection::StoreKeysRaced { current: 0, .. }), "{refused}");
     }
-    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     let refused = cluster.run(renewal(2, &[], RenewalReason::Stores)).unwrap_err();
     assert!(matches!(refused, Rejection::StoreKeysRaced { .. }), "autolock would be off by it");
-    cluster.ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
+    cluster.run_ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
     let note = Command::NoteStore { member: 1, under: under(3, true) };
     assert!(matches!(cluster.run(note), Err(Rejection::StoreKeysRaced { given: 3, current: 2 })));
     let note = Command::NoteStore { member: 4, under: under(1, true) };
@@ -221,25 +221,25 @@ fn a_demand_must_follow_the_last_one_and_be_sealed_for_exactly_those_that_vote()
 }
 
 #[test]
-fn the_unlock_key_comes_and_goes_with_the_vote() {
+fn only_voters_hold_the_unlock_key() {
     let mut cluster = Cluster::new();
-    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
-    cluster.see(1);
-    cluster.write(&[1, 2, 3]);
+    cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    cluster.receive_unlock_key(1);
+    cluster.rewrite_stores(&[1, 2, 3]);
     for unlock in [None, Some(0), Some(2)] {
         let add = Command::AddMember { member: member(4), keys: keys(unlock) };
         assert_eq!(cluster.run(add).unwrap_err(), Rejection::KeysRaced { id: 4 }, "{unlock:?}");
     }
-    cluster.ok(Command::AddMember { member: member(4), keys: keys(Some(1)) });
+    cluster.run_ok(Command::AddMember { member: member(4), keys: keys(Some(1)) });
     assert_eq!(cluster.behind(), [4]);
-    cluster.write(&[4]);
-    cluster.ok(Command::DemoteMember { id: 4, voters: [].into() });
+    cluster.rewrite_stores(&[4]);
+    cluster.run_ok(Command::DemoteMember { id: 4, voters: [].into() });
     let due = StoreDue { under: under(1, false), purge: None };
     assert_eq!(cluster.state.pending_rewrite(4, under(1, true)), Some(due));
-    cluster.write(&[4]);
-    cluster.ok(Command::PromoteMember { id: 4, keys: keys(Some(1)) });
+    cluster.rewrite_stores(&[4]);
+    cluster.run_ok(Command::PromoteMember { id: 4, keys: keys(Some(1)) });
     assert_eq!(cluster.behind(), [4]);
-    cluster.ok(Command::RemoveMember { id: 4, voters: [].into() });
+    cluster.run_ok(Command::RemoveMember { id: 4, voters: [].into() });
     assert!(cluster.behind().is_empty());
     assert_eq!(cluster.state.pending_rewrite(4, under(0, false)), None, "it is no member");
 }
@@ -248,7 +248,7 @@ fn the_unlock_key_comes_and_goes_with_the_vote() {
 fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.state.shredding(), None);
-    cluster.ok(Command::Shred);
+    cluster.run_ok(Command::Shred);
     assert!(cluster.state.cluster().unwrap().rekey, "a new value key is due");
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Values));
     cluster.new_key(2);
@@ -257,22 +257,22 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     cluster.reseal(2);
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Ready));
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)), None, "nobody asked for it yet");
-    cluster.ok(renewal(1, &[], RenewalReason::Shred));
+    cluster.run_ok(renewal(1, &[], RenewalReason::Shred));
     let due = cluster.state.pending_rewrite(1, under(0, false)).unwrap();
     let asked = cluster.index;
     assert_eq!(due, StoreDue { under: under(1, false), purge: Some(asked) });
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([1, 2, 3].into())));
-    cluster.write(&[1]);
+    cluster.rewrite_stores(&[1]);
     // Another demand for new store keys comes before the shredding is complete. A manager that has
     // not rewritten its store yet must still delete its old log entries.
-    cluster.ok(renewal(2, &[], RenewalReason::Stores));
+    cluster.run_ok(renewal(2, &[], RenewalReason::Stores));
     let purge = |id, number| cluster.state.pending_rewrite(id, under(number, false)).unwrap().purge;
     assert_eq!((purge(1, 1), purge(2, 0)), (None, Some(asked)));
-    cluster.write(&[2]);
+    cluster.rewrite_stores(&[2]);
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([3].into())));
-    cluster.ok(Command::RemoveMember { id: 3, voters: [].into() });
+    cluster.run_ok(Command::RemoveMember { id: 3, voters: [].into() });
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Done));
-    cluster.ok(Command::Shred);
+    cluster.run_ok(Command::Shred);
     assert_eq!(
         cluster.state.shredding(),
         Some(ShredStanding::Values),
@@ -286,16 +286,16 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
 #[test]
 fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     let mut cluster = Cluster::new();
-    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
-    cluster.see(1);
-    cluster.write(&[1, 2, 3]);
+    cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    cluster.receive_unlock_key(1);
+    cluster.rewrite_stores(&[1, 2, 3]);
     let due = |cluster: &Cluster| cluster.state.cluster().unwrap().store_keys.renewal_due;
     assert!(!due(&cluster));
-    cluster.ok(Command::DemoteMember { id: 3, voters: [].into() });
+    cluster.run_ok(Command::DemoteMember { id: 3, voters: [].into() });
     assert!(due(&cluster), "and it has known the unlock key");
     let demoted = cluster.index;
-    cluster.ok(renewal(2, &[1, 2], RenewalReason::Stores));
-    cluster.see(2);
+    cluster.run_ok(renewal(2, &[1, 2], RenewalReason::Stores));
+    cluster.receive_unlock_key(2);
     assert!(!due(&cluster));
     let theirs = StoreDue { under: under(2, true), purge: None };
     assert_eq!(cluster.state.pending_rewrite(1, under(1, true)), Some(theirs));
@@ -303,7 +303,7 @@ fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     assert_eq!(third.under, under(2, false));
     assert!(third.purge.is_some_and(|upto| upto >= demoted), "{third:?}");
     assert_eq!(cluster.state.pending_rewrite(3, under(2, false)), None);
-    cluster.ok(Command::RemoveMember { id: 2, voters: [].into() });
+    cluster.run_ok(Command::RemoveMember { id: 2, voters: [].into() });
     assert!(due(&cluster), "so has this member");
 }
 
@@ -311,9 +311,9 @@ fn a_demoted_manager_rewrites_its_store_without_its_keys() {
 #[test]
 fn a_demotion_gives_every_member_a_new_key_file_without_autolock() {
     let mut cluster = Cluster::new();
-    cluster.ok(Command::DemoteMember { id: 3, voters: [].into() });
+    cluster.run_ok(Command::DemoteMember { id: 3, voters: [].into() });
     assert!(cluster.state.cluster().unwrap().store_keys.renewal_due);
-    cluster.ok(renewal(1, &[], RenewalReason::Stores));
+    cluster.run_ok(renewal(1, &[], RenewalReason::Stores));
     assert_eq!(cluster.behind(), [1, 2, 3]);
 }
 
@@ -321,14 +321,14 @@ fn a_demotion_gives_every_member_a_new_key_file_without_autolock() {
 /// The leader must still notice that the old key is unused. Otherwise, a shredding would wait for
 /// ever.
 #[test]
-fn a_key_whose_last_value_was_removed_is_known_to_be_of_no_use() {
+fn a_key_is_unused_once_its_last_value_is_removed() {
     let mut cluster = Cluster::new();
     cluster.new_key(2);
     assert!(!cluster.state.has_unused_keys(), "the secret is under it");
     let secret = *cluster.state.secrets().keys().next().unwrap();
-    cluster.ok(Command::RemoveSecret { id: secret });
+    cluster.run_ok(Command::RemoveSecret { id: secret });
     assert!(cluster.state.values_under_old_keys() == 0 && cluster.state.has_unused_keys());
-    cluster.ok(Command::Reseal { items: vec![] });
+    cluster.run_ok(Command::Reseal { items: vec![] });
     assert!(!cluster.state.has_unused_keys());
     assert!(cluster.state.cluster().unwrap().keyring.keys().eq(&[2]));
 }
@@ -336,15 +336,15 @@ fn a_key_whose_last_value_was_removed_is_known_to_be_of_no_use() {
 /// When one manager continues alone, the state forgets the other managers' reports about their
 /// stores. The remaining manager still has the unlock key, so its store stays locked.
 #[test]
-fn a_manager_that_goes_on_alone_keeps_its_lock_and_forgets_the_others() {
+fn force_new_cluster_keeps_autolock_and_forgets_other_managers() {
     let mut cluster = Cluster::new();
-    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
-    cluster.see(1);
-    cluster.write(&[1, 2, 3]);
-    cluster.ok(Command::ForceNewCluster { member: 2 });
+    cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    cluster.receive_unlock_key(1);
+    cluster.rewrite_stores(&[1, 2, 3]);
+    cluster.run_ok(Command::ForceNewCluster { member: 2 });
     let keys = &cluster.state.cluster().unwrap().store_keys;
     assert!(keys.written.keys().eq(&[2]) && cluster.behind().is_empty());
     assert!(keys.unlock.as_ref().unwrap().seals.keys().eq(&[2]));
-    cluster.ok(renewal(2, &[2], RenewalReason::UnlockKey));
+    cluster.run_ok(renewal(2, &[2], RenewalReason::UnlockKey));
     assert_eq!(cluster.behind(), [2]);
 }

@@ -64,11 +64,11 @@ fn grant() -> impl Strategy<Value = GrantRequest> {
 }
 
 fn constraints() -> impl Strategy<Value = Vec<Constraint>> {
-    let one = (0..NODES, any::<bool>()).prop_map(|(zone, equal)| {
+    let constraint = (0..NODES, any::<bool>()).prop_map(|(zone, equal)| {
         let operator = if equal { "==" } else { "!=" };
         format!("node.labels.zone{operator}z{zone}").parse().unwrap()
     });
-    prop::collection::vec(one, 0..2)
+    prop::collection::vec(constraint, 0..2)
 }
 
 fn source_step() -> impl Strategy<Value = SourceStep> {
@@ -124,13 +124,13 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         }),
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),
         1 => (0..3u8).prop_map(|n| Command::RemoveService { id: service(n) }),
-        4 => (0..8u8, 0..3u8, 0..NODES).prop_map(|(n, of, on)| Command::ClaimTask {
-            id: task(n), service: service(of), node: node(on), cgroup: "/x".into(), pod: None, is_running: false, succeeds: None,}),
-        1 => (0..8u8, 0..NODES).prop_map(|(n, on)| Command::EndTask {
-            id: task(n), node: node(on), reason: "end".into(),
+        4 => (0..8u8, 0..3u8, 0..NODES).prop_map(|(n, service_n, node_n)| Command::ClaimTask {
+            id: task(n), service: service(service_n), node: node(node_n), cgroup: "/x".into(), pod: None, is_running: false, succeeds: None,}),
+        1 => (0..8u8, 0..NODES).prop_map(|(n, node_n)| Command::EndTask {
+            id: task(n), node: node(node_n), reason: "end".into(),
         }),
-        1 => (0..NODES, prop::collection::vec(0..8u8, 0..3), 0..60u64).prop_map(|(on, live, index)| Command::SyncTasks {
-            node: node(on), live: live.into_iter().map(task).collect(), ca_number: 0,
+        1 => (0..NODES, prop::collection::vec(0..8u8, 0..3), 0..60u64).prop_map(|(node_n, live, index)| Command::SyncTasks {
+            node: node(node_n), live: live.into_iter().map(task).collect(), ca_number: 0,
             seen: Some(Revision { incarnation: 1, index }),
         }),
         3 => (0..NODES).prop_map(|n| Command::JoinNode { id: node(n), hostname: format!("h{n}"), machine: String::new() }),

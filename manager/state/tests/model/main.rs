@@ -17,31 +17,34 @@ use commands::{NODES, cases, command, envelope, init, node};
 /// The files on one node. For each task and path, this is the secret and the version in the file.
 type Files = BTreeMap<(TaskId, String), (SecretId, Version)>;
 
-fn oracle(state: &State, on: NodeId) -> Files {
+fn oracle(state: &State, node_id: NodeId) -> Files {
     let mut files = Files::new();
-    let Some(machine) = state.nodes().get(&on) else {
+    let Some(machine) = state.nodes().get(&node_id) else {
         return files;
     };
     let deny = state.cluster().unwrap().unconstrained == UnconstrainedPolicy::Deny;
-    for one in state.tasks().values().filter(|t| t.node == on && t.end.is_none()) {
-        let spec = &state.services()[&one.service].spec;
+    for task in state.tasks().values().filter(|task| task.node == node_id && task.end.is_none()) {
+        let spec = &state.services()[&task.service].spec;
         let admitted = machine.availability != Availability::Drain
             && !(deny && spec.constraints.is_empty())
             && !(machine.level == 0 && spec.grants.iter().any(|grant| grant.target.is_hidden()))
-            && spec.constraints.iter().all(|c| c.admits(&machine.facts(), state.level()));
+            && spec
+                .constraints
+                .iter()
+                .all(|constraint| constraint.admits(&machine.facts(), state.level()));
         if !admitted {
             continue;
         }
         for grant in &spec.grants {
             let version = grant.pinned.unwrap_or(state.secrets()[&grant.secret].current);
-            files.insert((one.id, grant.target.to_string()), (grant.secret, version));
+            files.insert((task.id, grant.target.to_string()), (grant.secret, version));
         }
     }
     files
 }
 
-fn assigned(state: &State, on: NodeId) -> Files {
-    let assignment = state.assignment(on);
+fn assigned(state: &State, node_id: NodeId) -> Files {
+    let assignment = state.assignment(node_id);
     let mut files = Files::new();
     for task in &assignment.tasks {
         assert!(task.rejected.is_none() || task.grants.is_empty(), "rejected, yet with grants");
@@ -70,49 +73,49 @@ proptest! {
 
     #[test]
     fn assignments_are_exactly_the_grants(commands in prop::collection::vec(command(), 1..60)) {
-        let mut one = State::default();
-        let mut two = State::default();
-        let mut ever = std::collections::BTreeSet::new();
+        let mut state = State::default();
+        let mut replica = State::default();
+        let mut all_keys = std::collections::BTreeSet::new();
         let mut rows = BTreeMap::new();
-        let applied = one.apply(1, &init()).unwrap();
-        two.apply(1, &init()).unwrap();
-        mirror(&mut rows, &one, &applied);
-        for (at, command) in commands.into_iter().enumerate() {
-            let index = at as u64 + 2;
+        let applied = state.apply(1, &init()).unwrap();
+        replica.apply(1, &init()).unwrap();
+        mirror(&mut rows, &state, &applied);
+        for (position, command) in commands.into_iter().enumerate() {
+            let index = position as u64 + 2;
             let envelope = envelope(command);
-            let before = one.clone();
-            let result = one.apply(index, &envelope);
-            prop_assert_eq!(&result, &two.apply(index, &envelope));
-            prop_assert_eq!(&one, &two, "two replicas of one log differ");
-            prop_assert_eq!(one.invariants(), Ok(()));
+            let before = state.clone();
+            let result = state.apply(index, &envelope);
+            prop_assert_eq!(&result, &replica.apply(index, &envelope));
+            prop_assert_eq!(&state, &replica, "two replicas of one log differ");
+            prop_assert_eq!(state.invariants(), Ok(()));
             match &result {
                 Ok(applied) => {
-                    mirror(&mut rows, &one, applied);
+                    mirror(&mut rows, &state, applied);
                     // `applied` names the nodes that the command affects. All other nodes must keep
                     // their tasks and files.
-                    for on in (0..NODES).map(node).filter(|on| !applied.nodes.contains(on)) {
-                        let old = before.assignment(on);
-                        let new = one.assignment(on);
-                        prop_assert_eq!(old.tasks, new.tasks, "{:?} not named: {:?}", on, envelope);
+                    for node_id in (0..NODES).map(node).filter(|node_id| !applied.nodes.contains(node_id)) {
+                        let old = before.assignment(node_id);
+                        let new = state.assignment(node_id);
+                        prop_assert_eq!(old.tasks, new.tasks, "{:?} not named: {:?}", node_id, envelope);
                     }
                 }
                 Err(_) => {
                     let mut same = before.clone();
                     same.skip(index);
-                    prop_assert_eq!(&same, &one, "a refused command changed something");
+                    prop_assert_eq!(&same, &state, "a refused command changed something");
                 }
             }
-            for on in (0..NODES).map(node) {
-                prop_assert_eq!(assigned(&one, on), oracle(&one, on));
+            for node_id in (0..NODES).map(node) {
+                prop_assert_eq!(assigned(&state, node_id), oracle(&state, node_id));
             }
-            let loaded = State::from_rows(one.index(), rows.values().cloned());
-            prop_assert_eq!(&loaded, &one, "the mirrored rows are not the state");
-            ever.extend(rows.keys().copied());
+            let loaded = State::from_rows(state.index(), rows.values().cloned());
+            prop_assert_eq!(&loaded, &state, "the mirrored rows are not the state");
+            all_keys.extend(rows.keys().copied());
         }
         // A snapshot goes on after the last row that it has read, even if this row is gone.
-        for after in ever.into_iter().map(Some).chain([None]) {
+        for after in all_keys.into_iter().map(Some).chain([None]) {
             let expected = rows.keys().copied().filter(|key| Some(*key) > after);
-            prop_assert!(one.row_keys_after(after).eq(expected), "after {:?}", after);
+            prop_assert!(state.row_keys_after(after).eq(expected), "after {:?}", after);
         }
     }
 }

@@ -11,7 +11,7 @@ fn raise(cluster: &mut Cluster, level: u32, members: &[u64]) -> Result<CommandEf
     cluster.run(Command::RaiseLevel { level, members: members.iter().copied().collect() })
 }
 
-fn note(cluster: &mut Cluster, node: u8, level: u32) -> Result<CommandEffects, Rejection> {
+fn report_level(cluster: &mut Cluster, node: u8, level: u32) -> Result<CommandEffects, Rejection> {
     cluster.run(Command::NoteLevel { node: NodeId::from_entropy(id(node)), level })
 }
 
@@ -26,7 +26,7 @@ fn files(cluster: &Cluster, node: u8) -> Result<usize, String> {
 fn the_level_rises_only_with_all_members_and_never_falls() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.state.level(), 0, "older managers have created the cluster");
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     assert_eq!(raise(&mut cluster, 1, &[1]), Err(Rejection::LevelRaced));
     assert_eq!(raise(&mut cluster, 1, &[1, 2, 3]), Err(Rejection::LevelRaced));
     raise(&mut cluster, 1, &[1, 2]).unwrap();
@@ -41,15 +41,15 @@ fn a_hidden_target_needs_level_1_and_the_error_says_how_to_get_there() {
     let mut cluster = Cluster::new();
     cluster.create(1, "pw").unwrap();
     let hidden = || vec![grant(1, "app/.env", None)];
-    let refused = cluster.serve(1, hidden(), &[]).unwrap_err();
+    let refused = cluster.create_service(1, hidden(), &[]).unwrap_err();
     assert_eq!(
         refused.to_string(),
         "the target app/.env needs cluster level 1: run 'keyhole cluster update --level 1'; managers older than 0.2 can \
          then no longer take part"
     );
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     assert_eq!(cluster.update(1, hidden()), Err(refused));
-    assert!(note(&mut cluster, 1, 1).is_err(), "older managers do not know this command");
+    assert!(report_level(&mut cluster, 1, 1).is_err(), "older managers do not know this command");
     raise(&mut cluster, 1, &[1]).unwrap();
     cluster.update(1, hidden()).unwrap();
 }
@@ -57,31 +57,31 @@ fn a_hidden_target_needs_level_1_and_the_error_says_how_to_get_there() {
 /// The node's other tasks keep their files. A node that goes back to an older program loses only
 /// the tasks that this program cannot show.
 #[test]
-fn a_node_gets_a_hidden_target_only_while_it_knows_level_1() {
+fn a_node_gets_a_hidden_target_only_while_it_supports_level_1() {
     let mut cluster = Cluster::new();
     raise(&mut cluster, 1, &[1]).unwrap();
     cluster.create(1, "pw").unwrap();
-    cluster.serve(1, vec![grant(1, ".env", None)], &[]).unwrap();
-    cluster.serve(2, vec![grant(1, "env", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, ".env", None)], &[]).unwrap();
+    cluster.create_service(2, vec![grant(1, "env", None)], &[]).unwrap();
     cluster.join(5);
     cluster.join(6);
     cluster.claim(2, 2, 6).unwrap();
-    let why =
+    let reason =
         "the keyhole on node host5 is too old for the target .env; upgrade it to 0.2 or later";
     let claimed = cluster.claim(3, 1, 5).unwrap();
-    assert_eq!(claimed.outcome, Outcome::Claimed { rejected: Some(why.to_owned()) });
-    note(&mut cluster, 5, 1).unwrap();
+    assert_eq!(claimed.outcome, Outcome::Claimed { rejected: Some(reason.to_owned()) });
+    report_level(&mut cluster, 5, 1).unwrap();
     cluster.claim(1, 1, 5).unwrap();
     assert_eq!(files(&cluster, 5), Ok(1));
-    assert!(note(&mut cluster, 5, 0).unwrap().nodes.contains(&NodeId::from_entropy(id(5))));
-    assert_eq!(files(&cluster, 5), Err(why.to_owned()));
+    assert!(report_level(&mut cluster, 5, 0).unwrap().nodes.contains(&NodeId::from_entropy(id(5))));
+    assert_eq!(files(&cluster, 5), Err(reason.to_owned()));
     assert_eq!(files(&cluster, 6), Ok(1), "a task without such a target");
 }
 
 /// Case: version 1 works, 2 does not, and 3 does not either.
 #[test]
 fn a_rollback_goes_back_to_the_version_that_was_current_before() {
-    let to = |cluster: &mut Cluster| {
+    let roll_back = |cluster: &mut Cluster| {
         let id = SecretId::from_entropy(id(1));
         cluster.run(Command::RollbackSecret { id, to: None, results: Vec::new() }).map(|done| {
             match done.outcome {
@@ -95,16 +95,16 @@ fn a_rollback_goes_back_to_the_version_that_was_current_before() {
         raise(&mut cluster, level, &[1]).unwrap();
         cluster.create(1, "pw").unwrap();
         cluster.rotate(1, 2).unwrap();
-        assert_eq!(to(&mut cluster), Ok(1));
+        assert_eq!(roll_back(&mut cluster), Ok(1));
         cluster.rotate(1, 3).unwrap();
-        assert_eq!(to(&mut cluster), Ok(if level == 0 { 2 } else { 1 }), "level {level}");
+        assert_eq!(roll_back(&mut cluster), Ok(if level == 0 { 2 } else { 1 }), "level {level}");
         if level > 0 {
             // However many versions fail, the one that works stays.
             for version in 4..20 {
                 cluster.rotate(1, version).unwrap();
-                assert_eq!(to(&mut cluster), Ok(1), "from {version}");
+                assert_eq!(roll_back(&mut cluster), Ok(1), "from {version}");
             }
-            assert!(matches!(to(&mut cluster), Err(Rejection::NothingBefore { .. })));
+            assert!(matches!(roll_back(&mut cluster), Err(Rejection::NothingBefore { .. })));
         }
     }
 }
@@ -125,17 +125,17 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
     ];
     assert_eq!(limits, [512_000, 10, 1 << 30, 128, 64 << 10, 1_000, 128, 64 << 10]);
     let long = |length| "n".repeat(length);
-    let fits = |text: String| text.parse::<SecretName>().is_ok();
-    assert_eq!([64, 65].map(|length| fits(long(length))), [true, false]);
-    let fits = |text: String| text.parse::<Target>().is_ok();
-    assert_eq!([255, 256].map(|length| fits(long(length))), [true, false]);
+    let is_valid = |text: String| text.parse::<SecretName>().is_ok();
+    assert_eq!([64, 65].map(|length| is_valid(long(length))), [true, false]);
+    let is_valid = |text: String| text.parse::<Target>().is_ok();
+    assert_eq!([255, 256].map(|length| is_valid(long(length))), [true, false]);
     let deep = |length: usize| "abc/".repeat(length / 4) + "d";
-    assert_eq!([1020, 1024].map(|length| fits(deep(length))), [true, false]);
-    let fits = |text: &str| text.parse::<Constraint>().is_ok();
-    assert!(fits("node.labels.zone!=us") && !fits("node.role==manager"));
+    assert_eq!([1020, 1024].map(|length| is_valid(deep(length))), [true, false]);
+    let is_valid = |text: &str| text.parse::<Constraint>().is_ok();
+    assert!(is_valid("node.labels.zone!=us") && !is_valid("node.role==manager"));
     let mut cluster = Cluster::new();
     cluster.create(1, "pw").unwrap();
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     cluster.join(5);
     for task in 0..9 {
         let task = TaskId::from_entropy(id(task));
@@ -159,11 +159,11 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
 
 /// As in Docker Swarm. Before, `node.hostname!=NODE1` admitted node1.
 #[test]
-fn constraints_compare_host_names_without_their_case_from_level_1_on() {
+fn host_name_constraints_are_case_insensitive_from_level_1() {
     let mut cluster = Cluster::new();
     cluster.create(1, "pw").unwrap();
     cluster.join(5);
-    cluster.serve(1, vec![grant(1, "pw", None)], &["node.hostname!=HOST5"]).unwrap();
+    cluster.create_service(1, vec![grant(1, "pw", None)], &["node.hostname!=HOST5"]).unwrap();
     cluster.claim(1, 1, 5).unwrap();
     assert_eq!(files(&cluster, 5), Ok(1));
     raise(&mut cluster, 1, &[1]).unwrap();
@@ -198,14 +198,15 @@ fn a_running_task_waits_until_its_node_is_active_and_admitted() {
     let mut cluster = Cluster::new();
     cluster.run(Command::RaiseLevel { level: 2, members: [1].into() }).unwrap();
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![grant(1, "db", None)], &["node.labels.tier==app"]).unwrap();
+    cluster.create_service(1, vec![grant(1, "db", None)], &["node.labels.tier==app"]).unwrap();
     cluster.join(1);
     let node = NodeId::from_entropy(id(1));
     let refusal_after = |cluster: &mut Cluster, change| {
         cluster.run(Command::ChangeNode { id: node, change }).unwrap();
         cluster.state.assignment(node).tasks.first().and_then(|task| task.rejected.clone())
     };
-    let set = |it| NodeChange { availability: Some(it), ..NodeChange::default() };
+    let set =
+        |availability| NodeChange { availability: Some(availability), ..NodeChange::default() };
     refusal_after(&mut cluster, set(keyhole_state::Availability::Pause));
     let claim = Command::ClaimTask {
         id: TaskId::from_entropy(id(1)),

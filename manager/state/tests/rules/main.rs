@@ -77,7 +77,7 @@ impl Cluster {
             .apply(self.index, &Envelope { at: Timestamp(self.index), actor, via: 1, command })
     }
 
-    fn manager(&mut self, number: u64, epochs: &[u32]) -> Result<CommandEffects, Rejection> {
+    fn add_manager(&mut self, number: u64, epochs: &[u32]) -> Result<CommandEffects, Rejection> {
         let member = fixture::member(u8::try_from(number).unwrap());
         self.run(Command::AddMember { member, keys: keys(epochs) })
     }
@@ -101,11 +101,11 @@ impl Cluster {
         })
     }
 
-    fn serve(
+    fn create_service(
         &mut self,
         n: u8,
         grants: Vec<GrantRequest>,
-        on: &[&str],
+        constraints: &[&str],
     ) -> Result<CommandEffects, Rejection> {
         self.run(Command::CreateService {
             id: ServiceId::from_entropy(id(n)),
@@ -113,7 +113,7 @@ impl Cluster {
             spec: ServiceRequest {
                 labels: Labels::default(),
                 grants,
-                constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+                constraints: constraints.iter().map(|text| text.parse().unwrap()).collect(),
                 pods: Vec::new(),
                 update: Default::default(),
             },
@@ -166,11 +166,11 @@ impl Cluster {
 }
 
 #[test]
-fn a_secret_in_use_cannot_be_removed_and_the_error_names_the_services() {
+fn a_secret_in_use_cannot_be_removed_and_the_error_lists_the_services() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![grant(1, "a", None)], &[]).unwrap();
-    cluster.serve(2, vec![grant(1, "b", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None)], &[]).unwrap();
+    cluster.create_service(2, vec![grant(1, "b", None)], &[]).unwrap();
     let error = cluster.remove(1).unwrap_err();
     assert_eq!(error.kind(), RejectionKind::FailedPrecondition);
     let text = error.to_string();
@@ -181,7 +181,7 @@ fn a_secret_in_use_cannot_be_removed_and_the_error_names_the_services() {
 fn the_previous_spec_keeps_a_secret_in_use_so_that_rollback_never_breaks() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![grant(1, "a", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None)], &[]).unwrap();
     cluster.update(1, vec![]).unwrap();
     assert!(matches!(cluster.remove(1), Err(Rejection::InUse { .. })));
     cluster.run(Command::RollbackService { id: ServiceId::from_entropy(id(1)) }).unwrap();
@@ -209,7 +209,7 @@ fn a_value_sealed_for_another_version_is_refused() {
 }
 
 #[test]
-fn several_rotations_in_one_command_are_all_or_none() {
+fn several_rotations_in_one_command_are_atomic() {
     let mut cluster = Cluster::new();
     cluster.create(1, "a").unwrap();
     cluster.create(2, "b").unwrap();
@@ -234,12 +234,12 @@ fn rollback_moves_current_and_numbers_are_never_reused() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
     cluster.rotate(1, 2).unwrap();
-    let back =
+    let rollback =
         |to| Command::RollbackSecret { id: SecretId::from_entropy(id(1)), to, results: Vec::new() };
-    cluster.run(back(None)).unwrap();
+    cluster.run(rollback(None)).unwrap();
     assert_eq!(cluster.secret(1).current, Version::FIRST);
-    assert!(matches!(cluster.run(back(None)), Err(Rejection::NothingBefore { .. })));
-    let missing = cluster.run(back(Version::new(7))).unwrap_err();
+    assert!(matches!(cluster.run(rollback(None)), Err(Rejection::NothingBefore { .. })));
+    let missing = cluster.run(rollback(Version::new(7))).unwrap_err();
     assert!(missing.to_string().contains("kept versions: 1, 2"), "{missing}");
     assert!(matches!(cluster.rotate(1, 2), Err(Rejection::VersionRaced { .. })));
     cluster.rotate(1, 3).unwrap();
@@ -251,7 +251,7 @@ fn the_last_ten_versions_the_current_and_the_pinned_are_kept() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
     cluster.rotate(1, 2).unwrap();
-    cluster.serve(1, vec![grant(1, "a", Some(2))], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", Some(2))], &[]).unwrap();
     for to in 3..=20 {
         cluster.rotate(1, to).unwrap();
     }
@@ -264,14 +264,14 @@ fn the_last_ten_versions_the_current_and_the_pinned_are_kept() {
 }
 
 #[test]
-fn a_grant_keeps_its_number_until_anything_of_it_changes() {
+fn a_grant_keeps_its_id_until_it_changes() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
     let numbers = |cluster: &Cluster| -> Vec<u64> {
         let service = &cluster.state.services()[&ServiceId::from_entropy(id(1))];
         service.spec.grants.iter().map(|grant| grant.id.0).collect()
     };
-    cluster.serve(1, vec![grant(1, "a", None), grant(1, "b", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None), grant(1, "b", None)], &[]).unwrap();
     assert_eq!(numbers(&cluster), [1, 2]);
     let moved = GrantRequest { uid: 7, ..grant(1, "a", None) };
     cluster.update(1, vec![moved, grant(1, "b", None)]).unwrap();
@@ -285,10 +285,10 @@ fn targets_conflict_after_normalising() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
     for (a, b) in [("foo", "/run/secrets/foo"), ("a//b", "a/b"), ("a", "a/b")] {
-        let result = cluster.serve(1, vec![grant(1, a, None), grant(1, b, None)], &[]);
+        let result = cluster.create_service(1, vec![grant(1, a, None), grant(1, b, None)], &[]);
         assert!(matches!(result, Err(Rejection::TargetConflict { .. })), "{a} {b}");
     }
-    cluster.serve(1, vec![grant(1, "a", None), grant(1, "b", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None), grant(1, "b", None)], &[]).unwrap();
 }
 
 /// Commands, rows of the store and records of a backup are messages of limited size. A service must
@@ -297,15 +297,16 @@ fn targets_conflict_after_normalising() {
 fn constraints_have_a_limit_in_number_and_in_bytes() {
     let mut cluster = Cluster::new();
     let numbered: Vec<_> = (0..=128).map(|n| format!("node.hostname!=h{n}")).collect();
-    let of = |texts: &[String]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
+    let parse_all =
+        |texts: &[String]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
     let long = format!("node.labels.{}==x", "k".repeat(64 * 1024));
     for (n, texts) in (1..).zip([&numbered[..], &[long][..]]) {
         let texts: Vec<_> = texts.iter().map(String::as_str).collect();
-        let refused = cluster.serve(n, vec![], &texts).unwrap_err();
+        let refused = cluster.create_service(n, vec![], &texts).unwrap_err();
         assert!(matches!(refused, Rejection::TooManyConstraints { .. }), "{refused}");
     }
     let texts: Vec<_> = numbered[..128].iter().map(String::as_str).collect();
-    cluster.serve(1, vec![], &texts).unwrap();
+    cluster.create_service(1, vec![], &texts).unwrap();
     let id = ServiceId::from_entropy(id(1));
     let refused = cluster.run(Command::UpdateService {
         running: RunningTasks::default(),
@@ -314,7 +315,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
         spec: ServiceRequest {
             labels: Labels::default(),
             grants: vec![],
-            constraints: of(&numbered),
+            constraints: parse_all(&numbered),
             pods: Vec::new(),
             update: Default::default(),
         },
@@ -327,7 +328,7 @@ fn a_node_that_may_not_hold_a_service_gets_nothing_and_its_task_says_why() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![grant(1, "a", None)], &["node.hostname==other"]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None)], &["node.hostname==other"]).unwrap();
     let applied = cluster.claim(1, 1, 1).unwrap();
     let Outcome::Claimed { rejected: Some(reason) } = applied.outcome else { panic!() };
     assert!(reason.contains("host1") && reason.contains("node.hostname==other"), "{reason}");
@@ -341,37 +342,37 @@ fn a_running_task_loses_its_files_when_its_node_is_no_longer_admitted() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![grant(1, "a", None)], &["node.labels.zone!=eu"]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None)], &["node.labels.zone!=eu"]).unwrap();
     cluster.claim(1, 1, 1).unwrap();
-    let on = NodeId::from_entropy(id(1));
-    assert_eq!(cluster.state.assignment(on).tasks[0].grants.len(), 1);
+    let node = NodeId::from_entropy(id(1));
+    assert_eq!(cluster.state.assignment(node).tasks[0].grants.len(), 1);
     let labels = Labels::new(BTreeMap::from([("zone".into(), "eu".into())])).unwrap();
     let change = NodeChange { labels: Some(labels), ..NodeChange::default() };
-    let applied = cluster.run(Command::ChangeNode { id: on, change }).unwrap();
-    assert!(applied.nodes.contains(&on));
-    let assigned = &cluster.state.assignment(on).tasks[0];
+    let applied = cluster.run(Command::ChangeNode { id: node, change }).unwrap();
+    assert!(applied.nodes.contains(&node));
+    let assigned = &cluster.state.assignment(node).tasks[0];
     assert!(assigned.grants.is_empty() && assigned.rejected.is_some());
 }
 
 /// The caller reads an object, changes it and writes it back. The write must fail if somebody else
 /// has changed the object since the caller read it.
 #[test]
-fn labels_and_specs_made_of_what_is_no_more_are_refused() {
+fn stale_label_and_spec_updates_are_refused() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     let node = NodeId::from_entropy(id(1));
     let secret = SecretId::from_entropy(id(1));
     let service = ServiceId::from_entropy(id(1));
     let labels = |zone: &str| Labels::new([("zone".to_owned(), zone.to_owned())].into()).unwrap();
-    let of_node = |expected, zone| {
+    let label_node = |expected, zone| {
         let change = NodeChange { labels: Some(labels(zone)), expected, availability: None };
         Command::ChangeNode { id: node, change }
     };
-    let of_secret =
+    let label_secret =
         |expected, zone| Command::SetSecretLabels { id: secret, expected, labels: labels(zone) };
-    let of_service = |expected, zone| Command::UpdateService {
+    let label_service = |expected, zone| Command::UpdateService {
         running: RunningTasks::default(),
         id: service,
         expected,
@@ -383,15 +384,15 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
             update: Default::default(),
         },
     };
-    let at = |state: &State| {
+    let indexes = |state: &State| {
         let node = &state.nodes()[&node];
         let secret = &state.secrets()[&secret];
         [node.index, secret.index, state.services()[&service].index]
     };
-    let made_from = at(&cluster.state);
+    let base_indexes = indexes(&cluster.state);
     let change = |zone| {
-        let [node, secret, service] = made_from;
-        [of_node(node, zone), of_secret(secret, zone), of_service(service, zone)]
+        let [node, secret, service] = base_indexes;
+        [label_node(node, zone), label_secret(secret, zone), label_service(service, zone)]
     };
     for (kind, (first, second)) in
         ["node", "secret", "service"].into_iter().zip(change("eu").into_iter().zip(change("us")))
@@ -405,10 +406,10 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
     assert_eq!(state.nodes()[&node].labels.value("zone"), Some("eu"));
     assert_eq!(state.secrets()[&secret].labels.value("zone"), Some("eu"));
     assert_eq!(state.services()[&service].spec.labels.value("zone"), Some("eu"));
-    assert_eq!(at(state).iter().filter(|index| made_from.contains(index)).count(), 0);
+    assert_eq!(indexes(state).iter().filter(|index| base_indexes.contains(index)).count(), 0);
     // Index 0 skips the check.
-    cluster.run(of_node(0, "us")).unwrap();
-    cluster.run(of_secret(0, "us")).unwrap();
+    cluster.run(label_node(0, "us")).unwrap();
+    cluster.run(label_secret(0, "us")).unwrap();
 }
 
 #[test]
@@ -416,21 +417,21 @@ fn a_removed_node_gets_nothing() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![grant(1, "a", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "a", None)], &[]).unwrap();
     cluster.claim(1, 1, 1).unwrap();
-    let on = NodeId::from_entropy(id(1));
-    let applied = cluster.run(Command::RemoveNode { id: on, is_forced: false }).unwrap();
-    assert!(applied.nodes.contains(&on));
-    assert!(cluster.state.assignment(on).tasks.is_empty());
+    let node = NodeId::from_entropy(id(1));
+    let applied = cluster.run(Command::RemoveNode { id: node, is_forced: false }).unwrap();
+    assert!(applied.nodes.contains(&node));
+    assert!(cluster.state.assignment(node).tasks.is_empty());
     assert!(matches!(cluster.claim(2, 1, 1), Err(Rejection::NotAMember { .. })));
 }
 
 #[test]
-fn nobody_ends_or_takes_over_another_nodes_task() {
+fn a_node_cannot_end_or_claim_another_nodes_task() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     cluster.join(2);
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     cluster.claim(1, 1, 1).unwrap();
     let task = TaskId::from_entropy(id(1));
     let other = NodeId::from_entropy(id(2));
@@ -442,15 +443,15 @@ fn nobody_ends_or_takes_over_another_nodes_task() {
 /// A node's list of its tasks may be applied late. By then, the node may have claimed more tasks.
 /// These later tasks are not in the list, but they must not lose their files.
 #[test]
-fn what_a_node_said_before_a_claim_does_not_end_the_task() {
+fn a_stale_task_list_does_not_end_later_claims() {
     let mut cluster = Cluster::new();
     cluster.join(1);
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     let node = NodeId::from_entropy(id(1));
     cluster.claim(1, 1, 1).unwrap();
     let before = cluster.state.revision();
     cluster.claim(2, 1, 1).unwrap();
-    let said = |seen| Command::SyncTasks { node, live: vec![], seen: Some(seen), ca_number: 0 };
+    let sync = |seen| Command::SyncTasks { node, live: vec![], seen: Some(seen), ca_number: 0 };
     let live = |cluster: &Cluster| {
         let tasks = cluster.state.assignment(node).tasks.clone();
         tasks.iter().map(|task| task.id).collect::<Vec<_>>()
@@ -459,27 +460,27 @@ fn what_a_node_said_before_a_claim_does_not_end_the_task() {
     let two = TaskId::from_entropy(id(2));
     let another = Revision { incarnation: before.incarnation + 1, ..cluster.state.revision() };
     for seen in [Revision::default(), another] {
-        cluster.run(said(seen)).unwrap();
+        cluster.run(sync(seen)).unwrap();
         assert_eq!(live(&cluster), [one, two], "{seen}: it can't be told");
     }
-    cluster.run(said(before)).unwrap();
+    cluster.run(sync(before)).unwrap();
     assert_eq!(live(&cluster), [two]);
     // A second claim of the same task counts like a new claim.
     let late = cluster.state.revision();
     cluster.claim(2, 1, 1).unwrap();
-    cluster.run(said(late)).unwrap();
+    cluster.run(sync(late)).unwrap();
     assert_eq!(live(&cluster), [two]);
-    cluster.run(said(cluster.state.revision())).unwrap();
+    cluster.run(sync(cluster.state.revision())).unwrap();
     assert_eq!(live(&cluster), []);
 }
 
 /// A task ends if it is missing in the node's list. The node may claim such a task again, because
 /// the node knows best which tasks it has.
 #[test]
-fn a_task_that_was_only_missed_is_taken_up_again_and_one_that_ended_is_not() {
+fn an_unlisted_task_can_be_reclaimed_but_an_exited_one_cannot() {
     let mut cluster = Cluster::new();
     cluster.join(1);
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     let node = NodeId::from_entropy(id(1));
     let one = TaskId::from_entropy(id(1));
     cluster.claim(1, 1, 1).unwrap();
@@ -501,10 +502,10 @@ fn a_task_that_was_only_missed_is_taken_up_again_and_one_that_ended_is_not() {
 /// Without a limit, somebody with a stolen node key could claim any number of tasks. All managers
 /// would keep these tasks in memory.
 #[test]
-fn a_node_has_so_many_tasks_at_a_time_and_no_more() {
+fn live_tasks_per_node_are_limited() {
     let mut cluster = Cluster::new();
     cluster.join(1);
-    cluster.serve(1, vec![], &[]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
     let node = NodeId::from_entropy(id(1));
     let service = *cluster.state.services().keys().next().unwrap();
     let number = |n: u16| TaskId::from_entropy([n.to_le_bytes(); 8].concat().try_into().unwrap());
@@ -545,12 +546,12 @@ fn the_quota_counts_every_kept_version() {
 #[test]
 fn sizes_are_checked_again_when_applied() {
     let mut cluster = Cluster::new();
-    for (len, fits) in [(0, false), (1, true), (512_000, true), (512_001, false)] {
+    for (len, is_valid) in [(0, false), (1, true), (512_000, true), (512_001, false)] {
         let id = SecretId::from_entropy([len as u8; 16]);
         let name = format!("s{len}");
         let name = name.parse().unwrap();
         let labels = Labels::default();
         let result = cluster.run(Command::CreateSecret { id, name, labels, value: value(len) });
-        assert_eq!(result.is_ok(), fits, "{len}");
+        assert_eq!(result.is_ok(), is_valid, "{len}");
     }
 }

@@ -3,19 +3,19 @@
 use super::*;
 
 #[test]
-fn a_manager_gets_the_next_number_and_seals_of_all_keys() {
+fn a_new_manager_needs_the_next_raft_id_and_all_keys() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
-    assert!(matches!(cluster.manager(2, &[1]), Err(Rejection::IdTaken { .. })), "the same one");
-    assert!(matches!(cluster.manager(4, &[1]), Err(Rejection::IdTaken { .. })), "not the next");
+    cluster.add_manager(2, &[1]).unwrap();
+    assert!(matches!(cluster.add_manager(2, &[1]), Err(Rejection::IdTaken { .. })), "the same one");
+    assert!(matches!(cluster.add_manager(4, &[1]), Err(Rejection::IdTaken { .. })), "not the next");
     for epochs in [&[][..], &[2], &[1, 2]] {
-        assert!(matches!(cluster.manager(3, epochs), Err(Rejection::KeysRaced { id: 3 })));
+        assert!(matches!(cluster.add_manager(3, epochs), Err(Rejection::KeysRaced { id: 3 })));
     }
     assert_eq!(cluster.state.voters(), [1, 2].into());
     // The Raft id of a removed manager is never reused.
     cluster.run(Command::RemoveMember { id: 2, voters: [].into() }).unwrap();
-    assert!(matches!(cluster.manager(2, &[1]), Err(Rejection::IdTaken { .. })));
-    cluster.manager(3, &[1]).unwrap();
+    assert!(matches!(cluster.add_manager(2, &[1]), Err(Rejection::IdTaken { .. })));
+    cluster.add_manager(3, &[1]).unwrap();
     assert_eq!(cluster.state.voters(), [1, 3].into());
 }
 
@@ -24,16 +24,16 @@ fn a_manager_gets_the_next_number_and_seals_of_all_keys() {
 #[test]
 fn removed_managers_are_remembered_and_never_come_back() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
-    let mut back = cluster.state.members()[&2].clone();
-    let name = back.node.to_string();
+    cluster.add_manager(2, &[1]).unwrap();
+    let mut rejoining = cluster.state.members()[&2].clone();
+    let name = rejoining.node.to_string();
     assert!(!cluster.state.was_removed(&name));
     cluster.run(Command::RemoveMember { id: 2, voters: [].into() }).unwrap();
     assert!(cluster.state.was_removed(&name));
     assert!(!cluster.state.was_removed(cluster.state.members()[&1].node.as_str()));
     assert!(!cluster.state.was_removed("nobody"));
-    back.id = 3;
-    let refused = cluster.run(Command::AddMember { member: back, keys: keys(&[1]) });
+    rejoining.id = 3;
+    let refused = cluster.run(Command::AddMember { member: rejoining, keys: keys(&[1]) });
     assert!(
         matches!(refused, Err(Rejection::IdTaken { .. })),
         "its certificate is refused everywhere"
@@ -41,13 +41,13 @@ fn removed_managers_are_remembered_and_never_come_back() {
 }
 
 #[test]
-fn the_last_vote_is_never_given_away() {
+fn the_last_voter_cannot_be_removed_or_demoted() {
     let mut cluster = Cluster::new();
     assert!(matches!(
         cluster.run(Command::RemoveMember { id: 1, voters: [].into() }),
         Err(Rejection::LastVoter { id: 1 })
     ));
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     cluster.run(Command::DemoteMember { id: 2, voters: [].into() }).unwrap();
     let demote = Command::DemoteMember { id: 1, voters: [].into() };
     assert!(matches!(cluster.run(demote.clone()), Err(Rejection::LastVoter { id: 1 })));
@@ -66,7 +66,7 @@ fn the_last_vote_is_never_given_away() {
 fn a_removal_that_would_lose_the_quorum_is_refused_with_the_numbers() {
     let mut cluster = Cluster::new();
     for number in 2..=5 {
-        cluster.manager(number, &[1]).unwrap();
+        cluster.add_manager(number, &[1]).unwrap();
     }
     let state = &cluster.state;
     let set = |members: &[u64]| -> BTreeSet<u64> { members.iter().copied().collect() };
@@ -88,11 +88,11 @@ fn a_removal_that_would_lose_the_quorum_is_refused_with_the_numbers() {
 /// Two removals are checked against the same five voters. After the first removal, the check for
 /// the second removal is out of date. So the second removal is refused.
 #[test]
-fn two_removals_that_were_decided_on_the_same_voters_are_not_both_done() {
+fn only_one_of_two_concurrent_removals_succeeds() {
     for demote in [false, true] {
         let mut cluster = Cluster::new();
         for number in 2..=5 {
-            cluster.manager(number, &[1]).unwrap();
+            cluster.add_manager(number, &[1]).unwrap();
         }
         let voters: BTreeSet<u64> = (1..=5).collect();
         let reached: BTreeSet<u64> = [1, 2, 3, 4].into();
@@ -121,11 +121,11 @@ fn two_removals_that_were_decided_on_the_same_voters_are_not_both_done() {
 /// Every node must know the present managers. Otherwise a node might one day know only managers
 /// that no longer exist.
 #[test]
-fn every_node_is_told_when_a_manager_comes_moves_or_goes() {
+fn all_nodes_are_notified_when_a_manager_joins_moves_or_leaves() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     let node = [NodeId::from_entropy(id(1))].into();
-    assert_eq!(cluster.manager(2, &[1]).unwrap().nodes, node);
+    assert_eq!(cluster.add_manager(2, &[1]).unwrap().nodes, node);
     let address = Some((2, "elsewhere:7070".to_owned()));
     let moved = Command::ChangeCluster(ClusterChange { address, ..Default::default() });
     assert_eq!(cluster.run(moved).unwrap().nodes, node);
@@ -134,7 +134,7 @@ fn every_node_is_told_when_a_manager_comes_moves_or_goes() {
 }
 
 #[test]
-fn rafts_membership_follows_step_by_step_and_never_without_a_voter() {
+fn raft_membership_converges_and_always_has_a_voter() {
     let mut cluster = Cluster::new();
     let set = |members: &[u64]| -> BTreeSet<u64> { members.iter().copied().collect() };
     let raft = |voters: &[u64], learners: &[u64], caught_up: &[u64]| RaftMembers {
@@ -148,16 +148,16 @@ fn rafts_membership_follows_step_by_step_and_never_without_a_voter() {
     };
     let step = |cluster: &Cluster, raft: RaftMembers| cluster.state.membership_step(&raft);
     assert_eq!(step(&cluster, raft(&[1], &[], &[])), None);
-    cluster.manager(2, &[1]).unwrap();
-    cluster.manager(3, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
+    cluster.add_manager(3, &[1]).unwrap();
     assert_eq!(step(&cluster, raft(&[1], &[], &[])), Some(MembershipStep::AddLearner(2)));
     assert_eq!(step(&cluster, raft(&[1], &[2], &[])), Some(MembershipStep::AddLearner(3)));
     assert_eq!(step(&cluster, raft(&[1], &[2, 3], &[])), None, "neither has caught up");
     let both = Some(MembershipStep::SetVoters(set(&[1, 3])));
     assert_eq!(step(&cluster, raft(&[1], &[2, 3], &[3])), both);
     // With manager 2 out of reach, the vote of manager 3 would make the majority larger.
-    let away = RaftMembers { unreached: set(&[2]), ..raft(&[1, 2], &[3], &[3]) };
-    assert_eq!(step(&cluster, away), None);
+    let degraded = RaftMembers { unreached: set(&[2]), ..raft(&[1, 2], &[3], &[3]) };
+    assert_eq!(step(&cluster, degraded), None);
     assert_eq!(step(&cluster, raft(&[1, 2, 3], &[], &[])), None);
     // The leader was lost during a membership change, so Raft is still in joint consensus. Without
     // this step, every log entry would need two majorities for ever.
@@ -209,7 +209,7 @@ fn restoration(member: u64, epoch: u32, at: u64) -> Command {
 #[test]
 fn a_restored_cluster_has_its_data_and_new_keys() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     cluster.create(1, "a").unwrap();
     let before = cluster.state.clone();
     let error = cluster.run(restoration(2, 1, 1000)).unwrap_err();
@@ -246,7 +246,7 @@ fn a_restored_cluster_has_its_data_and_new_keys() {
 /// Only six previous root CAs are trusted. So one more change of the root CA could lock out nodes
 /// that have not renewed their certificates yet.
 #[test]
-fn a_root_ca_too_many_is_known_to_leave_nodes_behind() {
+fn nodes_that_another_ca_rotation_would_lock_out_are_reported() {
     let mut cluster = Cluster::new();
     cluster.join(0);
     let node = *cluster.state.nodes().keys().next().unwrap();
@@ -265,7 +265,7 @@ fn a_root_ca_too_many_is_known_to_leave_nodes_behind() {
 /// A node that was only slow to renew its certificate still belongs to the cluster. So the node
 /// must not be told that it was removed.
 #[test]
-fn a_ca_that_is_forgotten_before_all_nodes_have_renewed_is_not_said_to_be() {
+fn a_ca_dropped_before_all_nodes_renew_is_not_listed_as_forgotten() {
     let mut cluster = Cluster::new();
     let first = cluster.state.cluster().unwrap().ca_certificate.clone();
     cluster.join(0);
@@ -285,10 +285,10 @@ fn a_ca_that_is_forgotten_before_all_nodes_have_renewed_is_not_said_to_be() {
 /// clusters need different incarnations, because nodes tell the values of clusters apart by the
 /// incarnation.
 #[test]
-fn histories_that_begin_at_one_state_have_numbers_that_rise_with_the_clock() {
+fn incarnations_from_the_same_state_increase_with_the_clock() {
     const SECOND: u64 = 1_000_000_000;
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     let begin = |from: &State, at: u64, command: &Command| {
         let mut state = from.clone();
         let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
@@ -314,8 +314,8 @@ fn histories_that_begin_at_one_state_have_numbers_that_rise_with_the_clock() {
 #[test]
 fn a_forced_cluster_has_one_member_and_no_seals_for_others() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
-    cluster.manager(3, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
+    cluster.add_manager(3, &[1]).unwrap();
     let error = cluster.run(Command::ForceNewCluster { member: 4 }).unwrap_err();
     assert!(matches!(error, Rejection::NoMember { id: 4 }), "{error}");
     cluster.run(Command::NoteAuditHead { member: 1, seq: 1, hash: [1; 32] }).unwrap();
@@ -340,11 +340,11 @@ fn a_forced_cluster_has_one_member_and_no_seals_for_others() {
 
 const LATE: Timestamp = Timestamp((1 << 60) - 1);
 
-fn new_ca(number: u32, before: &[u8], holders: &[u64]) -> Command {
+fn new_ca(number: u32, before: &[u8], voters: &[u64]) -> Command {
     Command::RotateCa(Box::new(NewCa {
         number,
         certificate: vec![9, u8::try_from(number).unwrap()],
-        key: SealedKey { seals: holders.iter().map(|id| (*id, seal())).collect() },
+        key: SealedKey { seals: voters.iter().map(|id| (*id, seal())).collect() },
         former: FormerCa {
             certificate: before.to_vec(),
             cross: vec![7, u8::try_from(number).unwrap()],
@@ -358,9 +358,9 @@ fn new_ca(number: u32, before: &[u8], holders: &[u64]) -> Command {
 /// the current root CA. A caller with a certificate of a previous root CA is refused, because this
 /// caller may be an impostor.
 #[test]
-fn a_voter_gets_a_certificate_only_for_one_of_the_current_root_ca() {
+fn a_voter_can_renew_only_a_certificate_from_the_current_ca() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     let before = cluster.state.cluster().unwrap().ca_certificate.clone();
     cluster.run(new_ca(1, &before, &[1, 2])).unwrap();
     let manager = cluster.state.members()[&2].node;
@@ -373,7 +373,7 @@ fn a_voter_gets_a_certificate_only_for_one_of_the_current_root_ca() {
 /// Only the six newest previous root CAs are trusted. Each TLS handshake sends their cross
 /// certificates, and the verifier accepts no more than six.
 #[test]
-fn six_root_cas_before_the_current_one_are_believed_however_many_there_were() {
+fn at_most_six_former_root_cas_are_trusted() {
     let mut cluster = Cluster::new();
     let mut before = cluster.state.cluster().unwrap().ca_certificate.clone();
     for number in 1..=9 {
@@ -394,9 +394,9 @@ fn six_root_cas_before_the_current_one_are_believed_however_many_there_were() {
 
 /// A previous root CA stays trusted until everybody has a certificate of the current root CA.
 #[test]
-fn a_new_ca_follows_the_one_before_and_ends_it_when_all_have_its_certificates() {
+fn a_former_ca_is_trusted_until_all_peers_have_renewed() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     cluster.join(0);
     let node = *cluster.state.nodes().keys().next().unwrap();
     let first = cluster.state.cluster().unwrap().ca_certificate.clone();
@@ -432,7 +432,7 @@ fn a_new_ca_follows_the_one_before_and_ends_it_when_all_have_its_certificates() 
     assert_eq!(now.roots(Timestamp(0)), [second, first]);
     // A joining manager needs the key of the current root CA. Copies of the previous CA's key are
     // refused.
-    let raced = cluster.manager(3, &[1]);
+    let raced = cluster.add_manager(3, &[1]);
     assert!(matches!(raced, Err(Rejection::KeysRaced { id: 3 })), "those are of the CA before");
     cluster.run(sync(0)).unwrap();
     cluster.run(Command::NoteCertificate { member: 1, ca_number: 0 }).unwrap();
@@ -455,10 +455,10 @@ fn a_new_ca_follows_the_one_before_and_ends_it_when_all_have_its_certificates() 
 }
 
 #[test]
-fn a_manager_is_named_by_id_host_address_or_number() {
+fn a_manager_is_found_by_id_host_name_address_or_raft_id() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
-    cluster.manager(3, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
+    cluster.add_manager(3, &[1]).unwrap();
     let node = cluster.state.members()[&2].node.to_string();
     for text in ["2", "m2", "m2:7070", &node, &node[..24]] {
         assert_eq!(cluster.state.find_member(text).unwrap().id, 2, "{text}");
@@ -470,7 +470,7 @@ fn a_manager_is_named_by_id_host_address_or_number() {
 }
 
 #[test]
-fn a_clusters_health_is_how_many_more_managers_it_may_lose() {
+fn health_reports_the_remaining_fault_tolerance() {
     let health = |voters: u64, reached: u64| {
         Health::of(&(1..=voters).collect(), &(1..=reached).chain([99]).collect())
     };
@@ -483,9 +483,9 @@ fn a_clusters_health_is_how_many_more_managers_it_may_lose() {
 }
 
 #[test]
-fn a_manager_passes_on_only_what_its_caller_may() {
+fn a_manager_may_forward_only_commands_allowed_to_the_caller() {
     let mut cluster = Cluster::new();
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     cluster.join(1);
     let node = NodeId::from_entropy(id(1));
     let other = NodeId::from_entropy(id(2));
@@ -542,36 +542,40 @@ fn a_manager_passes_on_only_what_its_caller_may() {
     // A demoted manager may only send its own reports, and nothing on behalf of callers.
     cluster.run(Command::DemoteMember { id: 2, voters: [].into() }).unwrap();
     let local = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
-    for (actor, command, is) in [
+    for (actor, command, is_admitted) in [
         (Actor::Manager(2), address(2), true),
         (local, remove(), false),
         (Actor::Node(node), sync(node), false),
         (joiner(), join(), false),
     ] {
         let envelope = Envelope { at: Timestamp(1), actor, via: 1, command };
-        assert_eq!(cluster.state.admit_forwarded(2, &envelope).is_ok(), is, "{envelope:?}");
+        assert_eq!(
+            cluster.state.admit_forwarded(2, &envelope).is_ok(),
+            is_admitted,
+            "{envelope:?}"
+        );
     }
 }
 
-fn new_key(epoch: u32, holders: &[u64]) -> Command {
+fn new_key(epoch: u32, voters: &[u64]) -> Command {
     let token = TokenRecord { hash: [epoch as u8; 32], salt: [0; 32], epoch };
     Command::RotateKeyring(Box::new(NewKey {
         epoch,
-        key: SealedKey { seals: holders.iter().map(|id| (*id, seal())).collect() },
+        key: SealedKey { seals: voters.iter().map(|id| (*id, seal())).collect() },
         worker_token: token.clone(),
         manager_token: token,
     }))
 }
 
 #[test]
-fn an_old_key_goes_with_its_last_value() {
+fn an_old_key_is_dropped_once_its_last_value_is_resealed() {
     let mut cluster = Cluster::new();
     cluster.create(1, "a").unwrap();
     cluster.create(2, "b").unwrap();
     cluster.rotate(2, 2).unwrap();
-    for (epoch, holders) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[1, 2])] {
-        let raced = cluster.run(new_key(epoch, holders)).unwrap_err();
-        assert!(matches!(raced, Rejection::KeyringRaced { current: 1, .. }), "{epoch} {holders:?}");
+    for (epoch, voters) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[1, 2])] {
+        let raced = cluster.run(new_key(epoch, voters)).unwrap_err();
+        assert!(matches!(raced, Rejection::KeyringRaced { current: 1, .. }), "{epoch} {voters:?}");
     }
     let since = |cluster: &Cluster| cluster.state.cluster().unwrap().keys_since;
     assert_eq!(since(&cluster), None, "from the beginning");
@@ -589,17 +593,17 @@ fn an_old_key_goes_with_its_last_value() {
     assert_eq!(cluster.state.next_to_reseal(None, 9, 1).len(), 1, "never less than one");
     while let Some((id, version, value)) = next(&cluster).into_iter().next() {
         assert!(cluster.state.cluster().unwrap().keyring.contains_key(&1));
-        let anew = SealedValue { epoch: 2, ..(*value).clone() };
+        let resealed = SealedValue { epoch: 2, ..(*value).clone() };
         let item =
             |value| Command::Reseal { items: vec![ResealItem { id, version, from: 1, value }] };
         // A new value is skipped if its length differs from the stored value. It is also skipped if
         // it is not encrypted with the current key.
-        let longer = SealedValue { ciphertext: vec![0; 99], ..anew.clone() };
+        let longer = SealedValue { ciphertext: vec![0; 99], ..resealed.clone() };
         let before = cluster.state.values_under_old_keys();
         cluster.run(item(longer)).unwrap();
         cluster.run(item((*value).clone())).unwrap();
         assert_eq!(cluster.state.values_under_old_keys(), before);
-        cluster.run(item(anew)).unwrap();
+        cluster.run(item(resealed)).unwrap();
         assert_eq!(cluster.state.values_under_old_keys(), before - 1);
     }
     let keyring: Vec<u32> = cluster.state.cluster().unwrap().keyring.keys().copied().collect();
@@ -607,10 +611,10 @@ fn an_old_key_goes_with_its_last_value() {
 }
 
 #[test]
-fn a_lost_vote_makes_new_keys_due() {
+fn losing_a_voter_makes_key_rotation_due() {
     let mut cluster = Cluster::new();
     let due = |cluster: &Cluster| cluster.state.cluster().unwrap().rekey;
-    cluster.manager(2, &[1]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     assert!(!due(&cluster));
     cluster.run(Command::DemoteMember { id: 2, voters: [].into() }).unwrap();
     assert!(due(&cluster));
@@ -618,7 +622,7 @@ fn a_lost_vote_makes_new_keys_due() {
     assert!(!due(&cluster));
     cluster.run(Command::RemoveMember { id: 2, voters: [].into() }).unwrap();
     assert!(!due(&cluster), "it has had none since");
-    cluster.manager(3, &[2]).unwrap();
+    cluster.add_manager(3, &[2]).unwrap();
     cluster.run(Command::RemoveMember { id: 3, voters: [].into() }).unwrap();
     assert!(due(&cluster));
 }
@@ -631,7 +635,7 @@ fn head(member: u64) -> Command {
 /// Old reports are thinned out, but some of them stay for ever. A report itself adds no line to the
 /// audit.
 #[test]
-fn heads_of_the_audit_rise_and_old_ones_are_thinned() {
+fn audit_heads_must_increase_and_old_ones_are_evicted() {
     let mut cluster = Cluster::new();
     let note = |seq| Command::NoteAuditHead { member: 1, seq, hash: [seq as u8; 32] };
     for seq in 1..=1000 {

@@ -27,11 +27,11 @@ fn objects_are_found_by_id_then_name_then_unique_prefix() {
 
 /// `secret rotate db -` must not change an unrelated secret whose id begins with `db`.
 #[test]
-fn a_word_that_begins_an_id_changes_and_grants_nothing() {
+fn a_short_id_prefix_cannot_change_or_grant_an_object() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
-    cluster.serve(1, vec![], &[]).unwrap();
-    cluster.manager(2, &[1]).unwrap();
+    cluster.create_service(1, vec![], &[]).unwrap();
+    cluster.add_manager(2, &[1]).unwrap();
     let node = NodeId::from_entropy(id(1));
     cluster
         .run(Command::JoinNode { id: node, hostname: "alpha".into(), machine: String::new() })
@@ -55,11 +55,11 @@ fn a_word_that_begins_an_id_changes_and_grants_nothing() {
         for text in [&id[..1], &id[..11]] {
             let refused = found(kind, text, LookupIntent::Change).unwrap_err();
             assert_eq!(refused.kind(), RejectionKind::NotFound, "{kind} {text}");
-            let told = format!(
+            let expected = format!(
                 "{kind} {text} not found: it is only the beginning of an id; give the name, or at least 12 characters \
                  of the id"
             );
-            assert_eq!(refused.to_string(), told);
+            assert_eq!(refused.to_string(), expected);
         }
         if kind != "manager" {
             assert_eq!(found(kind, &id[..1], LookupIntent::Show).unwrap(), id, "{kind}");

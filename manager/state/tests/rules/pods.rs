@@ -29,7 +29,11 @@ fn spec(pods: &[&str]) -> ServiceRequest {
     }
 }
 
-fn serve(cluster: &mut Cluster, n: u8, pods: &[&str]) -> Result<CommandEffects, Rejection> {
+fn create_service(
+    cluster: &mut Cluster,
+    n: u8,
+    pods: &[&str],
+) -> Result<CommandEffects, Rejection> {
     let name = format!("service{n}").parse().unwrap();
     cluster.run(Command::CreateService {
         id: ServiceId::from_entropy(id(n)),
@@ -64,10 +68,10 @@ fn has_files(cluster: &Cluster, task: u8) -> bool {
 }
 
 #[test]
-fn only_the_named_pods_get_a_service_and_no_pod_gets_another() {
+fn pod_patterns_admit_only_matching_pods_and_other_services_admit_none() {
     let mut cluster = cluster();
-    serve(&mut cluster, 1, &["bank/*", "shop/web"]).unwrap();
-    serve(&mut cluster, 2, &[]).unwrap();
+    create_service(&mut cluster, 1, &["bank/*", "shop/web"]).unwrap();
+    create_service(&mut cluster, 2, &[]).unwrap();
     let cases = [
         (1, Some("web"), true),
         (1, Some("other"), false),
@@ -75,21 +79,21 @@ fn only_the_named_pods_get_a_service_and_no_pod_gets_another() {
         (2, Some("web"), false),
         (2, None, true),
     ];
-    for (task, (service, account, is_given)) in (1..).zip(cases) {
+    for (task, (service, account, is_admitted)) in (1..).zip(cases) {
         claim(&mut cluster, task, service, account);
-        assert_eq!(has_files(&cluster, task), is_given, "{service} for {account:?}");
+        assert_eq!(has_files(&cluster, task), is_admitted, "{service} for {account:?}");
     }
 }
 
 #[test]
-fn pods_count_as_a_constraint_and_a_running_pod_loses_the_service_with_them() {
+fn pod_patterns_count_as_a_constraint_and_apply_to_running_pods() {
     let mut cluster = cluster();
     let deny = ClusterChange {
         unconstrained: Some(UnconstrainedPolicy::Deny),
         ..ClusterChange::default()
     };
     cluster.run(Command::ChangeCluster(deny)).unwrap();
-    serve(&mut cluster, 1, &["shop/web"]).unwrap();
+    create_service(&mut cluster, 1, &["shop/web"]).unwrap();
     claim(&mut cluster, 1, 1, Some("web"));
     assert!(has_files(&cluster, 1));
     let Service { id, index: expected, .. } =
@@ -102,9 +106,9 @@ fn pods_count_as_a_constraint_and_a_running_pod_loses_the_service_with_them() {
 }
 
 #[test]
-fn a_machine_replaces_the_node_with_its_name_unless_that_has_joined_by_hand() {
+fn a_kubernetes_node_replaces_only_a_kubernetes_node_with_the_same_name() {
     let mut cluster = cluster();
-    serve(&mut cluster, 1, &["*/*"]).unwrap();
+    create_service(&mut cluster, 1, &["*/*"]).unwrap();
     claim(&mut cluster, 1, 1, Some("web"));
     cluster.join(2);
     join(&mut cluster, 3, "one").unwrap();
@@ -119,7 +123,7 @@ fn pods_and_their_machines_need_level_2() {
     let mut cluster = Cluster::new();
     cluster.run(Command::RaiseLevel { level: 1, members: [1].into() }).unwrap();
     cluster.create(1, "db").unwrap();
-    for refused in [serve(&mut cluster, 1, &["shop/web"]), join(&mut cluster, 1, "one")] {
+    for refused in [create_service(&mut cluster, 1, &["shop/web"]), join(&mut cluster, 1, "one")] {
         assert!(refused.unwrap_err().to_string().contains("level 2"));
     }
 }

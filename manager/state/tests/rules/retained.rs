@@ -17,7 +17,7 @@ fn cluster(level: u32) -> Cluster {
     }
     cluster.join(1);
     cluster.join(2);
-    cluster.serve(1, vec![grant(0, "key", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(0, "key", None)], &[]).unwrap();
     cluster
 }
 
@@ -46,7 +46,7 @@ fn update(
     })
 }
 
-fn end(cluster: &mut Cluster, task: u8, node: u8) -> Result<CommandEffects, Rejection> {
+fn end_task(cluster: &mut Cluster, task: u8, node: u8) -> Result<CommandEffects, Rejection> {
     let node = NodeId::from_entropy(id(node));
     cluster.run(Command::EndTask { id: TaskId::from_entropy(id(task)), node, reason: "end".into() })
 }
@@ -55,7 +55,9 @@ fn end(cluster: &mut Cluster, task: u8, node: u8) -> Result<CommandEffects, Reje
 fn files(cluster: &Cluster, task: u8) -> Vec<String> {
     let assigned = cluster.state.assigned(&cluster.state.tasks()[&TaskId::from_entropy(id(task))]);
     let grants = assigned.unwrap().grants;
-    let files = grants.iter().map(|it| format!("{}={}:{}", it.target, it.name, it.value.version));
+    let files = grants
+        .iter()
+        .map(|grant| format!("{}={}:{}", grant.target, grant.name, grant.value.version));
     files.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
@@ -74,7 +76,7 @@ fn a_running_task_keeps_its_grants_and_their_secrets_until_it_ends() {
         [["key=s0:2"], ["key=s1:1"], ["key=s2:1"]]
     );
     assert!(matches!(cluster.remove(0), Err(Rejection::InUse { .. })));
-    end(&mut cluster, 1, 1).unwrap();
+    end_task(&mut cluster, 1, 1).unwrap();
     cluster.remove(0).unwrap();
     cluster.run(Command::RemoveNode { id: NodeId::from_entropy(id(2)), is_forced: false }).unwrap();
     assert_eq!(service(&cluster).retained, []);
@@ -97,11 +99,14 @@ fn an_operators_change_reaches_the_tasks_that_keep_their_grants() {
 }
 
 #[test]
-fn all_of_this_needs_level_2() {
-    for (level, is_known) in [(1, false), (2, true)] {
+fn docker_features_need_level_2() {
+    for (level, is_supported) in [(1, false), (2, true)] {
         let mut cluster = cluster(level);
-        assert_eq!(update(&mut cluster, vec![], RunningTasks::Keep).is_ok(), is_known);
-        assert_eq!(cluster.serve(2, vec![], &["node.hostname in host1,host2"]).is_ok(), is_known);
+        assert_eq!(update(&mut cluster, vec![], RunningTasks::Keep).is_ok(), is_supported);
+        assert_eq!(
+            cluster.create_service(2, vec![], &["node.hostname in host1,host2"]).is_ok(),
+            is_supported
+        );
         let secret = SecretId::from_entropy(id(1));
         let item = RotateItem { id: secret, version: Version::FIRST.next(), value: value(0) };
         assert_eq!(
@@ -112,7 +117,7 @@ fn all_of_this_needs_level_2() {
                     mismatches: Vec::new()
                 })
                 .is_ok(),
-            is_known
+            is_supported
         );
 
         let secret = SecretId::from_entropy(id(2));
@@ -122,7 +127,10 @@ fn all_of_this_needs_level_2() {
         for version in 2..20 {
             cluster.rotate(2, version).unwrap();
         }
-        assert_eq!(cluster.state.secrets()[&secret].versions.contains(Version::FIRST), is_known);
+        assert_eq!(
+            cluster.state.secrets()[&secret].versions.contains(Version::FIRST),
+            is_supported
+        );
     }
 }
 
@@ -153,29 +161,29 @@ proptest! {
         let mut cluster = cluster(2);
         let mut wanted = BTreeMap::from([("key", 0)]);
         let mut running: BTreeMap<u8, BTreeMap<&str, u8>> = BTreeMap::new();
-        let requests = |wanted: &BTreeMap<&str, u8>| wanted.iter().map(|(at, it)| grant(*it, at, None)).collect();
+        let requests = |wanted: &BTreeMap<&str, u8>| wanted.iter().map(|(target, secret)| grant(*secret, target, None)).collect();
         for step in steps {
             let before = cluster.state.clone();
             let applied = match step {
                 Step::Start(task) => cluster.claim(task, 1, 1).inspect(|_| {
                     running.entry(task).or_insert_with(|| wanted.clone());
                 }),
-                Step::End(task) => end(&mut cluster, task, 1).inspect(|_| drop(running.remove(&task))),
+                Step::End(task) => end_task(&mut cluster, task, 1).inspect(|_| drop(running.remove(&task))),
                 Step::Deploy(secrets) => {
-                    wanted = ["a", "b", "c"].into_iter().zip(secrets).filter_map(|(at, it)| Some((at, it?))).collect();
+                    wanted = ["a", "b", "c"].into_iter().zip(secrets).filter_map(|(target, secret)| Some((target, secret?))).collect();
                     update(&mut cluster, requests(&wanted), RunningTasks::Keep)
                 }
                 Step::Revoke(secret) => {
                     // The state itself has to find the retained grants of a secret that leaves the spec.
-                    let is_in_spec = wanted.values().any(|it| *it == secret);
-                    running.values_mut().chain([&mut wanted]).for_each(|files| files.retain(|_, it| *it != secret));
-                    let is_named = |it: &&Grant| !is_in_spec && it.secret == SecretId::from_entropy(id(secret));
-                    let revoked = service(&cluster).retained_grants().filter(is_named).map(|it| it.id).collect();
+                    let is_in_spec = wanted.values().any(|granted| *granted == secret);
+                    running.values_mut().chain([&mut wanted]).for_each(|files| files.retain(|_, granted| *granted != secret));
+                    let is_named = |grant: &&Grant| !is_in_spec && grant.secret == SecretId::from_entropy(id(secret));
+                    let revoked = service(&cluster).retained_grants().filter(is_named).map(|grant| grant.id).collect();
                     update(&mut cluster, requests(&wanted), RunningTasks::Follow { revoked })
                 }
             };
             for (task, expected) in &running {
-                let expected: Vec<_> = expected.iter().map(|(at, secret)| format!("{at}=s{secret}:1")).collect();
+                let expected: Vec<_> = expected.iter().map(|(target, secret)| format!("{target}=s{secret}:1")).collect();
                 prop_assert_eq!(files(&cluster, *task), expected);
             }
             let key = RowKey::Service(service(&cluster).id);

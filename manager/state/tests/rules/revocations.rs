@@ -15,7 +15,7 @@ fn running(level: u32) -> Cluster {
     cluster.join(NODE);
     cluster.join(NODE + 1);
     cluster.create(1, "pw").unwrap();
-    cluster.serve(1, vec![grant(1, "pw", None)], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "pw", None)], &[]).unwrap();
     cluster.claim(9, 1, NODE).unwrap();
     cluster
 }
@@ -37,11 +37,13 @@ fn end_task(cluster: &mut Cluster) {
 fn revocations(cluster: &Cluster) -> Vec<(bool, usize)> {
     let all = cluster.state.revocations();
     assert!(all.iter().all(|(on, _)| *on == node()), "the other node has run nothing");
-    all.iter().map(|(_, lost)| (lost.unconfirmed.is_none(), lost.tasks.len())).collect()
+    all.iter()
+        .map(|(_, revocation)| (revocation.unconfirmed.is_none(), revocation.tasks.len()))
+        .collect()
 }
 
 #[test]
-fn every_way_to_lose_a_secret_is_recorded() {
+fn every_kind_of_revocation_is_recorded() {
     let service = ServiceId::from_entropy(id(1));
     let update = |change: fn(&mut ServiceRequest)| {
         let known = running(3).state.services()[&service].clone();

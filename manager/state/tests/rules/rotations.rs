@@ -49,7 +49,7 @@ impl Cluster {
         self.deliver(run, credential, to).unwrap();
     }
 
-    fn end(&mut self, number: u64) -> Result<CommandEffects, Rejection> {
+    fn revoke(&mut self, number: u64) -> Result<CommandEffects, Rejection> {
         self.source(SourceStep::Ending { version: version(number), now: false })?;
         self.source(SourceStep::Ended {
             version: version(number),
@@ -58,7 +58,7 @@ impl Cluster {
         })
     }
 
-    fn back(&mut self, to: Option<u64>) -> Result<CommandEffects, Rejection> {
+    fn roll_back(&mut self, to: Option<u64>) -> Result<CommandEffects, Rejection> {
         self.run(Command::RollbackSecret { id: db(), to: to.map(version), results: Vec::new() })
     }
 
@@ -71,32 +71,35 @@ impl Cluster {
 #[test]
 fn only_the_newest_run_delivers_a_credential() {
     let mut cluster = new();
-    let slept = cluster.begin();
+    let stale_run = cluster.begin();
     cluster.renew("shop_a", 1);
-    let refused = cluster.deliver(slept, "shop_a", 2);
+    let refused = cluster.deliver(stale_run, "shop_a", 2);
     assert_eq!(refused, Err(Rejection::OlderRun { name: "db".to_owned() }));
     assert_eq!((cluster.secret(1).current, cluster.living()), (version(1), vec![(1, "shop_a")]));
 }
 
 #[test]
-fn an_ended_credential_never_comes_back() {
+fn a_revoked_credential_cannot_be_restored_or_pinned() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
     let ended = Err(Rejection::Ended { name: "db".to_owned(), version: version(1) });
     // From the moment on in which the source may have ended it.
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
-    assert_eq!((cluster.back(None), cluster.back(Some(1))), (ended.clone(), ended.clone()));
-    assert_eq!(cluster.serve(1, vec![grant(1, "pw", Some(1))], &[]), ended);
+    assert_eq!(
+        (cluster.roll_back(None), cluster.roll_back(Some(1))),
+        (ended.clone(), ended.clone())
+    );
+    assert_eq!(cluster.create_service(1, vec![grant(1, "pw", Some(1))], &[]), ended);
     assert_eq!(cluster.living().len(), 2, "a rotator that died has to end it again");
-    cluster.end(1).unwrap();
-    assert_eq!((cluster.back(None), cluster.living()), (ended, vec![(2, "shop_b")]));
+    cluster.revoke(1).unwrap();
+    assert_eq!((cluster.roll_back(None), cluster.living()), (ended, vec![(2, "shop_b")]));
 }
 
 /// A rotator is about to end `shop_a`. Another one sees that `shop_a` cannot log in, and has just given
 /// it a new password.
 #[test]
-fn a_credential_is_not_delivered_while_it_ends() {
+fn a_credential_is_not_delivered_while_it_is_being_revoked() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
@@ -106,7 +109,7 @@ fn a_credential_is_not_delivered_while_it_ends() {
     assert!(matches!(cluster.deliver(run, "shop_a", 3), Err(Rejection::OlderRun { .. })));
     // The other way round, the new password is safe from the rotator that comes too late.
     cluster.renew("shop_a", 3);
-    assert!(matches!(cluster.end(1), Err(Rejection::Ended { .. })));
+    assert!(matches!(cluster.revoke(1), Err(Rejection::Ended { .. })));
 }
 
 #[test]
@@ -114,24 +117,24 @@ fn a_rollback_in_the_middle_makes_the_new_credential_the_old_one() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
-    cluster.back(None).unwrap();
-    assert!(matches!(cluster.end(1), Err(Rejection::StillCurrent { .. })));
-    cluster.end(2).unwrap();
+    cluster.roll_back(None).unwrap();
+    assert!(matches!(cluster.revoke(1), Err(Rejection::StillCurrent { .. })));
+    cluster.revoke(2).unwrap();
     assert_eq!(cluster.living(), [(1, "shop_a")]);
 }
 
 #[test]
-fn a_pin_keeps_a_credential_unless_an_operator_wants_its_end() {
+fn a_pin_blocks_revocation_unless_it_is_forced() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
-    cluster.serve(1, vec![grant(1, "pw", Some(1))], &[]).unwrap();
+    cluster.create_service(1, vec![grant(1, "pw", Some(1))], &[]).unwrap();
     cluster.renew("shop_b", 2);
-    assert!(matches!(cluster.end(1), Err(Rejection::StillPinned { .. })));
+    assert!(matches!(cluster.revoke(1), Err(Rejection::StillPinned { .. })));
     cluster.source(SourceStep::Ending { version: version(1), now: true }).unwrap();
 }
 
 #[test]
-fn after_a_leak_the_delivery_of_the_new_credential_ends_the_old_one() {
+fn an_urgent_rotation_revokes_the_old_credential_on_delivery() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.run(Command::AskRotation { ids: vec![db()], now: true }).unwrap();
@@ -141,7 +144,7 @@ fn after_a_leak_the_delivery_of_the_new_credential_ends_the_old_one() {
 }
 
 #[test]
-fn a_credential_that_got_another_password_ends_in_its_older_version() {
+fn a_new_password_for_a_credential_revokes_its_older_version() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.renew("shop_a", 2);
@@ -149,21 +152,21 @@ fn a_credential_that_got_another_password_ends_in_its_older_version() {
 }
 
 #[test]
-fn a_version_stays_until_its_credential_has_ended() {
+fn a_version_is_kept_until_its_credential_is_revoked() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     for to in 2..20 {
         cluster.rotate(1, to).unwrap();
     }
     assert!(cluster.secret(1).versions.contains(version(1)));
-    cluster.end(1).unwrap();
+    cluster.revoke(1).unwrap();
     cluster.rotate(1, 20).unwrap();
     assert!(!cluster.secret(1).versions.contains(version(1)));
     assert!(cluster.state.rotations()[&db()].credentials.is_empty());
 }
 
 #[test]
-fn whoever_asks_during_a_run_gets_one_more_credential() {
+fn a_request_during_a_run_stays_pending() {
     let mut cluster = new();
     let ask = |now| Command::AskRotation { ids: vec![db()], now };
     cluster.create(1, "db").unwrap();
@@ -196,7 +199,7 @@ fn after_a_restore_only_the_current_credential_counts_and_a_new_one_is_due() {
 }
 
 #[test]
-fn a_secret_made_by_hand_takes_the_place_of_one_that_a_rotator_has_begun() {
+fn a_manually_created_secret_replaces_a_rotators_pending_one() {
     let mut cluster = new();
     cluster.begin();
     let other = SecretId::from_entropy(id(2));
