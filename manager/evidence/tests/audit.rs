@@ -18,11 +18,11 @@ use proptest::prelude::*;
 use commands::{NODES, cases, command, envelope, init, node};
 
 /// Random commands seldom fit each other. These do, and then use the name `s0` again.
-fn fitting(state: &State, mut command: Command, keeps: bool) -> Command {
+fn make_applicable(state: &State, mut command: Command, retains_grants: bool) -> Command {
     match &mut command {
         Command::UpdateService { id, expected, running, .. } => {
             *expected = state.services().get(id).map_or(0, |service| service.index);
-            if keeps {
+            if retains_grants {
                 *running = RunningTasks::Keep;
             }
         }
@@ -41,7 +41,7 @@ fn fitting(state: &State, mut command: Command, keeps: bool) -> Command {
 }
 
 /// A state with the lines of its commands.
-struct Audited {
+struct AuditedState {
     state: State,
     lines: Vec<String>,
 }
@@ -49,7 +49,7 @@ struct Audited {
 /// A node, a service, a secret's id and a version.
 type Delivery = (NodeId, String, String, u64);
 
-impl Audited {
+impl AuditedState {
     fn at_level(level: u32) -> Self {
         let mut state = State::default();
         state.apply(1, &init()).unwrap();
@@ -68,11 +68,11 @@ impl Audited {
 
     fn deliveries(&self) -> BTreeSet<Delivery> {
         let mut all = BTreeSet::new();
-        for on in (0..NODES).map(node) {
-            for task in self.state.assignment(on).tasks {
+        for node_id in (0..NODES).map(node) {
+            for task in self.state.assignment(node_id).tasks {
                 for value in task.grants.iter().map(|grant| grant.value) {
                     all.insert((
-                        on,
+                        node_id,
                         task.service.to_string(),
                         value.secret.to_string(),
                         value.version.get(),
@@ -84,8 +84,8 @@ impl Audited {
     }
 
     /// Each service, secret and version in the answer, and whether it is complete.
-    fn exposed(&self, question: Question) -> (BTreeSet<(String, String, u64)>, bool) {
-        let query = Query::new(&self.state, question, Scope::ALL);
+    fn exposed(&self, filter: Question) -> (BTreeSet<(String, String, u64)>, bool) {
+        let query = Query::new(&self.state, filter, Scope::ALL);
         let mut answer = query.exposed(self, Present::of(&self.state, None)).unwrap();
         let mut found = BTreeSet::new();
         for row in answer.found.rows(&self.state, &query, &mut answer.gaps) {
@@ -99,14 +99,14 @@ impl Audited {
     }
 }
 
-impl Log for Audited {
+impl Log for AuditedState {
     fn scan<T>(
         &self,
         _since: u64,
         needs: Needs,
-        _most: usize,
-        pick: impl FnMut(Entry) -> Option<T>,
-        take: impl FnMut(T) -> ControlFlow<()>,
+        _limit: usize,
+        select: impl FnMut(Entry) -> Option<T>,
+        consume: impl FnMut(T) -> ControlFlow<()>,
     ) -> std::io::Result<()> {
         let mut decoder = Decoder::new(needs);
         let entries = self.lines.iter().flat_map(|line| {
@@ -114,8 +114,8 @@ impl Log for Audited {
             assert!(!decoded.is_damaged, "{line}");
             decoded.entries.into_iter().flatten()
         });
-        let picked: Vec<T> = entries.filter_map(pick).collect();
-        let _ = picked.into_iter().rev().try_for_each(take);
+        let selected: Vec<T> = entries.filter_map(select).collect();
+        let _ = selected.into_iter().rev().try_for_each(consume);
         Ok(())
     }
 }
@@ -124,81 +124,81 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
-    fn exposure_has_every_version_that_a_node_has_got(
+    fn exposure_includes_every_version_delivered_to_a_node(
         commands in prop::collection::vec(command(), 1..200),
-        keeps in any::<bool>(),
+        retains_grants in any::<bool>(),
         since in 0..100usize,
         level in 2..=3u32,
     ) {
-        let mut audited = Audited::at_level(level);
-        let mut given = BTreeSet::new();
-        for (at, command) in commands.into_iter().enumerate() {
-            if at >= since {
-                given.extend(audited.deliveries());
+        let mut audited = AuditedState::at_level(level);
+        let mut delivered = BTreeSet::new();
+        for (position, command) in commands.into_iter().enumerate() {
+            if position >= since {
+                delivered.extend(audited.deliveries());
             }
-            audited.apply(&envelope(fitting(&audited.state, command, keeps)));
-            if at < since {
+            audited.apply(&envelope(make_applicable(&audited.state, command, retains_grants)));
+            if position < since {
                 audited.lines.clear();
             }
         }
-        given.extend(audited.deliveries());
+        delivered.extend(audited.deliveries());
         let mut found = BTreeSet::new();
-        for on in (0..NODES).map(node) {
-            let (rows, is_complete) = audited.exposed(Question { node: Some(on.to_string()), ..Question::default() });
+        for node_id in (0..NODES).map(node) {
+            let (rows, is_complete) = audited.exposed(Question { node: Some(node_id.to_string()), ..Question::default() });
             prop_assert!(is_complete);
-            found.extend(rows.into_iter().map(|(service, secret, version)| (on, service, secret, version)));
+            found.extend(rows.into_iter().map(|(service, secret, version)| (node_id, service, secret, version)));
         }
-        prop_assert!(found.is_superset(&given), "{:?}", given.difference(&found));
+        prop_assert!(found.is_superset(&delivered), "{:?}", delivered.difference(&found));
         // Only a rolling update makes it find more.
-        prop_assert!(keeps || found == given, "{:?}", found.difference(&given));
+        prop_assert!(retains_grants || found == delivered, "{:?}", found.difference(&delivered));
     }
 
     /// The test does not know which commands redirect secrets. It sees that a node has begun to get one.
     #[test]
-    fn exposure_has_all_that_follows_a_new_way_that_an_operator_has_opened(
+    fn exposure_includes_all_deliveries_over_a_route_an_operator_opened(
         commands in prop::collection::vec((command(), 0..4u32), 1..200),
         level in 2..=3u32,
     ) {
-        let mut audited = Audited::at_level(level);
+        let mut audited = AuditedState::at_level(level);
         let mut opened = BTreeSet::new();
-        let mut given = BTreeSet::new();
+        let mut delivered = BTreeSet::new();
         for (command, uid) in commands {
-            let ways = |audited: &Audited| -> BTreeSet<_> {
-                audited.deliveries().into_iter().map(|(on, service, secret, _)| (on, service, secret)).collect()
+            let routes = |audited: &AuditedState| -> BTreeSet<_> {
+                audited.deliveries().into_iter().map(|(node_id, service, secret, _)| (node_id, service, secret)).collect()
             };
-            let before = ways(&audited);
-            let command = fitting(&audited.state, command, false);
+            let before = routes(&audited);
+            let command = make_applicable(&audited.state, command, false);
             let actor = match command {
                 Command::ClaimTask { node, .. } | Command::NoteLevel { node, .. } => Actor::Node(node),
                 _ => Actor::Local { uid, gid: 0, pid: 1, login_uid: None },
             };
-            let is_theirs = matches!(actor, Actor::Local { uid: 1, .. });
+            let is_suspect = matches!(actor, Actor::Local { uid: 1, .. });
             audited.apply(&Envelope { actor, ..envelope(command) });
-            if is_theirs {
-                opened.extend(ways(&audited).difference(&before).map(|(on, service, _)| (*on, service.clone())));
+            if is_suspect {
+                opened.extend(routes(&audited).difference(&before).map(|(node_id, service, _)| (*node_id, service.clone())));
             }
-            for (on, service, secret, version) in audited.deliveries() {
-                if opened.contains(&(on, service.clone())) {
-                    given.insert((service, secret, version));
+            for (node_id, service, secret, version) in audited.deliveries() {
+                if opened.contains(&(node_id, service.clone())) {
+                    delivered.insert((service, secret, version));
                 }
             }
         }
         let (found, is_complete) = audited.exposed(Question { actor: Some("1".into()), ..Question::default() });
         prop_assert!(is_complete || level < 3);
-        prop_assert!(!is_complete || found.is_superset(&given), "{:?}", given.difference(&found));
+        prop_assert!(!is_complete || found.is_superset(&delivered), "{:?}", delivered.difference(&found));
     }
 }
 
 /// Its line would be a new last line, which the manager would have to report again.
 #[test]
-fn the_report_of_an_audits_last_line_has_no_event() {
+fn an_audit_head_report_is_not_audited() {
     let report = envelope(Command::NoteAuditHead { member: 1, seq: 1, hash: [1; 32] });
     assert!(Draft::begin(&State::default(), 1, &report).is_none());
 }
 
 #[test]
-fn an_old_line_hides_its_text_from_a_scope_and_admits_what_it_cannot_tell() {
-    let mut audited = Audited::at_level(2);
+fn legacy_lines_are_redacted_for_scoped_viewers_and_report_gaps() {
+    let mut audited = AuditedState::at_level(2);
     let secret = keyhole_domain::SecretId::from_entropy([1; 16]);
     let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] };
     let name = "web-db".parse().unwrap();
@@ -239,10 +239,10 @@ fn an_old_line_hides_its_text_from_a_scope_and_admits_what_it_cannot_tell() {
         (hidden.map(Into::into).into(), 1)
     );
 
-    let of_root = Question { actor: Some("root".into()), ..Question::default() };
-    assert!(audited.exposed(of_root.clone()).1);
+    let root_filter = Question { actor: Some("root".into()), ..Question::default() };
+    assert!(audited.exposed(root_filter.clone()).1);
     audited.apply(&envelope(Command::ChangeCluster(ClusterChange::default())));
-    assert!(!audited.exposed(of_root.clone()).1);
-    let later = Question { since: u64::MAX / 2, ..of_root };
+    assert!(!audited.exposed(root_filter.clone()).1);
+    let later = Question { since: u64::MAX / 2, ..root_filter };
     assert!(!audited.exposed(later).1, "the change still applies in a later period");
 }

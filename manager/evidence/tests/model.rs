@@ -26,7 +26,7 @@ enum Step {
     Start { service: u8, node: u8 },
     Read(u8),
     Stop(u8),
-    Cut(u8),
+    Disconnect(u8),
     Connect(u8),
 }
 
@@ -43,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (service, node.clone()).prop_map(|(service, node)| Step::Start { service, node }),
         2 => node.clone().prop_map(Step::Read),
         3 => node.clone().prop_map(Step::Stop),
-        2 => node.clone().prop_map(Step::Cut),
+        2 => node.clone().prop_map(Step::Disconnect),
         2 => node.prop_map(Step::Connect),
     ]
 }
@@ -65,9 +65,9 @@ struct Machine {
 impl Machine {
     /// The versions that it serves now, or can give to a new task without a manager.
     fn files(&self, service: Option<ServiceId>) -> BTreeSet<Version> {
-        let is_asked = |id: ServiceId| service.is_none_or(|service| service == id);
-        let running = self.tasks.values().filter(|task| is_asked(task.service));
-        let cached = self.cache.iter().filter(|(id, _)| self.is_offline && is_asked(**id));
+        let is_selected = |id: ServiceId| service.is_none_or(|service| service == id);
+        let running = self.tasks.values().filter(|task| is_selected(task.service));
+        let cached = self.cache.iter().filter(|(id, _)| self.is_offline && is_selected(**id));
         running.filter_map(|task| task.file).chain(cached.map(|(_, version)| *version)).collect()
     }
 }
@@ -217,7 +217,7 @@ impl World {
             task.file = grant.map(|grant| grant.value.version);
         }
         let revocations = &self.state.nodes()[&node].revocations;
-        for revocation in revocations.iter().filter(|lost| lost.unconfirmed.is_some()) {
+        for revocation in revocations.iter().filter(|revocation| revocation.unconfirmed.is_some()) {
             machine.cache.remove(&revocation.service);
         }
         self.run(Command::ConfirmRevocations { node, revision: assignment.revision });
@@ -261,14 +261,16 @@ impl World {
                 }
             }
             Step::Stop(number) => self.stop(node(number)),
-            Step::Cut(number) => self.machines.get_mut(&node(number)).unwrap().is_offline = true,
+            Step::Disconnect(number) => {
+                self.machines.get_mut(&node(number)).unwrap().is_offline = true
+            }
             Step::Connect(number) => self.connect(node(number)),
         }
     }
 
     /// Only the nodes in [`questions`] answer.
     fn holders(&self, confirmed: Revision) -> Vec<Holder> {
-        let asked = questions(&self.state, secret()).remove(&secret()).unwrap_or_default();
+        let polled = questions(&self.state, secret()).remove(&secret()).unwrap_or_default();
         let reads = |task: &RunningTask| {
             let process = |version| Process {
                 pid: Some(1),
@@ -291,7 +293,7 @@ impl World {
             }
         };
         let mut reports = Reports::new();
-        for node in asked {
+        for node in polled {
             let machine = &self.machines[&node];
             if !machine.is_offline {
                 let tasks = machine.tasks.iter().map(|(id, task)| (*id, reads(task))).collect();
@@ -326,7 +328,7 @@ impl World {
     /// A node that serves a secret without the right to it is awaited, and a node that has never had it is not.
     fn check_waits(&self, services: [ServiceId; SERVICES as usize]) {
         for (number, service) in (0..).zip(services) {
-            let awaited = awaited_nodes(&self.state, &change_of(number));
+            let awaited = awaited_nodes(&self.state, &service_change(number));
             for (node, machine) in &self.machines {
                 let is_stale = !machine.files(Some(service)).is_empty()
                     && !self.state.is_entitled(*node, service, secret());
@@ -344,7 +346,7 @@ impl World {
 
 proptest! {
     #[test]
-    fn no_holder_is_missed_and_all_clear_in_the_end(steps in prop::collection::vec(step(), 0..50)) {
+    fn no_holder_is_missed_and_all_eventually_clear(steps in prop::collection::vec(step(), 0..50)) {
         let mut world = World::new();
         for step in &steps {
             let services = world.services;
@@ -414,7 +416,7 @@ fn an_offline_cache_delays_a_revocation_but_no_rotation() {
     let rotation = Change::Secrets([secret()].into());
     assert_eq!(awaited_nodes(&world.state, &rotation), [node(0)].into());
     world.step(&Step::Stop(0));
-    world.step(&Step::Cut(0));
+    world.step(&Step::Disconnect(0));
     assert_eq!(awaited_nodes(&world.state, &rotation), [].into());
     world.step(&Step::Revoke(0));
     assert_eq!(awaited_nodes(&world.state, &rotation), [].into());
@@ -422,12 +424,12 @@ fn an_offline_cache_delays_a_revocation_but_no_rotation() {
     assert!(world.holders(world.state.revision()).iter().any(is_revocation));
     let resumed = Change::SecretsOrGrants([secret()].into());
     assert_eq!(awaited_nodes(&world.state, &resumed), [node(0)].into());
-    let [revoked, foreign] = [0, 1].map(change_of);
+    let [revoked, foreign] = [0, 1].map(service_change);
     assert_eq!(awaited_nodes(&world.state, &revoked), [node(0)].into());
     assert_eq!(awaited_nodes(&world.state, &foreign), [].into());
 }
 
-fn change_of(service: u8) -> Change {
+fn service_change(service: u8) -> Change {
     Change::Services([format!("service{service}").parse().unwrap()].into())
 }
 
@@ -435,9 +437,9 @@ fn change_of(service: u8) -> Change {
 fn a_change_also_waits_for_the_removal_of_an_earlier_service_with_the_name() {
     let mut world = World::new();
     for step in
-        [Step::Start { service: 0, node: 0 }, Step::Cut(0), Step::Remove(0), Step::Revoke(0)]
+        [Step::Start { service: 0, node: 0 }, Step::Disconnect(0), Step::Remove(0), Step::Revoke(0)]
     {
         world.step(&step);
     }
-    assert_eq!(awaited_nodes(&world.state, &change_of(0)), [node(0)].into());
+    assert_eq!(awaited_nodes(&world.state, &service_change(0)), [node(0)].into());
 }

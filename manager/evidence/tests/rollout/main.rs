@@ -40,10 +40,10 @@ proptest! {
     fn two_replicas_always_serve_and_a_good_value_repairs_everything(
         steps in prop::collection::vec((step(), 0..20u64), 1..9),
         is_unit in any::<bool>(),
-        has_policy in any::<bool>(),
+        has_restart_policy in any::<bool>(),
     ) {
         let mut world = World::new(if is_unit { Platform::Unit } else { Platform::Supervised }, "restart");
-        world.has_policy = has_policy || !is_unit;
+        world.has_restart_policy = has_restart_policy || !is_unit;
         for (step, seconds) in steps {
             match step {
                 Step::Rotate(value) => world.rotate(value),
@@ -65,7 +65,7 @@ Step::Update => world.update(|spec| spec.grants[0].uid += 1),
         world.apps.iter_mut().for_each(|app| app.is_offline = false);
         world.rotate(Value::Good);
         world.wait(110);
-        prop_assert_eq!(world.fewest, 2);
+        prop_assert_eq!(world.min_serving, 2);
         prop_assert_eq!(world.serving(), [world.current(); 3]);
         prop_assert_eq!(world.problems(), []);
     }
@@ -73,14 +73,14 @@ Step::Update => world.update(|spec| spec.grants[0].uid += 1),
 
 #[test]
 fn each_replica_restarts_once_in_batches_and_the_rollout_is_forgotten() {
-    for (parallelism, fewest) in [(None, 2), (Some(2), 1), (Some(0), 0)] {
+    for (parallelism, min_serving) in [(None, 2), (Some(2), 1), (Some(0), 0)] {
         let mut world = World::new(Platform::Supervised, "restart");
         world.update(|spec| spec.update.parallelism = parallelism);
         world.rotate(Value::Good);
         world.wait(590);
         assert_eq!(
-            (world.orders.len(), world.fewest, world.phase()),
-            (3, fewest, Some(Phase::Healthy))
+            (world.orders.len(), world.min_serving, world.phase()),
+            (3, min_serving, Some(Phase::Healthy))
         );
         world.wait(60);
         assert_eq!(world.phase(), None);
@@ -99,8 +99,8 @@ fn a_successor_that_stays_unhealthy_pauses_the_rollout_after_five_minutes() {
     );
     world.rotate(Value::ExitsAfter(0));
     world.wait(10);
-    let way_back = world.problem(ProblemKind::Restart).unwrap().command;
-    assert_eq!(way_back, "keyhole secret rollback --to 1 pw", "version 2 is bad, too");
+    let rollback = world.problem(ProblemKind::Restart).unwrap().command;
+    assert_eq!(rollback, "keyhole secret rollback --to 1 pw", "version 2 is bad, too");
     world.roll_back(Version::FIRST);
     world.wait(10);
     assert_eq!(
@@ -117,12 +117,12 @@ fn an_update_of_the_service_does_not_give_a_bad_value_to_the_next_replica() {
     world.wait(10);
     world.update(|_| {});
     world.wait(60);
-    assert_eq!((world.fewest, world.problem(ProblemKind::TasksEnd)), (2, None));
+    assert_eq!((world.min_serving, world.problem(ProblemKind::TasksEnd)), (2, None));
     assert!(world.problem(ProblemKind::Restart).is_some());
 }
 
 #[test]
-fn a_rollback_starts_the_crashed_replicas_also_after_an_unrelated_update() {
+fn a_rollback_starts_crashed_replicas_even_after_an_unrelated_update() {
     // The second value passes the monitor period, so all three get it.
     for seconds in [0, 60] {
         let mut world = World::new(Platform::Unit, "restart");
@@ -150,17 +150,17 @@ fn the_replica_of_an_offline_node_restarts_when_the_node_is_back() {
 }
 
 #[test]
-fn what_would_not_come_back_is_left_alone() {
-    for (platform, how, restarts) in [
+fn replicas_that_nothing_would_restart_are_skipped() {
+    for (platform, on_rotate, restarts) in [
         (Platform::Job, "restart", 0),
         (Platform::Job, "signal:TERM", 0),
         (Platform::Process, "restart", 0),
         (Platform::Process, "signal:TERM", 3),
     ] {
-        let mut world = World::new(platform, how);
+        let mut world = World::new(platform, on_rotate);
         world.rotate(Value::Good);
         world.wait(60);
-        assert_eq!(world.orders.len(), restarts, "{platform:?} with {how}");
+        assert_eq!(world.orders.len(), restarts, "{platform:?} with {on_rotate}");
     }
 }
 
@@ -221,7 +221,7 @@ fn only_a_crash_blames_the_value() {
 }
 
 #[test]
-fn a_task_from_an_old_cache_is_restarted_also_after_the_rollout_is_over() {
+fn a_task_from_a_stale_cache_is_restarted_even_after_the_rollout() {
     let mut world = World::new(Platform::Unit, "restart");
     world.rotate(Value::Good);
     world.wait(700);
@@ -262,7 +262,7 @@ fn health_checks_that_read_a_bad_value_do_not_restart_all_replicas() {
     world.wait(60);
     world.rotate(Value::NeverHealthy);
     world.wait(60);
-    assert_eq!(world.fewest, 2);
+    assert_eq!(world.min_serving, 2);
 }
 
 #[test]

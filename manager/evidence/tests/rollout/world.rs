@@ -35,11 +35,11 @@ pub(crate) struct World {
     pub(crate) apps: Vec<App>,
     pub(crate) exits: Vec<Exit>,
     /// Whether a restart policy starts a crashed replica.
-    pub(crate) has_policy: bool,
+    pub(crate) has_restart_policy: bool,
     /// The run and the change of each order that a node has carried out.
     pub(crate) orders: Vec<(String, u64)>,
     /// The fewest replicas that have served at one moment.
-    pub(crate) fewest: usize,
+    pub(crate) min_serving: usize,
     /// The read with which the health checks of outdated replicas began to fail.
     pub(crate) failed_check: Option<Receipt>,
     /// When the nodes last forgot since when their replicas are healthy.
@@ -67,9 +67,9 @@ impl World {
             now: Timestamp(SECOND),
             apps: Vec::new(),
             exits: Vec::new(),
-            has_policy: false,
+            has_restart_policy: false,
             orders: Vec::new(),
-            fewest: 3,
+            min_serving: 3,
             failed_check: None,
             history_lost_at: Timestamp(0),
             values: vec![Value::Good],
@@ -208,7 +208,7 @@ impl World {
                 at: self.now,
                 status,
                 receipt,
-                is_restarted: self.has_policy,
+                is_restarted: self.has_restart_policy,
                 can_start: true,
             });
             self.run(end);
@@ -247,13 +247,14 @@ impl World {
     }
 
     fn observe(&self) -> Observation {
-        let mut seen = Observation { now: self.now, ..Default::default() };
+        let mut observed = Observation { now: self.now, ..Default::default() };
         for app in &self.apps {
             if app.is_offline {
-                seen.offline.insert(app.id.node);
+                observed.offline.insert(app.id.node);
                 continue;
             }
-            seen.exits
+            observed
+                .exits
                 .extend(self.exits.iter().filter(|exit| exit.id.node == app.id.node).cloned());
             let (health, after) = if self.serves(app) {
                 (Health::Healthy, START_SECONDS)
@@ -261,7 +262,7 @@ impl World {
                 (Health::Starting, 0)
             };
             if app.is_running {
-                seen.replicas.push(Replica {
+                observed.replicas.push(Replica {
                     id: app.id.clone(),
                     started_at: app.receipt.at,
                     observed_at: self.now,
@@ -276,13 +277,13 @@ impl World {
             }
         }
         if let Some(receipt) = self.failed_check {
-            for replica in seen.replicas.iter_mut().filter(|replica| replica.is_outdated) {
+            for replica in observed.replicas.iter_mut().filter(|replica| replica.is_outdated) {
                 replica.health = Health::Unhealthy;
                 replica.health_since = receipt.at;
                 replica.receipt = receipt;
             }
         }
-        seen
+        observed
     }
 
     fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
@@ -311,7 +312,7 @@ impl World {
         for _ in 0..seconds {
             self.now.0 += SECOND;
             (0..self.apps.len()).for_each(|number| self.step_node(number));
-            self.fewest = self.fewest.min(self.serving().len());
+            self.min_serving = self.min_serving.min(self.serving().len());
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;
             let progress = (!assessment.is_over).then_some(assessment.progress);
@@ -341,7 +342,7 @@ impl World {
         if let Some(order) = order.filter(|order| !self.orders.contains(order)) {
             self.orders.push(order);
             self.restart(number);
-        } else if !app.is_running && self.has_policy {
+        } else if !app.is_running && self.has_restart_policy {
             self.restart(number);
         } else if let Value::ExitsAfter(seconds) = self.value(app.version)
             && self.now.0 >= app.receipt.at.0 + seconds * SECOND
