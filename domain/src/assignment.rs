@@ -102,8 +102,10 @@ impl Assignment {
 
     /// Those of `values` that no task of this node may read.
     pub fn without_readers(&self, mut values: BTreeSet<ValueKey>) -> BTreeSet<ValueKey> {
-        let mut grants = self.grants();
-        while let (false, Some(grant)) = (values.is_empty(), grants.next()) {
+        for grant in self.grants() {
+            if values.is_empty() {
+                break;
+            }
             values.remove(&grant.value);
         }
         values

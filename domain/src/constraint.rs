@@ -25,6 +25,24 @@ enum Attribute {
     Label(String),
 }
 
+impl Attribute {
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "node.id" => Some(Self::Id),
+            "node.hostname" => Some(Self::Hostname),
+            _ => {
+                let key = text.strip_prefix("node.labels.")?;
+                // The key `a!` with `==x` would be printed as `a!==x`, which parses as the key `a`
+                // with `!=`. So a key must not end in `!` or `=`.
+                let is_valid = !key.is_empty()
+                    && !key.contains(char::is_whitespace)
+                    && !key.ends_with(['!', '=']);
+                is_valid.then(|| Self::Label(key.to_owned()))
+            }
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Comparison {
     Unequal,
@@ -118,37 +136,22 @@ impl FromStr for Constraint {
             (None, None, None) => return Err(ConstraintError::NoOperator { text: excerpt() }),
         };
         let left = text[..at].trim();
-        let attribute = match (left, left.strip_prefix("node.labels.")) {
-            ("node.id", _) => Attribute::Id,
-            ("node.hostname", _) => Attribute::Hostname,
-            // A label's key must not end in `!` or `=`. For example, the key `a!` with `==x` would
-            // be printed as `a!==x`. This text is parsed as the key `a` with `!=`.
-            (_, Some(key))
-                if !key.is_empty()
-                    && !key.contains(char::is_whitespace)
-                    && !key.ends_with(['!', '=']) =>
-            {
-                Attribute::Label(key.to_owned())
-            }
-            _ => {
-                return Err(ConstraintError::Attribute {
-                    text: excerpt(),
-                    attribute: left.to_owned(),
-                });
-            }
+        let Some(attribute) = Attribute::parse(left) else {
+            return Err(ConstraintError::Attribute { text: excerpt(), attribute: left.to_owned() });
         };
         let values: Vec<&str> = match comparison {
             Comparison::In => right.split(',').map(str::trim).collect(),
             Comparison::Equal | Comparison::Unequal => vec![right.trim()],
         };
-        let is_wrong = |value: &&str| {
-            value.is_empty() || value.len() > 1024 || value.contains(char::is_control)
-        };
-        if values.iter().any(is_wrong) {
+        if !values.iter().all(|value| is_valid_value(value)) {
             return Err(ConstraintError::Value { text: excerpt() });
         }
         Ok(Self { attribute, comparison, value: values.join(",") })
     }
+}
+
+fn is_valid_value(value: &str) -> bool {
+    (1..=1024).contains(&value.len()) && !value.contains(char::is_control)
 }
 
 impl fmt::Display for Constraint {

@@ -41,26 +41,27 @@ impl AssignmentDelta {
     /// It also holds the whole assignment if the two incarnations differ, for example after a
     /// restore.
     pub fn between(before: Option<&Assignment>, after: &Assignment) -> Self {
-        let same_history = |a: &&Assignment| a.revision.incarnation == after.revision.incarnation;
         let results_in = after.revision;
-        let Some(before) = before.filter(same_history) else {
+        let Some(before) =
+            before.filter(|before| before.revision.incarnation == results_in.incarnation)
+        else {
             return Self { results_in, tasks: after.tasks.clone(), ..Self::default() };
         };
         let mut delta = Self { applies_to: Some(before.revision), results_in, ..Self::default() };
         // Both lists have the order of the ids.
-        let mut had = before.tasks.iter().peekable();
+        let mut old_tasks = before.tasks.iter().peekable();
         for task in &after.tasks {
-            while let Some(gone) = had.next_if(|had| had.id < task.id) {
-                delta.removed.push(gone.id);
+            while let Some(removed) = old_tasks.next_if(|old| old.id < task.id) {
+                delta.removed.push(removed.id);
             }
-            let had = had.next_if(|had| had.id == task.id);
-            match had.map(|had| changed_grants(had, task)) {
-                Some(Some(same)) if same.is_empty() => {}
-                Some(Some(grants)) => delta.grants.push((task.id, grants)),
-                Some(None) | None => delta.tasks.push(task.clone()),
+            let old = old_tasks.next_if(|old| old.id == task.id);
+            match old.and_then(|old| changed_grants(old, task)) {
+                Some(grants) if grants.is_empty() => {}
+                Some(grants) => delta.grants.push((task.id, grants)),
+                None => delta.tasks.push(task.clone()),
             }
         }
-        delta.removed.extend(had.map(|gone| gone.id));
+        delta.removed.extend(old_tasks.map(|removed| removed.id));
         delta
     }
 
@@ -90,7 +91,7 @@ impl AssignmentDelta {
         is_newer: impl Fn(&ValueKey) -> bool,
     ) -> BTreeSet<ValueKey> {
         let referenced = self.grants().map(|(_, grant)| grant.value);
-        let Some(before) = before.filter(|_| self.applies_to.is_some()) else {
+        let (Some(before), Some(_)) = (before, self.applies_to) else {
             return referenced.collect();
         };
         let (mut missing, older): (BTreeSet<_>, _) = referenced.partition(is_newer);
@@ -141,14 +142,14 @@ fn changed_grants(old: &AssignedTask, new: &AssignedTask) -> Option<Vec<Assigned
     if old == new {
         return Some(Vec::new());
     }
-    let same_ids =
-        || old.grants.iter().map(|grant| grant.id).eq(new.grants.iter().map(|grant| grant.id));
+    let old_ids = old.grants.iter().map(|grant| grant.id);
+    let new_ids = new.grants.iter().map(|grant| grant.id);
     let same_task = old.service == new.service
         && old.rejected == new.rejected
         && old.on_rotate == new.on_rotate
         && old.is_canary == new.is_canary
         && old.is_held == new.is_held;
-    if !same_task || !same_ids() {
+    if !same_task || !old_ids.eq(new_ids) {
         return None;
     }
     let pairs = old.grants.iter().zip(new.grants.iter());

@@ -30,11 +30,15 @@ impl Diagnosis {
     /// Recognises a cause in the error output of a program or server.
     pub fn of(output: &[u8]) -> Option<Self> {
         let output = String::from_utf8_lossy(output).to_ascii_lowercase();
-        let matches = |pattern: &&str| {
-            output.lines().any(|line| pattern.split('*').all(|part| line.contains(part)))
-        };
-        CAUSES.iter().find(|(patterns, _)| patterns.iter().any(matches)).map(|(_, cause)| *cause)
+        CAUSES
+            .iter()
+            .find(|(patterns, _)| patterns.iter().any(|pattern| any_line_matches(&output, pattern)))
+            .map(|(_, cause)| *cause)
     }
+}
+
+fn any_line_matches(output: &str, pattern: &str) -> bool {
+    output.lines().any(|line| pattern.split('*').all(|part| line.contains(part)))
 }
 
 impl fmt::Display for Diagnosis {

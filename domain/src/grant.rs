@@ -172,9 +172,16 @@ impl fmt::Display for GrantSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { source, field, target, uid, gid, mode, pinned, reads } = self;
         write!(f, "source={source},target={target},uid={uid},gid={gid},mode={mode}")?;
-        field.as_ref().map_or(Ok(()), |field| write!(f, ",field={field}"))?;
-        pinned.map_or(Ok(()), |version| write!(f, ",version={version}"))?;
-        if *reads == ReadPattern::Once { Ok(()) } else { write!(f, ",reads={reads}") }
+        if let Some(field) = field {
+            write!(f, ",field={field}")?;
+        }
+        if let Some(version) = pinned {
+            write!(f, ",version={version}")?;
+        }
+        if *reads != ReadPattern::Once {
+            write!(f, ",reads={reads}")?;
+        }
+        Ok(())
     }
 }
 

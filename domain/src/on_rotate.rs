@@ -76,9 +76,10 @@ impl FromStr for OnRotate {
         };
         let name = given.to_ascii_uppercase();
         let name = name.strip_prefix("SIG").unwrap_or(&name);
-        let found = (1..).zip(SIGNALS).find(|(_, known)| *known == name);
-        let unknown = || OnRotateError::Signal(given.chars().take(80).collect());
-        found.map(|(number, _)| Self::Signal(SignalName(number))).ok_or_else(unknown)
+        match (1..).zip(SIGNALS).find(|(_, known)| *known == name) {
+            Some((number, _)) => Ok(Self::Signal(SignalName(number))),
+            None => Err(OnRotateError::Signal(given.chars().take(80).collect())),
+        }
     }
 }
 

@@ -44,9 +44,8 @@ impl fmt::Display for Pod {
 }
 
 fn is_valid_name(text: &str, extra: &str) -> bool {
-    let is_allowed =
-        |letter| matches!(letter, 'a'..='z' | '0'..='9' | '-' | '.') || extra.contains(letter);
-    (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_allowed)
+    (1..=MAX_NAME_BYTES).contains(&text.len())
+        && text.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-' | '.') || extra.contains(c))
 }
 
 /// `NAMESPACE/SERVICEACCOUNT`. In both parts, `*` stands for any text.

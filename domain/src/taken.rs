@@ -22,12 +22,12 @@ impl TakenVersions {
 
     /// Reads the label. `None` if there is none, or if an operator used its key for something else.
     pub fn of(labels: &Labels) -> Option<Self> {
-        let pair = |text: &str| {
-            let (version, origin) = text.split_once('=')?;
-            Some((origin.to_owned(), Version::new(version.parse().ok()?)?))
-        };
-        let pairs = labels.value(Self::LABEL)?.split(' ').take(MAX_ORIGINS);
-        pairs.map(pair).collect::<Option<_>>().map(Self)
+        let mut versions = BTreeMap::new();
+        for entry in labels.value(Self::LABEL)?.split(' ').take(MAX_ORIGINS) {
+            let (version, origin) = entry.split_once('=')?;
+            versions.insert(origin.to_owned(), Version::new(version.parse().ok()?)?);
+        }
+        Some(Self(versions))
     }
 
     /// Whether a text can be an origin.
@@ -49,8 +49,9 @@ impl TakenVersions {
     #[must_use]
     pub fn with(mut self, origin: &str, version: Version) -> Self {
         self.0.remove(origin);
-        let oldest = self.0.iter().min_by_key(|(_, version)| **version);
-        if let Some((oldest, _)) = oldest.filter(|_| self.0.len() >= MAX_ORIGINS) {
+        if self.0.len() >= MAX_ORIGINS
+            && let Some((oldest, _)) = self.0.iter().min_by_key(|(_, version)| **version)
+        {
             self.0.remove(&oldest.clone());
         }
         self.0.insert(origin.to_owned(), version);

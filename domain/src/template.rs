@@ -50,14 +50,16 @@ impl ParsedTemplate<'_> {
     /// How much rendering reads: each placeholder's input once, and once more for each function. `size_of` gives the size of
     /// the input with this number.
     pub fn work_bytes(&self, size_of: impl Fn(usize) -> u64) -> u64 {
-        let work = |part: &TemplatePart<'_>| match part {
-            TemplatePart::Text(text) => text.len() as u64,
-            TemplatePart::Value(placeholder) => {
-                size_of(placeholder.input).max(MIN_STEP_BYTES)
-                    * (1 + placeholder.functions.len() as u64)
-            }
-        };
-        self.parts.iter().map(work).sum()
+        self.parts
+            .iter()
+            .map(|part| match part {
+                TemplatePart::Text(text) => text.len() as u64,
+                TemplatePart::Value(placeholder) => {
+                    size_of(placeholder.input).max(MIN_STEP_BYTES)
+                        * (1 + placeholder.functions.len() as u64)
+                }
+            })
+            .sum()
     }
 }
 
@@ -152,18 +154,18 @@ impl<'a> ParsedTemplate<'a> {
         let mut template = Self { inputs: Vec::new(), parts: Vec::new() };
         let mut count = 0;
         while let Some(length) = parser.rest().windows(2).position(|pair| pair == b"{{") {
-            let before = parser.take(length);
+            let mut before = parser.take(length);
             count += 1;
             if count > MAX_PLACEHOLDERS {
                 return Err(parser.error("a template has at most 1,000 placeholders"));
             }
             let begins_line = parser.pos == parser.line_start;
             parser.take(2);
-            let trims = matches!(parser.rest(), [b'-', next, ..] if next.is_ascii_whitespace());
-            parser.take(usize::from(trims));
-            template.parts.push(TemplatePart::Text(
-                if trims { before.trim_ascii_end() } else { before }.into(),
-            ));
+            if matches!(parser.rest(), [b'-', next, ..] if next.is_ascii_whitespace()) {
+                parser.take(1);
+                before = before.trim_ascii_end();
+            }
+            template.parts.push(TemplatePart::Text(before.into()));
             let mut part = parser.action(&mut template.inputs)?;
             let trims = parser.end_of_action()?;
             if let TemplatePart::Value(placeholder) = &mut part {
@@ -216,6 +218,7 @@ impl<'a> Parser<'a> {
 
     fn error(&self, reason: &'static str) -> TemplateError {
         let before = self.text.get(self.line_start..self.pos).unwrap_or_default();
+        // Columns count characters, so skip UTF-8 continuation bytes.
         let chars = before.iter().filter(|byte| !matches!(byte, 0x80..0xc0)).count();
         TemplateError { line: self.line, column: chars + 1, reason }
     }
@@ -241,14 +244,22 @@ impl<'a> Parser<'a> {
         }
         self.skip_space();
         let name_start = *self;
-        let name = str::from_utf8(&self.quoted()?).ok().and_then(|name| name.parse().ok());
-        let name: SecretName =
-            name.ok_or_else(|| name_start.error("no secret can have this name"))?;
+        let name: SecretName = str::from_utf8(&self.quoted()?)
+            .ok()
+            .and_then(|name| name.parse().ok())
+            .ok_or_else(|| name_start.error("no secret can have this name"))?;
         let input = inputs.iter().position(|known| *known == name).unwrap_or(inputs.len());
         if input == MAX_TEMPLATE_INPUTS {
             return Err(name_start.error("a template has at most 256 different secrets"));
         }
-        inputs.extend((input == inputs.len()).then_some(name));
+        if input == inputs.len() {
+            inputs.push(name);
+        }
+        let functions = self.pipeline()?;
+        Ok(TemplatePart::Value(Placeholder { input, functions, line: start.line, is_alone: false }))
+    }
+
+    fn pipeline(&mut self) -> Result<Vec<TemplateFunction>, TemplateError> {
         let mut functions = Vec::new();
         while self.rest().trim_ascii_start().starts_with(b"|") {
             self.skip_space();
@@ -259,7 +270,7 @@ impl<'a> Parser<'a> {
             self.skip_space();
             functions.push(self.function()?);
         }
-        Ok(TemplatePart::Value(Placeholder { input, functions, line: start.line, is_alone: false }))
+        Ok(functions)
     }
 
     fn function(&mut self) -> Result<TemplateFunction, TemplateError> {
@@ -267,11 +278,10 @@ impl<'a> Parser<'a> {
         Ok(match self.take_while(u8::is_ascii_alphanumeric) {
             b"field" => {
                 self.skip_space();
-                let key = String::from_utf8(self.quoted()?.into_owned()).ok();
-                let key = key.filter(|key| key.len() <= MAX_FIELD_BYTES);
-                TemplateFunction::Field(
-                    key.ok_or_else(|| start.error("a field's key is a text of at most 256 bytes"))?,
-                )
+                match String::from_utf8(self.quoted()?.into_owned()) {
+                    Ok(key) if key.len() <= MAX_FIELD_BYTES => TemplateFunction::Field(key),
+                    _ => return Err(start.error("a field's key is a text of at most 256 bytes")),
+                }
             }
             b"trim" => TemplateFunction::Trim,
             b"base64" => TemplateFunction::Base64,
@@ -292,7 +302,9 @@ impl<'a> Parser<'a> {
     /// Returns whether it is `-}}`.
     fn end_of_action(&mut self) -> Result<bool, TemplateError> {
         let trims = self.skip_space() && self.rest().starts_with(b"-}}");
-        self.take(usize::from(trims));
+        if trims {
+            self.take(1);
+        }
         if !self.rest().starts_with(b"}}") {
             return Err(self.error("}} has to be here, or | and a function"));
         }
