@@ -146,7 +146,9 @@ impl State {
                     end: None,
                 };
                 let mut effects = self.claim_task(task, *is_running)?;
-                succeeds.iter().for_each(|canary| self.transfer_canary(*canary, *id, &mut effects));
+                if let Some(canary) = succeeds {
+                    self.transfer_canary(*canary, *id, &mut effects);
+                }
                 Ok(effects)
             }
             Command::BeginTrial { items, results, tasks, .. } => {

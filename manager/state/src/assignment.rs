@@ -88,14 +88,13 @@ impl State {
     /// How many running tasks of a node would lose their files if the node had these labels.
     pub fn tasks_losing_files(&self, node: &Node, labels: &Labels) -> usize {
         let changed = Node { labels: labels.clone(), ..node.clone() };
-        let loses = |service: &&Service| {
-            service.live_grants().next().is_some()
-                && self.refusal(service, node).is_none()
-                && self.refusal(service, &changed).is_some()
-        };
         self.live_tasks(node.id)
             .filter_map(|task| self.services.get(&task.service))
-            .filter(loses)
+            .filter(|service| {
+                service.live_grants().next().is_some()
+                    && self.refusal(service, node).is_none()
+                    && self.refusal(service, &changed).is_some()
+            })
             .count()
     }
 
@@ -107,6 +106,7 @@ impl State {
         })
     }
 
+    /// Why `node` may not run `service`, or `None` if it may.
     pub(crate) fn refusal(&self, service: &Service, node: &Node) -> Option<String> {
         if node.availability == Availability::Drain {
             return Some(format!("node {} is drained", node.hostname));
@@ -223,9 +223,11 @@ impl State {
     /// Does the same as [`Self::invalidate_service`] for each service that grants this secret. Every
     /// command that changes a secret's current version must call this function.
     pub(crate) fn invalidate_secret(&self, secret: SecretId) -> BTreeSet<NodeId> {
-        let grants = |service: &Service| service.live_grants().any(|g| g.secret == secret);
-        let users = self.services.users_of(secret).filter(|service| grants(service));
-        users.flat_map(|service| self.invalidate_service(service.id)).collect()
+        self.services
+            .users_of(secret)
+            .filter(|service| service.live_grants().any(|grant| grant.secret == secret))
+            .flat_map(|service| self.invalidate_service(service.id))
+            .collect()
     }
 }
 
@@ -250,11 +252,12 @@ fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>, level: u32) ->
              namespace, and write 'service: $(NAMESPACE)-NAME' in the volume"
         ));
     }
+    if spec.pods.iter().any(|pattern| pattern.admits(pod)) {
+        return None;
+    }
     let account = pod.full_account();
-    (!spec.pods.iter().any(|pattern| pattern.admits(pod))).then(|| {
-        format!(
-            "service {name} is not for the pods of the service account {account}; an operator allows them with \
+    Some(format!(
+        "service {name} is not for the pods of the service account {account}; an operator allows them with \
              'keyhole service update --pods-add {account} {name}'"
-        )
-    })
+    ))
 }

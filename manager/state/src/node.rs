@@ -112,10 +112,10 @@ impl State {
             revocations: Vec::new(),
         };
         // Kubernetes has one machine with each name, so the previous node never comes back.
-        let is_previous = |other: &&Node| {
+        let previous = self.nodes.values().find(|other| {
             !machine.is_empty() && !other.machine.is_empty() && other.hostname == hostname
-        };
-        let mut effects = match self.nodes.values().find(is_previous).map(|previous| previous.id) {
+        });
+        let mut effects = match previous.map(|previous| previous.id) {
             Some(previous) => self.remove_node(previous)?,
             None => CommandEffects::rows([], Outcome::Done),
         };
@@ -148,13 +148,17 @@ impl State {
         }
         let mut rows = vec![RowKey::Node(id)];
         if node.availability == Availability::Active {
-            let waiting = self.tasks.by_node(id).filter(|task| task.waits_for_node);
-            for waiting in waiting.map(|task| task.id).collect::<Vec<_>>() {
-                self.tasks
-                    .get_mut(&waiting)
-                    .into_iter()
-                    .for_each(|task| task.waits_for_node = false);
-                rows.push(RowKey::Task(waiting));
+            let waiting: Vec<_> = self
+                .tasks
+                .by_node(id)
+                .filter(|task| task.waits_for_node)
+                .map(|task| task.id)
+                .collect();
+            for task_id in waiting {
+                if let Some(task) = self.tasks.get_mut(&task_id) {
+                    task.waits_for_node = false;
+                }
+                rows.push(RowKey::Task(task_id));
             }
         }
         Ok(CommandEffects { nodes: [id].into(), ..CommandEffects::rows(rows, Outcome::Node(id)) })

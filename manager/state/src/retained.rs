@@ -129,14 +129,20 @@ impl State {
     pub(crate) fn verify_retained_grants(&self) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         for service in self.services.values() {
-            let mut runs = |id: &TaskId| {
-                let task = self.tasks.get(id).filter(|_| seen.insert(*id));
-                task.is_some_and(|task| task.service == service.id && task.end.is_none())
-            };
-            let is_used =
-                |it: &RetainedGrants| !it.tasks.is_empty() && it.tasks.iter().all(&mut runs);
-            if !service.retained.iter().all(is_used) {
-                return Err(format!("service {} retains grants for no running task", service.name));
+            for retained in &service.retained {
+                let all_running = retained.tasks.iter().all(|id| {
+                    seen.insert(*id)
+                        && self
+                            .tasks
+                            .get(id)
+                            .is_some_and(|task| task.service == service.id && task.end.is_none())
+                });
+                if retained.tasks.is_empty() || !all_running {
+                    return Err(format!(
+                        "service {} retains grants for no running task",
+                        service.name
+                    ));
+                }
             }
         }
         Ok(())

@@ -72,9 +72,10 @@ impl Revocation {
 impl Node {
     /// Whether a node that shows `revision` has carried out a revocation that it has not confirmed yet.
     pub fn confirms_revocation(&self, revision: Revision) -> bool {
-        let mut unconfirmed =
-            self.revocations.iter().filter_map(|revocation| revocation.unconfirmed);
-        unconfirmed.any(|revoked_at| revoked_at <= revision)
+        self.revocations
+            .iter()
+            .filter_map(|revocation| revocation.unconfirmed)
+            .any(|revoked_at| revoked_at <= revision)
     }
 
     fn add_revocation(&mut self, new: Revocation) {
@@ -138,44 +139,44 @@ impl State {
         if self.level < 3 {
             return Entitlements::default();
         }
-        let of_services = |services: BTreeSet<ServiceId>| match services.len() {
-            0 => BTreeMap::new(),
-            _ => self.nodes_that_served(&services),
-        };
-        // Retained grants go with their last task.
-        let retaining = |node: &NodeId| {
-            let services = self.live_tasks(*node).map(|task| task.service);
-            services.filter(|id| self.has_retained_grants(*id)).collect()
-        };
-        let served = match command {
-            Command::UpdateService { id, .. }
-            | Command::RollbackService { id }
-            | Command::RemoveService { id } => of_services([*id].into()),
-            Command::ApplyServices { changes } => {
-                of_services(changes.iter().map(|change| change.id).collect())
-            }
-            Command::ChangeCluster(change) if change.unconstrained.is_some() => {
-                of_services(self.services.keys().copied().collect())
-            }
-            Command::EndTask { id, .. } => {
-                let service = self.tasks.get(id).map(|task| task.service);
-                of_services(
-                    service.into_iter().filter(|id| self.has_retained_grants(*id)).collect(),
-                )
-            }
-            Command::SyncTasks { node, .. } | Command::RemoveNode { id: node, .. } => {
-                of_services(retaining(node))
-            }
-            Command::ChangeNode { id: node, .. } | Command::NoteLevel { node, .. } => {
-                let services = self.nodes.get(node).into_iter().flat_map(|node| &node.served);
-                services.map(|service| (*service, [*node].into())).collect()
-            }
-            _ => BTreeMap::new(),
-        };
-        let entitlements = served
+        let entitlements = self
+            .affected_services(command)
             .into_iter()
             .filter_map(|(id, nodes)| Some((id, self.entitlement(self.services.get(&id)?, nodes))));
         Entitlements(entitlements.collect())
+    }
+
+    /// The services from which a command may revoke secrets, each with the nodes concerned.
+    fn affected_services(&self, command: &Command) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
+        let services: BTreeSet<ServiceId> = match command {
+            Command::UpdateService { id, .. }
+            | Command::RollbackService { id }
+            | Command::RemoveService { id } => [*id].into(),
+            Command::ApplyServices { changes } => changes.iter().map(|change| change.id).collect(),
+            Command::ChangeCluster(change) if change.unconstrained.is_some() => {
+                self.services.keys().copied().collect()
+            }
+            // Retained grants are dropped with their last task.
+            Command::EndTask { id, .. } => {
+                let service = self.tasks.get(id).map(|task| task.service);
+                service.into_iter().filter(|id| self.has_retained_grants(*id)).collect()
+            }
+            Command::SyncTasks { node, .. } | Command::RemoveNode { id: node, .. } => self
+                .live_tasks(*node)
+                .map(|task| task.service)
+                .filter(|id| self.has_retained_grants(*id))
+                .collect(),
+            Command::ChangeNode { id: node, .. } | Command::NoteLevel { node, .. } => {
+                let services = self.nodes.get(node).into_iter().flat_map(|node| &node.served);
+                return services.map(|service| (*service, [*node].into())).collect();
+            }
+            _ => BTreeSet::new(),
+        };
+        // Most commands affect no service, and need not scan all nodes.
+        if services.is_empty() {
+            return BTreeMap::new();
+        }
+        self.nodes_that_served(&services)
     }
 
     /// Brings the records of the nodes up to date after a command has succeeded.
@@ -193,8 +194,9 @@ impl State {
         }
         match command {
             Command::ClaimTask { id, service, node, .. } => {
-                let runs = self.tasks.get(id).is_some_and(|task| task.end.is_none());
-                if runs && self.nodes.get_mut(node).is_some_and(|node| node.served.insert(*service))
+                if self.is_task_running(id)
+                    && let Some(claimant) = self.nodes.get_mut(node)
+                    && claimant.served.insert(*service)
                 {
                     effects.rows.insert(RowKey::Node(*node));
                 }
@@ -258,15 +260,13 @@ impl State {
 
     fn synced_revocations(&self, node: NodeId, live: &[TaskId]) -> Vec<Revocation> {
         let mut revocations = self.stored_revocations(node).to_vec();
-        let runs = |id: &TaskId| self.tasks.get(id).is_some_and(|task| task.end.is_none());
         for revocation in &mut revocations {
             let listed: BTreeSet<&TaskId> = live.iter().collect();
-            revocation.tasks.retain(|task| listed.contains(task) || runs(task));
+            revocation.tasks.retain(|task| listed.contains(task) || self.is_task_running(task));
             if revocation.unconfirmed.is_some() {
                 // These may have started from the node's cache while it was offline.
-                revocation
-                    .tasks
-                    .extend(live.iter().filter(|task| !runs(task)).take(MAX_LIVE_TASKS));
+                let unclaimed = live.iter().filter(|task| !self.is_task_running(task));
+                revocation.tasks.extend(unclaimed.take(MAX_LIVE_TASKS));
             }
         }
         revocations
@@ -353,29 +353,39 @@ impl State {
         if nodes.is_empty() {
             return Vec::new();
         }
-        let had = self.revoked_secrets(service.all_grants());
+        let ever_granted = self.revoked_secrets(service.all_grants());
         let granted: BTreeSet<SecretId> = service.live_grants().map(|grant| grant.secret).collect();
-        let revocation = |node: &Node| {
+        let mut revocations = Vec::new();
+        for node in nodes.iter().filter_map(|id| self.nodes.get(id)) {
             let may_serve = self.may_serve(node.id, service);
-            let revoked = had.iter().filter(|had| !may_serve || !granted.contains(&had.id));
-            let secrets: Vec<_> = revoked.cloned().collect();
+            let secrets: Vec<_> = ever_granted
+                .iter()
+                .filter(|secret| !may_serve || !granted.contains(&secret.id))
+                .cloned()
+                .collect();
+            if secrets.is_empty() {
+                continue;
+            }
             let index = if may_serve { service.index } else { service.index.max(node.index) };
-            (!secrets.is_empty()).then(|| Revocation {
+            let revocation = Revocation {
                 service: service.id,
                 name: service.name.clone(),
                 secrets,
                 tasks: self.running_tasks(node.id, service.id),
                 unconfirmed: Some(Revision { index, ..self.revision() }),
-            })
-        };
-        nodes.into_iter().filter_map(|id| Some((id, revocation(self.nodes.get(&id)?)?))).collect()
+            };
+            revocations.push((node.id, revocation));
+        }
+        revocations
     }
 
     /// The nodes of the tasks of a service that run or have run, as far as the state remembers them.
     fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
-        let tasks = self.tasks.by_service(service);
-        let started = tasks.filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected));
-        started.map(|task| task.node).collect()
+        self.tasks
+            .by_service(service)
+            .filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected))
+            .map(|task| task.node)
+            .collect()
     }
 
     fn running_tasks(&self, node: NodeId, service: ServiceId) -> BTreeSet<TaskId> {
@@ -389,11 +399,14 @@ impl State {
             let pattern = patterns.entry(grant.secret).or_insert(grant.reads);
             *pattern = grant.reads.min(*pattern);
         }
-        let secret = |(id, reads)| {
-            let inputs = self.template(id).into_iter().flat_map(|template| template.all_inputs());
-            RevokedSecret { id, inputs: inputs.collect(), reads }
-        };
-        patterns.into_iter().map(secret).collect()
+        patterns
+            .into_iter()
+            .map(|(id, reads)| {
+                let inputs =
+                    self.template(id).into_iter().flat_map(|template| template.all_inputs());
+                RevokedSecret { id, inputs: inputs.collect(), reads }
+            })
+            .collect()
     }
 }
 

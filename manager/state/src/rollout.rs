@@ -183,12 +183,11 @@ impl ServiceSpec {
 impl Rollout {
     /// The runs that are to be replaced for the latest change.
     pub fn ordered(&self) -> impl Iterator<Item = &ReplicaRef> {
-        let current = self
-            .progress
+        self.progress
             .restarts
             .iter()
-            .filter(|restart| restart.change == self.change.revision.index);
-        current.map(|restart| &restart.replica)
+            .filter(|restart| restart.change == self.change.revision.index)
+            .map(|restart| &restart.replica)
     }
 }
 

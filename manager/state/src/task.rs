@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding,
-    apply::CommandEffects,
+    Availability, Outcome, Rejection, RowKey, Service, State, TaskStanding, apply::CommandEffects,
 };
 
 /// How many ended tasks are remembered for each service. This is also Docker's default.
@@ -126,16 +125,11 @@ impl State {
         reason: &str,
     ) -> Result<CommandEffects, Rejection> {
         match self.tasks.get(&id) {
-            Some(task) if task.node != node => {
-                return Err(Rejection::NotYourTask { task: id.to_string() });
-            }
-            // The task has ended already. A node repeats its report if the answer to the first
-            // report was lost.
-            Some(task) if task.end.is_some() => return Ok(CommandEffects::rows([], Outcome::Done)),
-            None => return Ok(CommandEffects::rows([], Outcome::Done)),
-            Some(_) => {}
+            Some(task) if task.node != node => Err(Rejection::NotYourTask { task: id.to_string() }),
+            Some(task) if task.end.is_none() => Ok(self.end_tasks(at, [id], false, reason)),
+            // The task has already ended. A node repeats its report if the response was lost.
+            _ => Ok(CommandEffects::rows([], Outcome::Done)),
         }
-        Ok(self.end_tasks(at, [id], false, reason))
     }
 
     pub(crate) fn sync_tasks(
@@ -234,12 +228,19 @@ impl State {
         let (rejected, ran): (Vec<_>, Vec<_>) = ended.partition(|(_, end)| end.rejected);
         let mut nodes: BTreeSet<NodeId> = ran.iter().map(|(task, _)| task.node).collect();
         if rejected.len() + ran.len() >= MAX_ENDED_TASKS {
-            let meets = |node: &&Node| {
-                service.spec.constraints.iter().all(|it| it.admits(&node.facts(), self.level))
-            };
-            nodes.extend(self.nodes.values().filter(meets).map(|node| node.id));
+            let constraints = &service.spec.constraints;
+            for node in self.nodes.values() {
+                if constraints.iter().all(|constraint| constraint.admits(&node.facts(), self.level))
+                {
+                    nodes.insert(node.id);
+                }
+            }
         }
         nodes
+    }
+
+    pub(crate) fn is_task_running(&self, id: &TaskId) -> bool {
+        self.tasks.get(id).is_some_and(|task| task.end.is_none())
     }
 
     /// The tasks of a node that have not ended.

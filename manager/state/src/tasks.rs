@@ -39,8 +39,11 @@ impl FromIterator<Task> for TaskTable {
             by_node.entry(task.node).or_default().insert(task.id);
         }
         let by_service = by_id.values().map(|task| (task.service, task.id)).collect();
-        let ended = by_id.values().filter(|task| task.end.is_some());
-        let ended = ended.map(|task| (task.service, task.id)).collect();
+        let ended = by_id
+            .values()
+            .filter(|task| task.end.is_some())
+            .map(|task| (task.service, task.id))
+            .collect();
         Self { by_id, by_node, by_service, ended }
     }
 }
@@ -106,8 +109,10 @@ impl TaskTable {
         service: ServiceId,
     ) -> impl Iterator<Item = &'a Task> {
         let first = (service, TaskId::MIN);
-        let own = index.range(first..).take_while(move |(id, _)| *id == service);
-        own.filter_map(|(_, id)| self.by_id.get(id))
+        index
+            .range(first..)
+            .take_while(move |(id, _)| *id == service)
+            .filter_map(|(_, id)| self.by_id.get(id))
     }
 
     /// Whether the indexes match the tasks.

@@ -71,23 +71,16 @@ impl State {
             let paced = self.services.values().filter(|service| service.spec.is_paced());
             switches.extend(paced.flat_map(Service::live_grants).map(|grant| (grant.secret, None)));
         }
-        let mut affected: BTreeMap<ServiceId, BTreeSet<SecretId>> = BTreeMap::new();
-        let users = switches.keys().flat_map(|id| self.services.users_of(*id));
-        for (id, service) in BTreeMap::from_iter(users.map(|service| (service.id, service))) {
-            let following = service.live_grants().filter(|grant| grant.pinned.is_none());
-            affected.insert(
-                id,
-                following
-                    .map(|grant| grant.secret)
-                    .filter(|id| switches.contains_key(id))
-                    .collect(),
-            );
-        }
-        let services = effects.rows.iter().filter_map(|row| match row {
-            RowKey::Service(id) => Some(*id),
-            _ => None,
-        });
-        for id in Vec::from_iter(services) {
+        let mut affected = self.switched_grants(&switches);
+        let written_services: Vec<ServiceId> = effects
+            .rows
+            .iter()
+            .filter_map(|row| match row {
+                RowKey::Service(id) => Some(*id),
+                _ => None,
+            })
+            .collect();
+        for id in written_services {
             affected.entry(id).or_default().extend(self.track_spec_change(
                 id,
                 envelope.at,
@@ -117,6 +110,30 @@ impl State {
         }
     }
 
+    /// For each service that uses a switched secret, the switched secrets that it has not pinned.
+    fn switched_grants(
+        &self,
+        switches: &VersionSwitches,
+    ) -> BTreeMap<ServiceId, BTreeSet<SecretId>> {
+        let mut switched = BTreeMap::new();
+        for service in switches.keys().flat_map(|id| self.services.users_of(*id)) {
+            switched.entry(service.id).or_insert_with(|| {
+                service
+                    .live_grants()
+                    .filter(|grant| grant.pinned.is_none() && switches.contains_key(&grant.secret))
+                    .map(|grant| grant.secret)
+                    .collect()
+            });
+        }
+        switched
+    }
+
+    fn remove_rollout(&mut self, id: ServiceId, effects: &mut CommandEffects) {
+        if self.rollouts.remove(&id).is_some() {
+            effects.rows.insert(RowKey::Rollout(id));
+        }
+    }
+
     /// Follows a write of a service's row. Returns the secrets of the files that have other content now.
     fn track_spec_change(
         &mut self,
@@ -125,28 +142,20 @@ impl State {
         effects: &mut CommandEffects,
     ) -> BTreeSet<SecretId> {
         let Some(service) = self.services.get(&id) else {
-            effects.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
+            self.remove_rollout(id, effects);
             return BTreeSet::new();
         };
-        let (Some(before), true) = (&service.previous, service.index == self.index) else {
+        let Some(before) = &service.previous else { return BTreeSet::new() };
+        if service.index != self.index {
             return BTreeSet::new();
-        };
-        let content = |grant: &Grant| {
-            let current = self.secrets.get(&grant.secret).map(|secret| secret.current);
-            (grant.secret, grant.pinned.or(current))
-        };
-        let old: BTreeMap<_, _> =
-            before.grants.iter().map(|grant| (&grant.target, grant)).collect();
-        let pairs =
-            service.spec.grants.iter().filter_map(|new| Some((*old.get(&new.target)?, new)));
-        let changed: BTreeSet<SecretId> = pairs
-            .filter(|(old, new)| content(old) != content(new))
-            .flat_map(|(old, new)| [old.secret, new.secret])
-            .collect();
+        }
+        let changed = self.replaced_secrets(&before.grants, &service.spec.grants);
         if before.is_paced() != service.spec.is_paced() {
             // A new `--on-rotate` holds from the next rotation on.
-            effects.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
-        } else if let Some(rollout) = self.rollouts.get_mut(&id).filter(|_| changed.is_empty()) {
+            self.remove_rollout(id, effects);
+        } else if changed.is_empty()
+            && let Some(rollout) = self.rollouts.get_mut(&id)
+        {
             // The pause stays: an unrelated update must not give a bad value to the next replica.
             let is_spec_unchanged = *before == service.spec;
             if is_spec_unchanged && rollout.progress.pause.is_some() {
@@ -160,6 +169,24 @@ impl State {
             effects.rows.insert(RowKey::Rollout(id));
         }
         changed
+    }
+
+    /// The old and new secret of each target that is in both lists with different content.
+    fn replaced_secrets(&self, before: &[Grant], after: &[Grant]) -> BTreeSet<SecretId> {
+        let content = |grant: &Grant| {
+            let current = self.secrets.get(&grant.secret).map(|secret| secret.current);
+            (grant.secret, grant.pinned.or(current))
+        };
+        let by_target: BTreeMap<_, _> = before.iter().map(|grant| (&grant.target, grant)).collect();
+        let mut secrets = BTreeSet::new();
+        for new in after {
+            if let Some(old) = by_target.get(&new.target)
+                && content(old) != content(new)
+            {
+                secrets.extend([old.secret, new.secret]);
+            }
+        }
+        secrets
     }
 
     /// A task that has started from its node's cache may have any old version. Returns the secrets for a new rollout.
@@ -253,14 +280,14 @@ impl State {
         change: &RolloutChange,
         effects: &mut CommandEffects,
     ) {
-        let is_resumed = |rollout: &&Rollout| {
+        let mut resumed = Vec::new();
+        for rollout in self.rollouts.values() {
             let mut inputs = rollout.secrets.iter().flat_map(|id| self.ingredients_of(*id));
-            rollout.progress.pause.is_some() && inputs.any(|secret| named.contains(&secret.id))
-        };
-        let resumed = self.rollouts.values().filter(is_resumed);
-        for (service, secrets) in
-            Vec::from_iter(resumed.map(|rollout| (rollout.service, rollout.change.secrets.clone())))
-        {
+            if rollout.progress.pause.is_some() && inputs.any(|secret| named.contains(&secret.id)) {
+                resumed.push((rollout.service, rollout.change.secrets.clone()));
+            }
+        }
+        for (service, secrets) in resumed {
             self.begin_rollout(
                 service,
                 BTreeSet::new(),
