@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version, rollback_command};
 
-use crate::{CredentialLife, ForcedRemoval, Rotation, ScopedState, Secret, ShredStanding};
+use crate::{
+    Cluster, CredentialLife, ForcedRemoval, Ingredient, Node, Rotation, ScopedState, Secret,
+    ShredStanding,
+};
 
 mod facts;
 mod kind;
@@ -61,6 +64,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
         collector.check_refused_starts();
         collector.check_constraints();
         collector.check_old_versions();
+        collector.check_unknown_versions();
         collector.check_expiries();
         collector.check_rotations();
         collector.check_canary_versions();
@@ -113,7 +117,32 @@ impl Collector<'_> {
     }
 
     fn check_cluster(&mut self, facts: &ClusterFacts) {
-        let state = self.visible.state;
+        self.check_quorum(facts);
+        self.problems.extend(self.facts.kubernetes.iter().flatten().cloned());
+        self.check_managers(&facts.managers);
+        self.check_manual_unlocks(&facts.managers);
+        if self.facts.has_unsandboxed_rotator {
+            self.add(Problem::new(
+                ProblemKind::NoSandbox,
+                "",
+                "a rotator runs without its own user and sandbox; for the reason, on its machine",
+                "journalctl -u keyhole-rotator -g sandbox",
+            ));
+        }
+        if !facts.can_change {
+            return;
+        }
+        let Some(cluster) = self.visible.state.cluster() else { return };
+        self.check_store_keys(facts);
+        self.check_rejoined_nodes(&cluster.forced_removals);
+        self.check_certificates(facts);
+        self.check_operators();
+        self.check_backup(cluster);
+        self.check_manager_token(cluster);
+        self.check_quota(cluster);
+    }
+
+    fn check_quorum(&mut self, facts: &ClusterFacts) {
         if facts.health != "ok" || !facts.can_change {
             let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
             let mut text = facts.health.clone();
@@ -122,10 +151,11 @@ impl Collector<'_> {
             }
             self.add(Problem::new(kind, "", text, "keyhole manager ls"));
         }
-        for problem in self.facts.kubernetes.iter().flatten() {
-            self.add(problem.clone());
-        }
-        for manager in &facts.managers {
+    }
+
+    fn check_managers(&mut self, managers: &[ManagerFacts]) {
+        let state = self.visible.state;
+        for manager in managers {
             if let Some(Absence { since }) = manager.away {
                 // A locked manager does not listen on its port.
                 let (text, command) = if manager.is_stalled {
@@ -147,18 +177,9 @@ impl Collector<'_> {
             }
             self.problems.extend(manager.problems.iter().cloned());
         }
-        self.check_manual_unlocks(&facts.managers);
-        if self.facts.has_unsandboxed_rotator {
-            self.add(Problem::new(
-                ProblemKind::NoSandbox,
-                "",
-                "a rotator runs without its own user and sandbox; for the reason, on its machine",
-                "journalctl -u keyhole-rotator -g sandbox",
-            ));
-        }
-        let Some(cluster) = state.cluster().filter(|_| facts.can_change) else { return };
-        self.check_store_keys(facts);
-        self.check_rejoined_nodes(&cluster.forced_removals);
+    }
+
+    fn check_certificates(&mut self, facts: &ClusterFacts) {
         if self.expires_within(CA_EXPIRY_WARNING, facts.ca_ends) {
             let what = "after that, no machine can connect";
             let problem = self.expiry_problem(
@@ -181,48 +202,58 @@ impl Collector<'_> {
                 "date -u",
             ));
         }
+    }
+
+    fn check_operators(&mut self) {
+        let state = self.visible.state;
         for operator in state.operators().values().filter(|operator| operator.pods.is_none()) {
             let name = operator.name.as_str();
             let certificate_expiry = operator.certificate_ends();
             let expiry = state.access_ends(operator);
             // A short certificate would always end soon.
             let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
-            let (what, command) =
-                match (self.expires_within(0, expiry), expiry < certificate_expiry) {
-                    (true, _) => (
-                        "remove this operator, and create it again",
-                        format!("keyhole operator rm {name}"),
-                    ),
-                    (false, true) => (
-                        "it ends with the previous root CA; as this operator",
-                        RENEW_COMMAND.to_owned(),
-                    ),
-                    (false, false) if self.expires_within(soon, expiry) => {
-                        ("its certificate; as this operator", RENEW_COMMAND.to_owned())
-                    }
-                    (false, false) => continue,
-                };
+            let (what, command) = if self.expires_within(0, expiry) {
+                ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
+            } else if expiry < certificate_expiry {
+                ("it ends with the previous root CA; as this operator", RENEW_COMMAND.to_owned())
+            } else if self.expires_within(soon, expiry) {
+                ("its certificate; as this operator", RENEW_COMMAND.to_owned())
+            } else {
+                continue;
+            };
             self.add(self.expiry_problem("operator", name, expiry, what, &command));
         }
-        let backup = match cluster.last_backup_at {
-            None if state.secrets().is_empty() => None,
-            None => Some("there is none".to_owned()),
+    }
+
+    fn check_backup(&mut self, cluster: &Cluster) {
+        let text = match cluster.last_backup_at {
+            None if self.visible.state.secrets().is_empty() => return,
+            None => "there is none".to_owned(),
             Some(_) if cluster.backup_is_of_former_ca() => {
-                Some("the last one is older than the root CA".to_owned())
+                "the last one is older than the root CA".to_owned()
             }
-            Some(at) => (self.age(at) > MAX_BACKUP_AGE)
-                .then(|| format!("the last one was made {} ago", short(self.age(at)))),
+            Some(at) if self.age(at) > MAX_BACKUP_AGE => {
+                format!("the last one was made {} ago", short(self.age(at)))
+            }
+            Some(_) => return,
         };
-        if let Some(text) = backup {
-            self.add(Problem::new(ProblemKind::Backup, "", text, "keyhole cluster backup --help"));
-        }
-        if let Some(at) = cluster.manager_token_shown_at.filter(|at| self.age(*at) >= DAY) {
+        self.add(Problem::new(ProblemKind::Backup, "", text, "keyhole cluster backup --help"));
+    }
+
+    fn check_manager_token(&mut self, cluster: &Cluster) {
+        if let Some(at) = cluster.manager_token_shown_at
+            && self.age(at) >= DAY
+        {
             let age = short(self.age(at));
             let text =
                 format!("the join token for managers was shown {age} ago, and gives all secrets");
             let command = "keyhole cluster join-token --rotate --expiry 1h manager";
             self.add(Problem { at, ..Problem::new(ProblemKind::OldToken, "", text, command) });
         }
+    }
+
+    fn check_quota(&mut self, cluster: &Cluster) {
+        let state = self.visible.state;
         let percent = state.value_bytes().saturating_mul(100) / cluster.quota_bytes.max(1);
         if percent >= NEARLY_FULL_PERCENT {
             let double =
@@ -259,10 +290,11 @@ impl Collector<'_> {
     fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
         for node in self.visible.state.nodes().values().filter(|node| node.machine.is_empty()) {
             let age = self.age(node.joined_at);
-            let follows = |removal: &ForcedRemoval| {
-                removal.hostname == node.hostname && removal.at <= node.joined_at
-            };
-            if age < REJOIN_NOTE_AGE && removals.iter().any(follows) {
+            if age < REJOIN_NOTE_AGE
+                && removals.iter().any(|removal| {
+                    removal.hostname == node.hostname && removal.at <= node.joined_at
+                })
+            {
                 let text = format!(
                     "joined {} ago under the name of a forcibly removed node; if you did not join it, run 'keyhole \
                      cluster join-token --rotate worker' and 'keyhole node rm --force {}'",
@@ -301,9 +333,12 @@ impl Collector<'_> {
     fn check_nodes(&mut self) {
         let state = self.visible.state;
         let former_ca_deadline = state.cluster().and_then(|cluster| cluster.former_trust_ends());
-        let is_away = |id| matches!(self.facts.nodes.get(id), Some(NodeAnswer::Away(_)));
-        let connected = state.nodes().values().filter(|node| !is_away(&node.id));
-        let connected: BTreeMap<_, _> = connected.map(|node| (&node.hostname, node)).collect();
+        let connected: BTreeMap<_, _> = state
+            .nodes()
+            .values()
+            .filter(|node| !matches!(self.facts.nodes.get(&node.id), Some(NodeAnswer::Away(_))))
+            .map(|node| (&node.hostname, node))
+            .collect();
         for (id, answer) in &self.facts.nodes {
             let Some(node) = state.nodes().get(id) else { continue };
             let unknown = |text: &str, command: &str| {
@@ -312,30 +347,19 @@ impl Collector<'_> {
             let problem = match answer {
                 NodeAnswer::Complete => continue,
                 NodeAnswer::Away(Absence { since }) => {
-                    if let Some(end) = former_ca_deadline.filter(|_| node.former_certificate) {
+                    if node.former_certificate
+                        && let Some(deadline) = former_ca_deadline
+                    {
                         let what = "it has to connect while the previous root CA is trusted; there";
                         self.add(self.expiry_problem(
                             "node",
                             &node.hostname,
-                            end,
+                            deadline,
                             what,
                             "keyhole node status",
                         ));
                     }
-                    let (text, command) = match connected.get(&node.hostname) {
-                        Some(new) if new.joined_at > node.joined_at => (
-                            "is not connected, and a new node has its name; if that is the same machine",
-                            format!("keyhole node replace {id} {}", new.id),
-                        ),
-                        _ => (
-                            "is not connected, so its tasks get no changes",
-                            format!("keyhole node ps {id}"),
-                        ),
-                    };
-                    Problem {
-                        at: *since,
-                        ..Problem::new(ProblemKind::NodeAway, &node.hostname, text, command)
-                    }
+                    offline_node_problem(node, *since, connected.get(&node.hostname).copied())
                 }
                 NodeAnswer::Silent => {
                     unknown("does not say what its tasks have read; there", "keyhole node status")
@@ -395,18 +419,16 @@ impl Collector<'_> {
             let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
             *known = (*known).min(*version);
         }
-        // One line for the input says more than one for each of its results.
-        let has_old_input = |result: SecretId, service, node| {
-            let mut inputs =
-                self.visible.state.ingredients_of(result).filter(|input| input.id != result);
-            inputs.any(|input| {
-                self.visible.secret(input.id).is_some()
+        for (&(secret, service, node), &version) in &oldest {
+            // Report an outdated input once, rather than once for each of its results.
+            let has_old_input = self.visible.state.ingredients_of(secret).any(|input| {
+                input.id != secret
+                    && self.visible.secret(input.id).is_some()
                     && oldest.contains_key(&(input.id, service, node))
-            })
-        };
-        let mut lines = oldest.clone();
-        lines.retain(|(secret, service, node), _| !has_old_input(*secret, *service, *node));
-        for ((secret, service, node), version) in lines {
+            });
+            if has_old_input {
+                continue;
+            }
             let (Some(service), Some(secret)) =
                 (self.visible.service(service), self.visible.secret(secret))
             else {
@@ -433,6 +455,9 @@ impl Collector<'_> {
                 )
             });
         }
+    }
+
+    fn check_unknown_versions(&mut self) {
         // A secret that was never rotated has no old version, unless a restore has lost it.
         let was_restored = self.visible.state.revision().incarnation > 1;
         let mut listed = BTreeSet::new();
@@ -473,29 +498,19 @@ impl Collector<'_> {
         let mut expiring: Vec<_> = self.facts.expiries.iter().collect();
         expiring.sort_by_key(|(_, at)| *at);
         for (value, at) in expiring {
-            let Some(secret) =
-                self.visible.secret(value.secret).filter(|_| self.expires_within(SOON, *at))
-            else {
+            if !self.expires_within(SOON, *at) {
                 continue;
-            };
+            }
+            let Some(secret) = self.visible.secret(value.secret) else { continue };
             let is_current = value.version == secret.current;
             let mut users = old.remove(&(secret.id, value.version)).unwrap_or_default();
-            for carrier in self.visible.state.carriers_of(secret.id) {
-                let has_it = |grant: &crate::Grant| {
-                    let shown =
-                        carrier.ingredient(grant.pinned.unwrap_or(carrier.current), secret.id);
-                    grant.secret == carrier.id && shown == crate::Ingredient::Version(value.version)
-                };
-                let services = self
-                    .visible
-                    .state
-                    .users_of(carrier.id)
-                    .filter(|it| it.live_grants().any(has_it));
-                users.extend(services.map(|service| service.id));
-            }
-            let names =
-                users.iter().filter_map(|id| Some(self.visible.service(*id)?.name.to_string()));
-            let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().collect();
+            users.extend(self.services_granted(secret.id, value.version));
+            let mut names: Vec<String> = users
+                .iter()
+                .filter_map(|id| self.visible.service(*id))
+                .map(|service| service.name.to_string())
+                .collect();
+            names.sort();
             let subject =
                 if is_current { "it".to_owned() } else { format!("version {}", value.version) };
             let what = match &names[..] {
@@ -523,15 +538,35 @@ impl Collector<'_> {
         }
     }
 
+    /// The services whose files contain this version, directly or through a template.
+    fn services_granted(&self, secret: SecretId, version: Version) -> Vec<ServiceId> {
+        let state = self.visible.state;
+        let mut services = Vec::new();
+        for carrier in state.carriers_of(secret) {
+            for service in state.users_of(carrier.id) {
+                let has_version = service.live_grants().any(|grant| {
+                    let granted = grant.pinned.unwrap_or(carrier.current);
+                    grant.secret == carrier.id
+                        && carrier.ingredient(granted, secret) == Ingredient::Version(version)
+                });
+                if has_version {
+                    services.push(service.id);
+                }
+            }
+        }
+        services
+    }
+
     fn check_rotations(&mut self) {
         let visible = self.visible;
-        for rotation in
-            visible.state.rotations().values().filter(|it| visible.has_secret_name(&it.name))
-        {
+        for rotation in visible.state.rotations().values() {
+            if !visible.has_secret_name(&rotation.name) {
+                continue;
+            }
             if let Some(note) = self.no_login_note(rotation) {
                 self.add(note);
             }
-            if let Some((text, command)) = self.rotation(rotation) {
+            if let Some((text, command)) = self.rotation_problem(rotation) {
                 self.add(Problem::new(
                     ProblemKind::Rotation,
                     rotation.name.as_str(),
@@ -540,9 +575,10 @@ impl Collector<'_> {
                 ));
             }
         }
-        let foreign =
-            self.facts.rotators.keys().filter(|name| visible.state.is_foreign_to_rotators(name));
-        for name in foreign.filter(|name| visible.has_secret_name(name)) {
+        for name in self.facts.rotators.keys() {
+            if !visible.state.is_foreign_to_rotators(name) || !visible.has_secret_name(name) {
+                continue;
+            }
             let text = "its rotator leaves it alone, because somebody else has made it; to replace its value";
             let command = format!("keyhole rotator check --adopt {name}");
             self.add(Problem::new(ProblemKind::Rotation, name.as_str(), text.to_owned(), command));
@@ -551,11 +587,9 @@ impl Collector<'_> {
 
     fn no_login_note(&self, rotation: &Rotation) -> Option<Problem> {
         let (version, until) = self.facts.rotators.get(&rotation.name)?.unproven?;
-        self.visible
-            .state
-            .secrets()
-            .get(&rotation.secret)
-            .filter(|secret| secret.current == version)?;
+        if self.visible.state.secrets().get(&rotation.secret)?.current != version {
+            return None;
+        }
         let (old, _) = rotation.living().filter(|(old, _)| *old < version).last()?;
         let left = short(until.0.checked_sub(self.facts.now.0)?);
         let text =
@@ -564,31 +598,36 @@ impl Collector<'_> {
         Some(Problem::new(ProblemKind::NoLogin, rotation.name.as_str(), text, command))
     }
 
-    fn rotation(&self, rotation: &Rotation) -> Option<(String, String)> {
+    /// Returns the problem's text and suggested command.
+    fn rotation_problem(&self, rotation: &Rotation) -> Option<(String, String)> {
         let secret = self.visible.state.secrets().get(&rotation.secret);
         let name = &rotation.name;
         let Some(rotator) = self.facts.rotators.get(name) else {
             // An operator takes a secret from its rotator by giving it a value.
             let is_managed =
                 secret.is_some_and(|secret| rotation.credentials.contains_key(&secret.current));
+            if !is_managed && rotation.asked.is_none() {
+                return None;
+            }
             let text = "no rotator looks after it; on the rotator's machine";
-            return (is_managed || rotation.asked.is_some())
-                .then(|| (text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
+            return Some((text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
         };
         if rotator.is_paused {
             let state = self.visible.state;
             let mut users =
                 state.carriers_of(rotation.secret).flat_map(|carrier| state.users_of(carrier.id));
-            users.find(|service| state.tasks_of_service(service.id).next().is_some())?;
+            if !users.any(|service| state.tasks_of_service(service.id).next().is_some()) {
+                return None;
+            }
             let text = "tasks use it, but its database is stopped or was started without Keyhole; in its project";
             return Some((text.to_owned(), "keyhole docker compose up -d".to_owned()));
         }
-        let is_old = |(version, credential): (Version, &crate::Credential)| {
+        let has_old_credential = rotation.living().any(|(version, credential)| {
             credential.life == CredentialLife::Living
                 && secret.is_some_and(|secret| secret.current != version)
-        };
+        });
         let command = match secret {
-            Some(secret) if rotation.living().any(is_old) => status_command(secret),
+            Some(secret) if has_old_credential => status_command(secret),
             // A new request cannot cure what the rotator has reported.
             Some(_) if rotation.problem.is_empty() => format!("keyhole secret rotate {name}"),
             _ => format!("keyhole rotator check {name}"),
@@ -596,10 +635,10 @@ impl Collector<'_> {
         if !rotation.problem.is_empty() {
             return Some((rotation.problem.clone(), command));
         }
-        let made =
-            secret.and_then(|secret| secret.versions.get(secret.last)).map(|it| it.created_at);
-        let scheduled =
-            made.zip(rotator.every).map(|(made, every)| Timestamp(made.0.saturating_add(every)));
+        let newest = secret.and_then(|secret| secret.versions.get(secret.last));
+        let scheduled = newest
+            .zip(rotator.every)
+            .map(|(newest, interval)| Timestamp(newest.created_at.0.saturating_add(interval)));
         let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
         let late = self.age(due);
         (late > ROTATION_GRACE)
@@ -617,10 +656,11 @@ impl Collector<'_> {
                 .get(trial.version)
                 .map(|stored| stored.created_at)
                 .unwrap_or_default();
-            let runs = |task| {
-                visible.state.tasks().get(task).is_some_and(|it: &crate::Task| it.end.is_none())
-            };
-            let advice = if trial.canaries.iter().all(|it| it.may_move || runs(&it.task)) {
+            let all_alive = trial
+                .canaries
+                .iter()
+                .all(|canary| canary.may_move || visible.state.is_task_running(&canary.task));
+            let advice = if all_alive {
                 format!(
                     "if no command judges it, pass it with --to {}, or end the trial",
                     trial.version
@@ -659,6 +699,19 @@ impl Collector<'_> {
 }
 
 const RENEW_COMMAND: &str = "keyhole operator renew";
+
+/// `namesake` is a connected node with the same host name.
+fn offline_node_problem(node: &Node, since: Timestamp, namesake: Option<&Node>) -> Problem {
+    let id = node.id;
+    let (text, command) = match namesake {
+        Some(new) if new.joined_at > node.joined_at => (
+            "is not connected, and a new node has its name; if that is the same machine",
+            format!("keyhole node replace {id} {}", new.id),
+        ),
+        _ => ("is not connected, so its tasks get no changes", format!("keyhole node ps {id}")),
+    };
+    Problem { at: since, ..Problem::new(ProblemKind::NodeAway, &node.hostname, text, command) }
+}
 
 fn status_command(secret: &Secret) -> String {
     format!("keyhole secret status {}", secret.name)

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{ServiceId, Timestamp, ValueKey, rollback_command};
+use keyhole_domain::{ServiceId, Timestamp, rollback_command};
 
 use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short};
 use crate::{LookupIntent, Mismatch, Task, TaskStanding};
@@ -16,10 +16,9 @@ const MAX_COMPARED_SERVICES: usize = 100;
 impl Collector<'_> {
     pub(super) fn services_with(&self, mismatch: &Mismatch) -> BTreeSet<ServiceId> {
         let state = self.visible.state;
-        let users = state
+        state
             .carriers_of(mismatch.certificate.secret)
-            .flat_map(|carrier| state.users_of(carrier.id));
-        users
+            .flat_map(|carrier| state.users_of(carrier.id))
             .filter(|service| state.has_mismatch(service, mismatch))
             .map(|service| service.id)
             .collect()
@@ -36,13 +35,15 @@ impl Collector<'_> {
             if self.services_with(mismatch).is_empty() {
                 continue;
             }
-            let target = |value: ValueKey| {
-                let version =
-                    visible.state.check_rollback(value.secret, Some(value.version)).ok()?;
-                Some((&visible.secret(value.secret)?.name, version))
-            };
-            let targets: Option<BTreeSet<_>> =
-                mismatch.last_match().into_iter().map(target).collect();
+            let targets: Option<BTreeSet<_>> = mismatch
+                .last_match()
+                .into_iter()
+                .map(|value| {
+                    let version =
+                        visible.state.check_rollback(value.secret, Some(value.version)).ok()?;
+                    Some((&visible.secret(value.secret)?.name, version))
+                })
+                .collect();
             let command = match targets {
                 Some(targets) => rollback_command(&Vec::from_iter(targets)),
                 None => format!("keyhole secret history {}", secret.name),
@@ -58,17 +59,20 @@ impl Collector<'_> {
 
     /// A refusal counts only while the same start would be refused again.
     pub(super) fn check_refused_starts(&mut self) {
-        let state = self.visible.state;
-        if state.level() < 3 {
-            return;
+        if self.visible.state.level() >= 3 {
+            self.check_rejected_tasks();
+            self.check_unknown_services();
         }
+    }
+
+    fn check_rejected_tasks(&mut self) {
+        let state = self.visible.state;
         let mut newest: BTreeMap<_, (Timestamp, &Task, String)> = BTreeMap::new();
         for task in state.tasks().values() {
-            let Some(end) =
-                task.end.as_ref().filter(|end| end.rejected && self.age(end.at) < REFUSAL_AGE)
-            else {
+            let Some(end) = &task.end else { continue };
+            if !end.rejected || self.age(end.at) >= REFUSAL_AGE {
                 continue;
-            };
+            }
             let waits_for_node = state
                 .nodes()
                 .get(&task.node)
@@ -96,6 +100,9 @@ impl Collector<'_> {
                 ..Problem::new(ProblemKind::Refused, service.name.as_str(), text, command)
             });
         }
+    }
+
+    fn check_unknown_services(&mut self) {
         for RefusedStart { node, service } in &self.facts.unknown_services {
             let name = service.as_str();
             if self.visible.has_service_named(name)
