@@ -88,8 +88,12 @@ impl State {
         let secret = self.secret_mut(id)?;
         let Some(current) = secret.versions.get(secret.current).cloned() else { return Ok(()) };
         // A pin of the result no longer keeps the old versions of these inputs.
-        let changed_inputs = inputs.iter().zip(&current.inputs).filter(|(new, old)| new != old);
-        let changed_inputs = changed_inputs.map(|(input, _)| input.secret).collect();
+        let changed_inputs = inputs
+            .iter()
+            .zip(&current.inputs)
+            .filter(|(new, old)| new != old)
+            .map(|(input, _)| input.secret)
+            .collect();
         secret.versions.insert(secret.current, SecretVersion { inputs, ..current });
         secret.last = secret.last.next();
         effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, secret.current)]);

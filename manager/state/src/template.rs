@@ -78,6 +78,10 @@ impl Secret {
         found.map_or(Ingredient::Absent, |key| Ingredient::Version(key.version))
     }
 
+    fn contains_input(&self, version: Version, input: SecretId) -> bool {
+        matches!(self.ingredient(version, input), Ingredient::Version(_))
+    }
+
     fn current_size(&self) -> u64 {
         self.versions.get(self.current).map_or(0, |current| current.value.size())
     }
@@ -110,24 +114,25 @@ impl State {
 
     /// The secret whose change has brought the current version of this one. For a result, that is usually an input.
     pub fn cause_of(&self, id: SecretId) -> SecretId {
-        let input = || {
-            let result = self.secrets.get(&id)?;
-            let current = result.versions.get(result.current)?;
-            let before = result.versions.get(current.after?)?;
-            // An input that has changed since then has left the bytes as they were.
-            let is_newer = |input: &ValueKey| {
-                let stored = self
-                    .secrets
-                    .get(&input.secret)
-                    .and_then(|secret| secret.versions.get(input.version));
-                stored.is_some_and(|stored| stored.index > current.index)
-            };
-            let mut pairs = current.inputs.iter().zip(&before.inputs);
-            pairs
-                .find(|(now, then)| now.secret == then.secret && now != then && !is_newer(now))
-                .map(|(now, _)| now.secret)
-        };
-        input().unwrap_or(id)
+        self.changed_input(id).unwrap_or(id)
+    }
+
+    fn changed_input(&self, id: SecretId) -> Option<SecretId> {
+        let result = self.secrets.get(&id)?;
+        let current = result.versions.get(result.current)?;
+        let before = result.versions.get(current.after?)?;
+        for (new, old) in current.inputs.iter().zip(&before.inputs) {
+            if new.secret != old.secret || new == old {
+                continue;
+            }
+            let stored =
+                self.secrets.get(&new.secret).and_then(|input| input.versions.get(new.version));
+            // An input that is newer than the result left its bytes unchanged.
+            if stored.is_none_or(|stored| stored.index <= current.index) {
+                return Some(new.secret);
+            }
+        }
+        None
     }
 
     /// The secret of which this one is a field.
@@ -149,11 +154,15 @@ impl State {
         };
         let inputs: Vec<SecretId> = new.inputs.iter().map(|input| input.secret).collect();
         // The new result is made from the current versions, and would not follow a verdict.
-        inputs.iter().for_each(|input| self.cancel_canary(*input, &mut effects));
+        for input in &inputs {
+            self.cancel_canary(*input, &mut effects);
+        }
         let before = self.remove_template(id);
-        let former =
-            before.iter().flat_map(Template::all_inputs).filter(|input| !inputs.contains(input));
-        let former_inputs = former.collect();
+        let former_inputs = before
+            .iter()
+            .flat_map(Template::all_inputs)
+            .filter(|input| !inputs.contains(input))
+            .collect();
         self.values.add(&new.text);
         let text = Arc::new(new.text.clone());
         self.templates.insert(Template {
@@ -194,7 +203,9 @@ impl State {
         if self.secret_id(name).is_some_and(|known| known != result.id) {
             return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
-        before.map_or(Ok(()), Secret::check_no_origin)?;
+        if let Some(secret) = before {
+            secret.check_no_origin()?;
+        }
         if self.rotations.contains_key(&result.id) {
             return refuse("a rotator makes its value");
         }
@@ -209,29 +220,35 @@ impl State {
         if inputs.len() > MAX_TEMPLATE_INPUTS {
             return refuse("it has too many inputs");
         }
-        for ValueKey { secret, version } in inputs {
-            let input = self.secret(*secret)?;
-            let name = input.name.to_string();
-            if self.template(*secret).is_some() {
-                return Err(Rejection::ResultAsInput { name });
-            }
-            if input.current != *version {
-                return Err(Rejection::ResultsRaced);
-            }
-            let others = self.templates_of(*secret).filter(|other| other.secret != result.id);
-            let sizes: Vec<u64> = others
-                .filter_map(|template| self.secrets.get(&template.secret))
-                .map(Secret::current_size)
-                .collect();
-            if sizes.len() >= MAX_TEMPLATES_OF_INPUT
-                || sizes.iter().sum::<u64>() + result.value.size() > MAX_RESULTS_BYTES
-            {
-                return Err(Rejection::TooManyResults { name });
-            }
+        for input in inputs {
+            self.check_input(input, result)?;
         }
         self.check_value(name, text)?;
         self.check_value(name, &result.value)?;
         self.check_quota(added + text.size() + result.value.size(), 1)
+    }
+
+    fn check_input(&self, key: &ValueKey, result: &RotateItem) -> Result<(), Rejection> {
+        let input = self.secret(key.secret)?;
+        let name = input.name.to_string();
+        if self.template(input.id).is_some() {
+            return Err(Rejection::ResultAsInput { name });
+        }
+        if input.current != key.version {
+            return Err(Rejection::ResultsRaced);
+        }
+        let sizes: Vec<u64> = self
+            .templates_of(input.id)
+            .filter(|template| template.secret != result.id)
+            .filter_map(|template| self.secrets.get(&template.secret))
+            .map(Secret::current_size)
+            .collect();
+        if sizes.len() >= MAX_TEMPLATES_OF_INPUT
+            || sizes.iter().sum::<u64>() + result.value.size() > MAX_RESULTS_BYTES
+        {
+            return Err(Rejection::TooManyResults { name });
+        }
+        Ok(())
     }
 
     /// Checks that a command that gives these secrets other current versions brings exactly their results.
@@ -243,42 +260,49 @@ impl State {
         if let Some(result) = changed.iter().find(|id| self.template(**id).is_some()) {
             return Err(Rejection::IsResult { name: self.secret(*result)?.name.to_string() });
         }
-        let due = changed.iter().flat_map(|input| self.templates_of(*input));
-        let due: BTreeSet<SecretId> = due.map(|template| template.secret).collect();
-        let is_next = |result: &RenderedResult| {
+        let expected: BTreeSet<SecretId> = changed
+            .iter()
+            .flat_map(|input| self.templates_of(*input))
+            .map(|template| template.secret)
+            .collect();
+        let has_next_versions = results.iter().all(|result| {
             self.secrets
                 .get(&result.id())
                 .is_some_and(|known| known.last.next() == result.version())
-        };
-        if !due.into_iter().eq(results.iter().map(RenderedResult::id))
-            || !results.iter().all(is_next)
-        {
+        });
+        if !has_next_versions || !expected.into_iter().eq(results.iter().map(RenderedResult::id)) {
             return Err(Rejection::ResultsRaced);
         }
         let results: Vec<&RotateItem> = changed_results(results).collect();
-        // A result that grows also counts for its other inputs, which must stay able to change.
-        let size = |id: SecretId| match results.binary_search_by_key(&id, |template| template.id) {
-            Ok(at) => results[at].value.size(),
-            Err(_) => self.secrets.get(&id).map_or(0, Secret::current_size),
-        };
-        let grows = |template: &&RotateItem| {
-            self.secrets
-                .get(&template.id)
-                .is_some_and(|known| known.current_size() < template.value.size())
-        };
-        let burdened = results
-            .iter()
-            .copied()
-            .filter(grows)
-            .filter_map(|template| self.template(template.id))
-            .flat_map(|template| &template.inputs);
-        let is_over = |input: &SecretId| {
-            self.templates_of(*input).map(|template| size(template.secret)).sum::<u64>()
-                > MAX_RESULTS_BYTES
-        };
-        let total: u64 = results.iter().map(|template| template.value.size()).sum();
-        if total > MAX_RESULTS_BYTES || burdened.collect::<BTreeSet<_>>().into_iter().any(is_over) {
+        self.check_result_sizes(&results)
+    }
+
+    /// `results` must be sorted by id.
+    fn check_result_sizes(&self, results: &[&RotateItem]) -> Result<(), Rejection> {
+        if results.iter().map(|result| result.value.size()).sum::<u64>() > MAX_RESULTS_BYTES {
             return Err(Rejection::ResultsTooLarge);
+        }
+        // A growing result also counts against its other inputs, which must remain rotatable.
+        let mut inputs: BTreeSet<SecretId> = BTreeSet::new();
+        for result in results {
+            if let Some(secret) = self.secrets.get(&result.id)
+                && secret.current_size() < result.value.size()
+                && let Some(template) = self.template(result.id)
+            {
+                inputs.extend(&template.inputs);
+            }
+        }
+        for input in inputs {
+            let mut total = 0;
+            for template in self.templates_of(input) {
+                total += match results.binary_search_by_key(&template.secret, |result| result.id) {
+                    Ok(index) => results[index].value.size(),
+                    Err(_) => self.secrets.get(&template.secret).map_or(0, Secret::current_size),
+                };
+            }
+            if total > MAX_RESULTS_BYTES {
+                return Err(Rejection::ResultsTooLarge);
+            }
         }
         Ok(())
     }
@@ -291,14 +315,8 @@ impl State {
             .collect()
     }
 
-    /// Removes what is made from a secret that is about to go: old results, and fields that no service has. It
-    /// changes nothing if one of them has to stay.
-    pub(crate) fn release_input(
-        &mut self,
-        input: &SecretName,
-        id: SecretId,
-        effects: &mut CommandEffects,
-    ) -> Result<(), Rejection> {
+    /// Checks that no template or service still needs anything derived from the secret `id`.
+    fn check_input_unused(&self, input: &SecretName, id: SecretId) -> Result<(), Rejection> {
         let (fields, templates): (Vec<&Template>, Vec<_>) =
             self.templates_of(id).partition(|template| template.field.is_some());
         let name = input.to_string();
@@ -310,22 +328,35 @@ impl State {
                 templates: results.map(|result| result.name.to_string()).collect(),
             });
         }
-        let has_it = |result: &Secret, version| {
-            matches!(result.ingredient(version, id), Ingredient::Version(_))
-        };
         let mut services = BTreeSet::new();
         for result in self.carriers_of(id) {
             let is_field = fields.iter().any(|field| field.secret == result.id);
-            let holds = |grant: &crate::Grant| {
-                grant.secret == result.id
-                    && (is_field || grant.pinned.is_some_and(|template| has_it(result, template)))
-            };
-            let users = self.users_of(result.id).filter(|user| user.all_grants().any(holds));
-            services.extend(users.map(|user| user.name.to_string()));
+            for service in self.users_of(result.id) {
+                let needs_input = service.all_grants().any(|grant| {
+                    grant.secret == result.id
+                        && (is_field
+                            || grant.pinned.is_some_and(|pin| result.contains_input(pin, id)))
+                });
+                if needs_input {
+                    services.insert(service.name.to_string());
+                }
+            }
         }
         if !services.is_empty() {
             return Err(Rejection::InUse { name, services: services.into_iter().collect() });
         }
+        Ok(())
+    }
+
+    /// Removes the old results and unused fields derived from a secret that is being removed.
+    /// Changes nothing if any of them is still needed.
+    pub(crate) fn release_input(
+        &mut self,
+        input: &SecretName,
+        id: SecretId,
+        effects: &mut CommandEffects,
+    ) -> Result<(), Rejection> {
+        self.check_input_unused(input, id)?;
         for mut template in self.templates.ever_using(id).cloned().collect::<Vec<_>>() {
             let result = template.secret;
             if template.field.is_some() {
@@ -333,8 +364,11 @@ impl State {
                 continue;
             }
             let secret = self.secret(result)?;
-            let old: Vec<Version> =
-                secret.versions.numbers().filter(|template| has_it(secret, *template)).collect();
+            let old: Vec<Version> = secret
+                .versions
+                .numbers()
+                .filter(|version| secret.contains_input(*version, id))
+                .collect();
             for version in old {
                 self.cancel_canary(result, effects);
                 if let Some(dropped) = self.secret_mut(result)?.versions.remove(version) {
@@ -392,10 +426,10 @@ impl State {
                 ));
             }
         }
-        self.templates
-            .is_index_consistent()
-            .then_some(())
-            .ok_or_else(|| "the index of inputs differs from the templates".into())
+        if !self.templates.is_index_consistent() {
+            return Err("the index of inputs differs from the templates".into());
+        }
+        Ok(())
     }
 }
 

@@ -47,9 +47,10 @@ impl TemplateTable {
 
     /// The templates that have or had this input, in the order of their results' ids.
     pub(crate) fn ever_using(&self, input: SecretId) -> impl Iterator<Item = &Template> {
-        let uses =
-            self.uses.range((input, SecretId::MIN)..).take_while(move |(id, _)| *id == input);
-        uses.filter_map(|(_, result)| self.by_result.get(result))
+        self.uses
+            .range((input, SecretId::MIN)..)
+            .take_while(move |(id, _)| *id == input)
+            .filter_map(|(_, result)| self.by_result.get(result))
     }
 
     /// Whether the index matches the templates.

@@ -72,24 +72,35 @@ impl State {
 
     /// The version that a grant of `secret` gives a task.
     pub fn version_for(&self, task: &Task, secret: &Secret, grant: &Grant) -> Version {
-        let tried = secret.canary_version_for(task.id).filter(|_| self.is_canary(task));
-        grant.pinned.or(tried.map(|trial| trial.version)).unwrap_or(secret.current)
+        if let Some(pinned) = grant.pinned {
+            return pinned;
+        }
+        match secret.canary_version_for(task.id) {
+            Some(trial) if self.is_canary(task) => trial.version,
+            _ => secret.current,
+        }
     }
 
     /// The running tasks that would get a new version of one of these secrets.
     pub fn followers(&self, secrets: &BTreeSet<SecretId>) -> Vec<&Task> {
         let services: BTreeSet<ServiceId> =
             secrets.iter().flat_map(|id| self.users_of(*id)).map(|service| service.id).collect();
-        let follows = |task: &&Task| {
-            let mut grants =
-                self.services.get(&task.service).into_iter().flat_map(|it| it.grants_of(task.id));
-            grants.any(|grant| grant.pinned.is_none() && secrets.contains(&grant.secret))
-                && self.standing(task) == TaskStanding::Admitted
-        };
-        services.into_iter().flat_map(|id| self.tasks.by_service(id)).filter(follows).collect()
+        let mut tasks = Vec::new();
+        for service in services.iter().filter_map(|id| self.services.get(id)) {
+            for task in self.tasks.by_service(service.id) {
+                let has_unpinned_grant = service
+                    .grants_of(task.id)
+                    .iter()
+                    .any(|grant| grant.pinned.is_none() && secrets.contains(&grant.secret));
+                if has_unpinned_grant && self.standing(task) == TaskStanding::Admitted {
+                    tasks.push(task);
+                }
+            }
+        }
+        tasks
     }
 
-    fn canaries(
+    fn resolve_canaries(
         &self,
         secrets: &BTreeSet<SecretId>,
         tasks: &BTreeSet<TaskId>,
@@ -98,11 +109,12 @@ impl State {
             return Err(Rejection::CanaryCount { limit: MAX_CANARIES });
         }
         let followers = self.followers(secrets);
-        let canary = |id: &TaskId| {
+        let mut canaries = Vec::new();
+        for id in tasks {
             let refuse = |why| Rejection::NoCanary { task: id.to_string(), why };
-            let task = followers.iter().find(|task| task.id == *id);
-            let task =
-                task.ok_or_else(|| refuse("it does not run, or does not follow the secret"))?;
+            let Some(task) = followers.iter().find(|task| task.id == *id) else {
+                return Err(refuse("it does not run, or does not follow the secret"));
+            };
             if self.nodes.get(&task.node).is_none_or(|node| node.level < 2) {
                 return Err(refuse("its node is older than 0.3"));
             }
@@ -113,9 +125,9 @@ impl State {
                 ));
             }
             let may_move = on_rotate == Some(OnRotate::Restart);
-            Ok(Canary { task: *id, service: task.service, node: task.node, may_move })
-        };
-        tasks.iter().map(canary).collect()
+            canaries.push(Canary { task: *id, service: task.service, node: task.node, may_move });
+        }
+        Ok(canaries)
     }
 
     pub(crate) fn begin_trial(
@@ -128,7 +140,7 @@ impl State {
         self.check_rotation(items, results, 0)?;
         let group: BTreeSet<SecretId> =
             items.iter().chain(changed_results(results)).map(|item| item.id).collect();
-        let canaries = self.canaries(&group, tasks)?;
+        let canaries = self.resolve_canaries(&group, tasks)?;
         let versions = items.iter().map(|item| (item.id, item.version)).collect();
         let mut effects = CommandEffects::rows([], Outcome::Secrets(versions));
         for id in items.iter().map(|item| item.id).chain(results.iter().map(RenderedResult::id)) {
@@ -137,10 +149,9 @@ impl State {
         for RotateItem { id, version, value } in items.iter().chain(changed_results(results)) {
             let mut inputs = self.current_inputs(*id);
             for input in &mut inputs {
-                input.version = items
-                    .iter()
-                    .find(|it| it.id == input.secret)
-                    .map_or(input.version, |it| it.version);
+                if let Some(item) = items.iter().find(|item| item.id == input.secret) {
+                    input.version = item.version;
+                }
             }
             let secret = self.secret_mut(*id)?;
             let stored = SecretVersion {
@@ -187,18 +198,28 @@ impl State {
         }
         let current = if has_passed { version } else { secret.current };
         let mut effects = CommandEffects::rows([], Outcome::Secrets(vec![(id, current)]));
-        if !has_passed {
+        if has_passed {
+            self.promote_canary_group(context, id, &mut effects)?;
+        } else {
             self.close_canary_group(id, true, &mut effects);
-            return Ok(effects);
         }
+        Ok(effects)
+    }
+
+    fn promote_canary_group(
+        &mut self,
+        context: ApplyContext,
+        id: SecretId,
+        effects: &mut CommandEffects,
+    ) -> Result<(), Rejection> {
         let group = self.tried_with(id);
         for id in &group {
             effects.nodes.extend(self.invalidate_secret(*id));
             let has_other_inputs = self
                 .template(*id)
                 .is_some_and(|template| template.inputs.iter().any(|input| !group.contains(input)));
-            let Some(secret) = self
-                .clear_canary_version(*id, &mut effects, |stored| stored.created_at = context.at)
+            let Some(secret) =
+                self.clear_canary_version(*id, effects, |stored| stored.created_at = context.at)
             else {
                 continue;
             };
@@ -214,10 +235,10 @@ impl State {
         let results =
             group.iter().flat_map(|id| self.templates_of(*id)).map(|template| template.secret);
         for unchanged in BTreeSet::from_iter(results.filter(|id| !group.contains(id))) {
-            self.keep_result(unchanged, &mut effects)?;
+            self.keep_result(unchanged, effects)?;
         }
-        self.prune_versions(group.into_iter().collect(), &mut effects);
-        Ok(effects)
+        self.prune_versions(group.into_iter().collect(), effects);
+        Ok(())
     }
 
     /// Ends the trial of a secret, and of those that are tried with it, without a verdict. Does nothing if there is none.
@@ -263,9 +284,9 @@ impl State {
         let Some(task) = self.tasks.get(&to).filter(|task| task.end.is_none()) else { return };
         let before = Canary { task: from, service: task.service, node: task.node, may_move: true };
         for id in &self.canary_secrets {
-            let trial = self.secrets.get_mut(id).and_then(|secret| secret.trial.as_mut());
-            if let Some(canary) =
-                trial.and_then(|trial| trial.canaries.iter_mut().find(|canary| **canary == before))
+            if let Some(secret) = self.secrets.get_mut(id)
+                && let Some(trial) = &mut secret.trial
+                && let Some(canary) = trial.canaries.iter_mut().find(|canary| **canary == before)
             {
                 *canary = Canary { task: to, may_move: false, ..before };
                 effects.rows.insert(RowKey::Secret(*id));
