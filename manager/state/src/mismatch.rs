@@ -78,8 +78,9 @@ impl State {
 
     /// The broken pair because of which a service's programs are neither notified nor restarted.
     pub fn holding_mismatch(&self, service: &Service) -> Option<&Mismatch> {
-        let mut all = self.mismatches().iter();
-        all.find(|mismatch| !mismatch.is_forced && self.has_mismatch(service, mismatch))
+        self.mismatches()
+            .iter()
+            .find(|mismatch| !mismatch.is_forced && self.has_mismatch(service, mismatch))
     }
 
     pub(crate) fn track_mismatches(&mut self, command: &Command, effects: &mut CommandEffects) {
@@ -95,7 +96,9 @@ impl State {
             next.push(*new);
         }
         next.retain(|mismatch| is_in_effect(mismatch.certificate) && is_in_effect(mismatch.key));
-        if let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.mismatches != next) {
+        if let Some(cluster) = &mut self.cluster
+            && cluster.mismatches != next
+        {
             cluster.mismatches = next;
             effects.rows.insert(RowKey::Cluster);
         }

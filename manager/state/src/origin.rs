@@ -88,7 +88,7 @@ impl ItemSync {
 
     /// The secrets that have to exist already.
     pub fn existing(&self) -> impl Iterator<Item = SecretId> {
-        self.changed.iter().map(|it| it.id).chain(self.same.iter().map(|it| it.secret))
+        self.changed.iter().map(|item| item.id).chain(self.same.iter().map(|key| key.secret))
     }
 }
 
@@ -97,6 +97,22 @@ impl Origin {
     pub fn is_of(&self, item: &StoreItem) -> bool {
         self.item.section == item.section && self.item.name == item.name
     }
+}
+
+impl StoreItem {
+    fn is_well_formed(&self, level: u32) -> bool {
+        is_valid_text(&self.store)
+            && is_valid_text(&self.stamp)
+            && (is_valid_text(&self.name) || (self.name.is_empty() && level >= 3))
+            && self
+                .address
+                .as_ref()
+                .is_none_or(|address| address.is_empty() || is_valid_text(address))
+    }
+}
+
+fn is_valid_text(text: &str) -> bool {
+    (1..=MAX_TEXT_BYTES).contains(&text.len()) && !text.contains(char::is_control)
 }
 
 impl std::fmt::Display for StoreItem {
@@ -123,15 +139,15 @@ impl State {
         prefix: &str,
     ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> + use<'a> {
         let first = prefix.trim_end_matches(['.', '-', '_']).parse::<SecretName>().ok();
-        let names = self
-            .secret_names
-            .range((first.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded));
+        let start = first.map_or(Bound::Unbounded, Bound::Included);
         let prefix = prefix.to_owned();
-        let names = names.take_while(move |(name, _)| {
-            name.as_str() < prefix.as_str() || name.as_str().starts_with(&prefix)
-        });
-        let secrets = names.filter_map(|(_, id)| self.secrets.get(id));
-        secrets.filter_map(|secret| Some((secret, secret.origin.as_deref()?)))
+        self.secret_names
+            .range((start, Bound::Unbounded))
+            .take_while(move |(name, _)| {
+                name.as_str() < prefix.as_str() || name.as_str().starts_with(&prefix)
+            })
+            .filter_map(|(_, id)| self.secrets.get(id))
+            .filter_map(|secret| Some((secret, secret.origin.as_deref()?)))
     }
 
     /// The secrets that are or were fields of an item.
@@ -139,8 +155,8 @@ impl State {
         &'a self,
         item: &'a StoreItem,
     ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> {
-        let all = self.origins_from(&item.section.name_for(&item.name, ""));
-        all.filter(|(_, origin)| origin.is_of(item))
+        self.origins_from(&item.section.name_for(&item.name, ""))
+            .filter(|(_, origin)| origin.is_of(item))
     }
 
     /// The secrets whose values were replaced by the sync that wrote this secret's current version.
@@ -213,13 +229,7 @@ impl State {
         earlier: &mut SyncedSecrets,
     ) -> Result<(), Rejection> {
         let ItemSync { item, seen, adopt, new, .. } = sync;
-        let is_text = |text: &String| {
-            (1..=MAX_TEXT_BYTES).contains(&text.len()) && !text.contains(char::is_control)
-        };
-        if ![&item.store, &item.stamp].into_iter().all(is_text)
-            || !(is_text(&item.name) || item.name.is_empty() && self.level() >= 3)
-            || item.address.as_ref().is_some_and(|address| !address.is_empty() && !is_text(address))
-        {
+        if !item.is_well_formed(self.level) {
             return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });
         }
         self.check_seen(item, *seen)?;
@@ -320,10 +330,9 @@ impl State {
 
     pub(crate) fn forget_origin(&mut self, id: SecretId) -> Result<CommandEffects, Rejection> {
         let secret = self.secret_mut(id)?;
-        secret
-            .origin
-            .take()
-            .ok_or_else(|| Rejection::NoOrigin { name: secret.name.to_string() })?;
+        if secret.origin.take().is_none() {
+            return Err(Rejection::NoOrigin { name: secret.name.to_string() });
+        }
         Ok(CommandEffects::rows([RowKey::Secret(id)], Outcome::Secrets(vec![(id, secret.current)])))
     }
 }

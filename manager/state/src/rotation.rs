@@ -123,9 +123,10 @@ pub enum SourceStep {
 impl Rotation {
     /// The versions whose credentials the source may still accept.
     pub fn living(&self) -> impl Iterator<Item = (Version, &Credential)> {
-        let living =
-            |(_, one): &(&Version, &Credential)| !matches!(one.life, CredentialLife::Ended(_));
-        self.credentials.iter().filter(living).map(|(version, one)| (*version, one))
+        self.credentials
+            .iter()
+            .filter(|(_, credential)| !matches!(credential.life, CredentialLife::Ended(_)))
+            .map(|(version, credential)| (*version, credential))
     }
 
     /// Whether this version cannot be used any more.
@@ -133,6 +134,22 @@ impl Rotation {
         self.credentials
             .get(&version)
             .is_some_and(|credential| credential.life != CredentialLife::Living)
+    }
+
+    fn record_delivery(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
+        // A request made after the run began needs another credential, so it stays pending.
+        let fulfilled = self.asked.take_if(|asked| asked.index < run);
+        let now = fulfilled.is_some_and(|asked| asked.now);
+        for credential in self.credentials.values_mut() {
+            if credential.id == new.id {
+                // The source has given it a new password, so the older one no longer works.
+                credential.life = CredentialLife::Ended(at);
+            } else if now && credential.life == CredentialLife::Living {
+                credential.life = CredentialLife::Ending { now };
+            }
+        }
+        self.credentials.insert(version, new);
+        self.problem.clear();
     }
 }
 
@@ -214,37 +231,45 @@ impl State {
         if self.template(id).is_some() {
             return Err(Rejection::IsResult { name: name.to_string() });
         }
-        self.secrets.get(&id).map_or(Ok(()), crate::Secret::check_no_origin)?;
+        if let Some(secret) = self.secrets.get(&id) {
+            secret.check_no_origin()?;
+        }
         let run = self.revision();
-        let known = self.secret_id(name);
-        // An operator may have created the secret by hand while a first credential was made.
-        let duplicates =
-            self.rotations.values().filter(|other| other.name == *name && other.secret != id);
-        let duplicates: Vec<SecretId> = duplicates.map(|twin| twin.secret).collect();
-        let is_free = || !self.secrets.contains_key(&id) && !self.rotations.contains_key(&id);
-        if !known.map_or_else(is_free, |known| known == id) {
+        let is_valid_id = match self.secret_id(name) {
+            Some(known) => known == id,
+            None => !self.secrets.contains_key(&id) && !self.rotations.contains_key(&id),
+        };
+        if !is_valid_id {
             return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
         }
+        // An operator may have created the secret manually while its first credential was pending.
+        let duplicates: Vec<SecretId> = self
+            .rotations
+            .values()
+            .filter(|other| other.name == *name && other.secret != id)
+            .map(|other| other.secret)
+            .collect();
         // A new credential stays due until one is delivered, also if this run fails.
         let due = RotationRequest { at, index: 0, now: false };
-        let new = || Rotation {
+        let rotation = self.rotations.entry(id).or_insert_with(|| Rotation {
             secret: id,
             name: name.clone(),
             asked: Some(due),
             run,
             credentials: BTreeMap::new(),
             problem: String::new(),
-        };
-        let rotation = self.rotations.entry(id).or_insert_with(new);
+        });
         if rotation.run.incarnation < run.incarnation {
             // The cluster was restored from a backup. The source may have newer credentials than the
             // backup, so a new one is needed. An old one must not stand in its way: nobody knows whether
             // it still works.
             rotation.asked = rotation.asked.or(Some(due));
             let current = self.secrets.get(&id).map(|secret| secret.current);
-            let old =
-                rotation.credentials.iter_mut().filter(|(version, _)| Some(**version) != current);
-            old.for_each(|(_, credential)| credential.life = CredentialLife::Ended(at));
+            for (version, credential) in &mut rotation.credentials {
+                if Some(*version) != current {
+                    credential.life = CredentialLife::Ended(at);
+                }
+            }
         }
         rotation.run = run;
         self.rotations.retain(|id, _| !duplicates.contains(id));
@@ -260,8 +285,13 @@ impl State {
     /// The id of the secret with this name. If a rotator is making its first credential, this is the
     /// id that the secret will get.
     pub fn secret_id(&self, name: &SecretName) -> Option<SecretId> {
-        let begun = || self.rotations.values().find(|rotation| rotation.name == *name);
-        self.secret_names.get(name).copied().or_else(|| begun().map(|rotation| rotation.secret))
+        if let Some(id) = self.secret_names.get(name) {
+            return Some(*id);
+        }
+        self.rotations
+            .values()
+            .find(|rotation| rotation.name == *name)
+            .map(|rotation| rotation.secret)
     }
 
     fn deliver(
@@ -339,12 +369,11 @@ impl State {
 
     fn check_revocable(&self, id: SecretId, version: Version, now: bool) -> Result<(), Rejection> {
         let Some(secret) = self.secrets.get(&id) else { return Ok(()) };
-        let name = || secret.name.to_string();
         if secret.current == version {
-            return Err(Rejection::StillCurrent { name: name(), version });
+            return Err(Rejection::StillCurrent { name: secret.name.to_string(), version });
         }
         if !now && self.pinned_versions(id).contains(&version) {
-            Err(Rejection::StillPinned { name: name(), version })
+            Err(Rejection::StillPinned { name: secret.name.to_string(), version })
         } else {
             Ok(())
         }
@@ -352,12 +381,13 @@ impl State {
 
     /// The versions of a secret whose credentials are ending or have ended.
     pub(crate) fn revoked_versions(&self, id: SecretId) -> BTreeSet<Version> {
-        let rotation = self.rotations.get(&id);
-        let over = |rotation: &Rotation| {
-            let versions = rotation.credentials.keys().copied();
-            versions.filter(|version| rotation.is_revoked(*version)).collect()
-        };
-        rotation.map(over).unwrap_or_default()
+        let Some(rotation) = self.rotations.get(&id) else { return BTreeSet::new() };
+        rotation
+            .credentials
+            .keys()
+            .copied()
+            .filter(|version| rotation.is_revoked(*version))
+            .collect()
     }
 
     /// Checks that a service may pin this version of a secret.
@@ -367,25 +397,27 @@ impl State {
         pinned: Option<Version>,
     ) -> Result<(), Rejection> {
         let Some(version) = pinned else { return Ok(()) };
-        let stored = self.secret(id)?.versions.get(version);
-        // The version of a living credential is never pruned.
-        let has_ended = |input: &ValueKey| {
-            let is_stored = self
-                .secrets
-                .get(&input.secret)
-                .is_some_and(|it| it.versions.contains(input.version));
-            self.rotations
-                .get(&input.secret)
-                .is_some_and(|it| !is_stored || it.is_revoked(input.version))
-        };
-        let name = self.secret(id)?.name.to_string();
+        let secret = self.secret(id)?;
+        let name = secret.name.to_string();
         if self.revoked_versions(id).contains(&version) {
             Err(Rejection::Ended { name, version })
-        } else if stored.is_some_and(|stored| stored.inputs.iter().any(has_ended)) {
+        } else if let Some(stored) = secret.versions.get(version)
+            && stored.inputs.iter().any(|input| self.is_input_revoked(input))
+        {
             Err(Rejection::InputEnded { name, version })
         } else {
             Ok(())
         }
+    }
+
+    fn is_input_revoked(&self, input: &ValueKey) -> bool {
+        let Some(rotation) = self.rotations.get(&input.secret) else { return false };
+        let is_stored = self
+            .secrets
+            .get(&input.secret)
+            .is_some_and(|secret| secret.versions.contains(input.version));
+        // The version of a valid credential is never pruned.
+        !is_stored || rotation.is_revoked(input.version)
     }
 
     /// Forgets the credentials of versions that are no longer stored. Returns whether this changed
@@ -394,27 +426,9 @@ impl State {
         let Some(rotation) = self.rotations.get_mut(&id) else { return false };
         let before = rotation.credentials.len();
         let secret = self.secrets.get(&id);
-        let is_kept = |version| secret.is_some_and(|secret| secret.versions.contains(version));
-        rotation.credentials.retain(|version, _| is_kept(*version));
+        rotation
+            .credentials
+            .retain(|version, _| secret.is_some_and(|secret| secret.versions.contains(*version)));
         rotation.credentials.len() < before
-    }
-}
-
-impl Rotation {
-    fn record_delivery(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
-        let answered = |asked: &RotationRequest| asked.index < run;
-        let now = self.asked.is_some_and(|asked| asked.now && answered(&asked));
-        for credential in self.credentials.values_mut() {
-            if credential.id == new.id {
-                // The source has given it a new password, so the older one no longer works.
-                credential.life = CredentialLife::Ended(at);
-            } else if now && credential.life == CredentialLife::Living {
-                credential.life = CredentialLife::Ending { now };
-            }
-        }
-        self.credentials.insert(version, new);
-        // An operator who has asked after the beginning of the run wants one more credential.
-        self.asked = self.asked.filter(|asked| !answered(asked));
-        self.problem.clear();
     }
 }

@@ -97,8 +97,10 @@ pub struct Secret {
 impl Secret {
     /// When the current version became current. After a rollback, a change of the labels counts, too.
     pub fn current_since(&self) -> Timestamp {
-        let newest = self.versions.get(self.current).filter(|_| self.current == self.last);
-        newest.map_or(self.updated_at, |version| version.created_at)
+        match self.versions.get(self.current) {
+            Some(version) if self.current == self.last => version.created_at,
+            _ => self.updated_at,
+        }
     }
 
     fn kept(&self) -> Vec<Version> {
@@ -122,12 +124,15 @@ impl Secret {
     fn prune(&mut self, pinned: &BTreeSet<Version>) -> Vec<(Version, Arc<SealedValue>)> {
         let newest = self.versions.numbers().rev().take(KEPT_VERSIONS).collect::<BTreeSet<_>>();
         let in_use = [Some(self.current), self.previous()];
-        let keep = |v| in_use.contains(&Some(v)) || newest.contains(&v) || pinned.contains(&v);
         let dropped: Vec<(Version, Arc<SealedValue>)> = self
             .versions
             .iter()
-            .filter(|(version, _)| !keep(*version))
-            .map(|(version, kept)| (version, kept.value.clone()))
+            .filter(|(version, _)| {
+                !in_use.contains(&Some(*version))
+                    && !newest.contains(version)
+                    && !pinned.contains(version)
+            })
+            .map(|(version, stored)| (version, stored.value.clone()))
             .collect();
         for (version, _) in &dropped {
             self.versions.remove(*version);
@@ -154,7 +159,6 @@ impl State {
         self.check_value(name, value)?;
         self.check_quota(value.size(), 1)?;
         let mut versions = Versions::default();
-        let value_kept = Arc::new(value.clone());
         versions.insert(
             Version::FIRST,
             SecretVersion {
@@ -162,7 +166,7 @@ impl State {
                 index,
                 after: None,
                 inputs: Vec::new(),
-                value: value_kept,
+                value: Arc::new(value.clone()),
                 author: Box::default(),
                 has_failed: false,
             },
@@ -219,7 +223,9 @@ impl State {
         self.check_rotation(items, results, 0)?;
         let versions = items.iter().map(|item| (item.id, item.version)).collect();
         let mut effects = CommandEffects::rows([], Outcome::Secrets(versions));
-        items.iter().try_for_each(|item| self.add_version(context, item, &mut effects))?;
+        for item in items {
+            self.add_version(context, item, &mut effects)?;
+        }
         self.add_results(context, results, &mut effects)?;
         Ok(effects)
     }
@@ -269,7 +275,9 @@ impl State {
         results: &[RenderedResult],
         added: u64,
     ) -> Result<(), Rejection> {
-        items.iter().try_for_each(|item| self.secret(item.id)?.check_no_origin())?;
+        for item in items {
+            self.secret(item.id)?.check_no_origin()?;
+        }
         self.check_results(&Vec::from_iter(items.iter().map(|item| item.id)), results)?;
         self.check_versions(items.iter().chain(changed_results(results)).collect(), added)
     }
@@ -292,23 +300,32 @@ impl State {
             }
             self.check_value(&secret.name, &item.value)?;
         }
+        self.check_rotation_quota(&new_versions, added)
+    }
+
+    fn check_rotation_quota(
+        &self,
+        new_versions: &[&RotateItem],
+        added: u64,
+    ) -> Result<(), Rejection> {
         let size =
             |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
         if self.level < 1 {
-            return self.check_quota(size(&new_versions), 1);
+            return self.check_quota(size(new_versions), 1);
         }
         // A leaked password can also be replaced when the quota is used up. But old versions may be
         // pinned, and then they stay. So the rotations together cannot use more than twice the quota.
-        let current = |secret: &Secret| Some(secret.versions.get(secret.current)?.value.size());
-        let grows = |item: &&RotateItem| {
-            let before = self.secrets.get(&item.id).and_then(current);
-            before.is_none_or(|before| item.value.size() > before)
-        };
-        let larger: Vec<&RotateItem> = new_versions.iter().copied().filter(grows).collect();
+        let mut larger = new_versions.to_vec();
+        larger.retain(|item| {
+            self.secrets
+                .get(&item.id)
+                .and_then(|secret| secret.versions.get(secret.current))
+                .is_none_or(|current| item.value.size() > current.value.size())
+        });
         if !larger.is_empty() {
             self.check_quota(size(&larger), 1)?;
         }
-        self.check_quota(size(&new_versions), 2)
+        self.check_quota(size(new_versions), 2)
     }
 
     /// Checks that this state would take all of these commands of one caller. The new secrets have to
@@ -411,7 +428,9 @@ impl State {
             }
         }
         let mut effects = self.make_current(context, changed, results)?;
-        seen.into_iter().for_each(|id| self.cancel_canary(id, &mut effects));
+        for id in seen {
+            self.cancel_canary(id, &mut effects);
+        }
         effects.outcome = Outcome::Secrets(
             targets.iter().map(|target| (target.secret, target.version)).collect(),
         );
@@ -464,8 +483,12 @@ impl State {
             effects.rows.insert(RowKey::Version(id, version));
         }
         self.secret_names.remove(&secret.name);
-        effects.rows.extend(self.rotations.remove(&id).map(|_| RowKey::Rotation(id)));
-        effects.rows.extend(self.remove_template(id).map(|_| RowKey::Template(id)));
+        if self.rotations.remove(&id).is_some() {
+            effects.rows.insert(RowKey::Rotation(id));
+        }
+        if self.remove_template(id).is_some() {
+            effects.rows.insert(RowKey::Template(id));
+        }
     }
 
     /// Drops those versions of these secrets that are no longer needed. Adds the rows of the
@@ -484,8 +507,11 @@ impl State {
                 continue;
             };
             // Only these versions show whether a project's file has changed.
-            let taken = TakenVersions::of(&secret.labels).filter(|_| self.level >= 2);
-            pinned.extend(taken.into_iter().flat_map(TakenVersions::versions));
+            if self.level >= 2
+                && let Some(imported) = TakenVersions::of(&secret.labels)
+            {
+                pinned.extend(imported.versions());
+            }
             for (version, value) in secret.prune(&pinned) {
                 self.values.remove(&value);
                 effects.rows.insert(RowKey::Version(id, version));

@@ -152,7 +152,7 @@ impl State {
         if self.services.contains_key(&id) {
             return Err(Rejection::IdTaken { kind: "service", id: id.to_string() });
         }
-        let spec = self.spec(request, &[])?;
+        let spec = self.build_spec(request, &[])?;
         self.service_names.insert(name.clone(), id);
         self.services.insert(Service {
             id,
@@ -184,12 +184,12 @@ impl State {
             return Err(Rejection::OutOfSequence { kind: "service", name, expected, actual });
         }
         let before: Vec<Grant> = service.live_grants().cloned().collect();
-        let spec = self.spec(request, &before)?;
+        let spec = self.build_spec(request, &before)?;
         self.replace_spec(context, id, spec, running, released)
     }
 
     /// Checks what the operator wants. Grants that are also in `before` keep their ids.
-    fn spec(
+    fn build_spec(
         &mut self,
         request: &ServiceRequest,
         before: &[Grant],
@@ -212,9 +212,9 @@ impl State {
         change: impl FnOnce(&mut Self, &mut BTreeSet<SecretId>) -> Result<CommandEffects, Rejection>,
     ) -> Result<CommandEffects, Rejection> {
         let mut released = BTreeSet::new();
-        let mut change = change(self, &mut released)?;
-        self.release_secrets(released, &mut change);
-        Ok(change)
+        let mut effects = change(self, &mut released)?;
+        self.release_secrets(released, &mut effects);
+        Ok(effects)
     }
 
     pub(crate) fn rollback_service(
@@ -289,18 +289,16 @@ impl State {
         requests: &[GrantRequest],
         before: &[Grant],
     ) -> Result<Vec<Grant>, Rejection> {
-        let mut next = self.cluster_mut()?.next_grant;
-        let mut number = |request: &GrantRequest| {
-            before.iter().find(|grant| grant.is(request)).map_or_else(
-                || {
-                    next += 1;
-                    GrantId(next - 1)
-                },
-                |grant| grant.id,
-            )
-        };
-        let grants = requests.iter().map(|request| request.numbered(number(request))).collect();
-        self.cluster_mut()?.next_grant = next;
+        let cluster = self.cluster_mut()?;
+        let mut grants = Vec::with_capacity(requests.len());
+        for request in requests {
+            if let Some(unchanged) = before.iter().find(|grant| grant.is(request)) {
+                grants.push(request.numbered(unchanged.id));
+            } else {
+                grants.push(request.numbered(GrantId(cluster.next_grant)));
+                cluster.next_grant += 1;
+            }
+        }
         Ok(grants)
     }
 
@@ -328,8 +326,8 @@ impl State {
                 let kept = secret.versions.numbers().collect();
                 return Err(Rejection::NoVersion { name: secret.name.to_string(), version, kept });
             }
-            if let Some(trial) =
-                secret.trial.as_ref().filter(|it| Some(it.version) == request.pinned)
+            if let Some(trial) = &secret.trial
+                && request.pinned == Some(trial.version)
             {
                 return Err(Rejection::OnTrial {
                     name: secret.name.to_string(),
@@ -338,6 +336,10 @@ impl State {
             }
             self.check_credential(request.secret, request.pinned)?;
         }
+        self.check_target_conflicts(requests)
+    }
+
+    fn check_target_conflicts(&self, requests: &[GrantRequest]) -> Result<(), Rejection> {
         // Sort the targets by path components. If any two targets conflict, then two neighbours in
         // this order conflict too. So only neighbours have to be compared.
         let mut sorted: Vec<&GrantRequest> = requests.iter().collect();
@@ -375,15 +377,15 @@ impl State {
 
     /// The versions of a secret that are pinned by any grant of a service, also through a result.
     pub fn pinned_versions(&self, secret: SecretId) -> BTreeSet<Version> {
-        let through = |carrier: &crate::Secret| {
-            let pinned = self.services.pinned_versions(carrier.id).into_iter();
-            let versions = pinned.filter_map(|pinned| match carrier.ingredient(pinned, secret) {
-                crate::Ingredient::Version(version) => Some(version),
-                crate::Ingredient::Absent | crate::Ingredient::Unknown => None,
-            });
-            versions.collect::<Vec<_>>()
-        };
-        self.carriers_of(secret).flat_map(through).collect()
+        let mut versions = BTreeSet::new();
+        for carrier in self.carriers_of(secret) {
+            for pinned in self.services.pinned_versions(carrier.id) {
+                if let crate::Ingredient::Version(version) = carrier.ingredient(pinned, secret) {
+                    versions.insert(version);
+                }
+            }
+        }
+        versions
     }
 
     pub(crate) fn service(&self, id: ServiceId) -> Result<&Service, Rejection> {

@@ -75,10 +75,12 @@ impl State {
                 None => self.remove_service(*id, &mut released)?,
                 Some(spec) if *expected == 0 => self.create_service(context, *id, name, spec)?,
                 Some(spec) => {
-                    let retained = self.service(*id)?.retained_grants();
-                    let unwanted =
-                        retained.filter(|it| !spec.grants.iter().any(|wanted| it.is(wanted)));
-                    let revoked = unwanted.map(|it| it.id).collect();
+                    let revoked = self
+                        .service(*id)?
+                        .retained_grants()
+                        .filter(|grant| !spec.grants.iter().any(|wanted| grant.is(wanted)))
+                        .map(|grant| grant.id)
+                        .collect();
                     let running = RunningTasks::Follow { revoked };
                     self.update_service(context, *id, *expected, spec, &running, &mut released)?
                 }
