@@ -40,7 +40,9 @@ impl State {
             return Err(Rejection::NoMember { id: member });
         }
         let heads = self.cluster_mut()?.audit_heads.entry(member).or_default();
-        if let Some(last) = heads.last().filter(|last| last.seq >= head.seq) {
+        if let Some(last) = heads.last()
+            && last.seq >= head.seq
+        {
             return Err(Rejection::AuditWentBack { member, seq: head.seq, noted: last.seq });
         }
         heads.push(head);
@@ -56,15 +58,15 @@ impl State {
 /// lines since the report.
 fn evict_one(heads: &mut Vec<AuditHead>) {
     let newest = heads.last().map_or(0, |head| head.seq);
-    let way = |(at, of): (usize, &[AuditHead])| match of {
-        [before, own, after] if before.seq.leading_zeros() == own.seq.leading_zeros() => {
-            let way = u128::from(after.seq - before.seq);
-            let age = u128::from(newest - own.seq);
-            Some(((way << 32) / age.max(1), at + 1))
+    let candidates = heads.windows(3).enumerate().filter_map(|(start, window)| match window {
+        [before, head, after] if before.seq.leading_zeros() == head.seq.leading_zeros() => {
+            let gap = u128::from(after.seq - before.seq);
+            let age = u128::from(newest - head.seq);
+            Some(((gap << 32) / age.max(1), start + 1))
         }
         _ => None,
-    };
-    if let Some((_, at)) = heads.windows(3).enumerate().filter_map(way).min() {
-        heads.remove(at);
+    });
+    if let Some((_, index)) = candidates.min() {
+        heads.remove(index);
     }
 }

@@ -11,7 +11,7 @@ use keyhole_domain::{NodeId, Timestamp};
 
 use crate::apply::CommandEffects;
 use crate::cluster::MAX_FORMER_CAS;
-use crate::{Cluster, FormerCa, Operator, Outcome, Rejection, RowKey, SealedKey, State};
+use crate::{FormerCa, Outcome, Rejection, RowKey, SealedKey, State};
 
 /// How long the previous root CAs stay trusted after a manager was removed, in nanoseconds. The
 /// removed manager learns of its removal only if its old certificate is still accepted. This time
@@ -66,8 +66,13 @@ impl State {
     /// Marks the operators that need a certificate of the new root CA. Operators whose certificate
     /// has expired are left out.
     pub(crate) fn mark_operators_uncertified(&mut self, at: Timestamp) {
-        let holds = |operator: &&Operator| operator.not_after >= at.0 / 1_000_000_000;
-        let ids = self.operators.values().filter(holds).map(|operator| operator.id).collect();
+        let now_secs = at.0 / 1_000_000_000;
+        let ids = self
+            .operators
+            .values()
+            .filter(|operator| operator.not_after >= now_secs)
+            .map(|operator| operator.id)
+            .collect();
         if let Some(cluster) = &mut self.cluster {
             cluster.uncertified_operators = ids;
         }
@@ -103,8 +108,11 @@ impl State {
     /// Remembers that a node used a certificate of the root CA with this number. Returns the
     /// changed row, if there is one.
     pub(crate) fn mark_node_certified(&mut self, id: NodeId, number: u32) -> Option<RowKey> {
-        let current = self.cluster.as_ref().is_some_and(|cluster| cluster.ca_number == number);
-        let node = self.nodes.get_mut(&id).filter(|node| current && node.former_certificate)?;
+        let current_ca = self.cluster.as_ref()?.ca_number;
+        let node = self.nodes.get_mut(&id)?;
+        if number != current_ca || !node.former_certificate {
+            return None;
+        }
         node.former_certificate = false;
         Some(RowKey::Node(id))
     }
@@ -112,9 +120,10 @@ impl State {
     /// How many managers, nodes and operators still need a certificate of the current root CA.
     pub fn former_certificates(&self) -> usize {
         let nodes = self.nodes.values().filter(|node| node.former_certificate).count();
-        let others =
-            |cluster: &Cluster| cluster.uncertified.len() + cluster.uncertified_operators.len();
-        nodes + self.cluster().map_or(0, others)
+        let others = self
+            .cluster()
+            .map_or(0, |cluster| cluster.uncertified.len() + cluster.uncertified_operators.len());
+        nodes + others
     }
 
     /// Whether the leader has to make a new root CA. One reason is that a removed or demoted
@@ -134,13 +143,14 @@ impl State {
     /// within a minute. After `RENEWAL_GRACE`, the nodes that have not renewed are offline, so the list
     /// is empty.
     pub fn left_behind_by_another_ca(&self, now: Timestamp) -> Vec<NodeId> {
-        let settles = |cluster: &Cluster| {
-            let since = cluster.ca_since.unwrap_or(cluster.created_at);
-            cluster.former_cas.len() >= MAX_FORMER_CAS
-                && now.0.saturating_sub(since.0) < RENEWAL_GRACE
-        };
-        let nodes = self.nodes.values().filter(|node| node.former_certificate).map(|node| node.id);
-        if self.cluster().is_some_and(settles) { nodes.collect() } else { Vec::new() }
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let since = cluster.ca_since.unwrap_or(cluster.created_at);
+        if cluster.former_cas.len() < MAX_FORMER_CAS
+            || now.0.saturating_sub(since.0) >= RENEWAL_GRACE
+        {
+            return Vec::new();
+        }
+        self.nodes.values().filter(|node| node.former_certificate).map(|node| node.id).collect()
     }
 
     /// Whether the trust in all previous root CAs can end. This is so when every manager, node and

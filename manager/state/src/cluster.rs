@@ -301,7 +301,9 @@ impl State {
         change: &ClusterChange,
     ) -> Result<CommandEffects, Rejection> {
         let used = self.values.bytes;
-        if let Some(quota) = change.quota_bytes.filter(|quota| *quota < used) {
+        if let Some(quota) = change.quota_bytes
+            && quota < used
+        {
             return Err(Rejection::QuotaBelowUse { quota, used });
         }
         let mut rows = vec![RowKey::Cluster];

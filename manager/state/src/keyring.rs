@@ -96,10 +96,12 @@ impl State {
         let mut rows = vec![RowKey::Cluster];
         for item in items {
             let Some(secret) = self.secrets.get(&item.id) else { continue };
-            let stored = self.stored_values(secret).find(|(version, _)| *version == item.version);
-            let Some((_, old)) = stored.map(|(version, value)| (version, value.clone())) else {
+            let Some((_, old)) =
+                self.stored_values(secret).find(|(version, _)| *version == item.version)
+            else {
                 continue;
             };
+            let old = Arc::clone(old);
             if old.epoch != item.from
                 || old.size() != item.value.size()
                 || item.value.epoch != current
@@ -137,10 +139,9 @@ impl State {
         let values = &self.values.by_epoch;
         self.cluster.iter().flat_map(move |cluster| {
             let tokens = [cluster.worker_token.epoch, cluster.manager_token.epoch];
-            let used = move |epoch: &u32| {
-                *epoch == cluster.epoch || tokens.contains(epoch) || values.contains_key(epoch)
-            };
-            cluster.keyring.keys().copied().filter(move |epoch| !used(epoch))
+            cluster.keyring.keys().copied().filter(move |epoch| {
+                *epoch != cluster.epoch && !tokens.contains(epoch) && !values.contains_key(epoch)
+            })
         })
     }
 

@@ -271,18 +271,20 @@ impl State {
         if !raft.voters.contains(&raft.leader) {
             return Some(MembershipStep::HandOver);
         }
-        let known = |id: &u64| raft.voters.contains(id) || raft.learners.contains(id);
-        if let Some(id) = self.members.keys().find(|id| !known(id)) {
+        let missing =
+            self.members.keys().find(|id| !raft.voters.contains(id) && !raft.learners.contains(id));
+        if let Some(id) = missing {
             return Some(MembershipStep::AddLearner(*id));
         }
         let wanted = self.voters();
+        let mut voters: BTreeSet<u64> = raft.voters.intersection(&wanted).copied().collect();
         // While a voter is unreachable, one more voter would make a majority harder to reach, and the
         // next failure could stop the cluster.
-        let can_add_voters = raft.unreached.is_disjoint(&wanted);
-        let ready = wanted.intersection(&raft.learners);
-        let ready = ready.filter(|id| can_add_voters && raft.caught_up.contains(id));
-        let voters: BTreeSet<u64> =
-            raft.voters.intersection(&wanted).chain(ready).copied().collect();
+        if raft.unreached.is_disjoint(&wanted) {
+            voters.extend(
+                wanted.intersection(&raft.learners).filter(|id| raft.caught_up.contains(id)),
+            );
+        }
         // Raft needs at least one voter. So the last voter keeps its vote until another member can
         // vote.
         if !voters.is_empty() && (voters != raft.voters || raft.joint) {
@@ -301,29 +303,27 @@ impl State {
     /// Raft id, host name or address. The beginning of the certificate id is also enough, if it has
     /// at least 12 characters.
     pub fn find_member(&self, text: &str) -> Result<&Member, Rejection> {
-        let by = |fits: &dyn Fn(&Member) -> bool| -> Vec<&Member> {
-            self.members.values().filter(|member| fits(member)).collect()
-        };
-        let exact: [&dyn Fn(&Member) -> bool; 2] =
-            [&|member| member.node.as_str() == text || member.id.to_string() == text, &|member| {
-                !text.is_empty() && (member.hostname == text || member.address == text)
-            }];
-        match exact.into_iter().map(by).find(|found| !found.is_empty()).as_deref() {
-            Some([member]) => Ok(member),
-            Some(several) => {
-                let name = text.to_owned();
-                let count = several.len();
-                Err(Rejection::Ambiguous { kind: "manager", name, count })
+        let members = self.members.values();
+        let mut found: Vec<&Member> = members
+            .clone()
+            .filter(|member| member.node.as_str() == text || member.id.to_string() == text)
+            .collect();
+        if found.is_empty() && !text.is_empty() {
+            found.extend(
+                members.clone().filter(|member| member.hostname == text || member.address == text),
+            );
+        }
+        match found[..] {
+            [] => {
+                let by_prefix = members.filter(|member| member.node.as_str().starts_with(text));
+                unique_match("manager", text, LookupIntent::Change, by_prefix)
             }
-            None => {
-                let begin = |member: &&Member| member.node.as_str().starts_with(text);
-                unique_match(
-                    "manager",
-                    text,
-                    LookupIntent::Change,
-                    self.members.values().filter(begin),
-                )
-            }
+            [member] => Ok(member),
+            _ => Err(Rejection::Ambiguous {
+                kind: "manager",
+                name: text.to_owned(),
+                count: found.len(),
+            }),
         }
     }
 }
@@ -336,7 +336,9 @@ impl Cluster {
         self.rekey |= had_keys;
         self.new_ca_due |= had_keys;
         self.store_keys.renewal_due |= had_keys && self.store_keys.unlock.is_some();
-        self.keyring.values_mut().for_each(|key| drop(key.seals.remove(&id)));
+        for key in self.keyring.values_mut() {
+            key.seals.remove(&id);
+        }
         self.store_keys.remove_seals(id);
     }
 

@@ -8,7 +8,7 @@ use std::fmt;
 
 use keyhole_domain::{NodeId, OperatorName, Pod, PodPattern, Timestamp};
 
-use crate::{Cluster, Outcome, Rejection, RowKey, Scope, State, apply::CommandEffects};
+use crate::{Outcome, Rejection, RowKey, Scope, State, apply::CommandEffects};
 
 /// The kind of work that an operator may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,8 +75,10 @@ impl Operator {
     /// # Errors
     /// [`Rejection::OutOfScope`] if this would give the role `backup` a file that it can open itself.
     pub fn check_recipients(&self, recipients: &[String]) -> Result<(), Rejection> {
-        let what = match recipients.iter().find(|it| !self.recipients.contains(it)) {
-            _ if self.role != Role::Backup => return Ok(()),
+        if self.role != Role::Backup {
+            return Ok(());
+        }
+        let what = match recipients.iter().find(|recipient| !self.recipients.contains(recipient)) {
             Some(other) => format!("the recipient {other:.80}"),
             None if recipients.is_empty() => "a backup with a passphrase".to_owned(),
             None => return Ok(()),
@@ -93,15 +95,20 @@ impl Operator {
 impl State {
     /// When an operator is locked out: when the certificate expires, or the trust in its root CA ends.
     pub fn access_ends(&self, operator: &Operator) -> Timestamp {
-        let cluster = self.cluster().filter(|it| it.uncertified_operators.contains(&operator.id));
-        let trust = cluster.and_then(|cluster| cluster.former_trust_ends().or(cluster.ca_since));
-        trust.map_or(operator.certificate_ends(), |trust| trust.min(operator.certificate_ends()))
+        let expiry = operator.certificate_ends();
+        if let Some(cluster) = self.cluster()
+            && cluster.uncertified_operators.contains(&operator.id)
+            && let Some(trusted_until) = cluster.former_trust_ends().or(cluster.ca_since)
+        {
+            return expiry.min(trusted_until);
+        }
+        expiry
     }
 
     /// The operators as which a pod may log in.
     pub fn operators_for_pod(&self, pod: &Pod) -> Vec<&Operator> {
-        let operators = self.operators.values();
-        operators
+        self.operators
+            .values()
             .filter(|operator| operator.pods.as_ref().is_some_and(|pods| pods.admits(pod)))
             .collect()
     }
@@ -109,11 +116,13 @@ impl State {
     /// Finds an operator by id, or else by name. The id is tried first, because a name may look
     /// like the id of another operator.
     pub fn find_operator(&self, text: &str) -> Result<&Operator, Rejection> {
-        let of_id = text.parse().ok().and_then(|id| self.operators.get(&id));
-        let named = || self.operators.values().find(|operator| operator.name.as_str() == text);
-        let not_found =
-            || Rejection::NotFound { kind: "operator", name: text.chars().take(80).collect() };
-        of_id.or_else(named).ok_or_else(not_found)
+        let by_id = text.parse().ok().and_then(|id| self.operators.get(&id));
+        by_id
+            .or_else(|| self.operators.values().find(|operator| operator.name.as_str() == text))
+            .ok_or_else(|| Rejection::NotFound {
+                kind: "operator",
+                name: text.chars().take(80).collect(),
+            })
     }
 
     pub(crate) fn create_operator(
@@ -155,16 +164,17 @@ impl State {
             None => Err(not_found(id)),
         }
     }
-}
 
-impl State {
     /// Remembers that this operator no longer needs the previous root CAs. Returns the changed
     /// rows.
     fn release_former_cas(&mut self, id: NodeId) -> CommandEffects {
-        let waits = |cluster: &mut Cluster| cluster.uncertified_operators.remove(&id);
-        let waited = self.cluster.as_mut().is_some_and(waits);
-        let rows = waited.then_some(RowKey::Cluster).into_iter().chain([RowKey::Operator(id)]);
-        CommandEffects::rows(rows, Outcome::Done)
+        let mut effects = CommandEffects::rows([RowKey::Operator(id)], Outcome::Done);
+        if let Some(cluster) = &mut self.cluster
+            && cluster.uncertified_operators.remove(&id)
+        {
+            effects.rows.insert(RowKey::Cluster);
+        }
+        effects
     }
 }
 

@@ -5,7 +5,7 @@
 //! command again, against the state at that moment. So if an operator loses rights, commands that
 //! are already on their way are refused too.
 
-use keyhole_domain::{NodeId, SecretId, ServiceId};
+use keyhole_domain::{NodeId, SecretId, SecretName, ServiceId};
 
 use crate::{
     Actor, Command, Envelope, Operator, Rejection, RenewalReason, Role, Service, SourceStep, State,
@@ -201,10 +201,7 @@ impl State {
         };
         let check = PermissionCheck { state: self, operator: self.admit_operator(*id, act)? };
         match &envelope.command {
-            Command::CreateSecret { name, .. } => {
-                let in_scope = check.operator.scope.has_secret(name);
-                check.require(in_scope, || format!("secret {name}"))
-            }
+            Command::CreateSecret { name, .. } => check.secret_name(name),
             Command::SetSecretLabels { id, .. }
             | Command::RollbackSecret { id, .. }
             | Command::ForgetOrigin { id }
@@ -212,10 +209,7 @@ impl State {
             Command::SyncItems { items, .. } => items.iter().try_for_each(|sync| {
                 let former = self.fields_of(&sync.item).map(|(secret, _)| secret.id);
                 sync.existing().chain(former).try_for_each(|id| check.secret(id))?;
-                sync.new.iter().try_for_each(|crate::NewField { name, .. }| {
-                    check
-                        .require(check.operator.scope.has_secret(name), || format!("secret {name}"))
-                })
+                sync.new.iter().try_for_each(|field| check.secret_name(&field.name))
             }),
             Command::ApplyServices { changes } => changes.iter().try_for_each(|change| {
                 self.permit(&Envelope {
@@ -255,18 +249,15 @@ impl State {
                 check.require(in_scope, || format!("service {name}"))?;
                 check.grant(name.as_str(), spec.grants.iter().map(|grant| grant.secret))
             }
-            Command::UpdateService { id, spec, .. } => check.service(*id, |service| {
+            Command::UpdateService { id, spec, .. } => {
+                let service = check.service(*id)?;
                 let before = service.live_grants().map(|grant| grant.secret);
-                check.grant(
-                    service.name.as_str(),
-                    before.chain(spec.grants.iter().map(|grant| grant.secret)),
-                )
-            }),
+                let after = spec.grants.iter().map(|grant| grant.secret);
+                check.grant(service.name.as_str(), before.chain(after))
+            }
             Command::RollbackService { id } | Command::RemoveService { id } => {
-                check.service(*id, |service| {
-                    let all = service.all_grants().map(|grant| grant.secret);
-                    check.grant(service.name.as_str(), all)
-                })
+                let service = check.service(*id)?;
+                check.grant(service.name.as_str(), service.all_grants().map(|grant| grant.secret))
             }
             Command::RenewOperator { id: renewed, .. } => {
                 check.require(renewed == id, || format!("the certificate of operator {renewed}"))
@@ -281,31 +272,30 @@ impl State {
 
     /// Removes names from an error message if its reader may not see them.
     pub(crate) fn redact_rejection(&self, actor: &Actor, rejection: Rejection) -> Rejection {
-        let operator = match actor {
-            Actor::Operator(id) => self.operators.get(id),
-            _ => None,
-        };
-        match (operator, rejection) {
-            (Some(operator), Rejection::InUse { name, mut services }) => {
-                let visible = self.scoped_to(&operator.scope);
-                let all = services.len();
-                services.retain(|name| visible.has_service_named(name));
-                if services.len() < all {
-                    services.push(format!("{} out of your scope", all - services.len()));
-                }
+        let Actor::Operator(id) = actor else { return rejection };
+        let Some(Operator { scope, .. }) = self.operators.get(id) else { return rejection };
+        match rejection {
+            Rejection::InUse { name, mut services } => {
+                redact_names(&mut services, |name| scope.has_service_named(name));
                 Rejection::InUse { name, services }
             }
-            (Some(operator), Rejection::IsInput { name, mut templates }) => {
-                let all = templates.len();
-                templates
-                    .retain(|name| name.parse().is_ok_and(|name| operator.scope.has_secret(&name)));
-                if templates.len() < all {
-                    templates.push(format!("{} out of your scope", all - templates.len()));
-                }
+            Rejection::IsInput { name, mut templates } => {
+                redact_names(&mut templates, |name| {
+                    name.parse().is_ok_and(|name| scope.has_secret(&name))
+                });
                 Rejection::IsInput { name, templates }
             }
-            (_, rejection) => rejection,
+            other => other,
         }
+    }
+}
+
+/// Replaces the hidden names with their count.
+fn redact_names(names: &mut Vec<String>, is_visible: impl Fn(&str) -> bool) {
+    let total = names.len();
+    names.retain(|name| is_visible(name));
+    if names.len() < total {
+        names.push(format!("{} out of your scope", total - names.len()));
     }
 }
 
@@ -322,6 +312,10 @@ impl PermissionCheck<'_> {
         } else {
             Err(Rejection::OutOfScope { name: self.operator.name.to_string(), what: what() })
         }
+    }
+
+    fn secret_name(&self, name: &SecretName) -> Result<(), Rejection> {
+        self.require(self.operator.scope.has_secret(name), || format!("secret {name}"))
     }
 
     /// Checks that a secret is in the operator's scope. If it is not, the error is the same as for
@@ -350,14 +344,11 @@ impl PermissionCheck<'_> {
         })
     }
 
-    fn service(
-        &self,
-        id: ServiceId,
-        then: impl FnOnce(&Service) -> Result<(), Rejection>,
-    ) -> Result<(), Rejection> {
-        let not_found = || Rejection::NotFound { kind: "service", name: id.to_string() };
-        let service = self.state.scoped_to(&self.operator.scope).service(id);
-        then(service.ok_or_else(not_found)?)
+    fn service(&self, id: ServiceId) -> Result<&Service, Rejection> {
+        self.state
+            .scoped_to(&self.operator.scope)
+            .service(id)
+            .ok_or_else(|| Rejection::NotFound { kind: "service", name: id.to_string() })
     }
 
     /// Checks that these secrets of a service are all in the operator's scope. The list includes
@@ -370,8 +361,9 @@ impl PermissionCheck<'_> {
         mut secrets: impl Iterator<Item = SecretId>,
     ) -> Result<(), Rejection> {
         let visible = self.state.scoped_to(&self.operator.scope);
-        let foreign = |id| self.state.secrets.contains_key(&id) && visible.secret(id).is_none();
-        self.require(!secrets.any(foreign), || {
+        let has_hidden =
+            secrets.any(|id| self.state.secrets.contains_key(&id) && visible.secret(id).is_none());
+        self.require(!has_hidden, || {
             format!("a secret that service {service} grants or granted before")
         })
     }

@@ -121,7 +121,9 @@ impl State {
         cluster.begin_incarnation(at);
         let others: Vec<u64> =
             cluster.ca_key.seals.keys().copied().filter(|member| *member != id).collect();
-        others.into_iter().for_each(|other| cluster.remove_seals(other));
+        for other in others {
+            cluster.remove_seals(other);
+        }
         Ok(self.make_sole_member(Member { voter: true, ..member }))
     }
 

@@ -127,9 +127,11 @@ impl Scope {
 
     /// Whether all names that a section can give are in the scope. Its reports may name any of its items.
     pub fn has_section(&self, section: &keyhole_domain::SectionName) -> bool {
-        let covers =
-            |pattern: &Pattern| pattern.0.ends_with('*') && pattern.matches(section.prefix());
-        self.secrets.is_empty() || self.secrets.iter().any(covers)
+        self.secrets.is_empty()
+            || self
+                .secrets
+                .iter()
+                .any(|pattern| pattern.0.ends_with('*') && pattern.matches(section.prefix()))
     }
 
     /// Whether a secret is in the scope. A field belongs to the secret that it is a `field_of`, whatever its own
@@ -206,8 +208,7 @@ impl<'a> ScopedState<'a> {
 
     /// The visible secrets whose ids come after `last`, in the order of their ids.
     pub fn secrets_after(self, last: Option<SecretId>) -> impl Iterator<Item = &'a Secret> {
-        let secrets = entries_after(&self.state.secrets, last);
-        secrets.filter(move |secret| self.has_secret(secret))
+        entries_after(&self.state.secrets, last).filter(move |secret| self.has_secret(secret))
     }
 
     /// The visible services, in the order of their ids.
@@ -217,8 +218,8 @@ impl<'a> ScopedState<'a> {
 
     /// The visible services whose ids come after `last`, in the order of their ids.
     pub fn services_after(self, last: Option<ServiceId>) -> impl Iterator<Item = &'a Service> {
-        let services = entries_after(&self.state.services, last);
-        services.filter(move |service| self.scope.has_service(&service.name))
+        entries_after(&self.state.services, last)
+            .filter(move |service| self.scope.has_service(&service.name))
     }
 
     /// The secret with this id, if it is visible.
@@ -266,8 +267,11 @@ impl<'a> ScopedState<'a> {
 
     /// The names of the visible services that use a secret, sorted.
     pub fn users_of(self, secret: SecretId) -> Vec<String> {
-        let users = self.state.services_using(secret);
-        users.into_iter().filter(|name| self.has_service_named(name)).collect()
+        self.state
+            .services_using(secret)
+            .into_iter()
+            .filter(|name| self.has_service_named(name))
+            .collect()
     }
 
     /// Whether a service of this name is in the scope. It need not exist.

@@ -162,7 +162,9 @@ impl State {
         keys.unlock.clone_from(&new.unlock);
         keys.renewal_due = false;
         keys.index = index;
-        if let Some(shred) = keys.shred.as_mut().filter(|_| new.why == RenewalReason::Shred) {
+        if new.why == RenewalReason::Shred
+            && let Some(shred) = &mut keys.shred
+        {
             shred.stores = Some((new.number, index));
         }
         Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
@@ -291,9 +293,13 @@ impl State {
             let clean = cluster.keyring.keys().all(|epoch| *epoch >= shred.epoch);
             return Some(if clean { ShredStanding::Ready } else { ShredStanding::Values });
         };
-        let left = |id: &&u64| self.store_written(**id).under.number < number;
-        let left: BTreeSet<u64> = self.members.keys().filter(left).copied().collect();
-        Some(if left.is_empty() { ShredStanding::Done } else { ShredStanding::Stores(left) })
+        let pending: BTreeSet<u64> = self
+            .members
+            .keys()
+            .copied()
+            .filter(|id| self.store_written(*id).under.number < number)
+            .collect();
+        Some(if pending.is_empty() { ShredStanding::Done } else { ShredStanding::Stores(pending) })
     }
 }
 
