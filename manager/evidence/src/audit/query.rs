@@ -120,19 +120,24 @@ impl Question {
         self.matches_secret(&value.secret, &value.id)
     }
 
-    /// Whether these facts have the secret, the service and the node of the question.
     fn matches_facts(&self, facts: &Facts) -> bool {
-        let matches_name = |object: &Object| match object {
-            Object::Secret(secret) => self.matches_secret(&secret.name, &secret.id),
-            Object::Version(value) => self.matches_value(value),
-            _ => false,
-        };
-        let has_service = |name: &String| facts.services().any(|service| service.name == *name);
-        (self.secret.is_none()
+        if let Some(name) = &self.service
+            && !facts.services().any(|service| service.name == *name)
+        {
+            return false;
+        }
+        if let Some(node) = &self.node
+            && !facts.mentions_machine(node)
+        {
+            return false;
+        }
+        self.secret.is_none()
             || self.matches_any_secret(&facts.secrets)
-            || facts.objects.iter().any(matches_name))
-            && self.service.as_ref().is_none_or(has_service)
-            && self.node.as_ref().is_none_or(|node| facts.mentions_machine(node))
+            || facts.objects.iter().any(|object| match object {
+                Object::Secret(secret) => self.matches_secret(&secret.name, &secret.id),
+                Object::Version(value) => self.matches_value(value),
+                _ => false,
+            })
     }
 }
 
@@ -154,10 +159,9 @@ impl MachineRef {
 impl Query {
     /// Prepares a question. The answers need no state, so that it is not locked while the files are read.
     pub fn new(state: &State, filter: Question, scope: Scope) -> Self {
-        let actor_id = filter.actor.as_deref().and_then(|actor| {
-            let operator = state.find_operator(actor).map(|operator| operator.id);
-            let node = || state.find_node(actor, LookupIntent::Change).map(|node| node.id);
-            operator.or_else(|_| node()).ok()
+        let actor_id = filter.actor.as_deref().and_then(|actor| match state.find_operator(actor) {
+            Ok(operator) => Some(operator.id),
+            Err(_) => state.find_node(actor, LookupIntent::Change).ok().map(|node| node.id),
         });
         Self { filter, scope, actor_id: actor_id.map(|id| id.to_string()) }
     }
@@ -196,9 +200,11 @@ pub fn is_line_visible(line: &[u8], scope: &Scope) -> bool {
         return true;
     }
     let decoded = Decoder::new(Needs { reads: true, tasks: true }).decode(line);
+    // This includes a later part of a split event, whose names may be in another part.
+    if decoded.is_damaged {
+        return false;
+    }
     match decoded.entries {
-        // The names that a part concerns may stand in another part.
-        _ if decoded.is_damaged => false,
         [Some(Entry::Change(event)), _] => event.is_fully_visible(scope),
         [Some(Entry::Read(read)), _] => {
             !read.removed

@@ -6,9 +6,9 @@ use std::io;
 use keyhole_domain::SecretId;
 use keyhole_state::{Grant, Ingredient, Node, Role, Scope, Secret, Service, State};
 
-use super::walk::{Present, Subject, Walk};
+use super::walk::{Present, Subject};
 use super::{Answer, Log, Query};
-use crate::audit::event::{ChangeKind, Event, Object, Who};
+use crate::audit::event::{ChangeKind, Event, Object};
 use crate::audit::gap::{Gap, Gaps};
 use crate::{Caller, Effect, Holder, Reason};
 
@@ -69,18 +69,7 @@ pub fn access_today(
         };
         rows.push(AccessKind::Service.row(&service.name, how));
     }
-    let mut nodes: Vec<&Node> = state.nodes().values().collect();
-    nodes.sort_by_key(|node| &node.hostname);
-    for node in nodes {
-        let admitted = services.iter().filter(|(service, _)| may_run(state, node, service));
-        let names: BTreeSet<&str> = admitted.map(|(service, _)| service.name.as_str()).collect();
-        if !names.is_empty() {
-            let names: Vec<&str> = names.into_iter().collect();
-            rows.push(
-                AccessKind::Node.row(&node.hostname, format!("may run {}", names.join(", "))),
-            );
-        }
-    }
+    rows.extend(eligible_nodes(state, &services));
     rows.extend(nodes_without_grant(state, scope, holders));
     if !scope.is_limited() {
         for operator in state.operators().values() {
@@ -94,6 +83,24 @@ pub fn access_today(
         rows.push(
             AccessKind::Manager.row(&member.hostname, "root and the group keyhole are admins"),
         );
+    }
+    rows
+}
+
+/// The nodes that may run any of `services`, sorted by host name.
+fn eligible_nodes(state: &State, services: &[(&Service, &Secret)]) -> Vec<AccessRow> {
+    let mut nodes: Vec<&Node> = state.nodes().values().collect();
+    nodes.sort_by_key(|node| &node.hostname);
+    let mut rows = Vec::new();
+    for node in nodes {
+        let admitted = services.iter().filter(|(service, _)| may_run(state, node, service));
+        let names: BTreeSet<&str> = admitted.map(|(service, _)| service.name.as_str()).collect();
+        if !names.is_empty() {
+            let names: Vec<&str> = names.into_iter().collect();
+            rows.push(
+                AccessKind::Node.row(&node.hostname, format!("may run {}", names.join(", "))),
+            );
+        }
     }
     rows
 }
@@ -122,9 +129,8 @@ fn nodes_without_grant(state: &State, scope: &Scope, holders: &[Holder]) -> Vec<
     let mut reasons = BTreeMap::new();
     for holder in holders {
         let Some(node) = holder.node.and_then(|node| state.nodes().get(&node)) else { continue };
-        let is_entitled = |service| state.is_entitled(node.id, service, holder.carrier);
         if Caller::Access.effect(&holder.reason) == Effect::Ignored
-            || holder.service_id.is_some_and(is_entitled)
+            || holder.service_id.is_some_and(|id| state.is_entitled(node.id, id, holder.carrier))
             || !scope.has_service_named(&holder.service)
         {
             continue;
@@ -178,16 +184,21 @@ impl Query {
         let mut gaps = Gaps::default();
         // Who has taken the secret from each service. `None` if the service still has it.
         let mut services: BTreeMap<String, Option<String>> = BTreeMap::new();
-        let after = |walk: &mut Walk<'_>, actor: Option<&Who>| {
-            for finding in std::mem::take(&mut walk.findings.0).into_keys() {
-                if let Some(service) = finding.service {
-                    services.entry(service).or_insert_with(|| actor.map(ToString::to_string));
-                }
-            }
-        };
         let mut rows = BTreeSet::new();
-        let see = |event| rows.extend(self.dropped_input_row(event));
-        self.walk_back(log, present, &subject, &mut gaps, after, see)?;
+        self.walk_back(
+            log,
+            present,
+            &subject,
+            &mut gaps,
+            |walk, actor| {
+                for finding in std::mem::take(&mut walk.findings.0).into_keys() {
+                    if let Some(service) = finding.service {
+                        services.entry(service).or_insert_with(|| actor.map(ToString::to_string));
+                    }
+                }
+            },
+            |event| rows.extend(self.dropped_input_row(event)),
+        )?;
         for (service, actor) in services {
             if !self.scope.has_service_named(&service) {
                 gaps.add(Gap::HIDDEN_SERVICES);
@@ -201,9 +212,11 @@ impl Query {
     }
 
     fn dropped_input_row(&self, event: Event) -> Option<AccessRow> {
-        let is_dropped = |what: &ChangeKind| matches!(what, ChangeKind::InputDropped(input) if self.filter.matches_secret(&input.name, &input.id));
-        if !event.succeeded() || !event.facts.changes.iter().any(|change| is_dropped(&change.what))
-        {
+        let drops_secret = event.facts.changes.iter().any(|change| match &change.what {
+            ChangeKind::InputDropped(input) => self.filter.matches_secret(&input.name, &input.id),
+            _ => false,
+        });
+        if !event.succeeded() || !drops_secret {
             return None;
         }
         let Some(Object::Version(result)) = event.facts.objects.first() else { return None };

@@ -99,27 +99,32 @@ impl Query {
         if is_routine || !filter.covers(event.at) {
             return None;
         }
-        self.narrow(&mut event)?;
+        if !self.narrow(&mut event) {
+            return None;
+        }
         Some(self.render(event))
     }
 
+    /// Whether the scope hides a change to a service that concerns a visible, matching secret.
     fn hides_grantee(&self, facts: &Facts) -> bool {
-        let is_hidden = |name: &str| !self.scope.has_service_named(name);
-        // For a question about one service, the gap would tell that it exists.
+        // In a query for one service, reporting the gap would reveal that the service exists.
         if self.filter.service.is_some()
-            || !facts.services().any(|service| is_hidden(&service.name))
+            || facts.services().all(|service| self.scope.has_service_named(&service.name))
         {
             return false;
         }
-        let of_hidden =
-            facts.changes.iter().filter(|change| change.concerns_hidden_service(&self.scope));
-        of_hidden.flat_map(|change| change.secrets()).any(|secret| {
-            secret.is_in(&self.scope) && self.filter.matches_secret(&secret.name, &secret.id)
-        })
+        facts
+            .changes
+            .iter()
+            .filter(|change| change.concerns_hidden_service(&self.scope))
+            .flat_map(|change| change.secrets())
+            .any(|secret| {
+                secret.is_in(&self.scope) && self.filter.matches_secret(&secret.name, &secret.id)
+            })
     }
 
-    /// Leaves of a command for many objects what the question is about. `None` if nothing is left.
-    fn narrow(&self, event: &mut Event) -> Option<()> {
+    /// Drops the objects and changes that the filter excludes. Returns whether to keep the event.
+    fn narrow(&self, event: &mut Event) -> bool {
         let filter = &self.filter;
         let is_template = event.action == "secret.template";
         let is_service_apply = event.is_service_apply();
@@ -131,13 +136,13 @@ impl Query {
             facts.changes.retain(|change| change.service.as_ref() == Some(name));
         }
         if filter.secret.is_none() {
-            return Some(());
+            return true;
         }
         if facts.services().next().is_none() {
             facts
                 .objects
                 .retain(|object| is_template || filter.matches_any_secret(&object.secrets()));
-            return Some(());
+            return true;
         }
         facts.changes.retain(|change| filter.matches_any_secret(&change.secrets()));
         if is_service_apply {
@@ -147,7 +152,7 @@ impl Query {
                 object.service().is_some_and(|service| changed.contains(&service.name))
             });
         }
-        (!facts.objects.is_empty()).then_some(())
+        !facts.objects.is_empty()
     }
 
     fn render(&self, event: Event) -> ChangeRow {

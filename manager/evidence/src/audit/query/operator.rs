@@ -119,13 +119,8 @@ impl OperatorHistory {
             }
             _ => {}
         })?;
-        // Their removal or a new token may be among the changes that only other managers have.
         if snapshot_at > 0 {
-            history.worker_token.seen.retain(|seen| seen.at > snapshot_at);
-            history.manager_token.seen.retain(|seen| seen.at > snapshot_at);
-            if !is_active && history.removed.is_none() {
-                history.routes.clear();
-            }
+            history.discard_unconfirmed(snapshot_at);
         }
         if !is_active && history.has_events && history.rights.is_empty() {
             gaps.add(UNKNOWN_RIGHTS);
@@ -134,6 +129,16 @@ impl OperatorHistory {
             gaps.add(EARLIER_ROUTES);
         }
         Ok(history)
+    }
+
+    /// Drops what may be obsolete. The operator's removal or a token rotation may be among the
+    /// changes that this manager received only as a snapshot.
+    fn discard_unconfirmed(&mut self, snapshot_at: u64) {
+        self.worker_token.seen.retain(|seen| seen.at > snapshot_at);
+        self.manager_token.seen.retain(|seen| seen.at > snapshot_at);
+        if !self.is_active && self.removed.is_none() {
+            self.routes.clear();
+        }
     }
 
     pub(super) fn is_known(&self) -> bool {
@@ -275,29 +280,38 @@ impl OperatorHistory {
     /// Adds the values that they have sent, and all that a backup or a manager of theirs has had.
     pub(super) fn add_findings(mut self, state: &State, findings: &mut Findings) {
         findings.0.append(&mut self.sent.0);
-        let backups = self.backups.iter().map(|backup| (*backup, *backup)).collect();
-        let tokens = self.manager_token.periods().filter(|(_, end)| end.at >= self.since).collect();
-        for (periods, cause) in [(backups, Cause::Backup), (tokens, Cause::ManagerToken)] {
-            let periods: Vec<(Moment, Moment)> = periods;
-            let Some(first) = periods.iter().map(|(from, _)| from.at.max(self.since)).min() else {
-                continue;
-            };
-            let Some(last) = periods.iter().map(|(_, until)| *until).max() else { continue };
-            let mut add = |secret, versions: BTreeSet<u64>| {
-                if !versions.is_empty() {
-                    findings.0.insert(Finding { secret, service: None, cause }, versions);
-                }
-            };
-            for secret in state.secrets().values() {
-                if let Some(secret_ref) = SecretRef::of(state, secret.id) {
-                    add(secret_ref, (1..=newest_at(secret, last)).collect());
-                }
+        let backups: Vec<_> = self.backups.iter().map(|backup| (*backup, *backup)).collect();
+        self.expose_all_secrets(state, &backups, Cause::Backup, findings);
+        let tokens: Vec<_> =
+            self.manager_token.periods().filter(|(_, end)| end.at >= self.since).collect();
+        self.expose_all_secrets(state, &tokens, Cause::ManagerToken, findings);
+    }
+
+    /// Adds every version that may have existed between the first and the last of `periods`.
+    fn expose_all_secrets(
+        &self,
+        state: &State,
+        periods: &[(Moment, Moment)],
+        cause: Cause,
+        findings: &mut Findings,
+    ) {
+        let first = periods.iter().map(|(from, _)| from.at.max(self.since)).min();
+        let last = periods.iter().map(|(_, until)| *until).max();
+        let (Some(first), Some(last)) = (first, last) else { return };
+        let mut add = |secret, versions: BTreeSet<u64>| {
+            if !versions.is_empty() {
+                findings.0.insert(Finding { secret, service: None, cause }, versions);
             }
-            for (secret, removed_at) in &self.removed_secrets {
-                let created_at = self.created.get(&secret.id).copied().unwrap_or(0);
-                if *removed_at >= first && created_at <= last.at {
-                    add(secret.clone(), [0].into());
-                }
+        };
+        for secret in state.secrets().values() {
+            if let Some(secret_ref) = SecretRef::of(state, secret.id) {
+                add(secret_ref, (1..=newest_at(secret, last)).collect());
+            }
+        }
+        for (secret, removed_at) in &self.removed_secrets {
+            let created_at = self.created.get(&secret.id).copied().unwrap_or(0);
+            if *removed_at >= first && created_at <= last.at {
+                add(secret.clone(), [0].into());
             }
         }
     }
@@ -311,11 +325,14 @@ fn add_route(routes: &mut BTreeMap<Route, (u64, Cause)>, route: Route, index: u6
 /// The newest version that may have existed at a moment, or 0. A canary's version has the time of its verdict, so
 /// the index counts, too.
 fn newest_at(secret: &Secret, moment: Moment) -> u64 {
-    let mut versions = secret.versions.iter();
-    match versions
-        .find(|(_, stored)| stored.created_at.0 > moment.at && stored.index > moment.index)
-    {
-        _ if secret.created_at.0 > moment.at => 0,
+    if secret.created_at.0 > moment.at {
+        return 0;
+    }
+    let first_later = secret
+        .versions
+        .iter()
+        .find(|(_, stored)| stored.created_at.0 > moment.at && stored.index > moment.index);
+    match first_later {
         Some((later, _)) => later.get() - 1,
         None => secret.last.get(),
     }

@@ -81,8 +81,14 @@ impl SecretNames {
     }
 }
 
-/// The rows so far. Their keys have no times.
-type Rows = BTreeMap<ReadRow, (u64, u64, u64)>;
+/// The rows collected so far. The keys leave `first`, `last` and `count` at zero.
+type Rows = BTreeMap<ReadRow, ReadStats>;
+
+struct ReadStats {
+    first: u64,
+    last: u64,
+    count: u64,
+}
 
 impl Query {
     /// The reads that fit the question. A result counts as its inputs, too.
@@ -173,9 +179,11 @@ impl Query {
             }
             _ => {}
         })?;
-        let rows = rows.into_iter();
-        let found = rows.map(|(row, (first, last, count))| ReadRow { first, last, count, ..row });
-        Ok(Answer { found: found.collect(), gaps, is_known })
+        let found = rows
+            .into_iter()
+            .map(|(row, ReadStats { first, last, count })| ReadRow { first, last, count, ..row })
+            .collect();
+        Ok(Answer { found, gaps, is_known })
     }
 
     fn matches_read(&self, read: &Read) -> bool {
@@ -214,8 +222,8 @@ fn take_value(read: &mut Read, names: &SecretNames) -> Value {
 }
 
 fn merge_read(rows: &mut Rows, row: ReadRow, read: &Read) {
-    let (first, last, count) = rows.entry(row).or_insert((u64::MAX, 0, 0));
-    *first = read.first.min(*first);
-    *last = read.first.max(*last);
-    *count = read.count.max(*count);
+    let stats = rows.entry(row).or_insert(ReadStats { first: u64::MAX, last: 0, count: 0 });
+    stats.first = stats.first.min(read.first);
+    stats.last = stats.last.max(read.first);
+    stats.count = stats.count.max(read.count);
 }

@@ -141,15 +141,17 @@ pub struct Present {
 }
 
 impl Present {
-    /// With a `service`, only that one is copied.
-    pub fn of(state: &State, service: Option<&str>) -> Self {
-        let services = state.services().values();
-        let wanted = services.filter(|one| service.is_none_or(|name| one.name.as_str() == name));
+    /// Copies all services, or only the one called `only_service`.
+    pub fn of(state: &State, only_service: Option<&str>) -> Self {
+        let services = state
+            .services()
+            .values()
+            .filter(|service| only_service.is_none_or(|name| service.name.as_str() == name))
+            .map(|service| (service.name.to_string(), granted_values(state, service)))
+            .collect();
         Self {
             index: state.index(),
-            services: wanted
-                .map(|one| (one.name.to_string(), granted_values(state, one)))
-                .collect(),
+            services,
             tasks: count_tasks(state, state.tasks().values()).into_values().collect(),
         }
     }
@@ -188,7 +190,9 @@ impl<'a> Walk<'a> {
             findings: Findings::default(),
         };
         for (name, values) in present.services {
-            values.into_iter().for_each(|value| walk.grant(&name, value));
+            for value in values {
+                walk.grant(&name, value);
+            }
         }
         for count in present.tasks.into_iter().filter(|count| subject.includes_tasks(count)) {
             walk.add_tasks(&count, count.more);
@@ -204,7 +208,9 @@ impl<'a> Walk<'a> {
         if matches!(self.subject, Subject::Routes { until, .. } if index < *until) {
             self.enter_period();
         }
-        self.index = self.index.map(|_| index);
+        if self.index.is_some() {
+            self.index = Some(index);
+        }
         // The tasks come first, because a service must not count with tasks that it has got with this change.
         for count in &undo.tasks {
             self.add_tasks(count, count.more.saturating_neg());
@@ -227,7 +233,9 @@ impl<'a> Walk<'a> {
             for value in &change.came {
                 service.values.remove(&grant_key(value));
             }
-            change.went.into_iter().for_each(|value| self.grant(&change.service, value));
+            for value in change.went {
+                self.grant(&change.service, value);
+            }
         }
         for count in undo.tasks.iter().filter(|count| count.more < 0) {
             self.record_service(&count.service);
@@ -239,7 +247,9 @@ impl<'a> Walk<'a> {
         if self.index.is_none() {
             self.index = Some(u64::MAX);
             let names: Vec<String> = self.services.keys().cloned().collect();
-            names.iter().for_each(|name| self.record_service(name));
+            for name in &names {
+                self.record_service(name);
+            }
         }
     }
 
