@@ -130,6 +130,16 @@ pub struct Decoded {
     pub is_damaged: bool,
 }
 
+impl Decoded {
+    fn new(at: u64, entry: Option<Entry>) -> Self {
+        Self { at: Some(at), entries: [entry, None], is_damaged: false }
+    }
+
+    fn request(event: Event) -> Self {
+        Self::new(event.at, Some(Entry::Request(event)))
+    }
+}
+
 /// Decodes the lines of one file.
 pub struct Decoder {
     needs: Needs,
@@ -241,8 +251,9 @@ impl EventLine {
     }
 
     fn into_same_values(mut self) -> Event {
-        let old = || self.objects.iter().filter_map(|text| legacy::parse_version(text)).collect();
-        let values: Vec<Value> = self.values.take().unwrap_or_else(old);
+        let values = self.values.take().unwrap_or_else(|| {
+            self.objects.iter().filter_map(|text| legacy::parse_version(text)).collect()
+        });
         let objects = values.into_iter().map(Object::Unchanged).collect();
         Self { facts: Some(Facts { objects, ..Facts::default() }), ..self }.into_event()
     }
@@ -250,30 +261,37 @@ impl EventLine {
 
 impl OtherLine {
     fn decoded(self) -> Decoded {
-        let one = |at, entry| Decoded { at: Some(at), entries: [entry, None], is_damaged: false };
-        let request = |event: Event| one(event.at, Some(Entry::Request(event)));
         if let Some(mut read) = self.read {
             if read.secret_id.is_none() {
                 read.field_of = legacy::source_of_field(&read.secret, &read.inputs);
             }
-            return one(read.at, Some(Entry::Read(read)));
+            return Decoded::new(read.at, Some(Entry::Read(read)));
         }
         if let Some(refused) = self.refused {
             let follows_gap = refused.suppressed > 0;
             let gap = Gap::new(refused.at, Missing::Refusals, SUPPRESSED);
-            let mut decoded = request(refused.into_event());
-            decoded.entries[1] = follows_gap.then_some(Entry::Gap(gap));
+            let mut decoded = Decoded::request(refused.into_event());
+            if follows_gap {
+                decoded.entries[1] = Some(Entry::Gap(gap));
+            }
             return decoded;
         }
         if let Some(backup) = self.backup {
-            return request(backup.into_event());
+            return Decoded::request(backup.into_event());
         }
         if let Some(same) = self.same_values {
-            return request(same.into_same_values());
+            return Decoded::request(same.into_same_values());
         }
         if let Some(file) = self.file {
-            return one(file.at, None);
+            return Decoded::new(file.at, None);
         }
+        match self.into_gap() {
+            Some(gap) => Decoded::new(gap.until, Some(Entry::Gap(gap))),
+            None => Decoded::default(),
+        }
+    }
+
+    fn into_gap(self) -> Option<Gap> {
         let at = self.at.as_deref().and_then(parse_time);
         let time = |dated: Option<Timestamped>| dated.map(|dated| dated.at);
         let gaps = [
@@ -285,9 +303,7 @@ impl OtherLine {
             (self.lost.and(at), Missing::All, "could not write some lines"),
             (self.suppressed.and(at), Missing::Refusals, SUPPRESSED),
         ];
-        let gap =
-            gaps.into_iter().find_map(|(at, missing, reason)| Some(Gap::new(at?, missing, reason)));
-        gap.map_or_else(Decoded::default, |gap| one(gap.until, Some(Entry::Gap(gap))))
+        gaps.into_iter().find_map(|(at, missing, reason)| Some(Gap::new(at?, missing, reason)))
     }
 }
 

@@ -45,9 +45,11 @@ pub(super) fn recover_facts(event: &mut Event, fields: TextFields) {
             parse_object(&event.action, &objects, position, &secrets, service.as_deref())
         })
         .collect();
-    let details = details.unwrap_or_default().into_iter();
-    event.facts.changes =
-        details.map(|text| parse_change(event, text, &secrets, service.as_deref())).collect();
+    event.facts.changes = details
+        .into_iter()
+        .flatten()
+        .map(|text| parse_change(event, text, &secrets, service.as_deref()))
+        .collect();
     event.facts.secrets = secrets.into_values().collect();
     if event.succeeded() {
         event.facts.routes = routes(event);
@@ -69,24 +71,19 @@ fn is_named_after(field: &str, source: &str) -> bool {
 }
 
 fn secret_refs(names: &[String]) -> Secrets {
-    let secret_ref = |name: &String| {
+    let mut secrets = Secrets::new();
+    for name in names {
         let mut secret = SecretRef { name: name.clone(), ..SecretRef::default() };
         if name.contains(".field.") {
             secret.field_of = names.iter().find(|source| is_named_after(name, source)).cloned();
         }
-        (name.clone(), secret)
-    };
-    names.iter().map(secret_ref).collect()
+        secrets.insert(name.clone(), secret);
+    }
+    secrets
 }
 
 /// Parses `app.env v3 from db v2 and api_key v1`.
 pub(super) fn parse_version(text: &str) -> Option<Value> {
-    let parse_plain_version = |text: &str| {
-        let (name, version) = text.split_once(" v")?;
-        let value =
-            Value { secret: name.into(), version: version.parse().ok()?, ..Value::default() };
-        (!name.contains(' ')).then_some(value)
-    };
     let Some((result, inputs)) = text.split_once(" from ") else {
         return parse_plain_version(text);
     };
@@ -96,6 +93,15 @@ pub(super) fn parse_version(text: &str) -> Option<Value> {
     let inputs: Vec<Value> = inputs.collect::<Option<_>>()?;
     let result = parse_plain_version(result)?;
     Some(Value { field_of: source_of_field(&result.secret, &inputs), inputs, ..result })
+}
+
+/// Parses `db v2`.
+fn parse_plain_version(text: &str) -> Option<Value> {
+    let (name, version) = text.split_once(" v")?;
+    if name.contains(' ') {
+        return None;
+    }
+    Some(Value { secret: name.into(), version: version.parse().ok()?, ..Value::default() })
 }
 
 fn parse_object(
@@ -158,16 +164,17 @@ fn rights(objects: &[String]) -> Option<Rights> {
 }
 
 fn parse_change(event: &Event, text: String, secrets: &Secrets, service: Option<&str>) -> Change {
-    let dropped = text.strip_prefix("dropped input ").and_then(|name| secrets.get(name));
-    let level = text.strip_prefix("upgraded from level ").and_then(|level| level.parse().ok());
-    match (&*event.action, dropped, level) {
-        ("secret.template", Some(input), _) => {
-            return ChangeKind::InputDropped(input.clone()).into();
-        }
-        ("node.level", _, Some(from_level)) => {
-            return ChangeKind::NodeUpgraded { from_level }.into();
-        }
-        _ => {}
+    if event.action == "secret.template"
+        && let Some(name) = text.strip_prefix("dropped input ")
+        && let Some(input) = secrets.get(name)
+    {
+        return ChangeKind::InputDropped(input.clone()).into();
+    }
+    if event.action == "node.level"
+        && let Some(level) = text.strip_prefix("upgraded from level ")
+        && let Ok(from_level) = level.parse()
+    {
+        return ChangeKind::NodeUpgraded { from_level }.into();
     }
     let (service, text) = match text.split_once(": ") {
         Some((service, text)) if event.is_service_apply() => (Some(service), text),
@@ -185,8 +192,11 @@ fn routes(event: &Event) -> Vec<Route> {
     let objects = event.facts.objects.iter();
     match &*event.action {
         "secret.template" => {
-            let is_field = |object: &Object| matches!(object, Object::Version(result) if result.field_of.is_some());
-            if objects.clone().any(is_field) {
+            let is_field = objects.clone().any(|object| match object {
+                Object::Version(result) => result.field_of.is_some(),
+                _ => false,
+            });
+            if is_field {
                 return Vec::new();
             }
             let granted = event.undo.replaced.iter().map(|result| Route::Result(result.id.clone()));
@@ -208,9 +218,14 @@ fn add_ended_canaries(event: &mut Event) {
     if !event.action.starts_with("secret.") || event.action.starts_with("secret.trial-") {
         return;
     }
-    let went = event.undo.grants.iter().flat_map(|change| &change.went);
-    let ended: BTreeMap<&str, &Value> =
-        went.filter(|value| value.pinned).map(|value| (value.id.as_str(), value)).collect();
+    let ended: BTreeMap<&str, &Value> = event
+        .undo
+        .grants
+        .iter()
+        .flat_map(|change| &change.went)
+        .filter(|value| value.pinned)
+        .map(|value| (value.id.as_str(), value))
+        .collect();
     for value in ended.into_values() {
         event.facts.secrets.extend(value.with_inputs().map(Value::secret_ref));
         event.facts.changes.push(ChangeKind::CanaryEnded(value.clone()).into());

@@ -60,8 +60,9 @@ impl Draft {
             ..Event::new(index, at.0, Who::new(actor, name), action)
         };
         let changes = ChangeList::new(state, command);
-        let named = objects::named_secrets(state, command).into_iter();
-        let named = named.chain(changes.secrets.iter().copied());
+        let named = objects::named_secrets(state, command)
+            .into_iter()
+            .chain(changes.secrets.iter().copied());
         Some(Self {
             event,
             secrets: named.filter_map(|id| SecretRef::of(state, id)).collect(),
@@ -100,7 +101,9 @@ impl Draft {
         event.facts.secrets = self.secrets.into_iter().collect();
         if !is_typed {
             event.format = Format::Text;
-            event.values_mut().for_each(|value| value.field_of = None);
+            for value in event.values_mut() {
+                value.field_of = None;
+            }
         }
         event
     }
@@ -143,20 +146,20 @@ fn refusal(state: &State, rejection: &Rejection) -> Refusal {
         RejectionKind::ResourceExhausted => RefusalKind::ResourceExhausted,
         RejectionKind::PermissionDenied => RefusalKind::PermissionDenied,
     };
-    let service = |name: &String| {
-        let service = state.find_service(name, keyhole_state::LookupIntent::Grant).ok()?;
-        Some(Object::Service(ServiceRef::lookup(state, service.id)))
-    };
-    let template = |name: &String| {
-        SecretRef::of(state, state.secret_id(&name.parse().ok()?)?).map(Object::Secret)
-    };
     let users = match rejection {
-        Rejection::InUse { services, .. } => {
-            services.iter().filter_map(service).take(MAX_USERS).collect()
-        }
-        Rejection::IsInput { templates, .. } => {
-            templates.iter().filter_map(template).take(MAX_USERS).collect()
-        }
+        Rejection::InUse { services, .. } => services
+            .iter()
+            .filter_map(|name| state.find_service(name, keyhole_state::LookupIntent::Grant).ok())
+            .map(|service| Object::Service(ServiceRef::lookup(state, service.id)))
+            .take(MAX_USERS)
+            .collect(),
+        Rejection::IsInput { templates, .. } => templates
+            .iter()
+            .filter_map(|name| state.secret_id(&name.parse().ok()?))
+            .filter_map(|id| SecretRef::of(state, id))
+            .map(Object::Secret)
+            .take(MAX_USERS)
+            .collect(),
         _ => Vec::new(),
     };
     Refusal { kind, users, text: Some(rejection.to_string()) }

@@ -13,8 +13,9 @@ use super::undo::Value;
 impl Event {
     /// One text for each change.
     pub(super) fn details(&self) -> Vec<String> {
-        let changes = self.facts.changes.iter();
-        changes
+        self.facts
+            .changes
+            .iter()
             .map(|change| match (&change.service, &change.what) {
                 (Some(service), what) if self.is_service_apply() => format!("{service}: {what}"),
                 (service, what @ ChangeKind::TaskEnded { .. }) => {
@@ -78,10 +79,6 @@ impl Display for Value {
 
 impl Display for Object {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let write_named = |f: &mut Formatter<'_>, name: &Option<String>, id: &str| match name {
-            Some(name) => write!(f, "{name} ({id})"),
-            None => f.write_str(id),
-        };
         match self {
             Self::Secret(secret) => f.write_str(&secret.name),
             Self::Version(value) => value.fmt(f),
@@ -97,6 +94,13 @@ impl Display for Object {
             Self::Token(Token::Manager) => f.write_str("manager"),
             Self::Setting(text) | Self::Text(text) => f.write_str(text),
         }
+    }
+}
+
+fn write_named(f: &mut Formatter<'_>, name: &Option<String>, id: &str) -> fmt::Result {
+    match name {
+        Some(name) => write!(f, "{name} ({id})"),
+        None => f.write_str(id),
     }
 }
 

@@ -60,20 +60,7 @@ impl ChangeList {
             Command::RemoveService { id } => self.add_spec(state, &name(*id), &spec(id), empty),
             Command::ApplyServices { changes } => {
                 for change in changes {
-                    let name = change.name.as_str();
-                    match &change.spec {
-                        None => self.add(Some(name), ChangeKind::Removed),
-                        Some(_) if change.expected == 0 => {
-                            self.add(Some(name), ChangeKind::Created)
-                        }
-                        Some(_) => {}
-                    }
-                    let first = self.changes.len();
-                    self.add_command(state, &change.alone());
-                    // A refused command may name a service that does not exist.
-                    for added in &mut self.changes[first..] {
-                        added.service = Some(name.to_owned());
-                    }
+                    self.add_service_change(state, change);
                 }
             }
             Command::BeginTrial { tasks, .. } => {
@@ -128,6 +115,21 @@ impl ChangeList {
                 self.unlisted_tasks = unlisted.map(|task| (task.id, name(task.service))).collect();
             }
             _ => {}
+        }
+    }
+
+    fn add_service_change(&mut self, state: &State, change: &ServiceChange) {
+        let name = change.name.as_str();
+        match &change.spec {
+            None => self.add(Some(name), ChangeKind::Removed),
+            Some(_) if change.expected == 0 => self.add(Some(name), ChangeKind::Created),
+            Some(_) => {}
+        }
+        let first = self.changes.len();
+        self.add_command(state, &change.alone());
+        // A refused command may name a service that does not exist.
+        for added in &mut self.changes[first..] {
+            added.service = Some(name.to_owned());
         }
     }
 

@@ -160,10 +160,16 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id }
         | Command::RemoveService { id } => vec![service(*id)],
-        Command::ClaimTask { id, service: of, node: node_id, pod, .. } => {
-            let task = Object::Task { id: id.to_string(), service: ServiceRef::lookup(state, *of) };
-            let pod = pod.iter().map(|pod| Object::Setting(format!("pod {pod}")));
-            [task, service(*of), node(state, node_id)].into_iter().chain(pod).collect()
+        Command::ClaimTask { id, service: service_id, node: node_id, pod, .. } => {
+            let task = Object::Task {
+                id: id.to_string(),
+                service: ServiceRef::lookup(state, *service_id),
+            };
+            let mut objects = vec![task, service(*service_id), node(state, node_id)];
+            if let Some(pod) = pod {
+                objects.push(Object::Setting(format!("pod {pod}")));
+            }
+            objects
         }
         Command::EndTask { id, node: node_id, .. } => {
             let service = state.tasks().get(id).map(|task| ServiceRef::lookup(state, task.service));
@@ -234,20 +240,23 @@ fn rendered_results(
     changed: &BTreeMap<SecretId, Version>,
     results: &[RenderedResult],
 ) -> Vec<Object> {
-    let describe = |item: &RotateItem| {
+    let mut objects = Vec::new();
+    for item in changed_results(results) {
+        let Some(secret) = SecretRef::of(state, item.id) else { continue };
         let mut inputs = state.current_inputs(item.id);
         for input in &mut inputs {
             input.version = changed.get(&input.secret).copied().unwrap_or(input.version);
         }
-        Some(result(state, SecretRef::of(state, item.id)?, item.version, &inputs))
-    };
-    changed_results(results).filter_map(describe).collect()
+        objects.push(result(state, secret, item.version, &inputs));
+    }
+    objects
 }
 
 fn result(state: &State, secret: SecretRef, version: Version, inputs: &[ValueKey]) -> Object {
-    let input =
-        |key: &ValueKey| Some(Value::new(SecretRef::of(state, key.secret)?, key.version.get()));
-    let inputs = inputs.iter().filter_map(input).collect();
+    let inputs = inputs
+        .iter()
+        .filter_map(|key| Some(Value::new(SecretRef::of(state, key.secret)?, key.version.get())))
+        .collect();
     Object::Version(Value { inputs, ..Value::new(secret, version.get()) })
 }
 
@@ -337,8 +346,10 @@ fn node(state: &State, id: &NodeId) -> Object {
 }
 
 fn member(state: &State, id: u64) -> Object {
-    let unknown = || Object::Manager(MachineRef { id: id.to_string(), hostname: None });
-    state.members().get(&id).map_or_else(unknown, manager)
+    match state.members().get(&id) {
+        Some(member) => manager(member),
+        None => Object::Manager(MachineRef { id: id.to_string(), hostname: None }),
+    }
 }
 
 fn manager(member: &Member) -> Object {
