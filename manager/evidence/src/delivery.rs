@@ -21,20 +21,25 @@ pub enum Change {
     Unknown,
 }
 
+impl Change {
+    fn affects(&self, state: &State, revocation: &Revocation) -> bool {
+        match self {
+            Self::Secrets(secrets) | Self::SecretsOrGrants(secrets) => revocation
+                .secrets
+                .iter()
+                .flat_map(|revoked| contents_of(state, revoked))
+                .any(|secret| secrets.contains(&secret)),
+            Self::Services(services) => services.contains(&revocation.name),
+            Self::Unknown => true,
+        }
+    }
+}
+
 /// The nodes whose files a change affects, or that have not confirmed an earlier loss.
 ///
 /// These are the blocking [`holders`](crate::holders) of the change, found by service instead of by
 /// secret: one command may change thousands of secrets on thousands of nodes.
 pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
-    let revocations = state.revocations();
-    let is_affected = |revocation: &Revocation| match change {
-        Change::Secrets(secrets) | Change::SecretsOrGrants(secrets) => {
-            let mut lost = revocation.secrets.iter().flat_map(|lost| contents_of(state, lost));
-            lost.any(|secret| secrets.contains(&secret))
-        }
-        Change::Services(services) => services.contains(&revocation.name),
-        Change::Unknown => true,
-    };
     let (caller, tasks): (_, Vec<&Task>) = match change {
         Change::Secrets(secrets) => (Caller::RotationWait, unpinned_tasks(state, secrets)),
         Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, unpinned_tasks(state, secrets)),
@@ -48,14 +53,22 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
             (Caller::ServiceWait, state.tasks().values().collect())
         }
     };
-    let admitted = tasks.into_iter().filter(|task| state.standing(task) == TaskStanding::Admitted);
-    let files = admitted.map(|task| (task.node, Reason::File));
-    let unconfirmed =
-        revocations.iter().filter(|(_, lost)| lost.unconfirmed.is_some() && is_affected(lost));
-    let losses = unconfirmed
-        .map(|(node, lost)| (*node, Reason::Revocation { has_tasks: !lost.tasks.is_empty() }));
-    let blocking = files.chain(losses).filter(|(_, reason)| caller.is_blocked_by(reason));
-    blocking.map(|(node, _)| node).collect()
+    let mut nodes = BTreeSet::new();
+    for task in tasks {
+        if state.standing(task) == TaskStanding::Admitted && caller.is_blocked_by(&Reason::File) {
+            nodes.insert(task.node);
+        }
+    }
+    for (node, revocation) in state.revocations() {
+        let reason = Reason::Revocation { has_tasks: !revocation.tasks.is_empty() };
+        if revocation.unconfirmed.is_some()
+            && change.affects(state, &revocation)
+            && caller.is_blocked_by(&reason)
+        {
+            nodes.insert(node);
+        }
+    }
+    nodes
 }
 
 fn all_exist(state: &State, services: &BTreeSet<ServiceName>) -> bool {
@@ -67,8 +80,11 @@ fn unpinned_tasks<'a>(state: &'a State, secrets: &BTreeSet<SecretId>) -> Vec<&'a
     let results =
         secrets.iter().flat_map(|id| state.templates_of(*id)).map(|template| template.secret);
     let changed: BTreeSet<SecretId> = results.chain(secrets.iter().copied()).collect();
-    let users = changed.iter().flat_map(|secret| state.users_of(*secret));
-    let users: BTreeMap<_, _> = users.map(|service| (service.id, service)).collect();
+    let users: BTreeMap<_, _> = changed
+        .iter()
+        .flat_map(|secret| state.users_of(*secret))
+        .map(|service| (service.id, service))
+        .collect();
     let follows = |grants: &[Grant]| {
         grants.iter().any(|grant| grant.pinned.is_none() && changed.contains(&grant.secret))
     };

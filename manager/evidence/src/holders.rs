@@ -49,10 +49,14 @@ pub fn reported_holders<'a>(
     let Some(service) = known.and_then(|task| state.services().get(&task.service)) else {
         return Vec::new();
     };
-    let revocations = state.nodes().get(&node).into_iter().flat_map(|node| &node.revocations);
-    let revoked = revocations.filter(|revocation| revocation.tasks.contains(&task));
-    let revoked =
-        revoked.flat_map(|revocation| &revocation.secrets).find(|revoked| revoked.id == carrier);
+    let revoked = state
+        .nodes()
+        .get(&node)
+        .into_iter()
+        .flat_map(|node| &node.revocations)
+        .filter(|revocation| revocation.tasks.contains(&task))
+        .flat_map(|revocation| &revocation.secrets)
+        .find(|revoked| revoked.id == carrier);
     let granted = service.live_grants().filter(|grant| grant.secret == carrier);
     let pattern = granted.map(|grant| grant.reads).min().or(revoked.map(|revoked| revoked.reads));
     if pattern.is_none() && !proves_access(reads) {
@@ -108,7 +112,9 @@ fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) 
     let mut findings = Vec::new();
     for file in &reads.files {
         let version = file.map_or(Some(HeldVersion::Any), |version| carrier.contents(version));
-        findings.extend(version.map(|version| (version, Reason::File)));
+        if let Some(version) = version {
+            findings.push((version, Reason::File));
+        }
     }
     for process in reads.processes.iter().filter(|process| pattern.counts(process.kind)) {
         let version = match process.version.map(|version| carrier.contents(version)) {
@@ -186,17 +192,28 @@ fn pins_and_copies(
         if let Some(history) = histories.get(&(id, service.id))
             && pattern != ReadPattern::EachUse
         {
-            let copied = history.last.and_then(|(_, version)| carrier.contents(version));
-            findings.extend(copied.map(|version| (version, Reason::Copy)));
-            let last_read = history.last.map_or(service.created_at, |(at, _)| at);
-            let lost_at = history.lost_at.filter(|lost_at| last_read < *lost_at);
-            if let Some(newest) = lost_at.and_then(|at| newest_before(secret, at)) {
-                findings.push((HeldVersion::UpTo(newest), Reason::LostReads));
-            }
+            findings.extend(copy_findings(history, service, carrier));
         }
         holders.extend(findings.into_iter().map(|finding| service_holder(service, id, finding)));
     }
     holders
+}
+
+fn copy_findings(history: &ReadHistory, service: &Service, carrier: Carrier<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some((_, version)) = history.last
+        && let Some(copied) = carrier.contents(version)
+    {
+        findings.push((copied, Reason::Copy));
+    }
+    let last_read = history.last.map_or(service.created_at, |(at, _)| at);
+    if let Some(lost_at) = history.lost_at
+        && last_read < lost_at
+        && let Some(newest) = newest_before(carrier.secret, lost_at)
+    {
+        findings.push((HeldVersion::UpTo(newest), Reason::LostReads));
+    }
+    findings
 }
 
 /// Whether some service may have read the current version, by itself or in a template's result.

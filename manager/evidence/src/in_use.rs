@@ -35,8 +35,9 @@ pub enum KnownTo {
 /// Whether one of these versions is current, pinned or in a canary, or its source still accepts it. The number 0
 /// stands for any version.
 pub fn is_given_out(state: &State, secret: SecretId, versions: &[u64]) -> bool {
-    let mut given = active_versions(state, secret).into_iter();
-    given.any(|version| versions.contains(&version.get()) || versions.contains(&0))
+    active_versions(state, secret)
+        .into_iter()
+        .any(|version| versions.contains(&version.get()) || versions.contains(&0))
 }
 
 fn active_versions(state: &State, id: SecretId) -> BTreeSet<Version> {
@@ -75,9 +76,12 @@ pub fn still_in_use(
     {
         return Some(StillInUse::NeverChanged(pruned));
     }
-    let blocking = || holders.iter().filter(|holder| Caller::Exposed.is_blocked_by(&holder.reason));
     exposed()
-        .rfind(|old| blocking().any(|holder| holder.version.may_be(*old)))
+        .rfind(|old| {
+            holders.iter().any(|holder| {
+                Caller::Exposed.is_blocked_by(&holder.reason) && holder.version.may_be(*old)
+            })
+        })
         .map(StillInUse::Held)
 }
 

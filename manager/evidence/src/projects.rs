@@ -18,8 +18,9 @@ pub(crate) fn is_in_project(service: &Service) -> bool {
 /// A warning for each visible Compose service that has the secret and no task.
 pub fn idle_project_warnings(viewer: ScopedState<'_>, secret: SecretId) -> BTreeSet<String> {
     let state = viewer.state;
-    let users = state.carriers_of(secret).flat_map(|carrier| state.users_of(carrier.id));
-    users
+    state
+        .carriers_of(secret)
+        .flat_map(|carrier| state.users_of(carrier.id))
         .filter(|service| is_in_project(service) && viewer.service(service.id).is_some())
         .filter(|service| state.tasks_of_service(service.id).next().is_none())
         .map(|service| format!("{}: {NO_CONTAINER}", service.name))

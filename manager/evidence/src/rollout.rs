@@ -89,8 +89,6 @@ pub fn assess(
         Some(mismatch) => Phase::Held(*mismatch),
         None => inputs.advance(&faults, &mut progress),
     };
-    let is_proven =
-        |replica: &&Replica| inputs.has_change(replica) && inputs.unproven(replica).is_none();
     let left_alone = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
     Assessment {
         is_over: !matches!(phase, Phase::Held(_))
@@ -101,7 +99,11 @@ pub fn assess(
             && inputs.outdated().next().is_none()
             && elapsed(progress.active_at, observed.now)
                 > WATCH_PERIOD.saturating_add(inputs.monitor()),
-        healthy: observed.replicas.iter().filter(is_proven).count(),
+        healthy: observed
+            .replicas
+            .iter()
+            .filter(|replica| inputs.has_change(replica) && inputs.unproven(replica).is_none())
+            .count(),
         outdated: inputs.pending_restarts().count(),
         left_alone: left_alone.map(|replica| replica.id.clone()).collect(),
         progress,

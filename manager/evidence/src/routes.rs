@@ -40,9 +40,14 @@ pub fn questions(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet
 
 /// The secrets that running tasks have lost. A question about all secrets has to name them.
 pub fn revoked_secrets(state: &State) -> BTreeSet<SecretId> {
-    let revocations = state.nodes().values().flat_map(|node| &node.revocations);
-    let with_tasks = revocations.filter(|revocation| !revocation.tasks.is_empty());
-    with_tasks.flat_map(|revocation| &revocation.secrets).map(|secret| secret.id).collect()
+    state
+        .nodes()
+        .values()
+        .flat_map(|node| &node.revocations)
+        .filter(|revocation| !revocation.tasks.is_empty())
+        .flat_map(|revocation| &revocation.secrets)
+        .map(|secret| secret.id)
+        .collect()
 }
 
 /// Each carrier of a secret with each service that has a grant of it.
@@ -86,14 +91,19 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
             }
         }
     }
-    // Most secrets have no revocation, and need no such set.
+    add_revoked_routes(state, secret, &mut routes);
+    routes
+}
+
+fn add_revoked_routes(state: &State, secret: SecretId, routes: &mut Vec<Route>) {
+    // Built lazily, because most secrets have no revocation.
     let mut listed = None;
     for (node, revocation) in state.revocations() {
         let Revocation { service, name, secrets, tasks: revoked_tasks, unconfirmed } = &*revocation;
         for revoked in
             secrets.iter().filter(|revoked| contents_of(state, revoked).any(|id| id == secret))
         {
-            let tasks = listed.get_or_insert_with(|| routed_tasks(&routes));
+            let tasks = listed.get_or_insert_with(|| routed_tasks(routes));
             let has_tasks = !revoked_tasks.is_empty();
             let pending = unconfirmed.map(|at| Link::Revoked { at, has_tasks });
             let unlisted = revoked_tasks.iter().filter(|id| tasks.insert((node, revoked.id, **id)));
@@ -109,7 +119,6 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
             }));
         }
     }
-    routes
 }
 
 /// The node, carrier and task of each route that leads to a task.

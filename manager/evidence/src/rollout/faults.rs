@@ -85,12 +85,6 @@ impl<'a> Inputs<'a> {
             return None;
         }
         let predates_change = exit.started_at <= change.at;
-        let repeats = |is_alike: &dyn Fn(&Exit) -> bool| {
-            let same_change = self.observed.exits.iter().filter(|other| {
-                (change.revision..=exit.receipt.revision).contains(&other.receipt.revision)
-            });
-            same_change.filter(|other| is_alike(other)).nth(REPEATED_EXITS - 1).is_some()
-        };
         let kind = match exit.status {
             ExitStatus::Stopped => return None,
             status if predates_change && self.is_rotate_signal(status) => {
@@ -101,11 +95,16 @@ impl<'a> Inputs<'a> {
                 FindingKind::Crashed
             }
             // One failed command, such as a `grep` under `keyhole run`, is no outage.
-            status if status.is_error() && repeats(&|other| other.status.is_error()) => {
+            status
+                if status.is_error()
+                    && self.is_repeated(change, exit, |other| other.status.is_error()) =>
+            {
                 FindingKind::KeepsExiting
             }
             _ if exit.is_restarted
-                && repeats(&|other| other.is_restarted && other.id.is_same_place(&exit.id)) =>
+                && self.is_repeated(change, exit, |other| {
+                    other.is_restarted && other.id.is_same_place(&exit.id)
+                }) =>
             {
                 FindingKind::KeepsExiting
             }
@@ -113,6 +112,22 @@ impl<'a> Inputs<'a> {
         };
         let finding = finding(&exit.id, kind, Some(exit.status.to_string()));
         Some(Fault { change, finding, exit: Some(exit), started_at: exit.started_at, at: exit.at })
+    }
+
+    /// Whether enough similar exits have followed `change` to count as a crash loop.
+    fn is_repeated(
+        self,
+        change: &RolloutChange,
+        exit: &Exit,
+        is_similar: impl Fn(&Exit) -> bool,
+    ) -> bool {
+        let revisions = change.revision..=exit.receipt.revision;
+        self.observed
+            .exits
+            .iter()
+            .filter(|other| revisions.contains(&other.receipt.revision) && is_similar(other))
+            .nth(REPEATED_EXITS - 1)
+            .is_some()
     }
 
     fn is_rotate_signal(self, status: ExitStatus) -> bool {
@@ -143,15 +158,15 @@ impl<'a> Inputs<'a> {
 
     /// A change is not to blame for a crash loop that began before it.
     fn was_healthy_before(self, fault: &Fault<'_>) -> bool {
-        let is_earlier_crash = |exit: &&Exit| {
+        let earlier_crashes = self.observed.exits.iter().filter(|exit| {
             exit.status.is_error()
                 && exit.id.platform == fault.finding.replica.platform
                 && (!exit.id.keeps_name() || exit.id.is_same_place(&fault.finding.replica))
                 && exit.receipt.revision < fault.change.revision
                 && exit.at <= fault.started_at
                 && elapsed(exit.at, fault.change.at) < RECOVERY_PERIOD
-        };
-        self.observed.exits.iter().filter(is_earlier_crash).count() < REPEATED_EXITS
+        });
+        earlier_crashes.count() < REPEATED_EXITS
     }
 
     pub(super) fn track_failure(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {

@@ -7,7 +7,9 @@ use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout
 
 use super::faults::Fault;
 use super::successors::Occupant;
-use super::{ExitStatus, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding};
+use super::{
+    ExitStatus, FailedOrder, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding,
+};
 
 /// This bounds the size of a rollout's row, and of a question to the nodes.
 const MAX_BATCH: usize = 1024;
@@ -107,10 +109,9 @@ impl<'a> Inputs<'a> {
         obstacles
     }
 
-    fn failed_order(self, restart: &Restart) -> Option<&'a Option<String>> {
+    fn failed_order(self, restart: &Restart) -> Option<&'a FailedOrder> {
         let ReplicaRef { task, run, .. } = &restart.replica;
-        let mut orders = self.observed.failed_orders.iter();
-        orders.find(|order| order.task == *task && order.run == *run).map(|order| &order.why)
+        self.observed.failed_orders.iter().find(|order| order.task == *task && order.run == *run)
     }
 
     /// An order that a node may be carrying out cannot be taken back. A refused one can.
@@ -126,7 +127,7 @@ impl<'a> Inputs<'a> {
             }
             Occupant::Nobody => {
                 restart.replica.keeps_name()
-                    && (self.failed_order(restart) == Some(&None)
+                    && (self.failed_order(restart).is_some_and(|order| order.why.is_none())
                         || self.is_shut_down(restart)
                         || !self.state.nodes().contains_key(&restart.replica.node))
             }
@@ -167,7 +168,8 @@ impl<'a> Inputs<'a> {
         {
             *restart = self.new_restart(&replica.id);
         }
-        match (occupant, self.failed_order(restart).filter(|why| why.is_some())) {
+        let error = self.failed_order(restart).and_then(|order| order.why.as_ref());
+        match (occupant, error) {
             (Occupant::Successor(replica), _) => {
                 let is_unread = replica.is_outdated || !replica.has_read;
                 if is_unread && replica.health == Health::Healthy {
@@ -175,9 +177,9 @@ impl<'a> Inputs<'a> {
                 }
                 self.unproven(replica)
             }
-            (_, Some(why)) => {
-                restart.refusal.clone_from(why);
-                Some(finding(&restart.replica, FindingKind::RestartFailed, why.clone()))
+            (_, Some(error)) => {
+                restart.refusal = Some(error.clone());
+                Some(finding(&restart.replica, FindingKind::RestartFailed, Some(error.clone())))
             }
             (Occupant::Original(_), None) => {
                 let kind = if restart.refusal.is_some() {
@@ -244,15 +246,12 @@ impl<'a> Inputs<'a> {
         obstacle: Option<&Finding>,
         progress: &RolloutProgress,
     ) -> Option<Finding> {
-        let is_fatal = |fault: &&Fault<'_>| {
-            let counts = if self.service.spec.is_paced() {
-                fault.exit.is_some() && self.is_restartable(&fault.finding.replica)
-            } else {
-                fault.predates_change()
-                    || fault.exit.is_some() && self.is_restartable(&fault.finding.replica)
-            };
-            counts && fault.change.revision == self.rollout.change.revision
-        };
+        let fault = faults.iter().find(|fault| {
+            let has_crashed = fault.exit.is_some() && self.is_restartable(&fault.finding.replica);
+            let is_fatal =
+                has_crashed || (!self.service.spec.is_paced() && fault.predates_change());
+            is_fatal && fault.change.revision == self.rollout.change.revision
+        });
         let is_late = elapsed(progress.active_at, self.observed.now) > PROGRESS_TIMEOUT;
         let permanent = obstacle.filter(|obstacle| match obstacle.kind {
             FindingKind::RestartFailed => true,
@@ -260,7 +259,7 @@ impl<'a> Inputs<'a> {
             FindingKind::Monitored => false,
             _ => is_late,
         });
-        faults.iter().find(is_fatal).map(|fault| &fault.finding).or(permanent).cloned()
+        fault.map(|fault| &fault.finding).or(permanent).cloned()
     }
 
     /// Whether only the health check may have failed, because it reads a newer value than the application has.

@@ -76,10 +76,11 @@ impl<'a> Inputs<'a> {
         for replica in &self.observed.replicas {
             unmatched.entry((replica.id.node, replica.id.name.clone())).or_default().push(replica);
         }
-        let by_name = slots.map(|(slot, since)| {
-            (slot, since, unmatched.remove(&(slot.node, slot.name.clone())).unwrap_or_default())
-        });
-        let by_name: Vec<_> = by_name.collect();
+        let by_name: Vec<_> = slots
+            .map(|(slot, since)| {
+                (slot, since, unmatched.remove(&(slot.node, slot.name.clone())).unwrap_or_default())
+            })
+            .collect();
         // The oldest come first, so that a passing command does not take the place of a real successor.
         let mut unmatched: Vec<&Replica> = unmatched.into_values().flatten().collect();
         unmatched.sort_by_key(|replica| replica.started_at);

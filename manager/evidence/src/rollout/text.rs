@@ -108,12 +108,15 @@ impl<'a> Report<'a> {
     /// What the rollout leaves out.
     pub fn notes(&self) -> Vec<String> {
         let Inputs { state, service, observed, .. } = self.inputs;
-        let mut notes = Vec::from_iter(
-            self.assessment.left_alone.first().map(|replica| self.explain_not_restarted(replica)),
-        );
-        let has_task =
-            |node: &&NodeId| state.live_tasks(**node).any(|task| task.service == service.id);
-        if let Some(node) = observed.offline.iter().find(has_task) {
+        let mut notes = Vec::new();
+        if let Some(replica) = self.assessment.left_alone.first() {
+            notes.push(self.explain_not_restarted(replica));
+        }
+        let offline = observed
+            .offline
+            .iter()
+            .find(|node| state.live_tasks(**node).any(|task| task.service == service.id));
+        if let Some(node) = offline {
             notes.push(format!(
                 "node {} is offline, so its tasks are skipped until it is back",
                 self.hostname(*node)
@@ -154,8 +157,10 @@ impl<'a> Report<'a> {
             at: rollout.change.at,
             ..Problem::new(kind, service.name.as_str(), text, command)
         };
-        let mut problems =
-            Vec::from_iter(progress.failure.as_ref().map(|failure| self.failure_problem(failure)));
+        let mut problems = Vec::new();
+        if let Some(failure) = &progress.failure {
+            problems.push(self.failure_problem(failure));
+        }
         let summary = self.summary().unwrap_or_default();
         if let (Some(cause), Phase::Failed(_)) = (&progress.pause, phase) {
             let (purpose, command) = self.remedy(&rollout.change, cause);
@@ -188,7 +193,7 @@ impl<'a> Report<'a> {
             self.secrets(change).map(|(secret, _)| secret.name.to_string()).collect();
         let changed = match &names[..] {
             [] => "a secret".to_owned(),
-            [first, _, _, _, _, _, ..] => format!("{first} and {} more", names.len() - 1),
+            [first, ..] if names.len() > 5 => format!("{first} and {} more", names.len() - 1),
             _ => names.join(", "),
         };
         let latest = &self.inputs.rollout.change;
