@@ -55,6 +55,30 @@ struct RunningTask {
     memory: Option<Version>,
 }
 
+impl RunningTask {
+    fn report(&self) -> TaskReads {
+        let mut processes = Vec::new();
+        if let Some(version) = self.memory
+            && self.file != Some(version)
+        {
+            processes.push(Process {
+                pid: Some(1),
+                program: "app".to_owned(),
+                version: Ok(version),
+                kind: HoldKind::Read,
+                read_at: Timestamp(1),
+                more: 0,
+            });
+        }
+        TaskReads {
+            service: Some(self.service.to_string()),
+            files: self.file.map(Some).into_iter().collect(),
+            processes,
+            is_checked: true,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct Machine {
     is_offline: bool,
@@ -110,7 +134,9 @@ impl World {
             world.run(Command::JoinNode { id: node(number), hostname, machine: String::new() });
             world.machines.insert(node(number), Machine::default());
         }
-        (0..SERVICES).for_each(|service| world.create_service(service));
+        for service in 0..SERVICES {
+            world.create_service(service);
+        }
         world
     }
 
@@ -187,7 +213,9 @@ impl World {
     fn stop(&mut self, node: NodeId) {
         let machine = self.machines.get_mut(&node).unwrap();
         let Some((id, task)) = machine.tasks.pop_first() else { return };
-        machine.cache.extend(task.file.map(|version| (task.service, version)));
+        if let Some(version) = task.file {
+            machine.cache.insert(task.service, version);
+        }
         if !machine.is_offline {
             self.run(Command::EndTask { id, node, reason: String::new() });
         }
@@ -271,32 +299,11 @@ impl World {
     /// Only the nodes in [`questions`] answer.
     fn holders(&self, confirmed: Revision) -> Vec<Holder> {
         let polled = questions(&self.state, secret()).remove(&secret()).unwrap_or_default();
-        let reads = |task: &RunningTask| {
-            let process = |version| Process {
-                pid: Some(1),
-                program: "app".to_owned(),
-                version: Ok(version),
-                kind: HoldKind::Read,
-                read_at: Timestamp(1),
-                more: 0,
-            };
-            TaskReads {
-                service: Some(task.service.to_string()),
-                files: task.file.map(Some).into_iter().collect(),
-                processes: task
-                    .memory
-                    .filter(|version| Some(*version) != task.file)
-                    .map(process)
-                    .into_iter()
-                    .collect(),
-                is_checked: true,
-            }
-        };
         let mut reports = Reports::new();
         for node in polled {
             let machine = &self.machines[&node];
             if !machine.is_offline {
-                let tasks = machine.tasks.iter().map(|(id, task)| (*id, reads(task))).collect();
+                let tasks = machine.tasks.iter().map(|(id, task)| (*id, task.report())).collect();
                 let answer = Answer { is_complete: true, tasks, ..Default::default() };
                 reports
                     .insert(node, NodeReport { confirmed, answers: [(secret(), answer)].into() });

@@ -457,13 +457,16 @@ type Foreign = BTreeMap<ServiceId, (BTreeSet<SecretId>, Vec<String>)>;
 
 fn foreign(state: &State, scope: &Scope) -> Foreign {
     let visible = state.scoped_to(scope);
-    let of = |service: &Service| {
+    let mut foreign = Foreign::new();
+    for service in state.services().values() {
         let grants = service.spec.grants.iter().map(|grant| grant.secret);
-        let foreign: BTreeSet<_> = grants.filter(|id| visible.secret(*id).is_none()).collect();
-        let nodes = service.spec.constraints.iter().map(ToString::to_string).collect();
-        (service.id, (foreign, nodes))
-    };
-    state.services().values().map(of).filter(|(_, (foreign, _))| !foreign.is_empty()).collect()
+        let hidden: BTreeSet<_> = grants.filter(|id| visible.secret(*id).is_none()).collect();
+        if !hidden.is_empty() {
+            let constraints = service.spec.constraints.iter().map(ToString::to_string).collect();
+            foreign.insert(service.id, (hidden, constraints));
+        }
+    }
+    foreign
 }
 
 fn cases() -> u32 {

@@ -29,11 +29,16 @@ fn rendered(inputs: &[ValueKey]) -> SealedValue {
 }
 
 fn current(state: &State, inputs: &[SecretId], changed: &[ValueKey]) -> Option<Vec<ValueKey>> {
-    let version = |secret: &SecretId| {
-        let new = changed.iter().find(|key| key.secret == *secret).copied();
-        new.or(Some(ValueKey { secret: *secret, version: state.secrets().get(secret)?.current }))
-    };
-    inputs.iter().map(version).collect()
+    inputs
+        .iter()
+        .map(|secret| {
+            let new = changed.iter().find(|key| key.secret == *secret).copied();
+            new.or(Some(ValueKey {
+                secret: *secret,
+                version: state.secrets().get(secret)?.current,
+            }))
+        })
+        .collect()
 }
 
 fn next(state: &State, id: SecretId) -> Version {
@@ -41,19 +46,23 @@ fn next(state: &State, id: SecretId) -> Version {
 }
 
 fn results(state: &State, changed: &[ValueKey]) -> Vec<RenderedResult> {
-    let due = changed.iter().flat_map(|key| state.templates_of(key.secret));
-    let due: BTreeMap<SecretId, &Template> =
-        due.map(|template| (template.secret, template)).collect();
-    let result = |(id, template): (SecretId, &Template)| {
-        let version = next(state, id);
-        let value = rendered(&current(state, &template.inputs, changed).unwrap());
-        if state.level() >= 3 && value == rendered(&state.current_inputs(id)) {
-            RenderedResult::Unchanged(ValueKey { secret: id, version })
-        } else {
-            RenderedResult::Changed(RotateItem { id, version, value })
-        }
-    };
-    due.into_iter().map(result).collect()
+    let templates: BTreeMap<SecretId, &Template> = changed
+        .iter()
+        .flat_map(|key| state.templates_of(key.secret))
+        .map(|template| (template.secret, template))
+        .collect();
+    templates
+        .into_iter()
+        .map(|(id, template)| {
+            let version = next(state, id);
+            let value = rendered(&current(state, &template.inputs, changed).unwrap());
+            if state.level() >= 3 && value == rendered(&state.current_inputs(id)) {
+                RenderedResult::Unchanged(ValueKey { secret: id, version })
+            } else {
+                RenderedResult::Changed(RotateItem { id, version, value })
+            }
+        })
+        .collect()
 }
 
 #[derive(Debug, Clone)]

@@ -190,10 +190,9 @@ impl World {
     pub(crate) fn restart(&mut self, number: usize) {
         let node = self.apps[number].id.node;
         self.stop(number, ExitStatus::Stopped);
-        self.exits
-            .iter_mut()
-            .filter(|exit| exit.id.node == node)
-            .for_each(|exit| exit.can_start = false);
+        for exit in self.exits.iter_mut().filter(|exit| exit.id.node == node) {
+            exit.can_start = false;
+        }
         self.apps[number] = self.start(node);
     }
 
@@ -311,7 +310,9 @@ impl World {
     pub(crate) fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now.0 += SECOND;
-            (0..self.apps.len()).for_each(|number| self.step_node(number));
+            for number in 0..self.apps.len() {
+                self.step_node(number);
+            }
             self.min_serving = self.min_serving.min(self.serving().len());
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;
@@ -322,24 +323,26 @@ impl World {
         }
     }
 
+    fn restart_order(&self, app: &App) -> Option<(String, u64)> {
+        let rollout = self.state.rollouts().get(&service())?;
+        if rollout.progress.pause.is_some() {
+            return None;
+        }
+        let replica = rollout.ordered().find(|replica| {
+            replica.run == app.id.run
+                || !app.is_running && replica.node == app.id.node && replica.name == app.id.name
+        })?;
+        Some((replica.run.clone(), rollout.change.revision.index))
+    }
+
     fn step_node(&mut self, number: usize) {
         let app = &self.apps[number];
         if app.is_offline {
             return;
         }
-        let rollout = self
-            .state
-            .rollouts()
-            .get(&service())
-            .filter(|rollout| rollout.progress.pause.is_none());
-        let order = rollout.and_then(|rollout| {
-            let is_own = |replica: &&ReplicaRef| {
-                replica.run == app.id.run
-                    || !app.is_running && replica.node == app.id.node && replica.name == app.id.name
-            };
-            Some((rollout.ordered().find(is_own)?.run.clone(), rollout.change.revision.index))
-        });
-        if let Some(order) = order.filter(|order| !self.orders.contains(order)) {
+        if let Some(order) = self.restart_order(app)
+            && !self.orders.contains(&order)
+        {
             self.orders.push(order);
             self.restart(number);
         } else if !app.is_running && self.has_restart_policy {
