@@ -1,5 +1,4 @@
-//! The assignment of a node: what the managers tell the node about its tasks. An assignment lists
-//! the files of each task. For each file, it names one version of one secret.
+//! A node's assignment: its tasks, their files, and the secret version in each file.
 //!
 //! An assignment has no secret values, only a [`ValueKey`] for each. The managers send the values
 //! separately, encrypted for the node.
@@ -15,9 +14,7 @@ use crate::{
 /// One version of one secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ValueKey {
-    /// The secret's id.
     pub secret: SecretId,
-    /// The number of the secret's version.
     pub version: Version,
 }
 
@@ -30,7 +27,7 @@ pub struct AssignedGrant {
     pub value: ValueKey,
     /// The value's length in bytes: the file's size.
     pub size: u32,
-    /// The secret's name, for the file's attribute `user.keyhole.secret` and for the audit.
+    /// The secret's name, for the `user.keyhole.secret` attribute and the audit log.
     pub name: SecretName,
     /// Where the file appears.
     pub target: Target,
@@ -46,24 +43,22 @@ pub struct AssignedGrant {
 #[derive(Debug, Clone, Eq)]
 pub struct AssignedTask {
     pub id: TaskId,
-    /// The service of the task.
     pub service: ServiceName,
     /// The task's files. Their targets do not conflict ([`Target::conflicts_with`]). Clones of this
     /// `AssignedTask` share one list in memory.
     pub grants: Arc<[AssignedGrant]>,
-    /// The reason if this node gets no files for the task, and else `None`. With a reason, `grants`
-    /// is empty.
+    /// Why the task gets no files on this node. If set, `grants` is empty.
     pub rejected: Option<String>,
     /// What the node does when the task has new versions of its files.
     pub on_rotate: Option<OnRotate>,
-    /// Whether it sees a version on trial. Then no other task may get its files.
+    /// Whether the task sees a canary version. If so, no other task may be given its files.
     pub is_canary: bool,
     /// Whether `on_rotate` has to wait, because a certificate among the files does not match its key.
     pub is_held: bool,
 }
 
-/// First checks whether both tasks share one list of grants in memory, which is fast. Most tasks
-/// have not changed since the previous assignment, and share the list of grants with it.
+/// Compares the grant lists by pointer first, because most tasks are unchanged and share their list
+/// with the previous assignment.
 impl PartialEq for AssignedTask {
     fn eq(&self, other: &Self) -> bool {
         let Self { id, service, grants, rejected, on_rotate, is_canary, is_held } = self;
@@ -89,8 +84,8 @@ impl Assignment {
         self.grants().map(|grant| grant.value).collect()
     }
 
-    /// Gives each unchanged task the list of grants that it has in `earlier`. Both assignments then
-    /// share this memory, and the next comparison is fast.
+    /// Makes each unchanged task share its grant list with `earlier`, which saves memory and speeds
+    /// up the next comparison.
     pub fn sharing(mut self, earlier: &Self) -> Self {
         for task in &mut self.tasks {
             if let Some(same) = earlier.find(task.id).filter(|before| *before == task) {
@@ -100,7 +95,7 @@ impl Assignment {
         self
     }
 
-    /// Those of `values` that no task of this node may read.
+    /// The subset of `values` that no task on this node may read.
     pub fn without_readers(&self, mut values: BTreeSet<ValueKey>) -> BTreeSet<ValueKey> {
         for grant in self.grants() {
             if values.is_empty() {
@@ -111,12 +106,12 @@ impl Assignment {
         values
     }
 
-    /// The tasks that only one of the assignments has, or that differ. In another incarnation, these are
-    /// all tasks: after a restore, the same version of the same secret may have another value.
+    /// The tasks that were added, removed or changed. If the incarnation differs, that is every
+    /// task: after a restore, the same version of a secret may have a different value.
     pub fn changed_tasks(&self, next: &Self) -> BTreeSet<TaskId> {
         let same_incarnation = self.revision.incarnation == next.revision.incarnation;
         let mut changed = BTreeSet::new();
-        // When a task starts or ends, the node first shows the assignment that it has already.
+        // When a task starts or exits, the node first republishes its current assignment.
         if std::ptr::eq(self, next) {
             return changed;
         }

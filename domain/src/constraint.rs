@@ -13,7 +13,6 @@ use crate::{Labels, NodeId};
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFacts<'a> {
     pub id: NodeId,
-    /// The node's host name.
     pub hostname: &'a str,
     pub labels: &'a Labels,
 }
@@ -78,8 +77,8 @@ pub enum ConstraintError {
 }
 
 impl Constraint {
-    /// Whether the node meets this constraint. From cluster level 1 on, upper and lower case make no
-    /// difference in host names.
+    /// Whether the node meets this constraint. From cluster level 1 on, host names are
+    /// case-insensitive.
     pub fn admits(&self, node: &NodeFacts<'_>, level: u32) -> bool {
         let actual = match &self.attribute {
             Attribute::Id => node.id.as_str(),
@@ -108,7 +107,7 @@ impl Constraint {
             && !self.value.eq_ignore_ascii_case(&other.value)
     }
 
-    /// One constraint that admits the nodes of this one and those of the other, which it [excludes](Self::excludes).
+    /// The union of this constraint and one that it [excludes](Self::excludes).
     #[must_use]
     pub fn or(&self, other: &Self) -> Self {
         let value = format!("{},{}", self.value, other.value);
@@ -253,8 +252,8 @@ mod tests {
         assert!("node.labels.o!n=e == x".parse::<Constraint>().is_ok());
     }
 
-    /// Tries all texts that begin with `node.labels.` and go on with one to eight more characters.
-    /// These are `a`, `!`, `=` and space.
+    /// Tries `node.labels.` followed by every sequence of one to eight characters from `a`, `!`,
+    /// `=` and space.
     #[test]
     fn display_round_trips_for_all_short_inputs() {
         let mut texts = vec![String::from("node.labels.")];

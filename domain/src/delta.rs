@@ -1,4 +1,4 @@
-//! The difference between two assignments of a node. With it, a manager sends only what changed.
+//! The difference between two assignments of a node, so that a manager sends only what changed.
 //!
 //! Invariant: the delta between two assignments, applied to the first one, gives the second one.
 
@@ -48,7 +48,7 @@ impl AssignmentDelta {
             return Self { results_in, tasks: after.tasks.clone(), ..Self::default() };
         };
         let mut delta = Self { applies_to: Some(before.revision), results_in, ..Self::default() };
-        // Both lists have the order of the ids.
+        // Both lists are sorted by id.
         let mut old_tasks = before.tasks.iter().peekable();
         for task in &after.tasks {
             while let Some(removed) = old_tasks.next_if(|old| old.id < task.id) {
@@ -82,9 +82,9 @@ impl AssignmentDelta {
         whole.chain(single)
     }
 
-    /// The values that are in the delta but not in `before`. The node lacks these values, so the
-    /// manager has to send them with the delta. `is_newer` may say that a value was made after `before`,
-    /// which spares the search through all its files.
+    /// The values that are in the delta but not in `before`, which the manager must send along.
+    /// `is_newer` may report that a value was created after `before`, which avoids searching all
+    /// its files.
     pub fn values(
         &self,
         before: Option<&Assignment>,
@@ -101,8 +101,8 @@ impl AssignmentDelta {
 
     /// Applies the delta to `before`, and returns the result. `before` itself does not change.
     pub fn apply(self, before: Option<&Assignment>) -> Result<Assignment, DeltaError> {
-        // A node may have thousands of tasks, and usually few of them change. So the list stays sorted
-        // instead of being made again.
+        // A node may have thousands of tasks, of which usually few change, so the sorted list is
+        // edited rather than rebuilt.
         let mut tasks: Vec<AssignedTask> = match (self.applies_to, before) {
             (None, _) => Vec::new(),
             (Some(applies_to), Some(before)) if before.revision == applies_to => {

@@ -7,20 +7,19 @@
 
 use std::fmt;
 
-/// A known cause of a failure, in Keyhole's own words.
+/// A known cause of failure, as a fixed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Diagnosis(&'static str);
 
 impl Diagnosis {
-    /// The server wants fewer requests.
+    /// The server is rate-limiting requests.
     pub const THROTTLED: Self = Self("the server limits the rate of requests");
     /// PostgreSQL has no rule for this client.
     pub const NO_HBA_ENTRY: Self = Self("pg_hba.conf does not allow this login");
     /// The database session was closed before the command reached it.
     pub const NO_SUCH_SESSION: Self = Self("the session no longer exists");
-    /// Databases say this also if the user does not exist.
+    /// Databases also report this if the user does not exist.
     pub const LOGIN_FAILED: Self = Self("the login failed: the credentials are wrong");
-    /// PostgreSQL does not have the user.
     pub const NO_SUCH_ROLE: Self = Self("the role does not exist");
     /// MySQL has no user for this host.
     pub const HOST_REFUSED: Self = Self("this host may not connect");
@@ -47,7 +46,8 @@ impl fmt::Display for Diagnosis {
     }
 }
 
-/// The first match wins, so specific causes come first. A pattern matches a line that has all its parts between `*`.
+/// The first match wins, so specific causes come first. A pattern matches a line that contains all
+/// its `*`-separated parts.
 const CAUSES: &[(&[&str], Diagnosis)] = &[
     // SOPS
     (

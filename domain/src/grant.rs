@@ -26,7 +26,7 @@ pub struct GrantId(pub u64);
 pub struct GrantSpec {
     /// The secret's name.
     pub source: SecretName,
-    /// The key of the one field of the secret that the file has.
+    /// If set, the file contains only this field of the secret.
     pub field: Option<String>,
     /// Where the file appears.
     pub target: Target,
@@ -73,7 +73,7 @@ pub enum GrantSpecError {
     /// The text after `version=` is not a whole number from 1 up.
     #[error(transparent)]
     Version(#[from] VersionError),
-    /// The text after `reads=` is none of its values.
+    /// The text after `reads=` is not a known pattern.
     #[error(transparent)]
     Reads(#[from] ReadPatternError),
 }

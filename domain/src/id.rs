@@ -31,7 +31,7 @@ fn encode(entropy: [u8; 16]) -> [u8; ID_LEN] {
     text
 }
 
-/// The first 16 bytes as one number, which has the same order.
+/// The first 16 bytes as an integer that sorts the same way.
 fn prefix(id: &[u8; ID_LEN]) -> u128 {
     id.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
 }
@@ -47,8 +47,8 @@ macro_rules! ids {
         pub struct $name([u8; ID_LEN]);
 
         impl Ord for $name {
-            /// As for the bytes, but without a call into the C library. A node with many tasks compares
-            /// ids very often, and the first 16 bytes of two ids are hardly ever the same.
+            /// Byte order, but usually without calling `memcmp`. A node with many tasks compares
+            /// ids very often, and the first 16 bytes almost always differ.
             fn cmp(&self, other: &Self) -> Ordering {
                 prefix(&self.0).cmp(&prefix(&other.0)).then_with(|| self.0.cmp(&other.0))
             }
@@ -64,8 +64,8 @@ macro_rules! ids {
             /// The lowest id, at which a range of ids can begin.
             pub const MIN: Self = Self([b'0'; ID_LEN]);
 
-            /// Makes an id from 16 random bytes. The caller provides them, because this crate makes
-            /// no random numbers.
+            /// Creates an id from 16 random bytes. The caller provides them, because this crate has
+            /// no source of randomness.
             pub fn from_entropy(entropy: [u8; 16]) -> Self {
                 Self(encode(entropy))
             }
@@ -103,7 +103,7 @@ macro_rules! ids {
 }
 
 ids! {
-    /// A cluster. Its id is made once, by `keyhole manager run --init`.
+    /// A cluster. Its id is generated once, by `keyhole manager run --init`.
     ClusterId, "cluster";
     /// A secret. Its id stays the same when the value is rotated, and is never reused.
     SecretId, "secret";

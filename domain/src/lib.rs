@@ -1,9 +1,9 @@
 //! The types that all parts of Keyhole share: ids, names, versions, grants, constraints and
 //! assignments.
 //!
-//! Texts are checked once, when they are parsed. So a [`SecretName`] or a [`Target`], for example,
-//! is always valid. This crate uses no other crate of the project. It reads no clock and no files,
-//! makes no random numbers, and never holds the value of a secret.
+//! Input is validated once, when it is parsed, so a [`SecretName`] or a [`Target`] is always valid.
+//! This crate depends on no other crate in the workspace. It uses no clock, files or randomness,
+//! and never holds a secret value.
 
 mod assignment;
 mod bom;

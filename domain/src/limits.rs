@@ -19,7 +19,7 @@ pub const MAX_GRANTS: usize = 1_000;
 pub const MAX_CONSTRAINTS: usize = 128;
 /// Largest total size of one service's constraints, in bytes.
 pub const MAX_CONSTRAINT_BYTES: usize = 64 * 1024;
-/// The longest problem that the managers keep for a rotator, in bytes.
+/// The longest rotator error message that the managers store, in bytes.
 pub const MAX_PROBLEM_BYTES: usize = 1024;
 
 /// Why a value's length is refused.

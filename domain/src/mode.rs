@@ -36,7 +36,6 @@ impl FileMode {
     /// The mode of a grant that sets no mode.
     pub const DEFAULT: Self = Self(0o444);
 
-    /// Makes a mode from permission bits.
     pub fn new(bits: u32) -> Result<Self, ModeError> {
         match u16::try_from(bits) {
             Ok(bits) if bits <= 0o777 => Ok(Self(bits)),
@@ -44,12 +43,11 @@ impl FileMode {
         }
     }
 
-    /// The permission bits.
     pub fn bits(self) -> u16 {
         self.0
     }
 
-    /// Whether the owner can read the file, and nobody has a right that the owner lacks.
+    /// Whether the owner can read the file, and has every permission that group and others have.
     fn is_plausible(self) -> bool {
         let owner = self.0 >> 6;
         let group = self.0 >> 3 & 7;
@@ -61,14 +59,14 @@ impl FileMode {
 impl FromStr for FileMode {
     type Err = ModeError;
 
-    /// Reads an octal number: `0440`, `0o440` or `440`.
+    /// Parses an octal number: `0440`, `0o440` or `440`.
     ///
     /// `service inspect` shows modes as decimal numbers, as Docker does: 0400 is shown as 256. An
     /// operator may copy this number and write `mode=256`. The octal mode 0256 would let other
     /// users read the file.
     ///
-    /// So a number without a leading 0 is accepted only if its octal meaning is plausible. The
-    /// owner must be able to read the file, and nobody may have a right that the owner lacks.
+    /// So a number without a leading 0 is accepted only if it is plausible as octal: the owner can
+    /// read the file, and has every permission that group and others have.
     fn from_str(text: &str) -> Result<Self, ModeError> {
         let error = || ModeError::NotPermissions { text: text.chars().take(32).collect() };
         let digits = text.strip_prefix("0o").unwrap_or(text);

@@ -48,8 +48,8 @@ fn validate(
     Err(NameError::Invalid { kind, shown, max, allowed })
 }
 
-/// What an error may repeat of a text that was given in place of a secret's name or id. Other tools take
-/// `NAME=VALUE` there, so whatever is not a valid name may be a value.
+/// Redacts a secret's name or id for an error message, unless it is a valid name. Other tools
+/// accept `NAME=VALUE` in the same position, so invalid text may contain a value.
 pub fn shown_secret_name(text: &str) -> &str {
     if text.parse::<SecretName>().is_ok() { text } else { REDACTED }
 }
@@ -61,7 +61,7 @@ macro_rules! names {
         pub struct $name(Arc<str>);
 
         impl PartialEq for $name {
-            /// Most equal names are copies of one name, and share its text.
+            /// Most equal names are clones that share one allocation.
             fn eq(&self, other: &Self) -> bool {
                 Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
             }
@@ -74,7 +74,6 @@ macro_rules! names {
         }
 
         impl $name {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -106,7 +105,7 @@ macro_rules! names {
 /// The label with the name of a Compose project. Docker Compose gives it to all that it creates.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 
-/// The label of a service that names the file from which `service apply` has made it.
+/// The label that records the file from which `service apply` created a service.
 pub const SERVICE_FILE_LABEL: &str = "keyhole.file";
 
 names! {
@@ -135,7 +134,7 @@ pub enum LabelsError {
     TooLarge { bytes: usize },
 }
 
-/// Checked labels, sorted by key.
+/// Validated labels, sorted by key.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Labels(BTreeMap<String, String>);
 

@@ -31,11 +31,11 @@ impl fmt::Display for SignalName {
 /// What a node does when a task has new versions of its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OnRotate {
-    /// It sends this signal to the task's program.
+    /// Send this signal to the task's program.
     Signal(SignalName),
-    /// It asks systemd to reload the unit that the task belongs to.
+    /// Ask systemd to reload the task's unit.
     Reload,
-    /// It has the task's unit, container or pod restarted.
+    /// Restart the task's unit, container or pod.
     Restart,
 }
 
@@ -63,8 +63,8 @@ pub enum OnRotateError {
 impl FromStr for OnRotate {
     type Err = OnRotateError;
 
-    /// Reads `reload`, `restart`, or `signal:` with a signal's name. The name may begin with `SIG`, and its case does
-    /// not matter.
+    /// Parses `reload`, `restart` or `signal:NAME`. The name is case-insensitive and may start with
+    /// `SIG`.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "reload" => return Ok(Self::Reload),

@@ -1,11 +1,11 @@
-//! The pods of Kubernetes, and the patterns with which a service names those that may have it.
+//! Kubernetes pods, and the patterns with which a service selects the pods that may use it.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The audience of all tokens of Kubernetes that Keyhole accepts, and the name of its CSI driver.
+/// The audience of the Kubernetes tokens that Keyhole accepts, and the name of its CSI driver.
 pub const KUBERNETES_NAME: &str = "keyhole";
 
 /// The longest name of an object in Kubernetes.
@@ -24,12 +24,12 @@ pub struct Pod {
 }
 
 impl Pod {
-    /// `NAMESPACE/SERVICEACCOUNT`. Pods with the same one may have the same services.
+    /// `NAMESPACE/SERVICEACCOUNT`, which determines the services that the pod may use.
     pub fn full_account(&self) -> String {
         format!("{}/{}", self.namespace, self.account)
     }
 
-    /// Whether Kubernetes can have such a pod. Then its names need no quotes anywhere.
+    /// Whether all names are valid in Kubernetes, and so never need quoting.
     pub fn is_well_formed(&self) -> bool {
         [&self.namespace, &self.name, &self.uid, &self.account]
             .into_iter()
@@ -63,12 +63,12 @@ pub struct PodPattern {
 pub struct PodPatternError(String);
 
 impl PodPattern {
-    /// Whether the pattern names this pod.
+    /// Whether the pattern matches this pod.
     pub fn admits(&self, pod: &Pod) -> bool {
         self.admits_namespace(&pod.namespace) && glob_matches(&self.account, &pod.account)
     }
 
-    /// Whether the pattern names some pods of this namespace.
+    /// Whether the pattern can match pods in this namespace.
     pub fn admits_namespace(&self, namespace: &str) -> bool {
         glob_matches(&self.namespace, namespace)
     }

@@ -1,7 +1,7 @@
-//! The ways in which a process can have a version of a secret, and which of them count for a grant.
+//! The ways in which a process can hold a version of a secret, and which of them count for a grant.
 //!
-//! Nodes report every way, and the managers apply the grant's setting. So a change of the setting
-//! reaches no node, and holds for the past, too.
+//! Nodes report every kind of hold, and the managers apply the grant's setting. Changing the
+//! setting therefore involves no node, and applies retroactively.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,11 +14,11 @@ pub const LAUNCHER_PROGRAM: &str = "keyhole-launch";
 pub enum HoldKind {
     /// It has a descriptor or a mapping of the file.
     Open,
-    /// The file is mounted by itself in the process's mount namespace.
+    /// The file itself is bind-mounted in the process's mount namespace.
     Mount,
-    /// It has read the file, or a child that has ended has read the file for it.
+    /// It read the file, or a child that has exited read the file on its behalf.
     Read,
-    /// Its parent has ended, and may have had the version at the fork. Daemons start in this way.
+    /// Its parent has exited, and may have held the version at the fork. Daemons start this way.
     Orphan,
     /// Its parent still runs, and had the version at the fork.
     Fork,
@@ -31,7 +31,7 @@ pub enum HoldKind {
 /// How a service's programs use a file: the field `reads=` of a grant. The strictest comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum ReadPattern {
-    /// A program keeps what it has read, and passes it on to its children.
+    /// A program keeps what it has read, and its children inherit it.
     #[default]
     Once,
     /// A program keeps what it has read, but its forked children make no use of their copies.
@@ -40,7 +40,7 @@ pub enum ReadPattern {
     EachUse,
 }
 
-/// The text is no value of `reads=`.
+/// An invalid value for `reads=`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid reads {text:?} in --secret: must be once, ignore-forks or each-use")]
 pub struct ReadPatternError {
@@ -57,13 +57,13 @@ impl ReadPattern {
         }
     }
 
-    /// The text in records and requests. It is empty for the default, which managers below cluster
-    /// level 2 know alone.
+    /// The encoding in records and requests. It is empty for the default, the only pattern that
+    /// managers below cluster level 2 support.
     pub fn record(self) -> String {
         if self == Self::Once { String::new() } else { self.to_string() }
     }
 
-    /// The opposite of [`Self::record`].
+    /// The inverse of [`Self::record`].
     pub fn from_record(text: &str) -> Result<Self, ReadPatternError> {
         if text.is_empty() { Ok(Self::Once) } else { text.parse() }
     }

@@ -1,8 +1,8 @@
-//! The command that Keyhole suggests for going back.
+//! The rollback command that Keyhole suggests in its messages.
 
 use std::fmt::Display;
 
-/// A command that makes these versions current. It names each version, so it is safe to run twice.
+/// A command that makes these versions current. The versions are explicit, so it is idempotent.
 pub fn rollback_command(targets: &[(impl Display, impl Display)]) -> String {
     if let [(name, version)] = targets {
         return format!("keyhole secret rollback --to {version} {name}");

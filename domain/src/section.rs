@@ -1,11 +1,11 @@
-//! The name of a section in the rotator's file that follows an external store.
+//! The name of a section in the rotator's configuration that syncs from an external store.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::SecretName;
 
-/// A prefix for names of secrets, and a `*`, such as `shop.*`.
+/// A prefix of secret names followed by `*`, such as `shop.*`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SectionName(String);
 
@@ -23,13 +23,12 @@ impl SectionName {
         }
     }
 
-    /// How the names of its secrets begin.
     pub fn prefix(&self) -> &str {
         &self.0
     }
 
-    /// The name of the secret for a field of an item. It may be invalid. An item with only one value has the field `""`,
-    /// and the item that the section's path itself names is `""`.
+    /// The secret name for a field of an item, which may be invalid. `field` is empty for an item
+    /// with a single value, and `item` is empty if the section's path points at the item itself.
     pub fn name_for(&self, item: &str, field: &str) -> String {
         let dot = if item.is_empty() || field.is_empty() { "" } else { "." };
         format!("{}{item}{dot}{field}", self.0).replace('/', ".")

@@ -1,16 +1,15 @@
-//! Says which objects something is about.
+//! A choice between all objects and a given set.
 
-/// All objects, or only those in a set. An `Option` could mean either "all" or "none" by `None`.
+/// All objects, or only those in a set. With an `Option`, `None` could mean either all or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Selection<S> {
-    /// Every object, also those that are not known yet.
+    /// Every object, including those not known yet.
     All,
     /// Only the objects in this set, which may be empty.
     Only(S),
 }
 
 impl<S> Selection<S> {
-    /// The same, with a reference to the set.
     pub const fn as_ref(&self) -> Selection<&S> {
         match self {
             Self::All => Selection::All,

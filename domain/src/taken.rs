@@ -1,7 +1,7 @@
-//! Which version of a secret was last taken from the file of a compose project or a stack.
+//! Records which version of a secret was last imported from a Compose project's or stack's file.
 //!
-//! A manager compares the file with this version to see whether the file has changed. So no hash of a
-//! value is stored. The record is a label, because managers of all versions know labels.
+//! A manager detects changes by comparing the file with this version, so no hash of a value is
+//! stored. The record is a label, because every release supports labels.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,8 +11,8 @@ use crate::{Labels, Version};
 /// How many origins a secret remembers. Each may keep one old version stored.
 const MAX_ORIGINS: usize = 16;
 
-/// The version that each origin has given last. An origin is a word for one copy of the file, such as
-/// the host name of an engine.
+/// The version last imported from each origin. An origin identifies one copy of the file, for
+/// example by the engine's host name.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TakenVersions(BTreeMap<String, Version>);
 
@@ -20,7 +20,8 @@ impl TakenVersions {
     /// The key of the label. Its value is a list such as `3=web-1 4=web-2`.
     pub const LABEL: &str = "keyhole.taken";
 
-    /// Reads the label. `None` if there is none, or if an operator used its key for something else.
+    /// Parses the label. `None` if it is missing, or if an operator used its key for something
+    /// else.
     pub fn of(labels: &Labels) -> Option<Self> {
         let mut versions = BTreeMap::new();
         for entry in labels.value(Self::LABEL)?.split(' ').take(MAX_ORIGINS) {
@@ -30,12 +31,11 @@ impl TakenVersions {
         Some(Self(versions))
     }
 
-    /// Whether a text can be an origin.
     pub fn is_origin(text: &str) -> bool {
         (1..=255).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
     }
 
-    /// The version that this origin has given last.
+    /// The version last imported from this origin.
     pub fn from_origin(&self, origin: &str) -> Option<Version> {
         self.0.get(origin).copied()
     }
@@ -45,7 +45,7 @@ impl TakenVersions {
         self.0.into_values()
     }
 
-    /// Notes the version of an origin. If there are too many, the origin with the oldest version goes.
+    /// Records an origin's version. At the limit, the origin with the oldest version is evicted.
     #[must_use]
     pub fn with(mut self, origin: &str, version: Version) -> Self {
         self.0.remove(origin);

@@ -12,8 +12,8 @@ const MOUNT: &str = "/run/secrets";
 const MAX_COMPONENT: usize = 255;
 const MAX_TOTAL: usize = 1024;
 
-/// The beginnings of names that are reserved for Keyhole. `.set` is a directory that has all files of
-/// a task as they are at one moment.
+/// Name prefixes that Keyhole reserves. `.set` is a directory with a consistent snapshot of a
+/// task's files.
 const RESERVED_PREFIXES: [&str; 3] = ["..", ".set", ".keyhole"];
 
 /// A checked, normalised path of one or more components. No component is empty or reserved.
@@ -50,14 +50,14 @@ impl Target {
         self.0.split('/')
     }
 
-    /// Whether a name in the path begins with a dot, as that of a hidden file. Nodes and managers
-    /// before cluster level 1 refuse such a target.
+    /// Whether any component starts with a dot. Nodes and managers before cluster level 1 refuse
+    /// such a target.
     pub fn is_hidden(&self) -> bool {
         self.components().any(|name| name.starts_with('.'))
     }
 
-    /// Whether the two targets exclude each other in one task. They do if both are the same path.
-    /// They also do if one target is a file where the other target needs a directory.
+    /// Whether one task cannot have both targets: they are equal, or one is a file where the other
+    /// needs a directory.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         let mut mine = self.components();
         let mut theirs = other.components();

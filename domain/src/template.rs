@@ -1,7 +1,8 @@
-//! The language of templates: text, and `{{ secret "NAME" | function … }}` as Go writes it.
+//! The template language: literal text and Go-style `{{ secret "NAME" | function … }}`
+//! placeholders.
 //!
-//! It has no conditions, because the size of the result would tell something about a value. Invariant: the
-//! text of a template may be secret, too. So it is not copied, and no error has a part of it.
+//! There are no conditionals, because the result's size would leak information about a value.
+//! Invariant: a template's text may itself be secret, so it is not copied and no error quotes it.
 
 mod warnings;
 
@@ -12,7 +13,7 @@ use crate::{MAX_SECRET_BYTES, SecretName, strip_bom};
 
 /// Largest number of different secrets in one template.
 pub const MAX_TEMPLATE_INPUTS: usize = 256;
-/// Largest number of templates that are made from one secret.
+/// Largest number of templates that use one secret.
 pub const MAX_TEMPLATES_OF_INPUT: usize = 1_000;
 /// Largest size of all results of one secret, in bytes. They change in one entry of the Raft log.
 pub const MAX_RESULTS_BYTES: u64 = 8 << 20;
@@ -26,11 +27,9 @@ const MAX_FUNCTIONS: usize = 8;
 /// Longest key of a field, in bytes.
 const MAX_FIELD_BYTES: usize = 256;
 
-/// A template that was read.
 pub struct ParsedTemplate<'a> {
-    /// The secrets that it names, in the order in which they first appear.
+    /// The referenced secrets, in order of first appearance.
     pub inputs: Vec<SecretName>,
-    /// What the result consists of.
     pub parts: Vec<TemplatePart<'a>>,
 }
 
@@ -47,8 +46,8 @@ impl ParsedTemplate<'_> {
         })
     }
 
-    /// How much rendering reads: each placeholder's input once, and once more for each function. `size_of` gives the size of
-    /// the input with this number.
+    /// The bytes that rendering reads: each placeholder's input once, and once more per function.
+    /// `size_of` returns the size of the input at an index.
     pub fn work_bytes(&self, size_of: impl Fn(usize) -> u64) -> u64 {
         self.parts
             .iter()
@@ -65,52 +64,51 @@ impl ParsedTemplate<'_> {
 
 /// A piece of a result.
 pub enum TemplatePart<'a> {
-    /// These bytes.
     Text(Cow<'a, [u8]>),
     Value(Placeholder),
 }
 
-/// The place of a value in a template.
+/// A `{{ secret … }}` expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placeholder {
-    /// The secret, by its place in [`ParsedTemplate::inputs`].
+    /// An index into [`ParsedTemplate::inputs`].
     pub input: usize,
-    /// What is done to the value, the first first.
+    /// The functions to apply, in order.
     pub functions: Vec<TemplateFunction>,
-    /// The line of the template, from 1 on.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// Whether the line has nothing else.
+    /// Whether the placeholder is alone on its line.
     pub is_alone: bool,
 }
 
 /// What a template can do to a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TemplateFunction {
-    /// Takes the field with this key out of a JSON object.
+    /// Extracts a field from a JSON object.
     Field(String),
     /// Removes white space at both ends.
     Trim,
     /// Encodes it as Base64.
     Base64,
-    /// Makes a string of JSON, YAML or TOML.
+    /// Quotes as a JSON, YAML or TOML string.
     Json,
-    /// Makes a part of a URL.
+    /// Percent-encodes as a URL component.
     Url,
-    /// Makes a word of a shell.
+    /// Quotes as a shell word.
     Sh,
-    /// Makes a value of a `.env` file.
+    /// Quotes as a value in a `.env` file.
     Dotenv,
-    /// Makes a field of PostgreSQL's `.pgpass`.
+    /// Escapes as a field in PostgreSQL's `.pgpass`.
     Pgpass,
     /// Decodes Base64.
     Base64Decode,
-    /// Makes a value of a Java properties file.
+    /// Escapes as a value in a Java properties file.
     Properties,
-    /// Makes a line `KEY=VALUE` for each field of a JSON object, quoted as by [`Self::Sh`].
+    /// Writes a `KEY=VALUE` line for each field of a JSON object, quoted as by [`Self::Sh`].
     Env,
 }
 
-/// Why a text is no template.
+/// A syntax error or exceeded limit in a template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {reason}")]
 pub struct TemplateError {
@@ -134,14 +132,14 @@ impl fmt::Debug for TemplatePart<'_> {
     }
 }
 
-/// The template that gives one field of a secret.
+/// The template that extracts one field of a secret.
 pub fn field_template(secret: &SecretName, key: &str) -> String {
     let key = key.replace('\\', "\\\\").replace('"', "\\\"");
     format!("{{{{ secret \"{secret}\" | field \"{key}\" }}}}")
 }
 
 impl<'a> ParsedTemplate<'a> {
-    /// Reads a template. A byte order mark at its beginning is left out.
+    /// Parses a template, ignoring a leading byte-order mark.
     pub fn parse(text: &'a [u8]) -> Result<Self, TemplateError> {
         let text = strip_bom(text);
         let mut parser = Parser { text, pos: 0, line: 1, line_start: 0 };
@@ -211,7 +209,7 @@ impl<'a> Parser<'a> {
         self.take(self.rest().iter().take_while(|byte| predicate(byte)).count())
     }
 
-    /// Returns whether there was any.
+    /// Returns whether any white space was skipped.
     fn skip_space(&mut self) -> bool {
         !self.take_while(u8::is_ascii_whitespace).is_empty()
     }
@@ -299,7 +297,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Returns whether it is `-}}`.
+    /// Consumes the closing delimiter, and returns whether it was `-}}`.
     fn end_of_action(&mut self) -> Result<bool, TemplateError> {
         let trims = self.skip_space() && self.rest().starts_with(b"-}}");
         if trims {
@@ -312,7 +310,7 @@ impl<'a> Parser<'a> {
         Ok(trims)
     }
 
-    /// A text in double quotes or in backticks.
+    /// Parses a string in double quotes or backticks.
     fn quoted(&mut self) -> Result<Cow<'a, [u8]>, TemplateError> {
         let start = *self;
         let &[quote @ (b'"' | b'`')] = self.take(1) else {

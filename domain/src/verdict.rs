@@ -1,20 +1,21 @@
 //! The answer to a question on which people act, such as "does anybody still use an old version?".
 //!
-//! Invariant: [`Verdict::No`] needs evidence. What could not be looked at is [`Verdict::NotKnown`].
+//! Invariant: [`Verdict::No`] needs evidence. Anything that could not be checked is
+//! [`Verdict::NotKnown`].
 
-/// Yes, no, or not known. The order is that in which the verdicts of parts decide for the whole.
+/// Yes, no or unknown. When verdicts are combined, the greatest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// Everything was looked at, and nothing was found.
+    /// Everything was checked, and nothing was found.
     No,
-    /// Nothing was found, but not everything could be looked at.
+    /// Nothing was found, but not everything could be checked.
     NotKnown,
     /// Something was found.
     Yes,
 }
 
 impl Verdict {
-    /// Whether the answer is yes for any of the parts. No parts give [`Self::No`].
+    /// Three-valued OR. An empty input gives [`Self::No`].
     pub fn any(parts: impl IntoIterator<Item = Self>) -> Self {
         parts.into_iter().max().unwrap_or(Self::No)
     }

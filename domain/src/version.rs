@@ -23,7 +23,7 @@ impl Version {
     /// The number under which the text of a secret's template is encrypted. No version ever gets it.
     pub const TEMPLATE: Self = Self(NonZeroU64::MAX);
 
-    /// Makes a version from its number; `None` for zero.
+    /// Returns `None` for zero.
     pub fn new(number: u64) -> Option<Self> {
         NonZeroU64::new(number).map(Self)
     }
@@ -33,7 +33,7 @@ impl Version {
         self.0.get()
     }
 
-    /// The next version. At the largest number it stays the same, but no secret gets that far.
+    /// The next version. Saturates, but no secret gets that far.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -70,9 +70,8 @@ impl fmt::Debug for Version {
 /// seen a higher index. They still accept the restored cluster, because its incarnation is higher.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Revision {
-    /// The number of the cluster's history. A new cluster has 1. A restore or `--force-new-cluster`
-    /// begins a new history. Its number is the current Unix time in seconds, but always higher than
-    /// the previous number.
+    /// 1 in a new cluster. A restore or `--force-new-cluster` sets it to the current Unix time in
+    /// seconds, but always increases it.
     ///
     /// The number 0 means that a node has received nothing yet.
     pub incarnation: u64,

@@ -43,7 +43,8 @@ impl ParsedTemplate<'_> {
     }
 }
 
-/// The quote that is open after this text. Each line begins without one, because comments have apostrophes.
+/// The quote that is still open after `text`. A newline resets it, because comments may contain
+/// apostrophes.
 fn open_quote(mut quote: Option<u8>, text: &[u8]) -> Option<u8> {
     let mut is_escaped = false;
     for &byte in text {
