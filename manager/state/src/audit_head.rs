@@ -1,10 +1,9 @@
-//! The reports of each manager about the last line of its own audit. If the audit files are edited
-//! or cut later, they no longer match these reports.
+//! Each manager reports the last line of its audit log to the replicated state. If the audit files
+//! are later edited or truncated, they no longer match these reports.
 //!
-//! Invariants: the line numbers in a manager's reports only rise. At most 64 reports of each
-//! manager are kept, and most of them are new ones. The first report from line 1 on is never
-//! dropped. The same holds for the first report from line 2, 4, 8, 16 and so on. So a flood of new
-//! reports cannot push out all old reports.
+//! Invariants: a manager's reported line numbers only increase. At most 64 reports are kept per
+//! manager, most of them recent. The first report at or after each power of two (line 1, 2, 4 and
+//! so on) is never evicted, so a flood of new reports cannot displace all old ones.
 
 use keyhole_domain::Timestamp;
 
@@ -13,7 +12,7 @@ use crate::{Outcome, Rejection, RowKey, State, apply::CommandEffects};
 /// How many reports are kept for each manager.
 const MAX_HEADS: usize = 64;
 
-/// The last line of a manager's audit at the time of a report.
+/// The last line of a manager's audit log at the time of a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuditHead {
     /// The number of the line, counted from 1.
@@ -25,7 +24,7 @@ pub struct AuditHead {
 }
 
 impl State {
-    /// The reports of a manager about the end of its audit, oldest first.
+    /// A manager's reported audit heads, oldest first.
     pub fn audit_heads(&self, member: u64) -> &[AuditHead] {
         let heads = self.cluster.as_ref().and_then(|cluster| cluster.audit_heads.get(&member));
         heads.map_or(&[], Vec::as_slice)
@@ -53,9 +52,8 @@ impl State {
     }
 }
 
-/// Drops one of the reports that may be dropped: the one with the smallest quotient of gap and age.
-/// The gap is the number of lines between the report's two neighbours. The age is the number of
-/// lines since the report.
+/// Evicts the eligible report with the smallest ratio of gap to age. The gap is the number of lines
+/// between the report's two neighbours, and the age is the number of lines since the report.
 fn evict_one(heads: &mut Vec<AuditHead>) {
     let newest = heads.last().map_or(0, |head| head.seq);
     let candidates = heads.windows(3).enumerate().filter_map(|(start, window)| match window {

@@ -1,11 +1,10 @@
-//! Replaces the root CA of the cluster. This module remembers who still needs a certificate of the
-//! new root CA. It also decides when the previous root CAs are no longer needed.
+//! Root CA rotation: tracks who still needs a certificate from the new root CA, and decides when
+//! the previous root CAs can be dropped.
 //!
-//! Invariants: the private key of the current root CA is encrypted for exactly the managers that
-//! vote. A previous root CA stays trusted until all managers, nodes and operators have a
-//! certificate of the current root CA. The trust ends earlier if an operator ends it, or at the
-//! time limit of that previous root CA (`FormerCa::until`). It also ends early if there are too
-//! many newer root CAs (`MAX_FORMER_CAS`).
+//! Invariants: the current root CA's private key is encrypted for exactly the voting managers. A
+//! previous root CA stays trusted until all managers, nodes and operators have a certificate from
+//! the current one. It is dropped earlier on an operator's request, at its deadline
+//! (`FormerCa::until`), or if there are too many newer root CAs (`MAX_FORMER_CAS`).
 
 use keyhole_domain::{NodeId, Timestamp};
 
@@ -63,8 +62,8 @@ impl State {
         Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Done) })
     }
 
-    /// Marks the operators that need a certificate of the new root CA. Operators whose certificate
-    /// has expired are left out.
+    /// Marks the operators that need a certificate from the new root CA, except those whose
+    /// certificate has expired.
     pub(crate) fn mark_operators_uncertified(&mut self, at: Timestamp) {
         let now_secs = at.0 / 1_000_000_000;
         let ids = self
@@ -78,8 +77,7 @@ impl State {
         }
     }
 
-    /// Remembers that a manager has a certificate of the root CA with this number. If this is not
-    /// the current root CA, nothing changes.
+    /// Records that a manager has a certificate from root CA `number`, if that is the current one.
     pub(crate) fn note_certificate(
         &mut self,
         member: u64,
@@ -90,23 +88,22 @@ impl State {
         Ok(CommandEffects::rows(changed.then_some(RowKey::Cluster), Outcome::Done))
     }
 
-    /// Whether to refuse a new certificate to the caller with this id. `presented_ca` is the number of the
-    /// root CA that signed the caller's present certificate.
+    /// Whether to refuse the caller `id` a new certificate. `presented_ca` is the number of the
+    /// root CA that signed the caller's current certificate.
     ///
-    /// A manager that votes has the key of the current root CA, so it issues its own certificates.
-    /// A caller with this manager's id, but with a certificate of a previous root CA, may be an
-    /// attacker. The attacker may have made this certificate with a stolen key of the previous root
-    /// CA. A new certificate would let the attacker talk to the other managers.
+    /// A voting manager has the current root CA's key and issues its own certificates. A caller
+    /// with a voter's id and a certificate from a previous root CA may have forged it with that
+    /// CA's stolen key. A new certificate would let this attacker talk to the other managers.
     ///
-    /// A caller with a certificate of the current root CA is not refused. This caller may be a
-    /// manager that got its vote back and does not know it yet.
+    /// A caller with a certificate from the current root CA is not refused, because it may be a
+    /// manager that does not yet know that it was promoted.
     pub fn issues_its_own(&self, id: NodeId, presented_ca: u32) -> bool {
         let former = self.cluster().is_none_or(|cluster| cluster.ca_number != presented_ca);
         former && self.members.values().any(|member| member.voter && member.node == id)
     }
 
-    /// Remembers that a node used a certificate of the root CA with this number. Returns the
-    /// changed row, if there is one.
+    /// Records that a node presented a certificate from root CA `number`. Returns the changed row,
+    /// if any.
     pub(crate) fn mark_node_certified(&mut self, id: NodeId, number: u32) -> Option<RowKey> {
         let current_ca = self.cluster.as_ref()?.ca_number;
         let node = self.nodes.get_mut(&id)?;
@@ -126,10 +123,9 @@ impl State {
         nodes + others
     }
 
-    /// Whether the leader has to make a new root CA. One reason is that a removed or demoted
-    /// manager still knows the key of the present root CA. The other reason is that the present
-    /// root CA expires too early. It expires at `expires_at`, but has to be valid until `needed_until`. Until
-    /// then, machines that are offline now may still renew their certificates.
+    /// Whether the leader must create a new root CA: either a removed or demoted manager knows the
+    /// current key, or the current root CA expires before `needed_until`. Until then, machines that
+    /// are offline now may still renew their certificates.
     pub fn new_ca_is_due(&self, expires_at: Timestamp, needed_until: Timestamp) -> bool {
         self.cluster().is_some_and(|cluster| cluster.new_ca_due || expires_at < needed_until)
     }
@@ -137,11 +133,10 @@ impl State {
     /// The nodes that another new root CA would lock out. The caller checks which of these nodes
     /// are connected. A new root CA has to wait only for connected nodes.
     ///
-    /// Only the newest `MAX_FORMER_CAS` previous root CAs are trusted. If there are that many already,
-    /// another new root CA ends the trust in the oldest one. A node that has not renewed its
-    /// certificate yet may still have a certificate of this oldest root CA. Connected nodes renew
-    /// within a minute. After `RENEWAL_GRACE`, the nodes that have not renewed are offline, so the list
-    /// is empty.
+    /// Only the newest `MAX_FORMER_CAS` previous root CAs are trusted, so at that limit another
+    /// rotation drops the oldest. A node that has not renewed its certificate may still depend on
+    /// it. Connected nodes renew within a minute. After `RENEWAL_GRACE`, the remaining nodes are
+    /// offline and the list is empty.
     pub fn left_behind_by_another_ca(&self, now: Timestamp) -> Vec<NodeId> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let since = cluster.ca_since.unwrap_or(cluster.created_at);
@@ -153,13 +148,11 @@ impl State {
         self.nodes.values().filter(|node| node.former_certificate).map(|node| node.id).collect()
     }
 
-    /// Whether the trust in all previous root CAs can end. This is so when every manager, node and
-    /// operator has a certificate of the current root CA. It is also so when all previous root CAs
-    /// have reached their time limit.
+    /// Whether all previous root CAs can be dropped: either every manager, node and operator has a
+    /// certificate from the current one, or all their deadlines have passed.
     ///
-    /// For some time after a manager was removed (`TRUST_AFTER_REMOVAL`), only the time limit counts. The
-    /// removed manager may have only an old certificate. It needs this certificate to connect and
-    /// to learn of its removal.
+    /// For `TRUST_AFTER_REMOVAL` after a manager's removal, only the deadlines count. The removed
+    /// manager may need its old certificate to connect and learn of its removal.
     pub fn former_cas_are_done(&self, now: Timestamp) -> bool {
         let Some(cluster) = self.cluster() else { return false };
         let removal_grace_elapsed =

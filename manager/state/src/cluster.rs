@@ -1,5 +1,5 @@
-//! The data of the cluster as a whole: its root CA, join tokens, settings, counters and keyring.
-//! The keyring contains the keys that encrypt the values of secrets.
+//! Cluster-wide data: the root CA, join tokens, settings, counters, and the keyring with the keys
+//! that encrypt secret values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,8 +23,7 @@ pub struct KeySeal {
 /// A key of the cluster, encrypted separately for each manager that may have it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct SealedKey {
-    /// The encrypted copies. Each copy is stored under the Raft id of the manager that can decrypt
-    /// it.
+    /// The encrypted copies, by the Raft id of the manager that can decrypt each.
     pub seals: BTreeMap<u64, KeySeal>,
 }
 
@@ -43,8 +42,7 @@ impl fmt::Debug for KeySeal {
 /// Whether a service without constraints may run on any node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum UnconstrainedPolicy {
-    /// A service without constraints may run on any node. So any node can get the secrets of this
-    /// service.
+    /// Any node may run such a service, and so get its secrets.
     #[default]
     Allow,
     /// A service without constraints may run on no node.
@@ -60,9 +58,8 @@ pub enum TokenRole {
     Manager,
 }
 
-/// A join token as the cluster stores it, without the secret part of the token's text. When an
-/// operator asks for the token, a manager computes the secret part again. The manager computes it
-/// from `salt` and from the value key with the number `epoch`.
+/// A stored join token, without its secret part. When an operator asks for the token, a manager
+/// derives the secret part from `salt` and the value key of `epoch`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRecord {
     /// The hash of the secret part, to check the tokens of joining machines.
@@ -90,11 +87,9 @@ pub struct FormerCa {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// 1 in a new cluster. A restore or `--force-new-cluster` sets a higher number, normally the
-    /// present time in Unix seconds. By this number, nodes can tell the new cluster from the old
-    /// one.
+    /// 1 in a new cluster. A restore or `--force-new-cluster` raises it, normally to the current
+    /// Unix time in seconds, so that nodes can distinguish the new cluster from the old one.
     pub incarnation: u64,
-    /// When the cluster was created.
     pub created_at: Timestamp,
     /// The certificate of the current root CA, in DER.
     pub ca_certificate: Vec<u8>,
@@ -112,7 +107,7 @@ pub struct Cluster {
     pub worker_token: TokenRecord,
     /// The join token for managers.
     pub manager_token: TokenRecord,
-    /// When an operator first got this token without an end. `None` before cluster level 2.
+    /// When the manager token was first shown without an expiry. `None` before cluster level 2.
     pub manager_token_shown_at: Option<Timestamp>,
     /// The last nodes that were removed with `--force`, oldest first. Empty before cluster level 3.
     pub forced_removals: Vec<ForcedRemoval>,
@@ -128,13 +123,12 @@ pub struct Cluster {
     pub next_grant: u64,
     /// The Raft id of the next manager. Ids are never reused.
     pub next_member: u64,
-    /// Whether the leader has to make a new value key. One reason is that a removed or demoted
-    /// manager still knows the present key. The other reason is a shredding, which needs a new key.
+    /// Whether the leader must generate a new value key, because a removed or demoted manager knows
+    /// the current one, or for a shred.
     pub rekey: bool,
-    /// The keys that the managers' stores are encrypted with.
+    /// The keys that encrypt the managers' databases.
     pub store_keys: StoreKeys,
-    /// Each manager's reports about the last line of its own audit, by Raft id, oldest first. See
-    /// [`State::audit_heads`].
+    /// Each manager's reported audit heads, by Raft id, oldest first. See [`State::audit_heads`].
     pub audit_heads: BTreeMap<u64, Vec<AuditHead>>,
     /// The previous root CAs that are still trusted, oldest first.
     pub former_cas: Vec<FormerCa>,
@@ -146,8 +140,8 @@ pub struct Cluster {
     pub ca_number: u32,
     /// When the current root CA was introduced. `None` if it is the cluster's first root CA.
     pub ca_since: Option<Timestamp>,
-    /// Whether the leader has to make a new root CA. The reason is that a removed or demoted
-    /// manager still knows the key of the present root CA.
+    /// Whether the leader must create a new root CA, because a removed or demoted manager knows the
+    /// current one's key.
     pub new_ca_due: bool,
     /// The managers that have not reported a certificate of the current root CA yet, by Raft id.
     pub uncertified: BTreeSet<u64>,
@@ -163,9 +157,8 @@ pub struct Cluster {
     pub last_backup_at: Option<Timestamp>,
 }
 
-/// How many previous root CAs are trusted at most. There are two reasons for this limit. The
-/// library that verifies certificates (rustls-webpki) does not follow a longer chain of cross
-/// certificates. And each TLS handshake sends a cross certificate for each of these root CAs.
+/// The limit for trusted previous root CAs. rustls-webpki does not follow a longer chain of cross
+/// certificates, and every TLS handshake carries one cross certificate per CA.
 pub(crate) const MAX_FORMER_CAS: usize = 6;
 
 impl Cluster {
@@ -218,8 +211,8 @@ impl Cluster {
         self.former_cas.push(former.clone());
     }
 
-    /// When the first of the previous root CAs stops being trusted. Nobody notes which of them has signed
-    /// a certificate.
+    /// When the first previous root CA stops being trusted. The state does not record which of them
+    /// signed a given certificate.
     pub fn former_trust_ends(&self) -> Option<Timestamp> {
         self.former_cas.iter().map(|former| former.until).min()
     }

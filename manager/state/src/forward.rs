@@ -59,8 +59,8 @@ impl State {
             },
             Actor::Joiner { .. } => match command {
                 Command::JoinNode { .. } | Command::AddMember { .. } => Ok(()),
-                // It takes the place of a manager that has lost its disk. Its token lets it become a
-                // manager, and so this gives it no more power.
+                // The joiner replaces a manager that lost its disk. Its token already lets it
+                // become a manager, so this grants no extra privilege.
                 Command::RemoveMember { voters, .. } if voters.is_empty() => Ok(()),
                 _ => refuse("a machine that joins may only ask to join"),
             },

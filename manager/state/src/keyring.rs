@@ -1,5 +1,5 @@
-//! The keyring contains the value keys, which encrypt the values of secrets. After a new value key
-//! is introduced, all values are encrypted again with the new key. Then the old key is dropped.
+//! The keyring holds the value keys, which encrypt secret values. After a key rotation, all values
+//! are re-encrypted with the new key, and the old key is then dropped.
 //!
 //! Invariant: a value key is kept as long as a value or a join token needs it.
 
@@ -26,7 +26,7 @@ pub struct NewKey {
     pub manager_token: TokenRecord,
 }
 
-/// A stored value that was encrypted again, with the current value key.
+/// A stored value, re-encrypted with the current value key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResealItem {
     /// The secret that the value belongs to.
@@ -88,9 +88,8 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    /// Replaces stored values by the same values, encrypted with the current value key. An item is
-    /// skipped if the stored value is gone or no longer fits the item. It is also skipped if its
-    /// new value is not encrypted with the current key.
+    /// Replaces stored values with their re-encrypted form. An item is skipped if the stored value
+    /// is gone or no longer matches it, or if the item is not encrypted with the current key.
     pub(crate) fn reseal(&mut self, items: &[ResealItem]) -> Result<CommandEffects, Rejection> {
         let current = self.cluster_mut()?.epoch;
         let mut rows = vec![RowKey::Cluster];
@@ -125,7 +124,7 @@ impl State {
         Ok(CommandEffects::rows(rows, Outcome::Done))
     }
 
-    /// All that is encrypted for a secret: its versions, and the text of its template.
+    /// All ciphertexts of a secret: its versions and its template's text.
     pub fn stored_values<'a>(
         &'a self,
         secret: &'a crate::Secret,
@@ -169,9 +168,8 @@ impl State {
             .sum()
     }
 
-    /// The values that have to be encrypted again with the current key, starting with secret
-    /// `from`. The list ends after `count` values, or as soon as the total size of its values
-    /// reaches `bytes`.
+    /// The next values to re-encrypt with the current key, starting at secret `from`. The batch
+    /// ends after `count` values, or once its total size reaches `bytes`.
     pub fn next_to_reseal(
         &self,
         from: Option<SecretId>,

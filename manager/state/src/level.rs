@@ -1,12 +1,12 @@
-//! The cluster level. It says which formats and rules all managers of the cluster know.
+//! The cluster level, which gates the formats and rules that not every release supports.
 //!
-//! Managers are upgraded one by one, and each of them applies every command. An older manager would
-//! drop a field that it does not know, and apply its own rule to a command that it knows. So
-//! everything that the released managers do not know belongs to a level, and is used only from this
-//! level on. An operator raises the level when no manager needs the older program any more.
+//! Managers are upgraded one at a time, and each applies every command. An older manager would drop
+//! unknown fields and apply its own rules to known commands. So every new field, command and rule
+//! belongs to a level and is used only from that level on. An operator raises the level once no
+//! manager needs the older release.
 //!
-//! Invariant: the level never falls. It comes from the state, never from the program, because a
-//! manager applies old entries again after a restart.
+//! Invariant: the level never decreases. It comes from the state, never from the binary, because a
+//! manager replays old entries after a restart.
 
 use std::collections::BTreeSet;
 
@@ -17,17 +17,16 @@ use crate::{
     State, apply::CommandEffects,
 };
 
-/// The first release whose managers know each level, beginning with level 1.
+/// The first release that supports each level, starting at level 1.
 const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4"];
 
-/// The first release whose managers know a level, as a text for operators.
 pub(crate) fn first_release(level: u32) -> &'static str {
     let index = usize::try_from(level).unwrap_or(usize::MAX).saturating_sub(1);
     RELEASES.get(index).copied().unwrap_or("this one")
 }
 
-/// The level that a command needs, with the part of the command that needs it. `None` if the
-/// managers of all releases know the whole command.
+/// The level that a command requires, and the feature that requires it. `None` if every release
+/// supports the command.
 #[deny(clippy::wildcard_enum_match_arm, reason = "a new command must be given a level")]
 fn required_level(command: &Command) -> Option<(u32, String)> {
     if !command.mismatches().is_empty() {
@@ -163,13 +162,13 @@ impl State {
         self.level
     }
 
-    /// Whether the cluster has to note that a node knows `level`. Below cluster level 1, it notes
-    /// nothing.
+    /// Whether a node's reported `level` still has to be recorded. Nothing is recorded below
+    /// cluster level 1.
     pub fn awaits_level(&self, node: NodeId, level: u32) -> bool {
         self.level >= 1 && self.nodes.get(&node).is_some_and(|node| node.level != level)
     }
 
-    /// Checks that all managers know what is in a command.
+    /// Checks that the cluster level allows a command.
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), Rejection> {
         match required_level(command) {
             Some((level, what)) if level > self.level => Err(Rejection::NeedsLevel { what, level }),
@@ -188,7 +187,7 @@ impl State {
         if level < self.level {
             return Err(Rejection::LevelFalls { level, current: self.level });
         }
-        // Wake the streams of all nodes, so that the managers note the nodes' levels.
+        // Wake all node streams, so that the managers record the nodes' levels.
         let nodes = self.nodes.keys().copied().collect();
         let mut effects =
             CommandEffects { nodes, ..CommandEffects::rows([RowKey::Level], Outcome::Done) };

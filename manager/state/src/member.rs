@@ -1,4 +1,4 @@
-//! The managers that should belong to the cluster, and whether each manager should vote.
+//! The desired membership: which managers belong to the cluster, and which of them vote.
 //!
 //! Raft has its own list of members. The leader changes Raft's list step by step until it matches
 //! the list here. Invariant: at least one manager has a vote.
@@ -45,7 +45,7 @@ pub struct MemberKeys {
     pub unlock: Option<UnlockSeal>,
 }
 
-/// Raft's present membership, as the leader sees it.
+/// Raft's current membership, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftMembers {
     /// The members that vote.
@@ -154,8 +154,8 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
     }
 
-    /// Takes a manager's vote and its copies of the cluster's keys. The manager still knows these
-    /// keys, so the leader will have to make new ones.
+    /// Removes a manager's vote and its copies of the cluster's keys. The manager still knows these
+    /// keys, so the leader must rotate them.
     pub(crate) fn demote(
         &mut self,
         id: u64,
@@ -167,8 +167,7 @@ impl State {
         member.voter = false;
         let cluster = self.cluster_mut()?;
         cluster.remove_seals(id);
-        // The demoted manager's store on disk still contains the old keys. So the leader has to
-        // demand that the managers rewrite their stores.
+        // The demoted manager's database still contains the old keys, so it must be rewritten.
         cluster.store_keys.renewal_due = true;
         Ok(CommandEffects::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
     }
@@ -193,8 +192,8 @@ impl State {
         Ok(CommandEffects { nodes: self.all_node_ids(), ..effects })
     }
 
-    /// All nodes. Every node must be told when a manager joins, leaves or changes its address.
-    /// Otherwise, a node might one day know only managers that no longer exist.
+    /// Every node must be notified when a manager joins, leaves or changes its address. Otherwise,
+    /// a node could end up knowing only managers that no longer exist.
     pub(crate) fn all_node_ids(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
@@ -234,7 +233,7 @@ impl State {
     }
 
     /// Checks that the cluster keeps its quorum without the vote of this manager. For this, a
-    /// majority of the other voters must be reachable. `voting` are Raft's present voters, and
+    /// majority of the other voters must be reachable. `voting` are Raft's current voters, and
     /// `reached` are the reachable members.
     ///
     /// # Errors
@@ -299,9 +298,8 @@ impl State {
         (!removed.is_empty()).then_some(MembershipStep::Remove(removed))
     }
 
-    /// Finds the manager that an operator wants to change. `text` is the manager's certificate id,
-    /// Raft id, host name or address. The beginning of the certificate id is also enough, if it has
-    /// at least 12 characters.
+    /// Finds a manager by certificate id, Raft id, host name, address, or a certificate id prefix
+    /// of at least 12 characters.
     pub fn find_member(&self, text: &str) -> Result<&Member, Rejection> {
         let members = self.members.values();
         let mut found: Vec<&Member> = members
@@ -329,8 +327,8 @@ impl State {
 }
 
 impl Cluster {
-    /// Drops a manager's copies of the cluster's keys. If there were copies, the manager knows
-    /// these keys. In this case, the leader will have to make new keys.
+    /// Drops a manager's copies of the cluster's keys. If it had any, it still knows the keys, so
+    /// they become due for rotation.
     pub(crate) fn remove_seals(&mut self, id: u64) {
         let had_keys = self.ca_key.seals.remove(&id).is_some();
         self.rekey |= had_keys;

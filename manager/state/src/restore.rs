@@ -1,10 +1,10 @@
-//! Backups, and the two ways to start a new cluster with one manager. The new cluster starts from a
-//! backup, or from the store of one manager of a lost cluster.
+//! Backups, and the two ways to start a new single-manager cluster: from a backup, or from the
+//! database of a surviving manager.
 //!
-//! Invariants: new objects never get an id or a number that is already used in the backup or store.
-//! The new cluster has a higher incarnation than the old cluster, so nodes never go back to the old
-//! cluster. The incarnation is normally the time of the restore, in seconds since 1970. So if two
-//! clusters are restored from the same backup, the later one has the higher incarnation.
+//! Invariants: new objects never reuse an id or number from the backup or database. The new cluster
+//! has a higher incarnation than the old one, so nodes never return to the old cluster. The
+//! incarnation is normally the Unix time of the restore, so of two clusters restored from the same
+//! backup, the later one wins.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +39,7 @@ pub struct Restoration {
 }
 
 impl Cluster {
-    /// Sets the incarnation to the present time in Unix seconds. If the clock is behind the last
-    /// incarnation, the new incarnation is the last one plus one.
+    /// Sets the incarnation to the Unix time in seconds, or increments it if the clock is behind.
     fn begin_incarnation(&mut self, at: Timestamp) {
         let second = at.0 / 1_000_000_000;
         self.incarnation = second.max(self.incarnation + 1);
@@ -97,7 +96,8 @@ impl State {
         cluster.epoch = new.epoch;
         cluster.keys_since = Some(at);
         cluster.rekey = false;
-        // The restored cluster has a new store. A key file opens it, not an unlock key.
+        // The restored cluster has a new database, protected by a key file rather than an unlock
+        // key.
         cluster.store_keys = StoreKeys::default();
         cluster.worker_token.clone_from(&new.worker_token);
         cluster.set_manager_token(&new.manager_token);

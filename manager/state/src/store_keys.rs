@@ -1,14 +1,14 @@
-//! The keys that encrypt each manager's store. The store is the manager's database on disk. Without
-//! autolock, a key file on the manager's machine opens the store. With autolock, an operator has to
-//! enter the *unlock key* after each start of the manager.
+//! The keys that encrypt each manager's database (its *store*). Without autolock, a key file on the
+//! manager's machine opens the database. With autolock, an operator must enter the *unlock key*
+//! after each start.
 //!
-//! This module decides when a manager has to rewrite its store. It also tracks the progress of a
-//! *shredding*, which removes deleted data from all disks.
+//! This module decides when a manager must rewrite its database. It also tracks the progress of a
+//! *shred*, which erases deleted data from all disks.
 //!
-//! A *demand* makes every manager rewrite its store with new keys. Invariants: each demand has a
-//! new number and, with autolock, a new unlock key. So the key that opens a store now cannot open
-//! copies of the store from before the demand. A store is encrypted with an unlock key only after
-//! an operator has received that key.
+//! A *renewal* makes every manager rewrite its database with new keys. Invariants: each renewal has
+//! a new number and, with autolock, a new unlock key, so the current key cannot open older copies
+//! of the database. A database is encrypted with an unlock key only after an operator has received
+//! that key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,33 +16,33 @@ use keyhole_domain::Timestamp;
 
 use crate::{KeySeal, Outcome, Rejection, RowKey, SealedKey, State, apply::CommandEffects};
 
-/// The last demand for new store keys, and the managers' reports about the keys of their stores.
+/// The last store key renewal, and the managers' reports about the keys of their stores.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoreKeys {
-    /// The number of the last demand for new store keys. 0 if there was no demand yet.
+    /// The number of the last store key renewal. 0 if there was no renewal yet.
     pub number: u64,
     /// The unlock key, encrypted for each manager that votes. `None` if autolock is off. In this
     /// case, a key file on the manager's machine opens the manager's store.
     pub unlock: Option<SealedKey>,
-    /// The newest demand whose unlock key an operator has received. Managers do not use an unlock
+    /// The newest renewal whose unlock key an operator has received. Managers do not use an unlock
     /// key that no operator has. Otherwise, nobody could open their stores after a restart.
     pub seen: u64,
     /// Each manager's last report about the keys of its store, by Raft id.
     pub written: BTreeMap<u64, StoreWritten>,
-    /// The last shredding that an operator asked for.
+    /// The last shred that an operator asked for.
     pub shred: Option<Shred>,
-    /// Whether the leader has to make a new demand. This is needed after a demotion, because the
-    /// demoted manager's store still contains the cluster's keys. With autolock, it is also needed
-    /// after a removal, because the removed manager knows the unlock key.
+    /// Whether the leader must start a renewal. This is needed after a demotion, because the
+    /// demoted manager's database still contains the cluster's keys. With autolock, it is also
+    /// needed after a removal, because the removed manager knows the unlock key.
     pub renewal_due: bool,
-    /// The log index of the last demand.
+    /// The log index of the last renewal.
     pub index: u64,
 }
 
 /// Which keys a store is encrypted with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreUnder {
-    /// The number of the demand that the store was rewritten for. 0 if the store still has its
+    /// The number of the renewal that the store was rewritten for. 0 if the store still has its
     /// first keys.
     pub number: u64,
     /// Whether the unlock key opens the store. If not, a key file opens the store.
@@ -58,21 +58,21 @@ pub struct StoreWritten {
     pub at: Timestamp,
 }
 
-/// A shredding. It removes everything that was deleted before `at` from the disks of all managers.
+/// A shred. It removes everything that was deleted before `at` from the disks of all managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shred {
-    /// When the operator asked for the shredding.
+    /// When the operator asked for the shred.
     pub at: Timestamp,
     /// The epoch of the value key for the first step. In this step, all values of secrets are
     /// encrypted again with this value key or a later one.
     pub epoch: u32,
-    /// The number and the log index of the demand for the second step. `None` before this step. In
+    /// The number and the log index of the renewal for the second step. `None` before this step. In
     /// the second step, all managers rewrite their stores. They also delete their log entries up to
     /// this index.
     pub stores: Option<(u64, u64)>,
 }
 
-/// The reason for a demand for new store keys.
+/// The reason for a store key renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenewalReason {
     /// Autolock was turned on: from now on the unlock key opens the stores.
@@ -84,32 +84,32 @@ pub enum RenewalReason {
     /// An operator asked for new store keys. The leader also asks for them after a manager was
     /// demoted or removed.
     Stores,
-    /// The second step of a shredding. All values are already encrypted with a new value key, and
+    /// The second step of a shred. All values are already encrypted with a new value key, and
     /// now the stores have to be rewritten.
     Shred,
 }
 
-/// A demand, which makes all managers rewrite their stores with new keys.
+/// A renewal, which makes all managers rewrite their stores with new keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewStoreKeys {
-    /// The number of this demand. It must be the number of the last demand plus one.
+    /// The number of this renewal. It must be the number of the last renewal plus one.
     pub number: u64,
     /// A new unlock key, encrypted for each manager that votes. `None` if autolock is off.
     pub unlock: Option<SealedKey>,
-    /// The reason for the demand.
+    /// The reason for the renewal.
     pub why: RenewalReason,
 }
 
 /// The unlock key, encrypted for one manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnlockSeal {
-    /// The number of the demand that the unlock key belongs to.
+    /// The number of the renewal that the unlock key belongs to.
     pub number: u64,
     /// The encrypted unlock key.
     pub seal: KeySeal,
 }
 
-/// The next thing that a manager has to do to its store.
+/// A pending rewrite of a manager's database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreDue {
     /// The keys that the rewritten store has to be encrypted with.
@@ -119,17 +119,16 @@ pub struct StoreDue {
     pub purge: Option<u64>,
 }
 
-/// How far the last shredding is.
+/// The progress of the last shred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShredStanding {
     /// Some values are still encrypted with an old value key.
     Values,
-    /// All values are encrypted with a new value key. Next, the leader has to demand that all
-    /// managers rewrite their stores.
+    /// All values are encrypted with a new value key. Next, the leader must start a renewal.
     Ready,
     /// These managers have not rewritten their stores yet.
     Stores(BTreeSet<u64>),
-    /// The shredding is complete. Everything that was deleted before the shredding is gone from all
+    /// The shred is complete. Everything that was deleted before the shred is gone from all
     /// disks.
     Done,
 }
@@ -170,7 +169,7 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    /// Starts a shredding. First, the leader has to make a new value key. The stores are rewritten
+    /// Starts a shred. The leader first generates a new value key; the databases are rewritten
     /// later.
     pub(crate) fn shred(&mut self, at: Timestamp) -> Result<CommandEffects, Rejection> {
         let cluster = self.cluster_mut()?;
@@ -180,8 +179,7 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    /// Checks that there is an unlock key to show. The command changes nothing, but it is recorded
-    /// in the audit.
+    /// Checks that there is an unlock key to show. The command changes nothing, but is audited.
     pub(crate) fn show_unlock_key(&mut self) -> Result<CommandEffects, Rejection> {
         match self.cluster_mut()?.store_keys.unlock {
             Some(_) => Ok(CommandEffects::rows([], Outcome::Done)),
@@ -237,8 +235,8 @@ impl State {
         keys.is_some_and(|keys| keys.unlock.is_some() && keys.seen < keys.number)
     }
 
-    /// Whether a manager has to wait before it rewrites its store. It has to wait until an operator
-    /// has received the new unlock key. `current` are the keys that the store is encrypted with now.
+    /// Whether a manager must delay its rewrite until an operator has received the new unlock key.
+    /// `current` identifies the keys that encrypt its database now.
     pub fn store_waits_for_unlock_key(&self, member: u64, current: StoreUnder) -> bool {
         let unseen = self.desired_store_keys(member).locked && self.unlock_key_is_unseen();
         unseen && self.store_needs_rewrite(member, current)
@@ -246,13 +244,13 @@ impl State {
 
     fn store_needs_rewrite(&self, member: u64, current: StoreUnder) -> bool {
         let wanted = self.desired_store_keys(member);
-        // If the store has a higher number, the store was written for a newer demand. This state
-        // has not applied that demand yet.
+        // A higher number means that the database was rewritten for a renewal that this state has
+        // not applied yet.
         self.members.contains_key(&member) && current != wanted && current.number <= wanted.number
     }
 
-    /// The next thing that a manager has to do to its store. `None` if there is nothing to do now.
-    /// `current` are the keys that the store is encrypted with now.
+    /// The rewrite that a manager must perform now, if any. `current` identifies the keys that
+    /// encrypt its database.
     pub fn pending_rewrite(&self, member: u64, current: StoreUnder) -> Option<StoreDue> {
         let wanted = self.desired_store_keys(member);
         let waits = self.store_waits_for_unlock_key(member, current);
@@ -283,7 +281,7 @@ impl State {
         self.store_written(member).under != self.desired_store_keys(member)
     }
 
-    /// How far the last shredding is. `None` if there never was a shredding.
+    /// The progress of the last shred, if there was one.
     pub fn shredding(&self) -> Option<ShredStanding> {
         let cluster = self.cluster.as_ref()?;
         let shred = cluster.store_keys.shred?;
@@ -304,7 +302,7 @@ impl State {
 }
 
 impl StoreKeys {
-    /// Forgets a removed manager's store, so that no shredding waits for it.
+    /// Forgets a removed manager's store, so that no shred waits for it.
     pub(crate) fn forget(&mut self, member: u64) {
         self.remove_seals(member);
         self.written.remove(&member);
@@ -318,7 +316,7 @@ impl StoreKeys {
     }
 
     /// Adds a manager's copy of the unlock key to the state. This fails if the copy is not of the
-    /// present unlock key. With autolock, the copy must not be missing.
+    /// current unlock key. With autolock, the copy must not be missing.
     pub(crate) fn add_seals(
         &mut self,
         id: u64,
