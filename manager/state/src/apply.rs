@@ -14,14 +14,14 @@ pub struct CommandEffects {
     pub rows: BTreeSet<RowKey>,
     /// The nodes to notify, because their tasks, files or list of managers may have changed.
     pub nodes: BTreeSet<NodeId>,
-    /// The answer to the caller.
+    /// The response to the caller.
     pub outcome: Outcome,
 }
 
-/// The answer to the caller of a command that succeeded.
+/// The response to a successful command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command succeeded. The answer has no other content.
+    /// There is nothing more to report.
     Done,
     /// The secrets that were created or changed, each with its current version.
     Secrets(Vec<(SecretId, Version)>),
@@ -36,7 +36,7 @@ pub enum Outcome {
     },
 }
 
-/// When a command is applied: the time that the caller gave it, and its index in the log.
+/// The timestamp and log index of the command being applied.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ApplyContext {
     pub(crate) at: Timestamp,
@@ -67,7 +67,8 @@ impl State {
         let mut effects =
             result.map_err(|rejection| self.redact_rejection(&envelope.actor, rejection))?;
         self.track_revocations(&envelope.command, entitlements, &mut effects);
-        // In this order, because the way back needs the mismatch that this command repairs.
+        // Rollouts come first, because their rollback target needs the mismatch that this command
+        // repairs.
         self.track_rollouts(envelope, switches, is_urgent, &mut effects);
         self.track_mismatches(&envelope.command, &mut effects);
         if self.level >= 2 {
@@ -76,7 +77,7 @@ impl State {
         Ok(effects)
     }
 
-    /// Gives the versions that the last command has made their author.
+    /// Sets the author of the versions that the current command created.
     fn record_authors(&mut self, actor: &Actor, effects: &CommandEffects) {
         for row in &effects.rows {
             let RowKey::Version(id, _) = row else { continue };
@@ -187,8 +188,7 @@ impl State {
                 self.cluster_mut()?.manager_token_shown_at.get_or_insert(at);
                 Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
             }
-            // These commands do not change the state. They are in the Raft log only so that they
-            // get an audit record.
+            // These commands change nothing. They go through the Raft log only to be audited.
             Command::ShowToken { .. } | Command::TransferLeader { .. } => {
                 Ok(CommandEffects::rows([], Outcome::Done))
             }

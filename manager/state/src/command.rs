@@ -25,7 +25,7 @@ pub enum Actor {
         gid: u32,
         /// The process id at the time of the connection.
         pid: u32,
-        /// The user who has logged in, if that is another one, as with `sudo`. `None` before cluster level 2.
+        /// The login uid if it differs from `uid`, as with `sudo`. `None` before cluster level 2.
         login_uid: Option<u32>,
     },
     /// An operator who called over the network, identified by the id in the certificate.
@@ -46,11 +46,9 @@ pub enum Actor {
 pub struct Envelope {
     /// The time by the clock of the manager that proposed the command.
     pub at: Timestamp,
-    /// The caller that asked for the command.
     pub actor: Actor,
     /// The Raft id of the manager that the caller sent the request to. 0 if the id is unknown.
     pub via: u64,
-    /// The command itself.
     pub command: Command,
 }
 
@@ -107,10 +105,10 @@ pub struct GrantRequest {
     pub reads: ReadPattern,
 }
 
-/// An operator's change of a node. Fields that are `None` keep the node's present setting.
+/// A change to a node. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeChange {
-    /// The new labels. They replace all present labels.
+    /// Replaces all labels.
     pub labels: Option<Labels>,
     /// The `index` of the node when the caller read its labels. If the node has changed since then,
     /// the new labels are refused. 0 skips this check.
@@ -119,7 +117,7 @@ pub struct NodeChange {
     pub availability: Option<Availability>,
 }
 
-/// A change of the cluster's settings. Fields that are `None` keep the present setting.
+/// A change to the cluster's settings. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterChange {
     /// Whether a service without constraints may run on any node.
@@ -143,20 +141,20 @@ pub enum Command {
     /// Replaces all labels of a secret. The command is refused if the secret's `index` is no longer
     /// `expected`. If `expected` is 0, the `index` is not checked.
     SetSecretLabels { id: SecretId, expected: u64, labels: Labels },
-    /// Adds a new version to one or more secrets. If one of the new versions is refused, no secret
-    /// is changed. `results` has the next version of each secret that a template makes from them, in the
-    /// order of their ids.
+    /// Atomically adds a version to one or more secrets. `results` holds the next version of each
+    /// secret that a template renders from them, sorted by id.
     RotateSecrets {
         items: Vec<RotateItem>,
         results: Vec<RenderedResult>,
         mismatches: Vec<Mismatch>,
     },
-    /// Gives a secret a template, or another one. The secret is created if it does not exist.
+    /// Sets or replaces a secret's template, creating the secret if necessary.
     WriteTemplate(Box<crate::NewTemplate>),
     /// Makes another stored version of a secret the current one. If `to` is `None`, this is the
     /// stored version before the current one. `results` is as in [`Self::RotateSecrets`], and needs `to`.
     RollbackSecret { id: SecretId, to: Option<Version>, results: Vec<RenderedResult> },
-    /// Makes these stored versions current in one step. `results` follow from those that are not current yet.
+    /// Atomically makes these stored versions current. `results` covers only the targets that are
+    /// not current yet.
     RollbackSecrets {
         targets: Vec<ValueKey>,
         results: Vec<RenderedResult>,
@@ -178,9 +176,9 @@ pub enum Command {
     RollbackService { id: ServiceId },
     /// Removes a service. Its tasks lose their secrets at once.
     RemoveService { id: ServiceId },
-    /// A node reports that it runs a task of a service, and asks for the task's secrets.
-    /// `pod` comes from a token that the manager has checked. A task that `is_running` already does not end if it may
-    /// not run on the node, but waits for its files.
+    /// A node reports that it runs a task, and asks for the task's secrets. `pod` comes from a
+    /// token that the manager has verified. If the node may not run a task that `is_running`
+    /// already, the task waits for its files instead of being rejected.
     ClaimTask {
         id: TaskId,
         service: ServiceId,
@@ -188,7 +186,7 @@ pub enum Command {
         cgroup: String,
         pod: Option<keyhole_domain::Pod>,
         is_running: bool,
-        /// The canary that its node has restarted, if this task comes in its place.
+        /// The restarted canary that this task replaces.
         succeeds: Option<TaskId>,
     },
     /// A node reports that a task has ended.
@@ -209,8 +207,8 @@ pub enum Command {
     RenewOperator { id: NodeId, not_after: u64, ca_number: u32 },
     /// Removes an operator. Its certificate is refused from then on.
     RemoveOperator { id: NodeId },
-    /// Adds a machine that joined as a node.
-    /// `machine` is its uid in Kubernetes, or empty. Such a node replaces the last one with its host name.
+    /// Adds a node. `machine` is its Kubernetes uid, or empty outside Kubernetes. A Kubernetes node
+    /// replaces the previous one with the same host name.
     JoinNode { id: NodeId, hostname: String, machine: String },
     /// An operator changes the labels or the availability of a node.
     ChangeNode { id: NodeId, change: NodeChange },
@@ -220,11 +218,10 @@ pub enum Command {
     AddMember { member: Member, keys: MemberKeys },
     /// Gives a manager a vote, and copies of the cluster's keys that only this manager can decrypt.
     PromoteMember { id: u64, keys: MemberKeys },
-    /// Takes the vote and the keys from a manager. The manager stays in the cluster.
+    /// Removes a manager's vote and keys. The manager stays in the cluster.
     ///
-    /// Before this command, the caller checked that the cluster keeps its quorum. `voters` are the
-    /// voters at the time of this check. If the voters have changed since then, the command is
-    /// refused. If `voters` is empty, the command is not refused for this reason.
+    /// `voters` are the voters with which the caller checked that the cluster keeps its quorum. The
+    /// command is refused if they have changed since. An empty set skips this check.
     DemoteMember { id: u64, voters: BTreeSet<u64> },
     /// Removes a manager from the cluster. `voters` is as in [`Self::DemoteMember`].
     RemoveMember { id: u64, voters: BTreeSet<u64> },
@@ -232,28 +229,28 @@ pub enum Command {
     RotateKeyring(Box<NewKey>),
     /// Replaces stored values by the same values, encrypted with the current value key.
     Reseal { items: Vec<ResealItem> },
-    /// Makes every manager encrypt its store (its database on disk) with new keys.
+    /// Makes every manager re-encrypt its database with new keys.
     RenewStoreKeys(Box<NewStoreKeys>),
-    /// A manager reports which keys its store is encrypted with.
+    /// A manager reports which keys encrypt its database.
     NoteStore { member: u64, under: StoreUnder },
-    /// Starts a shredding, which removes all deleted data from the disks of all managers.
+    /// Starts a shred, which erases all deleted data from the disks of all managers.
     Shred,
-    /// An operator asks for the unlock key, which opens the managers' stores after a restart. This
-    /// command only writes the request to the audit. It is refused if there is no unlock key.
+    /// Audits a request for the unlock key, which opens the managers' databases after a restart.
+    /// Refused if there is no unlock key.
     ShowUnlockKey,
-    /// An operator has received the unlock key with this number. From now on, managers may encrypt
-    /// their stores with this key.
+    /// An operator has received the unlock key with this number, so managers may now encrypt their
+    /// databases with it.
     NoteUnlockKey { number: u64 },
-    /// An operator transfers the Raft leadership to manager `to`. 0 stands for the manager with the
-    /// most log entries. This command only writes the transfer to the audit.
+    /// Audits a transfer of Raft leadership to manager `to`, where 0 means the manager with the
+    /// longest log.
     TransferLeader { to: u64 },
-    /// An operator asks for a join token. It `is_lasting` if it is shown without an end.
+    /// An operator asks for a join token. It `is_lasting` if it has no expiry.
     ShowToken { role: TokenRole, is_lasting: bool },
     /// Replaces a join token by a new one.
     RotateToken { role: TokenRole, token: TokenRecord },
     /// Changes settings of the cluster, or the address of a manager.
     ChangeCluster(ClusterChange),
-    /// A manager reports the end of its own audit: the number and the hash of the last line.
+    /// A manager reports the number and hash of the last line of its audit log.
     NoteAuditHead { member: u64, seq: u64, hash: [u8; 32] },
     /// Introduces a new root CA. The previous one stays trusted for a transition period.
     RotateCa(Box<NewCa>),
@@ -263,38 +260,38 @@ pub enum Command {
     /// A backup starts. It is encrypted for these recipients. If the list is empty, it is encrypted
     /// with a passphrase.
     NoteBackup { recipients: Vec<String> },
-    /// Ends the trust in all previous root CAs.
+    /// Stops trusting all previous root CAs.
     ForgetFormerCas,
-    /// Starts a new cluster with one manager from a backup. This command is never in the Raft log.
-    /// It is applied once, while the manager's new store is made.
+    /// Starts a new single-manager cluster from a backup. This command is never in the Raft log; it
+    /// is applied once, while the manager's new database is created.
     Restore(Box<Restoration>),
-    /// Starts a new cluster whose only manager is `member`. This command is never in the Raft log.
-    /// It is applied once to the store of this manager, while the manager is stopped.
+    /// Starts a new cluster whose only manager is `member`. This command is never in the Raft log;
+    /// it is applied once to the database of the stopped manager.
     ForceNewCluster { member: u64 },
-    /// Raises the cluster level. From then on, managers that do not know this level cannot take part
-    /// in the cluster. `members` are the managers that know it, by Raft id. The command is refused
-    /// if there are others now.
+    /// Raises the cluster level, which excludes managers that do not support it. `members` are the
+    /// Raft ids of the managers that do. The command is refused if the membership has changed.
     RaiseLevel { level: u32, members: BTreeSet<u64> },
-    /// An operator asks for new credentials of secrets that have a source. With `now`, the old
-    /// credentials end at once.
+    /// Requests new credentials for secrets that have a source. With `now`, the old credentials are
+    /// revoked immediately.
     AskRotation { ids: Vec<SecretId>, now: bool },
     /// A rotator reports what it does at the source of a secret.
     RotateAtSource { id: SecretId, step: SourceStep },
-    /// A node knows this cluster level, and none above it.
+    /// A node reports the highest cluster level that it supports.
     NoteLevel { node: NodeId, level: u32 },
-    /// A node uses the certificate that begins at `not_before`, in Unix seconds. Its older ones are refused from then on.
+    /// A node uses the certificate that is valid from `not_before`, in Unix seconds. Its older
+    /// certificates are refused from then on.
     NoteNodeCertificate { node: NodeId, not_before: u64 },
-    /// A node shows this revision, so it has carried out all revocations up to it.
+    /// A node serves this revision, so it has applied all revocations up to it.
     ConfirmRevocations { node: NodeId, revision: Revision },
-    /// The leader records how far some rollouts have come.
+    /// The leader records the progress of rollouts.
     UpdateRollouts { updates: Vec<crate::RolloutUpdate> },
-    /// Gives secrets the values that their external store has.
+    /// Updates secrets from their external store.
     SyncItems {
         /// More than one needs cluster level 3.
         items: Vec<crate::ItemSync>,
         /// As in [`Self::RotateSecrets`].
         results: Vec<RenderedResult>,
-        /// The pairs of certificate and key that this breaks.
+        /// The certificate and key pairs that no longer match after this sync.
         mismatches: Vec<crate::Mismatch>,
     },
     /// As [`Self::RotateSecrets`], but only these tasks see the new versions.
@@ -304,10 +301,11 @@ pub enum Command {
         tasks: BTreeSet<TaskId>,
         mismatches: Vec<Mismatch>,
     },
-    /// The verdict on this version, and on all that are on trial with it. `reason` is for the audit.
+    /// Passes or fails this canary version and all that were created with it. `reason` is for the
+    /// audit log.
     EndTrial { id: SecretId, version: Version, has_passed: bool, reason: String },
-    /// A secret no longer follows its store, and keeps its value.
+    /// Stops syncing a secret from its external store. The secret keeps its value.
     ForgetOrigin { id: SecretId },
-    /// Creates, changes and removes several services. If one change is refused, none is made.
+    /// Atomically creates, changes and removes several services.
     ApplyServices { changes: Vec<crate::ServiceChange> },
 }

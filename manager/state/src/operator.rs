@@ -19,14 +19,13 @@ pub enum Role {
     Writer,
     /// May read, but change nothing.
     Auditor,
-    /// May deliver new credentials of secrets that have a source, and end old ones.
+    /// May deliver new credentials for secrets that have a source, and revoke old ones.
     Rotator,
     /// May make backups for its recipients, and nothing else.
     Backup,
 }
 
 impl Role {
-    /// All roles.
     pub const ALL: [Self; 5] =
         [Self::Admin, Self::Writer, Self::Auditor, Self::Rotator, Self::Backup];
 }
@@ -50,27 +49,25 @@ pub struct Operator {
     pub id: NodeId,
     /// The operator's unique name. The name can be used again after the operator was removed.
     pub name: OperatorName,
-    /// The kind of work that the operator may do.
     pub role: Role,
     /// The secrets and services that the operator may see and change.
     pub scope: Scope,
     /// SHA-256 of the public key in the certificate (SubjectPublicKeyInfo, DER).
     pub public_key: [u8; 32],
-    /// When the operator was created.
     pub created_at: Timestamp,
     /// The lifetime of the operator's certificates, in seconds.
     pub seconds: u64,
     /// When the newest certificate expires, in Unix seconds.
     pub not_after: u64,
-    /// For whom the role [`Role::Backup`] may encrypt. Empty for other roles.
+    /// The recipients to which a [`Role::Backup`] operator may encrypt. Empty for other roles.
     pub recipients: Vec<String>,
-    /// The pods that log in as this operator with their tokens, from cluster level 3 on. Such an operator has no
-    /// lasting key or certificate, so `public_key` and `not_after` are zero.
+    /// The pods that log in as this operator with their tokens, from cluster level 3 on. Such an
+    /// operator has no long-lived key or certificate, so `public_key` and `not_after` are zero.
     pub pods: Option<PodPattern>,
 }
 
 impl Operator {
-    /// Checks for whom this operator makes a backup. An empty list stands for a passphrase.
+    /// Checks the recipients of a backup by this operator. An empty list means a passphrase.
     ///
     /// # Errors
     /// [`Rejection::OutOfScope`] if this would give the role `backup` a file that it can open itself.
@@ -93,7 +90,8 @@ impl Operator {
 }
 
 impl State {
-    /// When an operator is locked out: when the certificate expires, or the trust in its root CA ends.
+    /// When an operator is locked out, because the certificate expires or its root CA stops being
+    /// trusted.
     pub fn access_ends(&self, operator: &Operator) -> Timestamp {
         let expiry = operator.certificate_ends();
         if let Some(cluster) = self.cluster()
@@ -165,8 +163,7 @@ impl State {
         }
     }
 
-    /// Remembers that this operator no longer needs the previous root CAs. Returns the changed
-    /// rows.
+    /// Records that this operator no longer needs the previous root CAs.
     fn release_former_cas(&mut self, id: NodeId) -> CommandEffects {
         let mut effects = CommandEffects::rows([RowKey::Operator(id)], Outcome::Done);
         if let Some(cluster) = &mut self.cluster

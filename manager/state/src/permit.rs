@@ -1,9 +1,9 @@
-//! Decides what an operator may do. This depends on the operator's role and scope. A scope consists
-//! of patterns for the names of secrets and services.
+//! Role-based access control for operators. An operator's role decides which requests are allowed,
+//! and the scope limits them to secrets and services with matching names.
 //!
 //! Invariant: everything is denied unless this module allows it. [`State::apply`] checks each
-//! command again, against the state at that moment. So if an operator loses rights, commands that
-//! are already on their way are refused too.
+//! command again against the state at that moment, so an operator who loses rights also has
+//! in-flight commands refused.
 
 use keyhole_domain::{NodeId, SecretId, SecretName, ServiceId};
 
@@ -11,12 +11,12 @@ use crate::{
     Actor, Command, Envelope, Operator, Rejection, RenewalReason, Role, Service, SourceStep, State,
 };
 
-/// What an operator's request reads or changes. This decides which roles may make the request.
+/// The permission that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Permission {
     /// The request reads secrets, services or nodes. A scope limits what is visible.
     Read,
-    /// The request reads the audit. A scope limits what is visible.
+    /// The request reads the audit log. A scope limits what is visible.
     ReadAudit,
     /// The request reads facts about the whole cluster.
     ReadCluster,
@@ -27,7 +27,6 @@ enum Permission {
     /// The request changes the cluster, its machines or its operators, or reveals the cluster's
     /// keys and tokens.
     Administer,
-    /// The request makes a backup.
     Backup,
     /// The request concerns only the caller's own certificate and connection.
     SelfService,
@@ -96,8 +95,7 @@ impl Act {
     }
 }
 
-/// The operator's request that leads to this command. `None` if no request of an operator leads to
-/// it.
+/// The operator request that produces this command, if there is one.
 pub(crate) fn action_for(command: &Command) -> Option<Act> {
     Some(match command {
         Command::CreateSecret { .. } => Act::CreateSecret,
@@ -129,7 +127,7 @@ pub(crate) fn action_for(command: &Command) -> Option<Act> {
             RenewalReason::Autolock | RenewalReason::NoAutolock => Act::UpdateCluster,
             RenewalReason::UnlockKey => Act::UnlockKey,
             RenewalReason::Stores => Act::RotateStoreKeys,
-            // Only the leader itself does this step of a shredding.
+            // Only the leader performs this step of a shred.
             RenewalReason::Shred => return None,
         },
         Command::ShowUnlockKey | Command::NoteUnlockKey { .. } => Act::UnlockKey,
@@ -181,10 +179,9 @@ impl State {
         }
     }
 
-    /// Checks that the caller of a command may run the command. An operator's role must allow the
-    /// command. All secrets and services that the command touches must be in the operator's scope.
-    /// Callers that are not operators were already checked when their request arrived. All managers
-    /// must know what is in the command.
+    /// Authorises a command. The cluster level must support it. For an operator, the role must
+    /// allow it and every secret and service that it touches must be in scope. Other callers were
+    /// authorised when their request arrived.
     ///
     /// # Errors
     /// [`Rejection::NeedsLevel`] if some managers may not know it.
@@ -222,7 +219,8 @@ impl State {
             Command::RotateSecrets { items, .. } | Command::BeginTrial { items, .. } => {
                 items.iter().try_for_each(|item| check.secret(item.id))
             }
-            // Whoever may change one of the secrets could end the trial anyway. But a pass changes all of them.
+            // Anyone who may change one of the secrets could cancel the canary anyway, but passing
+            // it changes all of them.
             Command::EndTrial { id, has_passed, .. } => {
                 check.secret(*id)?;
                 let mut inputs =
@@ -263,7 +261,7 @@ impl State {
                 check.require(renewed == id, || format!("the certificate of operator {renewed}"))
             }
             Command::NoteBackup { recipients } => check.operator.check_recipients(recipients),
-            // Only an admin without a scope has come this far with a command about the whole cluster.
+            // Only an unscoped admin gets this far with a cluster-wide command.
             _ if act.permission() == Permission::Administer => Ok(()),
             // A new command about secrets or services is refused until it has an arm here.
             _ => check.require(false, || "this command".to_owned()),
@@ -329,7 +327,8 @@ impl PermissionCheck<'_> {
         }
     }
 
-    /// Whoever writes a template could grant its result. And a new text takes the previous inputs from its readers.
+    /// The new inputs must be in scope, because the author could grant the result. So must the
+    /// previous inputs, because the result's readers lose them.
     fn template(&self, new: &crate::NewTemplate) -> Result<(), Rejection> {
         let name = &new.name;
         let is_field = new.field.is_some() && new.inputs.len() == 1 && new.expected == 0;

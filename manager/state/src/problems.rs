@@ -1,6 +1,8 @@
-//! The one list of what needs a person. `keyhole status`, the metrics and the alerts all come from it.
+//! Lists everything that needs attention. `keyhole status`, the metrics and the alerts all use this
+//! list.
 //!
-//! Invariant: what could not be asked is a problem, too. So an empty list means that all is well.
+//! Invariant: anything that could not be checked is a problem too, so an empty list means that all
+//! is well.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,21 +29,21 @@ const SECOND: u64 = 1_000_000_000;
 const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
-/// A value or certificate is listed when it expires within this time. Programs that renew certificates
-/// do it earlier.
+/// A value or certificate is listed when it expires within this time. Automatic renewal happens
+/// earlier.
 pub const SOON: u64 = 14 * DAY;
 /// As [`SOON`], for the root CA. All machines need new certificates after its replacement.
 const CA_EXPIRY_WARNING: u64 = 30 * DAY;
 /// A daily backup may take two hours longer than the one before.
 const MAX_BACKUP_AGE: u64 = 26 * HOUR;
-/// From this part of the quota on, the next secrets may be refused.
+/// Above this share of the quota, new secrets may soon be refused.
 const NEARLY_FULL_PERCENT: u64 = 95;
 /// A rotation may be this late.
 const ROTATION_GRACE: u64 = 5 * MINUTE;
-/// For so long, a node that has taken the name of a forcibly removed one is noted.
+/// How long a node is listed after it joins under the name of a forcibly removed one.
 const REJOIN_NOTE_AGE: u64 = 30 * DAY;
 
-/// What needs a person, the worst first, as far as the scope shows it.
+/// The problems that are visible in a scope, most severe first.
 pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
     let mut collector = Collector { visible, facts, problems: Vec::new() };
     match &facts.cluster {
@@ -53,7 +55,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
             "keyhole context inspect",
         )),
     }
-    // Without a quorum, this manager's state may be old, and its nodes have left.
+    // Without a quorum, this manager's state may be stale, and its nodes have disconnected.
     if facts.cluster.as_ref().is_none_or(|cluster| cluster.can_change) {
         collector.check_nodes();
         collector.check_tasks();
@@ -191,7 +193,7 @@ impl Collector<'_> {
             );
             self.add(Problem { kind: ProblemKind::RootCa, ..problem });
         }
-        // Managers renew their certificates by themselves, long before the end.
+        // Managers renew their own certificates long before they expire.
         if self.expires_within(0, facts.certificate_ends) {
             let what = "compare its clock with those of the others";
             self.add(self.expiry_problem(
@@ -210,7 +212,7 @@ impl Collector<'_> {
             let name = operator.name.as_str();
             let certificate_expiry = operator.certificate_ends();
             let expiry = state.access_ends(operator);
-            // A short certificate would always end soon.
+            // Scale the warning period, or a short-lived certificate would always be listed.
             let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
             let (what, command) = if self.expires_within(0, expiry) {
                 ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
@@ -268,7 +270,7 @@ impl Collector<'_> {
         }
     }
 
-    /// Whoever has given some managers an unlock program probably expects all of them to start by themselves.
+    /// If some managers use auto-unlock, the operator probably expects all of them to.
     fn check_manual_unlocks(&mut self, managers: &[ManagerFacts]) {
         if !managers.iter().any(|manager| manager.has_unlock_program == Some(true)) {
             return;
@@ -286,7 +288,7 @@ impl Collector<'_> {
         }
     }
 
-    /// In Kubernetes, a machine joins again by itself, and without a join token.
+    /// Skips Kubernetes nodes, which rejoin automatically and without a join token.
     fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
         for node in self.visible.state.nodes().values().filter(|node| node.machine.is_empty()) {
             let age = self.age(node.joined_at);
@@ -482,13 +484,14 @@ impl Collector<'_> {
         }
     }
 
-    /// The versions that services get, and the old ones that their programs still have.
+    /// Checks the versions that services are granted, and the old ones that their programs still
+    /// hold.
     fn check_expiries(&mut self) {
         let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
         for OldUse { secret, service, version, .. } in &self.facts.old_uses {
             old.entry((*secret, *version)).or_default().insert(*service);
         }
-        // A server that has refused a broken pair still serves the old certificate.
+        // A server that rejected a mismatched pair still serves the old certificate.
         for mismatch in self.visible.state.mismatches() {
             let [certificate, _] = mismatch.last_match();
             old.entry((certificate.secret, certificate.version))
@@ -603,7 +606,7 @@ impl Collector<'_> {
         let secret = self.visible.state.secrets().get(&rotation.secret);
         let name = &rotation.name;
         let Some(rotator) = self.facts.rotators.get(name) else {
-            // An operator takes a secret from its rotator by giving it a value.
+            // Setting a value manually detaches a secret from its rotator.
             let is_managed =
                 secret.is_some_and(|secret| rotation.credentials.contains_key(&secret.current));
             if !is_managed && rotation.asked.is_none() {
@@ -628,7 +631,7 @@ impl Collector<'_> {
         });
         let command = match secret {
             Some(secret) if has_old_credential => status_command(secret),
-            // A new request cannot cure what the rotator has reported.
+            // Another request cannot fix a problem that the rotator reported.
             Some(_) if rotation.problem.is_empty() => format!("keyhole secret rotate {name}"),
             _ => format!("keyhole rotator check {name}"),
         };
@@ -717,7 +720,7 @@ fn status_command(secret: &Secret) -> String {
     format!("keyhole secret status {}", secret.name)
 }
 
-/// A number of nanoseconds in few characters, such as `6 h`.
+/// Formats a duration compactly, such as `6 h`.
 pub fn short(nanos: u64) -> String {
     match nanos / MINUTE {
         minutes @ ..60 => format!("{minutes} min"),

@@ -16,7 +16,7 @@ pub enum RejectionKind {
     NotFound,
     /// The name is already in use.
     AlreadyExists,
-    /// The command is not possible in the present state.
+    /// The command is not possible in the current state.
     FailedPrecondition,
     /// Another change came first. The caller can try again.
     Aborted,
@@ -252,8 +252,8 @@ pub enum Rejection {
     Labels(#[from] LabelsError),
 }
 
-/// The longest list of names in an error message, in bytes. The message is sent in an HTTP header
-/// of limited size. This length leaves room for the other words of the message.
+/// Error messages travel in an HTTP header of limited size. This limit for a list of names leaves
+/// room for the rest of the message.
 const MAX_LIST_BYTES: usize = 3 << 10;
 
 /// Joins the items with commas. Items that do not fit into [`MAX_LIST_BYTES`] are left out, and the
@@ -294,7 +294,7 @@ fn scope_suffix(limited: &bool) -> &'static str {
 }
 
 impl Rejection {
-    /// The text of [`Self::InUse`], for when no previous spec is a reason.
+    /// The message of [`Self::InUse`] without the remark about previous specs.
     pub fn in_use(name: &str, services: &[String]) -> String {
         let services = join_truncated(services);
         format!(
@@ -302,7 +302,6 @@ impl Rejection {
         )
     }
 
-    /// The kind of this refusal.
     pub fn kind(&self) -> RejectionKind {
         match self {
             Self::NotFound { .. }

@@ -1,8 +1,8 @@
-//! Finds the object that an operator named. The whole id is tried first, then the name, then the
-//! beginning of an id.
+//! Resolves an operator's reference to an object: by full id first, then by name, then by id
+//! prefix.
 //!
-//! A short word may match the beginning of an id by chance. Invariant: no object is changed,
-//! removed or granted because of such a match.
+//! A short word may match an id prefix by chance. Invariant: no object is changed, removed or
+//! granted because of such a match.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -34,8 +34,7 @@ impl LookupIntent {
     }
 }
 
-/// The entries whose ids begin with `text`. The search uses the order of the map and does not visit
-/// other entries.
+/// The entries whose ids start with `text`, found by a range scan.
 pub(crate) fn with_id_prefix<'a, I: FromStr + Ord, V>(
     entries: &'a BTreeMap<I, V>,
     text: &str,

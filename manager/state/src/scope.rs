@@ -14,9 +14,9 @@ use keyhole_domain::{SecretId, SecretName, ServiceId, ServiceName};
 use crate::resolve::{unique_match, with_id_prefix};
 use crate::{LookupIntent, Rejection, Secret, Service, State};
 
-/// The greatest number of patterns for secrets in one scope. The same limit holds for services.
+/// The limit for a scope's secret patterns, and separately for its service patterns.
 const MAX_PATTERNS: usize = 64;
-/// The longest pattern, in bytes. The names of secrets and services are not longer either.
+/// Equal to the longest secret name.
 const MAX_PATTERN_BYTES: usize = 64;
 
 /// Why a scope is refused.
@@ -100,7 +100,7 @@ impl Scope {
     /// The scope that contains everything.
     pub const ALL: Self = Self { secrets: Vec::new(), services: Vec::new() };
 
-    /// Checks the patterns and makes a scope of them.
+    /// Parses a scope from its patterns.
     pub fn new(secrets: &[String], services: &[String]) -> Result<Self, ScopeError> {
         Ok(Self { secrets: parse_patterns(secrets)?, services: parse_patterns(services)? })
     }
@@ -125,7 +125,8 @@ impl Scope {
         self.has_secret_named(name.as_str(), None)
     }
 
-    /// Whether all names that a section can give are in the scope. Its reports may name any of its items.
+    /// Whether every name that a section can produce is in scope. The section's reports may mention
+    /// any of its items.
     pub fn has_section(&self, section: &keyhole_domain::SectionName) -> bool {
         self.secrets.is_empty()
             || self
@@ -134,13 +135,13 @@ impl Scope {
                 .any(|pattern| pattern.0.ends_with('*') && pattern.matches(section.prefix()))
     }
 
-    /// Whether a secret is in the scope. A field belongs to the secret that it is a `field_of`, whatever its own
-    /// name is. This decides for the state and for the audit.
+    /// Whether a secret is in scope. A field is matched by the name of its source, `field_of`,
+    /// rather than by its own. Both the state and the audit log use this rule.
     pub fn has_secret_named(&self, name: &str, field_of: Option<&str>) -> bool {
         matches_any(&self.secrets, field_of.unwrap_or(name))
     }
 
-    /// As [`Self::has_service`], for a name from the audit.
+    /// As [`Self::has_service`], for a name from the audit log.
     pub fn has_service_named(&self, name: &str) -> bool {
         matches_any(&self.services, name)
     }
@@ -232,8 +233,8 @@ impl<'a> ScopedState<'a> {
         self.state.services.get(&id).filter(|service| self.scope.has_service(&service.name))
     }
 
-    /// Finds the secret that an operator named. The whole id is tried first, then the name, then
-    /// the beginning of an id. `intent` decides how long this beginning must be.
+    /// Finds a secret by full id, then by name, then by id prefix. `intent` sets the minimum prefix
+    /// length.
     pub fn find_secret(self, text: &str, intent: LookupIntent) -> Result<&'a Secret, Rejection> {
         if let Some(secret) = text.parse().ok().and_then(|id| self.secret(id)) {
             return Ok(secret);

@@ -1,5 +1,5 @@
-//! What the list of problems needs beside the replicated state: the time, and what the managers, nodes
-//! and rotators have just said.
+//! The inputs for the problem list besides the replicated state: the time, and fresh reports from
+//! managers, nodes and rotators.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,9 @@ use keyhole_domain::{
 
 use super::Problem;
 
-/// All that was found out for one list.
+/// Everything gathered for one problem list.
 #[derive(Debug, Clone, Default)]
 pub struct ProblemFacts {
-    /// The time of the list.
     pub now: Timestamp,
     /// `None` if the caller may not see the cluster as a whole.
     pub cluster: Option<ClusterFacts>,
@@ -23,57 +22,58 @@ pub struct ProblemFacts {
     pub nodes: BTreeMap<NodeId, NodeAnswer>,
     /// The running tasks that see no files.
     pub without_files: Vec<TaskWithoutFiles>,
-    /// The lines about the rollouts of visible services.
+    /// The rollout problems of visible services.
     pub rollouts: Vec<Problem>,
     /// The recent starts whose services did not exist.
     pub unknown_services: Vec<RefusedStart>,
     /// The services that nodes have not restarted.
     pub restarts: Vec<StoppedRestart>,
-    /// The recent ends after current versions.
+    /// Recent exits of programs that had just received a current version.
     pub ends: Vec<ProgramEnd>,
     /// The old versions that programs have.
     pub old_uses: Vec<OldUse>,
-    /// The secrets of which programs may have any version.
+    /// The programs whose version of a secret is unknown.
     pub doubtful_uses: Vec<DoubtfulUse>,
-    /// When stored versions expire. Those that last long may be left out.
+    /// When stored versions expire. Versions that expire far in the future may be omitted.
     pub expiries: Vec<(ValueKey, Timestamp)>,
     /// The secrets for which a rotator has just reported.
     pub rotators: BTreeMap<SecretName, RotatorFacts>,
     /// Whether the unit of one of these rotators has fallen back to root.
     pub has_unsandboxed_rotator: bool,
-    /// The sections that follow an external store, or from which a visible secret comes.
+    /// The sections that sync from an external store, or from which a visible secret comes.
     pub sections: BTreeMap<SectionName, SectionFacts>,
     /// The secrets that were rolled back, each with the version that their external store has.
     pub behind_store: Vec<(SecretName, Version)>,
-    /// The secrets that no visible service has. What was not changed for the longest time comes first.
+    /// The secrets that no visible service uses, least recently changed first.
     pub unused: Vec<String>,
 }
 
-/// What a rotator has said about a secret.
+/// A rotator's report about a secret.
 #[derive(Debug, Clone, Default)]
 pub struct RotatorFacts {
     /// Whether the database's container is stopped.
     pub is_paused: bool,
-    /// The most nanoseconds between two rotations. `None` if they happen only on request.
+    /// The maximum interval between rotations, in nanoseconds. `None` if they happen only on
+    /// request.
     pub every: Option<u64>,
     /// A version with which no login was seen, and when the old credential is revoked anyway.
     pub unproven: Option<(Version, Timestamp)>,
 }
 
-/// What rotators have said about a section that follows an external store.
+/// The rotators' reports about a section that syncs from an external store.
 #[derive(Debug, Clone, Default)]
 pub struct SectionFacts {
     /// Whether a rotator has just reported.
     pub is_followed: bool,
-    /// The nanoseconds between two runs.
+    /// The sync interval, in nanoseconds.
     pub every: u64,
-    /// When a run has last gone through the whole store. 0 if none is known.
+    /// When a sync last covered the whole store. 0 if unknown.
     pub last_success: Timestamp,
-    /// What is wrong.
+    /// The error message, or empty.
     pub problem: String,
     /// The templates that do not accept a new value. They may be outside the viewer's scope.
     pub templates: Vec<SecretId>,
-    /// What does not stop the sync.
+    /// Problems that do not stop the sync.
     pub warnings: Vec<String>,
 }
 
@@ -84,7 +84,6 @@ pub struct ClusterFacts {
     pub health: String,
     /// Whether there is a leader with a quorum.
     pub can_change: bool,
-    /// All managers.
     pub managers: Vec<ManagerFacts>,
     /// When the root CA expires.
     pub ca_ends: Timestamp,
@@ -95,43 +94,42 @@ pub struct ClusterFacts {
 /// The state of one manager.
 #[derive(Debug, Clone, Default)]
 pub struct ManagerFacts {
-    /// Its Raft id.
+    /// The manager's Raft id.
     pub member: u64,
-    /// Its host name.
     pub hostname: String,
-    /// `None` if it answers.
+    /// `None` if the manager is reachable.
     pub away: Option<Absence>,
-    /// What it does to its store, or what that waits for. Empty if there is nothing to do.
+    /// The status of a pending database rewrite. Empty if there is none.
     pub store_work: String,
-    /// Whether it counts as away although it answers heartbeats.
+    /// Whether the manager counts as unreachable although it answers heartbeats.
     pub is_stalled: bool,
-    /// What it has found on its own machine.
+    /// The problems that the manager found on its own machine.
     pub problems: Vec<Problem>,
-    /// Whether it runs with `--unlock-with`. `None` if it has not said so.
+    /// Whether the manager runs with `--unlock-with`. `None` if it has not reported that.
     pub has_unlock_program: Option<bool>,
 }
 
-/// A machine is away.
+/// How long a machine has been unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Absence {
-    /// 0 if nobody knows.
+    /// 0 if unknown.
     pub since: Timestamp,
 }
 
-/// How a node has answered the question about its tasks.
+/// The outcome of polling a node about its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeAnswer {
-    /// With all that it knows.
+    /// The node reported everything.
     Complete,
-    /// With what is left after one of its state files was damaged.
+    /// The report is incomplete, because a state file was damaged.
     LostRecords,
-    /// With as much as fits into an answer.
+    /// The report was truncated at the size limit.
     Cut,
-    /// As releases before 0.3 do, which miss some processes.
+    /// The node runs a release before 0.3, which misses some processes.
     TooOld,
-    /// Not in time, although it is connected.
+    /// The node is connected, but timed out.
     Silent,
-    /// It is not connected.
+    /// The node is not connected.
     Away(Absence),
 }
 
@@ -141,7 +139,7 @@ pub struct TaskWithoutFiles {
     pub node: NodeId,
     /// The name or id of its service, which may have been removed.
     pub service: String,
-    /// Why it has none. `None` if it waits for them.
+    /// Why the task has no files. `None` if it is waiting for them.
     pub refusal: Option<String>,
 }
 
@@ -159,20 +157,19 @@ pub struct StoppedRestart {
     pub node: NodeId,
     /// The name or id of the service.
     pub service: String,
-    /// What has happened.
     pub why: String,
 }
 
-/// A task's main process has ended just after it got the current version of a secret.
+/// A task's main process exited just after receiving a secret's current version.
 #[derive(Debug, Clone)]
 pub struct ProgramEnd {
     pub service: ServiceId,
     pub secret: SecretId,
-    /// Whether it ended with another exit code than 0.
+    /// Whether the exit code was non-zero.
     pub has_failed: Verdict,
     /// Whether it ran before the rotation.
     pub ran_before: bool,
-    /// Whether the service asks for its end at each rotation.
+    /// Whether the service is configured to restart at each rotation.
     pub is_restart: bool,
 }
 
@@ -183,11 +180,10 @@ pub struct OldUse {
     pub service: ServiceId,
     /// The node of its task.
     pub node: NodeId,
-    /// The old version.
     pub version: Version,
 }
 
-/// It is not known which version a program of a service has.
+/// A program of a service holds an unknown version.
 #[derive(Debug, Clone)]
 pub struct DoubtfulUse {
     pub secret: SecretId,

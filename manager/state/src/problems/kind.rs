@@ -4,14 +4,13 @@ use keyhole_domain::{Timestamp, Version};
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident $word:literal $heading:literal;)*) => {
-        /// The kinds of problems, the worst first.
+        /// The kinds of problems, most severe first.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum ProblemKind {
             $($(#[$doc])* $kind,)*
         }
 
         impl ProblemKind {
-            /// All kinds.
             pub const ALL: &[Self] = &[$(Self::$kind),*];
 
             /// The kind in JSON and in the metrics.
@@ -36,9 +35,9 @@ kinds! {
     Locked "locked" "CLUSTER";
     /// Nothing can be changed.
     NoQuorum "no_quorum" "CLUSTER";
-    /// The managers work, but not as they should.
+    /// The cluster works, but is degraded.
     Cluster "cluster" "CLUSTER";
-    /// A running manager would not start again, or not as its operator has meant.
+    /// A running manager would fail to restart, or not restart as intended.
     NextStart "next_start" "NEXT START";
     /// Running tasks have lost their files, or wait for them.
     NoFiles "no_files" "NO FILES";
@@ -58,15 +57,15 @@ kinds! {
     ManagerAway "manager_away" "AWAY";
     /// A node is not connected.
     NodeAway "node_away" "AWAY";
-    /// Something could not be asked.
+    /// Something could not be checked.
     NotKnown "not_known" "NOT KNOWN";
     /// A rotation at the source fails, is late, or has no rotator.
     Rotation "rotation" "ROTATION";
-    /// A version is on trial, and has no verdict yet.
+    /// A canary version has no verdict yet.
     Trial "trial" "ON TRIAL";
     /// Secrets may differ from those of their external store.
     Sync "sync" "SYNC";
-    /// A manager's store is not under the keys that it should have.
+    /// A manager's database is not encrypted with the current keys.
     Store "store" "STORE";
     /// A shred is not finished.
     Shred "shred" "SHRED";
@@ -78,7 +77,7 @@ kinds! {
     StillInUse "still_in_use" "STILL IN USE";
     /// The root CA expires soon, or has expired.
     RootCa "root_ca" "ENDS SOON";
-    /// A value in use, a certificate or the trust in a certificate ends soon.
+    /// A value in use or a certificate expires soon, or its CA will soon be distrusted.
     EndsSoon "ends_soon" "ENDS SOON";
     /// No login with a new credential has been seen. This is only a note, because short logins are missed.
     NoLogin "no_login" "NO LOGIN";
@@ -90,11 +89,11 @@ kinds! {
     KeyFile "key_file" "KEY FILE";
     /// A packaged manager or rotator runs as root. This is only a note.
     NoSandbox "no_sandbox" "NO SANDBOX";
-    /// A manager needs a person after a reboot. This is only a note.
+    /// A manager needs manual intervention after a reboot. This is only a note.
     ManualStart "manual_start" "MANUAL START";
     /// No node meets the constraints of a service. This is only a note.
     NoNode "no_node" "NO NODE";
-    /// No service has some secrets. This is only a note.
+    /// Some secrets are not used by any service. This is only a note.
     NotUsed "not_used" "NOT USED";
     /// The join token for managers was shown long ago. This is only a note, because scripts may need the token.
     OldToken "old_token" "OLD TOKEN";
@@ -102,26 +101,25 @@ kinds! {
     NotShown "not_shown" "NOT SHOWN";
 }
 
-/// Something that needs a person.
+/// Something that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// What kind of problem it is.
     pub kind: ProblemKind,
     /// The name of the secret, service, machine or operator. Empty if it concerns the whole cluster.
     pub name: String,
     /// What is wrong. A colon and the command may follow it.
     pub text: String,
-    /// What to type next. It works in this very situation.
+    /// The command to run next. It must work in exactly this situation.
     pub command: String,
-    /// Since when it is so, or when something ends. 0 if that is not known.
+    /// When the problem began, or when something expires. 0 if unknown.
     pub at: Timestamp,
-    /// The services that use a secret, or the secrets that none uses.
+    /// The services that use a secret, or the unused secrets.
     pub names: Vec<String>,
     /// The node of the tasks that it concerns.
     pub hostname: String,
     /// An old version that is in use, and the current one.
     pub versions: Option<(Version, Version)>,
-    /// What ends: `root CA`, `manager`, `node`, `secret` or `operator`.
+    /// What expires: `root CA`, `manager`, `node`, `secret` or `operator`.
     pub subject: &'static str,
 }
 
@@ -146,8 +144,8 @@ impl Problem {
         }
     }
 
-    /// The exit code of `keyhole status --check` for this problem: 2 if nothing can be changed, 0 for a
-    /// mere note, and else 1.
+    /// The exit code of `keyhole status --check` for this problem: 2 if the cluster cannot commit
+    /// changes, 0 for a note, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             ProblemKind::Locked | ProblemKind::NoQuorum => 2,

@@ -1,4 +1,4 @@
-//! The lines about services that cannot start, or have a broken pair.
+//! Problems of services that cannot start, or whose certificate does not match its key.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,9 +8,9 @@ use keyhole_domain::{ServiceId, Timestamp, rollback_command};
 use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short};
 use crate::{LookupIntent, Mismatch, Task, TaskStanding};
 
-/// The kubelet tries a waiting pod again every two minutes, so its line stays.
+/// The kubelet retries a waiting pod every two minutes, which keeps its problem listed.
 const REFUSAL_AGE: u64 = 10 * MINUTE;
-/// Each service is compared with all nodes, so only the most recently changed ones are.
+/// Checking a service scans all nodes, so only the most recently changed services are checked.
 const MAX_COMPARED_SERVICES: usize = 100;
 
 impl Collector<'_> {

@@ -1,4 +1,5 @@
-//! The lines about exits and restarts below cluster level 3, and for nodes before 0.4. These have no rollouts.
+//! Exit and restart problems where there are no rollouts: below cluster level 3, and on nodes
+//! before 0.4.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use keyhole_domain::{SecretId, ServiceId, Verdict, Version, rollback_command};
 
 use super::{Collector, DAY, Problem, ProblemKind, ProgramEnd, StoppedRestart};
 
-/// So many new tasks have to fail before a version is suspected of it.
+/// This many new tasks must fail before a version is blamed.
 const MIN_FAILED_STARTS: usize = 3;
 /// After this time, a version is no longer suspected when new tasks fail.
 const SUSPECT_PERIOD: u64 = 7 * DAY;
