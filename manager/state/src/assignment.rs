@@ -26,12 +26,12 @@ pub enum TaskStanding {
     Ended,
 }
 
-/// The files of a service, each with the version of the secret in it. If one file cannot be
-/// delivered, the tasks of the service get no files at all. The error is the reason.
+/// A service's grants, each resolved to a version. If one grant cannot be resolved, the service's
+/// tasks get no files at all, and the error is the reason.
 type ResolvedGrants = Result<Arc<[AssignedGrant]>, String>;
 
-/// A cache of the files of each service. Its tasks have the same files, unless they retain others or are canaries.
-/// A comparison of two states ignores this cache, because its content follows from the rest of the state.
+/// Caches each service's resolved grants, which its tasks share unless they retain other grants or
+/// are canaries. Equality ignores the cache, because it is derived from the rest of the state.
 #[derive(Debug, Default)]
 pub(crate) struct GrantCache(Mutex<BTreeMap<ServiceId, ResolvedGrants>>);
 
@@ -98,7 +98,8 @@ impl State {
             .count()
     }
 
-    /// A constraint that no node meets, as after a typing error. `None` while the cluster has no node.
+    /// A constraint that no node meets, which suggests a typo. `None` while the cluster has no
+    /// nodes.
     pub fn unmet_constraint<'a>(&self, constraints: &'a [Constraint]) -> Option<&'a Constraint> {
         constraints.iter().find(|constraint| {
             !self.nodes.is_empty()
@@ -151,7 +152,7 @@ impl State {
             Ok(grants) => (grants, None),
             Err(reason) => ([].into(), Some(reason)),
         };
-        // The leader orders each restart, unless the node knows no rollouts.
+        // The leader orders restarts, unless the node does not support rollouts.
         let on_rotate = service
             .spec
             .on_rotate()
@@ -220,8 +221,8 @@ impl State {
         live.map(|task| task.node).collect()
     }
 
-    /// Does the same as [`Self::invalidate_service`] for each service that grants this secret. Every
-    /// command that changes a secret's current version must call this function.
+    /// Calls [`Self::invalidate_service`] for each service that grants this secret. Every command
+    /// that changes a secret's current version must call this function.
     pub(crate) fn invalidate_secret(&self, secret: SecretId) -> BTreeSet<NodeId> {
         self.services
             .users_of(secret)
@@ -231,7 +232,7 @@ impl State {
     }
 }
 
-/// Why a task may not have a service, because it is a pod or because it is none.
+/// Why the service's pod patterns reject a task, or `None` if they admit it.
 fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>, level: u32) -> Option<String> {
     let Service { name, spec, .. } = service;
     let Some(pod) = pod else {

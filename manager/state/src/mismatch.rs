@@ -1,4 +1,5 @@
-//! Certificates that do not match their keys. The state cannot see values, so a command says which pairs it breaks.
+//! Certificates that do not match their keys. The state cannot see values, so each command lists
+//! the pairs that it breaks.
 //!
 //! Invariant: a mismatch is stored only while both of its versions are current or canary versions.
 
@@ -17,7 +18,7 @@ pub struct Mismatch {
     pub matching_certificate: Version,
     /// The key's version when the pair last matched.
     pub matching_key: Version,
-    /// Whether programs are notified all the same.
+    /// Whether programs are notified despite the mismatch.
     pub is_forced: bool,
 }
 
@@ -30,7 +31,7 @@ impl Mismatch {
         ]
     }
 
-    /// The secret that has changed, if the other one has not. The second command may still come.
+    /// The changed secret, if only one of the pair changed. The other may be rotated next.
     pub fn changed_half(&self) -> Option<SecretId> {
         let [certificate, key] = self.last_match();
         match (certificate == self.certificate, key == self.key) {
@@ -59,12 +60,11 @@ impl Command {
 }
 
 impl State {
-    /// All broken pairs.
     pub fn mismatches(&self) -> &[Mismatch] {
         self.cluster.as_ref().map_or(&[], |cluster| &cluster.mismatches)
     }
 
-    /// Whether a service gets both halves of a broken pair, also through templates.
+    /// Whether a service gets both halves of a mismatched pair, directly or through templates.
     pub fn has_mismatch(&self, service: &Service, mismatch: &Mismatch) -> bool {
         [mismatch.certificate, mismatch.key].iter().all(|value| {
             service.live_grants().any(|grant| {
@@ -76,7 +76,7 @@ impl State {
         })
     }
 
-    /// The broken pair because of which a service's programs are neither notified nor restarted.
+    /// The mismatch that holds back notifications and restarts for a service.
     pub fn holding_mismatch(&self, service: &Service) -> Option<&Mismatch> {
         self.mismatches()
             .iter()
@@ -106,7 +106,7 @@ impl State {
 }
 
 impl ScopedState<'_> {
-    /// A broken pair in words.
+    /// Describes a mismatch without revealing names outside the scope.
     pub fn describe_mismatch(&self, mismatch: &Mismatch) -> String {
         let [certificate, key] = [mismatch.certificate, mismatch.key].map(|value| {
             self.secret(value.secret)

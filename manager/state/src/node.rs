@@ -38,14 +38,14 @@ pub struct Node {
     pub joined_at: Timestamp,
     /// The log index of the command that created the node or last changed its settings.
     pub index: u64,
-    /// Whether the node still has to show a certificate of the current root CA.
+    /// Whether the node has yet to present a certificate from the current root CA.
     pub former_certificate: bool,
-    /// The newest cluster level that the node knows, as it has reported. 0 before cluster level 1.
+    /// The highest cluster level that the node reports supporting. 0 before cluster level 1.
     pub level: u32,
     /// The machine's uid in Kubernetes. It is empty if the node has joined with a join token.
     pub machine: String,
-    /// When the certificate of the node's last stream begins, in Unix seconds. 0 for its first certificate, and before
-    /// cluster level 2.
+    /// The `not_before` of the certificate on the node's last stream, in Unix seconds. 0 for its
+    /// first certificate, and before cluster level 2.
     pub certified_since: u64,
     /// The services that the node has run, and whose files it may have cached. Empty before cluster level 3.
     pub served: BTreeSet<ServiceId>,
@@ -53,28 +53,26 @@ pub struct Node {
     pub revocations: Vec<Revocation>,
 }
 
-/// A node that an operator removed with `--force`. Its machine may be in other hands, and may still have the join token.
+/// A node that was removed with `--force`. The machine may be compromised, and may still have the
+/// join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForcedRemoval {
-    /// The host name that the node had.
     pub hostname: String,
-    /// When it was removed.
     pub at: Timestamp,
 }
 
-/// So many forced removals are remembered.
 const MAX_FORCED_REMOVALS: usize = 100;
 
 impl Node {
-    /// Whether the node has gone on to a later certificate than the one that begins at `not_before`. Then only an old
-    /// copy of its folder has this one.
+    /// Whether the node has switched to a newer certificate than the one valid from `not_before`.
+    /// If so, only a stale copy of its data directory can present that one.
     pub fn has_replaced(&self, not_before: u64) -> bool {
         not_before < self.certified_since
     }
 
-    /// Whether the certificate that begins at `not_before` may be renewed. A later one than the node's may be that of
-    /// a copy, so it has to open a stream first. An expired one cannot do that, but a running node would have
-    /// replaced it by now.
+    /// Whether the certificate valid from `not_before` may be renewed. A certificate newer than the
+    /// recorded one may belong to a clone, so it must open a stream first. An expired certificate
+    /// cannot do that, but a running node would have replaced it by now.
     pub fn may_renew(&self, not_before: u64, is_expired: bool) -> bool {
         let is_current = [0, not_before].contains(&self.certified_since);
         is_current || is_expired && !self.has_replaced(not_before)
@@ -111,7 +109,7 @@ impl State {
             served: BTreeSet::new(),
             revocations: Vec::new(),
         };
-        // Kubernetes has one machine with each name, so the previous node never comes back.
+        // Node names are unique in Kubernetes, so the previous node never comes back.
         let previous = self.nodes.values().find(|other| {
             !machine.is_empty() && !other.machine.is_empty() && other.hostname == hostname
         });
@@ -191,7 +189,8 @@ impl State {
         Ok(effects)
     }
 
-    /// Removes a node for an operator. Its machine may be in other hands, so its secrets remember that.
+    /// Removes a node at an operator's request. The machine may be compromised, so its secrets are
+    /// marked as exposed.
     pub(crate) fn retire_node(&mut self, id: NodeId) -> Result<CommandEffects, Rejection> {
         let secrets = self.nodes.get(&id).map(|node| self.secrets_on(node)).unwrap_or_default();
         let mut effects = self.remove_node(id)?;
@@ -204,7 +203,8 @@ impl State {
         Ok(effects)
     }
 
-    /// The secrets that a node may have had, also as inputs. Empty before cluster level 3.
+    /// The secrets that a node may have had, including template inputs. Empty before cluster level
+    /// 3.
     fn secrets_on(&self, node: &Node) -> BTreeSet<SecretId> {
         let services = node.served.iter().filter_map(|id| self.services.get(id));
         let granted = services.flat_map(Service::all_grants).map(|grant| grant.secret);

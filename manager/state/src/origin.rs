@@ -1,7 +1,7 @@
-//! Secrets that a rotator takes from an external store, such as Vault. An *item* of the store has *fields*, and each
-//! field is one secret.
+//! Secrets that a rotator syncs from an external store, such as Vault. An *item* in the store has
+//! *fields*, and each field is one secret.
 //!
-//! Invariants: all secrets of an item have the same stamp, and change in one command. Nothing that a store says
+//! Invariants: all secrets of an item have the same stamp and change in one command. A sync never
 //! removes or empties a secret.
 
 use std::collections::BTreeSet;
@@ -18,10 +18,10 @@ use crate::{
 /// The longest stamp, and the longest description of a store, in bytes.
 const MAX_TEXT_BYTES: usize = 255;
 
-/// An item of a store, at one moment.
+/// One revision of an item in an external store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreItem {
-    /// The section of the rotator's file that follows the store.
+    /// The section of the rotator's configuration that syncs the store.
     pub section: SectionName,
     /// The store's source and path, such as `vault secret/shop`.
     pub store: String,
@@ -29,7 +29,7 @@ pub struct StoreItem {
     pub address: Option<String>,
     /// The item's name below the store's path. From cluster level 3 on, it is empty if the path names the item.
     pub name: String,
-    /// It changes with the item's content.
+    /// An opaque token that changes with the item's content.
     pub stamp: String,
 }
 
@@ -38,7 +38,7 @@ pub struct StoreItem {
 pub struct Origin {
     /// The item of which the secret is a field.
     pub item: StoreItem,
-    /// The log index at which the item got its stamp. A stamp can come back, but this cannot.
+    /// The log index at which the item got its stamp. Unlike a stamp, an index never repeats.
     pub index: u64,
     /// The version with the store's value. `None` if the item has lost the field, or the field is empty.
     pub taken: Option<Version>,
@@ -59,13 +59,13 @@ pub struct NewField {
 pub struct ItemSync {
     /// The item, with its new stamp.
     pub item: StoreItem,
-    /// [`Origin::index`] before the rotator has asked the store. 0 for a new item.
+    /// [`Origin::index`] as of before the rotator read the store. 0 for a new item.
     pub seen: u64,
     /// Whether secrets without an origin may be taken over.
     pub adopt: bool,
     /// The fields without a secret.
     pub new: Vec<NewField>,
-    /// The fields with another value.
+    /// The fields whose value changed.
     pub changed: Vec<RotateItem>,
     /// The other fields, each with the stored version that has its value.
     pub same: Vec<keyhole_domain::ValueKey>,
@@ -93,7 +93,7 @@ impl ItemSync {
 }
 
 impl Origin {
-    /// Whether the secret is a field of this item, at any time.
+    /// Whether the secret is a field of this item, regardless of the stamp.
     pub fn is_of(&self, item: &StoreItem) -> bool {
         self.item.section == item.section && self.item.name == item.name
     }
@@ -125,7 +125,7 @@ impl std::fmt::Display for StoreItem {
 }
 
 impl Secret {
-    /// Refuses a value from anybody but the secret's store.
+    /// Only a sync may write a secret that has an origin.
     pub(crate) fn check_no_origin(&self) -> Result<(), Rejection> {
         let Some(origin) = &self.origin else { return Ok(()) };
         Err(Rejection::HasOrigin { name: self.name.to_string(), origin: origin.item.to_string() })
@@ -222,7 +222,7 @@ impl State {
         Err(Rejection::NameTaken { name: secret.name.to_string(), why })
     }
 
-    /// Checks one item of a command. `earlier` has the secrets of the items before it, and gets those of this one.
+    /// Checks one item of a command. `earlier` accumulates the secrets of the items checked so far.
     pub fn check_item(
         &self,
         sync: &ItemSync,
@@ -314,7 +314,7 @@ impl State {
         sync: &ItemSync,
         effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
-        // The fields that the item still has come later, and overwrite this.
+        // Mark all fields as missing first. Those that the item still has are overwritten below.
         let mut fields: Vec<_> =
             self.fields_of(&sync.item).map(|(secret, _)| (secret.id, None)).collect();
         fields.extend(sync.new_versions().map(|(id, version)| (id, Some(version))));

@@ -1,7 +1,7 @@
-//! What a change of its inputs does to the result of a template.
+//! How a template's result is updated when its inputs change.
 //!
-//! Invariant: a result with unchanged bytes keeps its current version, so nodes notify nobody. It still uses up a
-//! version number, because that number refuses a command that was rendered from older inputs.
+//! Invariant: a result with unchanged bytes keeps its current version, so nodes notify nobody. It
+//! still consumes a version number, so that commands rendered from older inputs are refused.
 
 use keyhole_domain::{SecretId, ValueKey, Version};
 
@@ -11,9 +11,9 @@ use crate::{Command, Rejection, RotateItem, RowKey, SecretVersion, SourceStep, S
 /// A result that was rendered from the new values of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RenderedResult {
-    /// Its next version.
+    /// The result's next version.
     Changed(RotateItem),
-    /// Its next version would have the bytes of the current one. This needs cluster level 3.
+    /// The rendered bytes equal the current version. This needs cluster level 3.
     Unchanged(ValueKey),
 }
 
@@ -62,7 +62,7 @@ impl Command {
 }
 
 impl State {
-    /// Stores results that were checked. Their inputs must have their new versions already.
+    /// Stores validated results. Their inputs must already have their new versions.
     pub(crate) fn add_results(
         &mut self,
         context: ApplyContext,
@@ -75,7 +75,7 @@ impl State {
         })
     }
 
-    /// Records that the current inputs give the result's current version.
+    /// Records that the current inputs render to the result's current version.
     pub(crate) fn keep_result(
         &mut self,
         id: SecretId,

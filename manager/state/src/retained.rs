@@ -1,8 +1,8 @@
-//! Grants that running tasks keep after their service got others. A rolling update needs them: a
-//! replica that waits for its turn must not get the untried secret of the next one.
+//! Grants that running tasks keep after their service is updated. A rolling update needs them: a
+//! replica that has not been replaced yet must not get its successor's untested secret.
 //!
-//! Invariants: only tasks that ran at the update have such grants, and the grants go with the last of
-//! these tasks. An operator's revocation reaches them as it reaches all other tasks.
+//! Invariants: only tasks that were running at the update retain grants, and the grants are dropped
+//! with the last of these tasks. An operator's revocation applies to them as to all other tasks.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::{Grant, RowKey, Service, State, apply::CommandEffects};
 /// The grants that some running tasks have in place of those of their service's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetainedGrants {
-    /// The tasks. None of them has ended, and there is at least one.
+    /// Never empty, and contains only running tasks.
     pub tasks: BTreeSet<TaskId>,
     /// All grants of these tasks.
     pub grants: Vec<Grant>,
@@ -24,7 +24,7 @@ pub struct RetainedGrants {
 pub enum RunningTasks {
     /// They get the change at once.
     Follow {
-        /// Retained grants that go, in addition to those that the change of the spec implies.
+        /// Retained grants to revoke, in addition to those that the new spec implies.
         revoked: BTreeSet<GrantId>,
     },
     /// They keep their grants until they end. This needs cluster level 2.
@@ -59,7 +59,7 @@ impl Service {
         self.spec.grants.iter().chain(self.retained_grants())
     }
 
-    /// Call this just before the spec gets the grants `next`. `live` has the tasks that run.
+    /// Call this just before the spec's grants become `next`. `live` yields the running tasks.
     pub(crate) fn update_retained_grants(
         &mut self,
         next: &[Grant],
@@ -83,7 +83,8 @@ impl Service {
 }
 
 impl RetainedGrants {
-    /// Makes the change from `before` to `next` here, too, as far as it fits.
+    /// Applies the difference between `before` and `next`, skipping additions whose target
+    /// conflicts.
     fn apply_spec_change(&mut self, before: &[Grant], next: &[Grant]) {
         for removed in before.iter().filter(|grant| !next.contains(grant)) {
             let keeps_secret = next.iter().any(|grant| grant.secret == removed.secret);

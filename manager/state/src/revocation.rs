@@ -1,7 +1,7 @@
-//! Records what a node may still have after it has lost the right to it.
+//! Records what a node may still hold after its access was revoked.
 //!
-//! A node that is offline goes on serving its files, and a process keeps what it has read. Neither
-//! shows in today's grants and tasks.
+//! An offline node keeps serving its files, and a process keeps what it has read. Neither is
+//! visible in the current grants and tasks.
 //!
 //! Invariant: from cluster level 3 on, a revocation stays until the node has confirmed it and all
 //! tasks that ran before it have ended.
@@ -17,21 +17,21 @@ use crate::apply::CommandEffects;
 use crate::task::MAX_LIVE_TASKS;
 use crate::{Command, Grant, Node, Outcome, Rejection, RowKey, Service, State};
 
-/// The secrets that one service has lost on one node.
+/// The secrets revoked from one service on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revocation {
     /// The service, which may have been removed.
     pub service: ServiceId,
     pub name: ServiceName,
-    /// The lost secrets, in the order of their ids.
+    /// Sorted by id.
     pub secrets: Vec<RevokedSecret>,
     /// The tasks that may have read these secrets, and have not ended.
     pub tasks: BTreeSet<TaskId>,
-    /// The revision of the latest loss, until the node has confirmed it.
+    /// The revision of the latest revocation, until the node confirms it.
     pub unconfirmed: Option<Revision>,
 }
 
-/// A secret of a lost grant.
+/// The secret of a revoked grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevokedSecret {
     /// The secret, which may have been removed.
@@ -70,7 +70,7 @@ impl Revocation {
 }
 
 impl Node {
-    /// Whether a node that shows `revision` has carried out a revocation that it has not confirmed yet.
+    /// Whether serving `revision` confirms one of the node's pending revocations.
     pub fn confirms_revocation(&self, revision: Revision) -> bool {
         self.revocations
             .iter()
@@ -179,7 +179,7 @@ impl State {
         self.nodes_that_served(&services)
     }
 
-    /// Brings the records of the nodes up to date after a command has succeeded.
+    /// Updates the nodes' records after a successful command.
     pub(crate) fn track_revocations(
         &mut self,
         command: &Command,
@@ -244,7 +244,7 @@ impl State {
                 }
             }
         }
-        // The nodes have to confirm again, because 0.3 has not told them to empty their caches.
+        // The nodes must confirm again, because 0.3 did not make them clear their caches.
         let unconfirmed = Some(self.revision());
         for (node, revocation) in estimated {
             if let Some(known) = self.nodes.get_mut(&node) {
@@ -379,7 +379,7 @@ impl State {
         revocations
     }
 
-    /// The nodes of the tasks of a service that run or have run, as far as the state remembers them.
+    /// The nodes of a service's running tasks and of its remembered ended tasks.
     fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
         self.tasks
             .by_service(service)
@@ -392,7 +392,7 @@ impl State {
         self.live_tasks(node).filter(|task| task.service == service).map(|task| task.id).collect()
     }
 
-    /// Of several grants of one secret, the strictest `reads=` counts.
+    /// If a secret has several grants, the strictest `reads=` wins.
     fn revoked_secrets<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Vec<RevokedSecret> {
         let mut patterns: BTreeMap<SecretId, ReadPattern> = BTreeMap::new();
         for grant in grants {

@@ -1,4 +1,5 @@
-//! A rollout follows one service after a change of its files, until its tasks have been healthy with them.
+//! A rollout tracks one service after its files change, until its tasks are healthy with the new
+//! files.
 //!
 //! A command that changes the files begins the rollout. The leader then records its progress, by the rules in
 //! `keyhole_evidence::rollout`. Invariant: a restart is recorded before it is ordered, so the next leader knows it.
@@ -23,7 +24,8 @@ pub struct Rollout {
     pub secrets: BTreeSet<SecretId>,
     /// The latest change.
     pub change: RolloutChange,
-    /// Some changes before it, oldest first. A crash may be reported only after the rollback.
+    /// A few earlier changes, oldest first, because a crash may be reported only after the
+    /// rollback.
     pub earlier: Vec<RolloutChange>,
     /// What the leader has recorded.
     pub progress: RolloutProgress,
@@ -38,31 +40,32 @@ pub struct RolloutChange {
     pub secrets: Vec<ChangedSecret>,
     /// Whether the old password is revoked at once, so that waiting gains nothing.
     pub is_urgent: bool,
-    /// Whether only canaries have got it.
+    /// Whether only canaries received the change.
     pub is_canary: bool,
 }
 
 /// One secret of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChangedSecret {
-    /// The secret.
     pub id: SecretId,
-    /// The version to go back to. A rollback has none, because it has left its version for a reason.
+    /// The version to roll back to. `None` if the change was itself a rollback, which abandoned its
+    /// version for a reason.
     pub previous: Option<Version>,
 }
 
 /// The part of a rollout that the leader writes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RolloutProgress {
-    /// The current batch. It outlasts a new change, so that a second bad value meets the same replicas.
+    /// The current batch. It survives a new change, so that a second bad value hits the same
+    /// replicas.
     pub restarts: Vec<Restart>,
     /// Why no further replica is restarted.
     pub pause: Option<Finding>,
     /// What a change has broken.
     pub failure: Option<ServiceFailure>,
-    /// When a change came, a batch began or finished, or a node returned.
+    /// When a change last arrived, a batch began or finished, or a node reconnected.
     pub active_at: Timestamp,
-    /// Faults up to this time are over, or an operator has dismissed them.
+    /// Faults up to this time are resolved or dismissed.
     pub judged_until: Timestamp,
     /// How many nodes and tasks cannot get the change now.
     pub skipped: u32,
@@ -77,7 +80,7 @@ pub enum Platform {
     Container,
     /// A pod that its controller replaces after an eviction.
     Pod,
-    /// A container or pod that can only be signalled, in the hope that a successor comes.
+    /// A container or pod that can only be signalled, in the hope that its supervisor restarts it.
     Supervised,
     /// A job or a one-off container, which is never restarted.
     Job,
@@ -94,11 +97,10 @@ pub struct ReplicaRef {
     pub name: String,
     /// Identifies its main process on the node.
     pub run: String,
-    /// What runs it.
     pub platform: Platform,
 }
 
-/// A restart whose successor has not proved itself yet.
+/// A restart whose successor is not yet proven healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restart {
     /// The run that is replaced.
@@ -107,7 +109,7 @@ pub struct Restart {
     pub since: u64,
     /// The log index of the change for which it is ordered.
     pub change: u64,
-    /// Why the platform has not done it.
+    /// Why the platform refused the restart.
     pub refusal: Option<String>,
 }
 
@@ -115,20 +117,19 @@ pub struct Restart {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub replica: ReplicaRef,
-    /// What was found.
     pub kind: FindingKind,
-    /// The platform's own words, which are only shown.
+    /// The platform's message, for display only.
     pub detail: Option<String>,
 }
 
-/// The kinds of [`Finding`], the worst first.
+/// The kinds of [`Finding`], most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FindingKind {
     /// The signal of `--on-rotate` has killed it.
     UnhandledSignal,
     /// It has exited with an error.
     Crashed,
-    /// It exits again and again.
+    /// It is in a crash loop.
     KeepsExiting,
     /// The platform could not restart it, or it has stopped again.
     RestartFailed,
@@ -158,7 +159,7 @@ pub struct ServiceFailure {
     pub since: u64,
 }
 
-/// The leader's next record of one rollout.
+/// The leader's update to one rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RolloutUpdate {
     pub service: ServiceId,
@@ -211,7 +212,7 @@ impl RolloutProgress {
 }
 
 impl State {
-    /// The rollouts that are not over.
+    /// The active rollouts.
     pub fn rollouts(&self) -> &BTreeMap<ServiceId, Rollout> {
         &self.rollouts
     }
@@ -221,7 +222,7 @@ impl State {
         self.level >= 3 && self.nodes.get(&node).is_some_and(|node| node.level >= 3)
     }
 
-    /// An update that another command has overtaken is dropped, and the leader decides again.
+    /// A stale update is dropped, and the leader then assesses the rollout again.
     pub(crate) fn update_rollouts(
         &mut self,
         updates: &[RolloutUpdate],

@@ -1,8 +1,8 @@
-//! Secrets whose credentials are made at their source, for example in a database.
+//! Secrets whose credentials are created at their source, such as a database.
 //!
-//! A program outside the managers, the rotator, makes and ends credentials. The state only holds what
-//! all rotators have to agree on. Invariant: only the newest run of a rotator can deliver a credential.
-//! So a rotator that slept cannot deliver a password that a later run has replaced.
+//! The rotator, a separate program, creates and revokes credentials. The state holds only what all
+//! rotators must agree on. Invariant: only the newest run can deliver a credential, so a stalled
+//! rotator cannot deliver a password that a later run has replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,38 +15,36 @@ use crate::{Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue,
 
 /// The longest name that a source may give a credential, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 128;
-/// How many warnings an ended credential keeps.
+/// How many warnings a revoked credential keeps.
 const MAX_WARNINGS: usize = 8;
 
 fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_PROBLEM_BYTES)].to_owned()
 }
 
-/// What is known about the credentials of one secret.
+/// The rotation state of one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotation {
     /// The secret. Before the first credential was delivered, there is no secret with this id.
     pub secret: SecretId,
-    /// The name of the secret.
     pub name: SecretName,
-    /// An operator's wish for a new credential, until it is delivered.
+    /// The pending request for a new credential.
     pub asked: Option<RotationRequest>,
-    /// The revision at which the newest run of a rotator began. It is the number of this run.
+    /// The revision at which the newest run began, which serves as that run's fencing token.
     pub run: Revision,
-    /// The credentials of the stored versions. A version with a value that an operator gave has none.
+    /// The credentials of the stored versions. A version that an operator wrote has none.
     pub credentials: BTreeMap<Version, Credential>,
-    /// Why the last run made no new credential. Empty if it has made one.
+    /// Why the last run failed. Empty if it succeeded.
     pub problem: String,
 }
 
-/// An operator's wish for a new credential.
+/// A request for a new credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RotationRequest {
-    /// When the operator asked.
     pub at: Timestamp,
     /// The log index of the request.
     pub index: u64,
-    /// Whether the old credentials have to end at once, whoever uses them.
+    /// Whether to revoke the old credentials immediately, even if they are in use.
     pub now: bool,
 }
 
@@ -59,7 +57,8 @@ pub struct Credential {
     pub run: Option<u64>,
     /// Whether the source still accepts it.
     pub life: CredentialLife,
-    /// What its end has left, such as open sessions. The operator who waits for it is on another machine.
+    /// What the revocation left behind, such as open sessions. Stored here because the waiting
+    /// operator is on another machine.
     pub warnings: Vec<String>,
 }
 
@@ -68,26 +67,26 @@ pub struct Credential {
 pub enum CredentialLife {
     /// The source accepts it.
     Living,
-    /// The rotator has to end it. From now on, its version cannot become the current one again.
+    /// The rotator must revoke it. Its version can no longer become current.
     Ending {
-        /// Whether its open sessions end, too.
+        /// Whether open sessions are terminated too.
         now: bool,
     },
-    /// The source refuses it since this time.
+    /// It was revoked at this time.
     Ended(Timestamp),
 }
 
 /// What a rotator reports about a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SourceStep {
-    /// A run begins. The revision of this command is its number.
+    /// A run begins, identified by this command's revision.
     Begin {
         /// The secret's name. The secret need not exist yet.
         name: SecretName,
     },
-    /// The run with this number has made a credential and tested it.
+    /// A run has created and tested a credential.
     Deliver {
-        /// The number of the run.
+        /// The revision at which the run began.
         run: Revision,
         /// What the source calls the credential.
         credential: String,
@@ -98,22 +97,21 @@ pub enum SourceStep {
         /// As in [`Command::RotateSecrets`](crate::Command::RotateSecrets).
         results: Vec<RenderedResult>,
     },
-    /// The credential of a version is about to end. The revision of this command is the number of a new
-    /// run.
+    /// A version's credential is about to be revoked. This begins a new run.
     Ending {
         version: Version,
-        /// Whether it ends although a service pins this version.
+        /// Whether to revoke it even if a service pins this version.
         now: bool,
     },
     /// The source no longer accepts the credential of a version.
     Ended {
         version: Version,
-        /// What showed that nobody needed it. This is for the audit only.
+        /// The evidence that the credential was unused, for the audit log only.
         evidence: String,
-        /// What the end has left. This needs cluster level 2.
+        /// What the revocation left behind. This needs cluster level 2.
         warnings: Vec<String>,
     },
-    /// There is no new credential, for this reason. An empty reason takes the last one back.
+    /// The run produced no credential. An empty `problem` clears the previous one.
     Failed {
         /// The reason, for operators.
         problem: String,
@@ -129,7 +127,7 @@ impl Rotation {
             .map(|(version, credential)| (*version, credential))
     }
 
-    /// Whether this version cannot be used any more.
+    /// Whether this version's credential is revoked or being revoked.
     fn is_revoked(&self, version: Version) -> bool {
         self.credentials
             .get(&version)
@@ -154,7 +152,7 @@ impl Rotation {
 }
 
 impl State {
-    /// What is known about the credentials of secrets with a source.
+    /// The rotation state of each secret that has a source.
     pub fn rotations(&self) -> &BTreeMap<SecretId, Rotation> {
         &self.rotations
     }
@@ -249,7 +247,7 @@ impl State {
             .filter(|other| other.name == *name && other.secret != id)
             .map(|other| other.secret)
             .collect();
-        // A new credential stays due until one is delivered, also if this run fails.
+        // A new credential stays due until one is delivered, even if this run fails.
         let due = RotationRequest { at, index: 0, now: false };
         let rotation = self.rotations.entry(id).or_insert_with(|| Rotation {
             secret: id,
@@ -260,9 +258,8 @@ impl State {
             problem: String::new(),
         });
         if rotation.run.incarnation < run.incarnation {
-            // The cluster was restored from a backup. The source may have newer credentials than the
-            // backup, so a new one is needed. An old one must not stand in its way: nobody knows whether
-            // it still works.
+            // The cluster was restored from a backup. The source may have newer credentials, so a
+            // new one is needed. Old credentials must not block it, since they may no longer work.
             rotation.asked = rotation.asked.or(Some(due));
             let current = self.secrets.get(&id).map(|secret| secret.current);
             for (version, credential) in &mut rotation.credentials {
@@ -277,13 +274,13 @@ impl State {
         Ok(CommandEffects::rows(changed.map(RowKey::Rotation), Outcome::Done))
     }
 
-    /// Whether a secret with this name exists, and no rotator has ever looked after it.
+    /// Whether a secret with this name exists that no rotator has ever managed.
     pub fn is_foreign_to_rotators(&self, name: &SecretName) -> bool {
         self.secret_names.get(name).is_some_and(|id| !self.rotations.contains_key(id))
     }
 
-    /// The id of the secret with this name. If a rotator is making its first credential, this is the
-    /// id that the secret will get.
+    /// The id of the secret with this name. While a rotator creates the first credential, this is
+    /// the id that the secret will get.
     pub fn secret_id(&self, name: &SecretName) -> Option<SecretId> {
         if let Some(id) = self.secret_names.get(name) {
             return Some(*id);
@@ -336,8 +333,8 @@ impl State {
         Ok(effects)
     }
 
-    /// Notes that a rotator is about to end a credential. This is a new run. Otherwise, a run that has
-    /// just given the same credential a new password could still deliver it.
+    /// Records that a rotator is about to revoke a credential. This begins a new run, which fences
+    /// off any run that has just set a new password for the same credential.
     fn begin_revocation(
         &mut self,
         id: SecretId,
@@ -352,7 +349,7 @@ impl State {
                 self.check_revocable(id, version, now)?;
                 now
             }
-            // The rotator that has begun this did not finish.
+            // An earlier attempt did not finish.
             Some(CredentialLife::Ending { now: before }) => now || before,
             Some(CredentialLife::Ended(_)) | None => {
                 let name = self.rotation_mut(id)?.name.to_string();
@@ -379,7 +376,7 @@ impl State {
         }
     }
 
-    /// The versions of a secret whose credentials are ending or have ended.
+    /// The versions of a secret whose credentials are revoked or being revoked.
     pub(crate) fn revoked_versions(&self, id: SecretId) -> BTreeSet<Version> {
         let Some(rotation) = self.rotations.get(&id) else { return BTreeSet::new() };
         rotation

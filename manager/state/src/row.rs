@@ -1,5 +1,5 @@
-//! A manager's store keeps the replicated state in rows. Each command reports the rows that it
-//! changed. A snapshot that is under way reads only these rows again.
+//! A manager's database stores the replicated state as rows. Each command reports the rows that it
+//! changed, so a snapshot in progress re-reads only those.
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, TaskId, Version};
 
@@ -8,7 +8,6 @@ use crate::{
     Template,
 };
 
-/// The key of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RowKey {
     Cluster,
@@ -25,7 +24,6 @@ pub enum RowKey {
     Rollout(ServiceId),
 }
 
-/// The content of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Row {
     Cluster(Box<Cluster>),
@@ -46,7 +44,6 @@ pub enum Row {
 }
 
 impl Row {
-    /// The key that this row is stored under.
     pub fn key(&self) -> RowKey {
         match self {
             Self::Cluster(_) => RowKey::Cluster,

@@ -20,8 +20,8 @@ use crate::{
 /// The length of the AES-GCM tag at the end of each ciphertext.
 const TAG_BYTES: usize = 16;
 
-/// A secret value as it is stored. Each value is encrypted with a key of its own. This key is
-/// derived from `salt` and from the value key, which is a key of the cluster.
+/// A stored secret value. Each value is encrypted with its own key, derived from `salt` and the
+/// cluster's value key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SealedValue {
     /// The number of the value key. Each new value key has the next number.
@@ -48,20 +48,19 @@ impl fmt::Debug for SealedValue {
 /// One version of a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecretVersion {
-    /// When this version was created.
     pub created_at: Timestamp,
     /// The log index of the command that created this version.
     pub index: u64,
     /// The version that was current before this one was made. `None` for the first version, and for
     /// versions from before cluster level 1.
     pub after: Option<Version>,
-    /// The versions of other secrets from which a template has made this one.
+    /// The versions of other secrets from which a template rendered this one.
     pub inputs: Vec<ValueKey>,
-    /// The encrypted value.
     pub value: Arc<SealedValue>,
-    /// The name of the operator who has made it, or `uid N`. Empty for versions from before cluster level 2.
+    /// The operator's name, or `uid N`. Empty for versions from before cluster level 2.
     pub author: Box<str>,
-    /// Whether it has failed as a canary version. Below cluster level 3, so has one whose trial another command ended.
+    /// Whether it failed as a canary version. Below cluster level 3, a cancelled canary counts as
+    /// failed too.
     pub has_failed: bool,
 }
 
@@ -72,11 +71,8 @@ pub struct Secret {
     pub id: SecretId,
     /// The unique name of the secret.
     pub name: SecretName,
-    /// The labels that operators gave the secret.
     pub labels: Labels,
-    /// When the secret was created.
     pub created_at: Timestamp,
-    /// When the secret was last changed.
     pub updated_at: Timestamp,
     /// The log index of the last change. It corresponds to Docker's `Version.Index`.
     pub index: u64,
@@ -86,9 +82,9 @@ pub struct Secret {
     pub last: Version,
     /// The versions that are still stored.
     pub versions: Versions,
-    /// The external store that has the truth about it.
+    /// The external store that is the secret's source of truth.
     pub origin: Option<Box<crate::Origin>>,
-    /// The version that only some tasks see.
+    /// The canary version, which only some tasks see.
     pub trial: Option<Box<crate::VersionTrial>>,
     /// The newest version that a removed node may have had. `None` before cluster level 3.
     pub on_removed_node: Option<Version>,
@@ -107,13 +103,13 @@ impl Secret {
         self.versions.numbers().collect()
     }
 
-    /// The version that was current before the present one was made. `None` if this is not known.
+    /// The version that the current one replaced when it was created, if known.
     fn previous(&self) -> Option<Version> {
         self.versions.get(self.current).and_then(|version| version.after)
     }
 
-    /// Whether a rollback may go back to this version. The versions between the previous one and
-    /// the present one were taken back before, because they did not work.
+    /// Whether a rollback without a target may choose this version. Versions between the previous
+    /// and the current one were already rolled back because they did not work.
     fn is_rollback_candidate(&self, version: Version) -> bool {
         self.previous().map_or(version < self.current, |previous| version <= previous)
             && self.versions.get(version).is_some_and(|stored| !stored.has_failed)
@@ -230,7 +226,7 @@ impl State {
         Ok(effects)
     }
 
-    /// Stores a version that was checked, and makes it the current one.
+    /// Stores a validated version and makes it current.
     pub(crate) fn add_version(
         &mut self,
         ApplyContext { at, index }: ApplyContext,
@@ -267,8 +263,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks all items of a rotation before the first item is applied. So the rotation changes all
-    /// of its secrets, or none. `added` is the number of bytes that other commands store first.
+    /// Validates all items up front, which makes the rotation atomic. `added` is the number of
+    /// bytes that other commands store first.
     pub(crate) fn check_rotation(
         &self,
         items: &[RotateItem],
@@ -313,8 +309,8 @@ impl State {
         if self.level < 1 {
             return self.check_quota(size(new_versions), 1);
         }
-        // A leaked password can also be replaced when the quota is used up. But old versions may be
-        // pinned, and then they stay. So the rotations together cannot use more than twice the quota.
+        // A leaked password must be replaceable even when the quota is exhausted. Pinned old
+        // versions are never pruned, though, so rotations are capped at twice the quota.
         let mut larger = new_versions.to_vec();
         larger.retain(|item| {
             self.secrets
@@ -328,7 +324,7 @@ impl State {
         self.check_quota(size(new_versions), 2)
     }
 
-    /// Checks that this state would take all of these commands of one caller. The new secrets have to
+    /// Checks that the state would accept this batch of one caller's commands. New secrets must
     /// come before the rotation.
     ///
     /// # Errors
@@ -359,7 +355,7 @@ impl State {
         Ok(())
     }
 
-    /// The version to which `secret rollback` would lead. `None` if it would be refused.
+    /// The version that `secret rollback` would make current. `None` if it would be refused.
     pub fn rollback_target(&self, id: SecretId) -> Option<Version> {
         self.check_rollback(id, None).ok()
     }
@@ -408,7 +404,7 @@ impl State {
         self.make_current(context, vec![(id, version)], results)
     }
 
-    /// A target that is current already changes nothing, so the command can be repeated.
+    /// Idempotent: a target that is already current changes nothing.
     pub(crate) fn rollback_secrets(
         &mut self,
         context: ApplyContext,
@@ -491,8 +487,7 @@ impl State {
         }
     }
 
-    /// Drops those versions of these secrets that are no longer needed. Adds the rows of the
-    /// dropped versions to `effects`.
+    /// Drops the versions of these secrets that are no longer needed.
     pub(crate) fn prune_versions(
         &mut self,
         secrets: BTreeSet<SecretId>,
@@ -500,13 +495,13 @@ impl State {
     ) {
         for id in secrets {
             let mut pinned = self.pinned_versions(id);
-            // The rotator still has to end these credentials.
+            // The rotator still has to revoke these credentials.
             let living = self.rotations.get(&id).into_iter().flat_map(Rotation::living);
             pinned.extend(living.map(|(version, _)| version));
             let Some(secret) = self.secrets.get_mut(&id) else {
                 continue;
             };
-            // Only these versions show whether a project's file has changed.
+            // These versions are needed to detect whether a project's file has changed.
             if self.level >= 2
                 && let Some(imported) = TakenVersions::of(&secret.labels)
             {

@@ -17,7 +17,7 @@ use crate::{
 /// A grant gives the tasks of a service one secret as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// The number of this grant. A grant gets a new number when its file changes in any way.
+    /// A grant gets a new id whenever its file changes in any way.
     pub id: GrantId,
     /// The secret that the grant gives access to.
     pub secret: SecretId,
@@ -43,7 +43,7 @@ impl Grant {
             && (self.gid, self.mode, self.pinned) == (*gid, *mode, *pinned)
     }
 
-    /// A request for the same grant. The state answers it with the same number.
+    /// A request for an identical grant, which would keep its id.
     pub fn request(&self) -> GrantRequest {
         let Self { id: _, secret, target, uid, gid, mode, pinned, reads } = self.clone();
         GrantRequest { secret, target, uid, gid, mode, pinned, reads }
@@ -51,7 +51,7 @@ impl Grant {
 }
 
 impl GrantRequest {
-    /// The grant that answers this request.
+    /// The grant that results from this request.
     pub fn numbered(&self, id: GrantId) -> Grant {
         let Self { secret, target, uid, gid, mode, pinned, reads } = self.clone();
         Grant { id, secret, target, uid, gid, mode, pinned, reads }
@@ -61,12 +61,10 @@ impl GrantRequest {
 /// The settings of a service. Operators can replace them, and can go back to the previous ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceSpec {
-    /// The labels of the service.
     pub labels: Labels,
     /// The grants, in the order in which the operator gave them.
     pub grants: Vec<Grant>,
-    /// The conditions for a node. A task gets its secrets only if its node meets all of these
-    /// conditions.
+    /// A task gets its secrets only if its node meets all constraints.
     pub constraints: Vec<Constraint>,
     /// If there are any, only these pods get the secrets. Otherwise no pod does.
     pub pods: Vec<PodPattern>,
@@ -81,9 +79,7 @@ pub struct Service {
     pub id: ServiceId,
     /// The unique name of the service.
     pub name: ServiceName,
-    /// When the service was created.
     pub created_at: Timestamp,
-    /// When the service was last changed.
     pub updated_at: Timestamp,
     /// The log index of the last change. It corresponds to Docker's `Version.Index`.
     pub index: u64,
@@ -92,7 +88,7 @@ pub struct Service {
     /// The previous spec, for a rollback. The secrets in this spec cannot be removed, so a rollback
     /// always finds them.
     pub previous: Option<ServiceSpec>,
-    /// The grants of running tasks that have others than those of the spec.
+    /// The grants of running tasks that differ from the spec.
     pub retained: Vec<RetainedGrants>,
 }
 
@@ -104,18 +100,13 @@ impl Service {
     }
 }
 
-/// The spec that an operator asks for. Its grants have no numbers yet.
+/// A requested [`ServiceSpec`], whose grants have no ids yet.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceRequest {
-    /// As in [`ServiceSpec`].
     pub labels: Labels,
-    /// As in [`ServiceSpec`].
     pub grants: Vec<GrantRequest>,
-    /// As in [`ServiceSpec`].
     pub constraints: Vec<Constraint>,
-    /// As in [`ServiceSpec`].
     pub pods: Vec<PodPattern>,
-    /// As in [`ServiceSpec`].
     pub update: UpdateConfig,
 }
 
@@ -188,7 +179,7 @@ impl State {
         self.replace_spec(context, id, spec, running, released)
     }
 
-    /// Checks what the operator wants. Grants that are also in `before` keep their ids.
+    /// Validates a request. Grants that are also in `before` keep their ids.
     fn build_spec(
         &mut self,
         request: &ServiceRequest,
@@ -206,7 +197,8 @@ impl State {
         self.check_grants(&request.grants)
     }
 
-    /// Makes a change of services, which collects the secrets of the grants that it drops.
+    /// Runs `change`, which collects the secrets of the grants that it drops, and then releases
+    /// those secrets.
     pub(crate) fn with_released_secrets(
         &mut self,
         change: impl FnOnce(&mut Self, &mut BTreeSet<SecretId>) -> Result<CommandEffects, Rejection>,
@@ -276,14 +268,12 @@ impl State {
         service.index = index;
         self.services.insert(service);
         let rows = [RowKey::Cluster, RowKey::Service(id)];
-        // `dropped` is the spec before the previous one, which is gone now. Some versions were kept
-        // only because this spec pinned them. Drop these versions.
+        // Some versions may have been kept only because the dropped spec pinned them.
         released.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|grant| grant.secret));
         Ok(CommandEffects { nodes, ..CommandEffects::rows(rows, Outcome::Service(id)) })
     }
 
-    /// Gives each grant a number. A grant that did not change keeps its
-    /// number. So its file keeps the same inode.
+    /// An unchanged grant keeps its id, so that its file keeps its inode.
     fn assign_grant_ids(
         &mut self,
         requests: &[GrantRequest],
@@ -365,7 +355,8 @@ impl State {
         names.into_iter().map(ToString::to_string).collect()
     }
 
-    /// How the programs of a service use each of its secrets. Of several grants, the strictest counts.
+    /// How a service's programs use each of its secrets. If a secret has several grants, the
+    /// strictest wins.
     pub fn read_patterns(&self, service: ServiceId) -> BTreeMap<SecretId, ReadPattern> {
         let mut patterns = BTreeMap::new();
         for grant in self.services.get(&service).into_iter().flat_map(Service::live_grants) {
@@ -375,7 +366,7 @@ impl State {
         patterns
     }
 
-    /// The versions of a secret that are pinned by any grant of a service, also through a result.
+    /// The versions of a secret that any grant pins, directly or through a template's result.
     pub fn pinned_versions(&self, secret: SecretId) -> BTreeSet<Version> {
         let mut versions = BTreeSet::new();
         for carrier in self.carriers_of(secret) {

@@ -7,14 +7,14 @@ use keyhole_domain::{ServiceId, ServiceName};
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{Command, Outcome, Rejection, RunningTasks, ServiceRequest, State};
 
-/// What one service should be.
+/// The desired state of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceChange {
     pub id: ServiceId,
     pub name: ServiceName,
-    /// Its `index` before the change. 0 if it is new.
+    /// The service's `index` before the change. 0 for a new service.
     pub expected: u64,
-    /// Its spec. `None` removes it.
+    /// `None` removes the service.
     pub spec: Option<ServiceRequest>,
 }
 
@@ -68,7 +68,8 @@ impl State {
     ) -> Result<CommandEffects, Rejection> {
         self.check_service_changes(changes)?;
         let mut combined = CommandEffects::rows([], Outcome::Done);
-        // A field or a version that one service gives up has to stay if a later one takes it.
+        // Release secrets only at the end: a later service may use a field or version that an
+        // earlier one drops.
         let mut released = BTreeSet::new();
         for ServiceChange { id, name, expected, spec } in changes {
             let effects = match spec {

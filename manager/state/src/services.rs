@@ -46,8 +46,7 @@ impl ServiceTable {
         self.by_id.insert(service.id, service);
     }
 
-    /// Takes a service out of the table and the index. To change a service, remove it and insert it
-    /// again.
+    /// To change a service, remove it and insert it again, so that the index stays consistent.
     pub(crate) fn remove(&mut self, id: ServiceId) -> Option<Service> {
         let service = self.by_id.remove(&id)?;
         for entry in uses(&service) {
@@ -72,7 +71,6 @@ impl ServiceTable {
         self.uses_of(secret).filter_map(|(_, _, pinned)| *pinned).collect()
     }
 
-    /// Whether the index matches the services.
     pub(crate) fn is_index_consistent(&self) -> bool {
         self.uses == self.by_id.values().flat_map(uses).collect()
     }

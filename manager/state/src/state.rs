@@ -1,5 +1,4 @@
-//! The tables of the replicated state. This module also converts the tables to rows for the store,
-//! and back.
+//! The tables of the replicated state, and their conversion to and from database rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -26,7 +25,7 @@ pub struct State {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) secrets: BTreeMap<SecretId, Secret>,
     pub(crate) secret_names: BTreeMap<SecretName, SecretId>,
-    /// The secrets with a version on trial.
+    /// The secrets that have a canary version.
     pub(crate) canary_secrets: BTreeSet<SecretId>,
     pub(crate) services: ServiceTable,
     pub(crate) service_names: BTreeMap<ServiceName, ServiceId>,
@@ -71,7 +70,8 @@ impl State {
         &self.secrets
     }
 
-    /// The secrets whose names come after `after`, in the order of their names. All, if `after` is no name.
+    /// The secrets whose names sort after `after`, in name order. Yields all secrets if `after` is
+    /// not a valid name.
     pub fn secrets_by_name(&self, after: &str) -> impl Iterator<Item = &Secret> + use<'_> {
         let start = after.parse::<SecretName>().map_or(Bound::Unbounded, Bound::Excluded);
         self.secret_names
@@ -142,8 +142,7 @@ impl State {
 
     /// Builds the state at a log index from its rows. The rows may come in any order.
     ///
-    /// A version is left out if its secret has no row. The rows of a store never contain such a
-    /// version.
+    /// A version whose secret has no row is skipped. A database never contains one.
     pub fn from_rows(index: u64, rows: impl IntoIterator<Item = Row>) -> Self {
         let mut state = Self { index, ..Self::default() };
         // Collect the rows in lists first. A `BTreeMap` that is built from a sorted list wastes no

@@ -44,7 +44,7 @@ pub struct Task {
     pub node: NodeId,
     /// The path of the task's cgroup, as the node reported it. The path is only displayed.
     pub cgroup: String,
-    /// The pod that the task is, if it is one.
+    /// Set if the task is a Kubernetes pod.
     pub pod: Option<Pod>,
     /// When the node first claimed the task.
     pub claimed_at: Timestamp,
@@ -68,12 +68,12 @@ impl State {
             return Err(Rejection::NotAMember { node });
         };
         let paused = claimant.availability == Availability::Pause;
-        // Counting takes long, and is needed only for a node with very many tasks.
+        // Counting live tasks is slow, so check the cheap upper bound first.
         let is_full = self.tasks.count_by_node(node) >= MAX_LIVE_TASKS
             && self.live_tasks(node).count() >= MAX_LIVE_TASKS;
         if let Some(known) = self.tasks.get(&id) {
-            // A node may repeat a claim for two reasons. The answer to the first claim was lost. Or
-            // the task ended only because it was missing in the node's list.
+            // A node repeats a claim if the response was lost, or if the task ended only because it
+            // was missing from the node's list.
             let can_reclaim = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
             if known.node != node
                 || known.service != service
@@ -218,8 +218,8 @@ impl State {
             || self.revocations_need_sync(node, live)
     }
 
-    /// The nodes that may have run a task of a service. If older tasks may be forgotten, these are all
-    /// nodes that may run it.
+    /// The nodes that may have run a task of a service. If older tasks may have been pruned, this
+    /// includes every node that meets the constraints.
     pub fn past_nodes(&self, service: &Service) -> BTreeSet<NodeId> {
         let ended = self
             .tasks

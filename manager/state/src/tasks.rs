@@ -19,7 +19,8 @@ pub(crate) struct TaskTable {
     // One set for all services, because most services have few tasks. Separate sets would waste
     // memory.
     by_service: BTreeSet<(ServiceId, TaskId)>,
-    /// A service may have thousands of running tasks, and each start or end looks at the few ended ones.
+    /// A service may have thousands of running tasks, but each start or exit needs only the few
+    /// ended ones.
     ended: BTreeSet<(ServiceId, TaskId)>,
 }
 
@@ -62,8 +63,7 @@ impl TaskTable {
         self.by_id.insert(task.id, task);
     }
 
-    /// Returns a task so that it can be changed. The task's id, node, service and end must stay the
-    /// same, because the indexes use them.
+    /// The caller must not change the task's `id`, `node`, `service` or `end`, which are indexed.
     pub(crate) fn get_mut(&mut self, id: &TaskId) -> Option<&mut Task> {
         self.by_id.get_mut(id)
     }
@@ -115,7 +115,6 @@ impl TaskTable {
             .filter_map(|(_, id)| self.by_id.get(id))
     }
 
-    /// Whether the indexes match the tasks.
     pub(crate) fn is_index_consistent(&self) -> bool {
         *self == self.by_id.values().cloned().collect()
     }

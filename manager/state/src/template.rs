@@ -1,8 +1,9 @@
-//! A template makes a secret, its *result*, from other secrets, its *inputs*.
+//! A template renders a secret, its *result*, from other secrets, its *inputs*.
 //!
-//! Invariant: the current version of a result is made from the current versions of its inputs. The state cannot
-//! read values. But each change of a template or of one of its inputs uses up a version number, so a result
-//! that was filled before such a change has the wrong number, and is refused.
+//! Invariant: a result's current version is rendered from the current versions of its inputs. The
+//! state cannot read values to check this. Instead, every change to a template or an input consumes
+//! one of the result's version numbers, so a result rendered before that change has the wrong
+//! number and is refused.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::{
     State, changed_results,
 };
 
-/// How a secret is made.
+/// A stored template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Template {
     /// The result.
@@ -27,9 +28,10 @@ pub struct Template {
     pub text: Arc<SealedValue>,
     /// A secret for each name in the text, in the order in which the names first appear.
     pub inputs: Vec<SecretId>,
-    /// Further secrets that earlier texts had. Programs may still have them from old results.
+    /// Inputs of earlier texts, which programs may still hold in old results.
     pub former_inputs: BTreeSet<SecretId>,
-    /// The key, if a grant with `field=` has made this template. Then the result belongs to its only input.
+    /// The key, if a grant with `field=` created this template. The result then belongs to its only
+    /// input.
     pub field: Option<String>,
 }
 
@@ -52,19 +54,18 @@ pub struct NewTemplate {
     pub result: RotateItem,
 }
 
-/// What a version of one secret has of another.
+/// Which version of an input a secret's version contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ingredient {
-    /// This version.
     Version(Version),
-    /// Nothing.
+    /// It does not contain the input.
     Absent,
-    /// It is no longer stored, or is older than the template, so it may have any version.
+    /// It was pruned or predates the template, so it may contain any version.
     Unknown,
 }
 
 impl Secret {
-    /// What a version of this secret has of `input`, which may be this secret itself.
+    /// Which version of `input` this secret's `version` contains. `input` may be the secret itself.
     pub fn ingredient(&self, version: Version, input: SecretId) -> Ingredient {
         if input == self.id {
             return Ingredient::Version(version);
@@ -93,26 +94,27 @@ impl State {
         self.templates.get(&secret)
     }
 
-    /// The templates that have this input now.
+    /// The templates that currently use this input.
     pub fn templates_of(&self, input: SecretId) -> impl Iterator<Item = &Template> {
         self.templates
             .ever_using(input)
             .filter(move |template| !template.former_inputs.contains(&input))
     }
 
-    /// The secrets through which a program may have a value of this one: itself, and all that were ever made from it.
+    /// The secrets that may contain this one: itself, and every result ever rendered from it.
     pub fn carriers_of(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
         let results = self.templates.ever_using(secret).map(|template| template.secret);
         [secret].into_iter().chain(results).filter_map(|id| self.secrets.get(&id))
     }
 
-    /// The secrets of which a program that has this one may have a value: itself, and all that it was ever made from.
+    /// The secrets that this one may contain: itself, and its current and former inputs.
     pub fn ingredients_of(&self, secret: SecretId) -> impl Iterator<Item = &Secret> {
         let inputs = self.template(secret).into_iter().flat_map(Template::all_inputs);
         [secret].into_iter().chain(inputs).filter_map(|id| self.secrets.get(&id))
     }
 
-    /// The secret whose change has brought the current version of this one. For a result, that is usually an input.
+    /// The secret whose change produced this one's current version. For a result, that is usually
+    /// an input.
     pub fn cause_of(&self, id: SecretId) -> SecretId {
         self.changed_input(id).unwrap_or(id)
     }
@@ -153,7 +155,8 @@ impl State {
             self.create_secret(context, id, &new.name, &new.labels, &new.result.value)?
         };
         let inputs: Vec<SecretId> = new.inputs.iter().map(|input| input.secret).collect();
-        // The new result is made from the current versions, and would not follow a verdict.
+        // The new result is rendered from the current versions, so it would be stale if a canary
+        // passed.
         for input in &inputs {
             self.cancel_canary(*input, &mut effects);
         }
@@ -251,7 +254,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a command that gives these secrets other current versions brings exactly their results.
+    /// Checks that `results` are exactly the results that depend on the `changed` secrets.
     pub(crate) fn check_results(
         &self,
         changed: &[SecretId],
@@ -307,7 +310,7 @@ impl State {
         Ok(())
     }
 
-    /// What a version of this secret is made from if it is made now.
+    /// The input versions from which this secret would be rendered now.
     pub fn current_inputs(&self, id: SecretId) -> Vec<ValueKey> {
         let inputs = self.template(id).into_iter().flat_map(|template| &template.inputs);
         inputs
@@ -383,7 +386,7 @@ impl State {
         Ok(())
     }
 
-    /// Call this when a service no longer has some grants of these secrets.
+    /// Erases unused fields and prunes versions. Call this after dropping grants of these secrets.
     pub(crate) fn release_secrets(
         &mut self,
         secrets: BTreeSet<SecretId>,
@@ -434,7 +437,7 @@ impl State {
 }
 
 impl Template {
-    /// The secret of which the result is a field, if a grant with `field=` has made it.
+    /// The secret of which the result is a field, if a grant with `field=` created it.
     pub fn source_of_field(&self) -> Option<SecretId> {
         self.field.as_ref().and(self.inputs.first().copied())
     }

@@ -30,7 +30,7 @@ fn uses(template: &Template) -> impl Iterator<Item = (SecretId, SecretId)> {
 }
 
 impl TemplateTable {
-    /// Adds a template, or replaces that of the same result.
+    /// Adds a template, replacing any with the same result.
     pub(crate) fn insert(&mut self, template: Template) {
         self.remove(template.secret);
         self.uses.extend(uses(&template));
@@ -53,7 +53,6 @@ impl TemplateTable {
             .filter_map(|(_, result)| self.by_result.get(result))
     }
 
-    /// Whether the index matches the templates.
     pub(crate) fn is_index_consistent(&self) -> bool {
         self.uses == self.by_result.values().flat_map(uses).collect()
     }

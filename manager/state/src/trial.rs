@@ -1,7 +1,8 @@
-//! A version on trial is stored, but it is not current. Only a few tasks, the *canaries*, see it.
+//! A canary version is stored but not current. Only a few tasks, the *canaries*, see it.
 //!
-//! Invariants: the versions of one command are on trial together, with the results that they change. Any other
-//! change of one of their values or templates ends the trial. Only an operator's verdict makes them current.
+//! Invariants: the canary versions of one command form a group, together with the results that they
+//! change. Any other change to one of their values or templates cancels the whole group. Only an
+//! operator's verdict makes them current.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,27 +15,27 @@ use crate::{
     Task, TaskStanding, changed_results,
 };
 
-/// Each secret of a trial has a copy of its canaries.
+/// Every secret in a group stores its own copy of the list of canaries.
 const MAX_CANARIES: usize = 256;
 
-/// The trial of one secret's version.
+/// A secret's canary version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VersionTrial {
     pub version: Version,
-    /// The log index at which the trial began. The other secrets of the trial have the same one.
+    /// The log index at which the canary began, which identifies its group.
     pub index: u64,
     /// The tasks that see the version.
     pub canaries: Vec<Canary>,
 }
 
-/// A task of a trial.
+/// A task that sees a canary version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Canary {
     /// The task. It may have ended.
     pub task: TaskId,
     pub service: ServiceId,
     pub node: NodeId,
-    /// Whether its node restarts it for the version, so that a successor takes its place.
+    /// Whether the task is restarted for the version, so that its successor becomes the canary.
     pub may_move: bool,
 }
 
@@ -47,13 +48,14 @@ impl Secret {
 }
 
 impl State {
-    /// The secrets that have a version on trial.
+    /// The secrets that have a canary version.
     pub fn trials(&self) -> impl Iterator<Item = (&Secret, &VersionTrial)> {
         let secrets = self.canary_secrets.iter().filter_map(|id| self.secrets.get(id));
         secrets.filter_map(|secret| Some((secret, secret.trial.as_deref()?)))
     }
 
-    /// The secrets that are on trial together with this one, and itself. Empty if it is not on trial.
+    /// The secrets in this secret's canary group, including itself. Empty if it has no canary
+    /// version.
     pub fn tried_with(&self, id: SecretId) -> Vec<SecretId> {
         let Some(own) = self.secrets.get(&id).and_then(|secret| secret.trial.as_ref()) else {
             return Vec::new();
@@ -64,7 +66,8 @@ impl State {
             .collect()
     }
 
-    /// Whether a task sees some version on trial. An older node would lend it to other tasks.
+    /// Whether a task sees any canary version. Nodes below level 2 are excluded, because they would
+    /// share the version with other tasks.
     pub fn is_canary(&self, task: &Task) -> bool {
         self.trials().any(|(secret, _)| secret.canary_version_for(task.id).is_some())
             && self.nodes.get(&task.node).is_some_and(|node| node.level >= 2)
@@ -226,7 +229,8 @@ impl State {
             let previous = std::mem::replace(&mut secret.current, secret.last);
             secret.updated_at = context.at;
             secret.index = context.index;
-            // A rotation of another input may be on its way, with a result from the values before this verdict.
+            // Consume a version number, because an in-flight rotation of another input may carry a
+            // result rendered before this verdict.
             if has_other_inputs {
                 secret.last = secret.last.next();
             }
@@ -241,9 +245,9 @@ impl State {
         Ok(())
     }
 
-    /// Ends the trial of a secret, and of those that are tried with it, without a verdict. Does nothing if there is none.
+    /// Cancels a secret's canary group, if it has one, without a verdict.
     pub(crate) fn cancel_canary(&mut self, id: SecretId, effects: &mut CommandEffects) {
-        // A result is not in the trial of its input if the canary version leaves its bytes unchanged.
+        // A result is not in its input's group if the canary version leaves its bytes unchanged.
         let inputs = self.template(id).into_iter().flat_map(|template| &template.inputs);
         let affected: Vec<SecretId> =
             inputs.chain([&id]).filter(|id| self.canary_secrets.contains(id)).copied().collect();
@@ -274,7 +278,7 @@ impl State {
         Some(secret)
     }
 
-    /// Gives a new task the place of a canary that its node has restarted.
+    /// Makes a new task the canary in place of the restarted task `from`.
     pub(crate) fn transfer_canary(
         &mut self,
         from: TaskId,

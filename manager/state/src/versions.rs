@@ -36,12 +36,10 @@ impl Versions {
         self.iter().map(|(number, _)| number)
     }
 
-    /// The number of stored versions.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether no version is stored.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -278,7 +278,7 @@ fn internal_commands_are_denied_even_to_admins() {
     }
 }
 
-/// A manager that has not yet applied the removal passes the command on.
+/// A manager that has not yet applied the removal may still forward the command.
 #[test]
 fn a_removed_operator_creates_no_secret() {
     let mut cluster = Cluster::new();

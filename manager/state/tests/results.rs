@@ -1,5 +1,6 @@
-//! Several managers rotate the inputs of templates at the same time. Each makes its command from the state of an
-//! earlier moment. Whatever the state accepts, each result has to be made from the current versions of its inputs.
+//! Several managers rotate template inputs concurrently, each building its command from a stale
+//! state. Whichever commands are accepted, each result must be rendered from the current versions
+//! of its inputs.
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
@@ -166,7 +167,7 @@ fn request() -> impl Strategy<Value = Request> {
 #[derive(Default)]
 struct Cluster {
     state: State,
-    /// What a store would have.
+    /// The rows as the database would store them.
     rows: BTreeMap<RowKey, Row>,
 }
 

@@ -1,5 +1,4 @@
-//! The rules for the keys of the managers' stores (GUARANTEES G24): autolock, new keys and
-//! shredding.
+//! The keys of the managers' databases (GUARANTEES G24): autolock, renewal and shredding.
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
@@ -194,8 +193,8 @@ fn rewrites_wait_until_an_operator_has_the_unlock_key() {
     cluster.rewrite_stores(&[1, 2, 3]);
 }
 
-/// A demand for new store keys is refused if it was made from an older state. Otherwise a manager
-/// that has got a vote since then would have no copy of the unlock key.
+/// A renewal is refused if it was built from a stale state. Otherwise, a manager promoted since
+/// then would have no copy of the unlock key.
 #[test]
 fn a_renewal_needs_the_next_number_and_seals_for_exactly_the_voters() {
     let mut cluster = Cluster::new();
@@ -263,8 +262,8 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     assert_eq!(due, StoreDue { under: under(1, false), purge: Some(asked) });
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([1, 2, 3].into())));
     cluster.rewrite_stores(&[1]);
-    // Another demand for new store keys comes before the shredding is complete. A manager that has
-    // not rewritten its store yet must still delete its old log entries.
+    // Another renewal starts before the shred is complete. A manager that has not rewritten its
+    // database yet must still delete its old log entries.
     cluster.run_ok(renewal(2, &[], RenewalReason::Stores));
     let purge = |id, number| cluster.state.pending_rewrite(id, under(number, false)).unwrap().purge;
     assert_eq!((purge(1, 1), purge(2, 0)), (None, Some(asked)));

@@ -9,10 +9,11 @@ use crate::apply::CommandEffects;
 use crate::{Command, Envelope, Grant, RowKey, Service, State};
 
 const MAX_EARLIER_CHANGES: usize = 3;
-/// Of a command with more secrets, each service records only its own.
+/// If a command changes more secrets than this, each service records only its own.
 const MAX_SHARED_SECRETS: usize = 16;
 
-/// The secrets of which the running command has shown tasks another version, each with its way back.
+/// The secrets whose served version the current command changed, each with the version to roll back
+/// to.
 pub(crate) type VersionSwitches = BTreeMap<SecretId, Option<Version>>;
 
 impl Rollout {
@@ -40,7 +41,7 @@ impl Rollout {
 }
 
 impl State {
-    /// Whether a command delivers the credential of `rotate --now`. Ask before the command is applied.
+    /// Whether a command delivers the credential for `rotate --now`. Call this before applying it.
     pub(crate) fn is_urgent(&self, command: &Command) -> bool {
         let Command::RotateAtSource { id, .. } = command else { return false };
         self.rotations.get(id).and_then(|rotation| rotation.asked).is_some_and(|asked| asked.now)
@@ -64,7 +65,7 @@ impl State {
             is_canary: matches!(envelope.command, Command::BeginTrial { .. }),
         };
         if matches!(envelope.command, Command::Restore(_) | Command::ForceNewCluster { .. }) {
-            // Tasks may have versions that this history never had.
+            // Tasks may hold versions that this incarnation never had.
             effects
                 .rows
                 .extend(std::mem::take(&mut self.rollouts).into_keys().map(RowKey::Rollout));
@@ -134,7 +135,7 @@ impl State {
         }
     }
 
-    /// Follows a write of a service's row. Returns the secrets of the files that have other content now.
+    /// Handles a write to a service's row. Returns the secrets of the files whose content changed.
     fn track_spec_change(
         &mut self,
         id: ServiceId,
@@ -151,7 +152,7 @@ impl State {
         }
         let changed = self.replaced_secrets(&before.grants, &service.spec.grants);
         if before.is_paced() != service.spec.is_paced() {
-            // A new `--on-rotate` holds from the next rotation on.
+            // A new `--on-rotate` takes effect at the next rotation.
             self.remove_rollout(id, effects);
         } else if changed.is_empty()
             && let Some(rollout) = self.rollouts.get_mut(&id)
@@ -189,7 +190,8 @@ impl State {
         secrets
     }
 
-    /// A task that has started from its node's cache may have any old version. Returns the secrets for a new rollout.
+    /// A task that started from its node's cache may hold any old version. Returns the secrets that
+    /// need a new rollout.
     fn track_late_task(
         &mut self,
         id: ServiceId,
@@ -211,7 +213,8 @@ impl State {
         rotated
     }
 
-    /// What an operator would name to take the change back: the inputs, rather than the results of templates.
+    /// The secrets that an operator would roll back to undo the change: template inputs rather than
+    /// results.
     fn changed_secrets(
         &self,
         service: ServiceId,
@@ -228,7 +231,8 @@ impl State {
         if secrets.is_empty() {
             secrets.extend(carriers.iter().map(|id| (*id, None)));
         }
-        // The way back leads past a change that has failed too, and to both halves of a pair.
+        // A rollback must skip an earlier change that also failed, and restore both halves of a
+        // certificate and key pair.
         if secrets.values().any(Option::is_some) {
             for mismatch in self.mismatches() {
                 if secrets.keys().any(|id| mismatch.involves(*id)) {
@@ -273,7 +277,7 @@ impl State {
         effects.rows.insert(RowKey::Rollout(service));
     }
 
-    /// A rollback to the current version changes no file, but tries a paused rollout again.
+    /// A rollback to the current version changes no file, but retries a paused rollout.
     fn resume_rollouts(
         &mut self,
         named: &BTreeSet<SecretId>,

@@ -58,7 +58,7 @@ fn assigned(state: &State, node_id: NodeId) -> Files {
     files
 }
 
-/// Updates a copy of the rows from the changes that a command reports, as the store does.
+/// Updates a copy of the rows from the changes that a command reports, as the database does.
 fn mirror(rows: &mut BTreeMap<RowKey, Row>, state: &State, applied: &CommandEffects) {
     for key in &applied.rows {
         match state.row(*key) {
@@ -112,7 +112,7 @@ proptest! {
             prop_assert_eq!(&loaded, &state, "the mirrored rows are not the state");
             all_keys.extend(rows.keys().copied());
         }
-        // A snapshot goes on after the last row that it has read, even if this row is gone.
+        // A snapshot resumes after the last row that it read, even if that row is gone.
         for after in all_keys.into_iter().map(Some).chain([None]) {
             let expected = rows.keys().copied().filter(|key| Some(*key) > after);
             prop_assert!(state.row_keys_after(after).eq(expected), "after {:?}", after);

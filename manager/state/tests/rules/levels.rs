@@ -1,4 +1,4 @@
-//! The cluster level. Below a level, the managers refuse what older managers do not know.
+//! The cluster level: managers refuse features that belong to a higher level.
 
 use keyhole_domain::{
     Constraint, DEFAULT_QUOTA_BYTES, KEPT_VERSIONS, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS,
@@ -54,8 +54,7 @@ fn a_hidden_target_needs_level_1_and_the_error_says_how_to_get_there() {
     cluster.update(1, hidden()).unwrap();
 }
 
-/// The node's other tasks keep their files. A node that goes back to an older program loses only
-/// the tasks that this program cannot show.
+/// A downgraded node loses only the tasks that its release cannot serve.
 #[test]
 fn a_node_gets_a_hidden_target_only_while_it_supports_level_1() {
     let mut cluster = Cluster::new();
@@ -157,7 +156,7 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
     assert_eq!(cluster.state.tasks().len(), 5, "ended tasks that are remembered");
 }
 
-/// As in Docker Swarm. Before, `node.hostname!=NODE1` admitted node1.
+/// This matches Docker Swarm. At level 0, `node.hostname!=NODE1` admits node1.
 #[test]
 fn host_name_constraints_are_case_insensitive_from_level_1() {
     let mut cluster = Cluster::new();

@@ -155,7 +155,7 @@ fn raft_membership_converges_and_always_has_a_voter() {
     assert_eq!(step(&cluster, raft(&[1], &[2, 3], &[])), None, "neither has caught up");
     let both = Some(MembershipStep::SetVoters(set(&[1, 3])));
     assert_eq!(step(&cluster, raft(&[1], &[2, 3], &[3])), both);
-    // With manager 2 out of reach, the vote of manager 3 would make the majority larger.
+    // While manager 2 is unreachable, promoting manager 3 would make the majority larger.
     let degraded = RaftMembers { unreached: set(&[2]), ..raft(&[1, 2], &[3], &[3]) };
     assert_eq!(step(&cluster, degraded), None);
     assert_eq!(step(&cluster, raft(&[1, 2, 3], &[], &[])), None);
@@ -631,9 +631,8 @@ fn head(member: u64) -> Command {
     Command::NoteAuditHead { member, seq: 1, hash: [0; 32] }
 }
 
-/// A manager reports the last line of its own audit. The line numbers in these reports must rise.
-/// Old reports are thinned out, but some of them stay for ever. A report itself adds no line to the
-/// audit.
+/// A manager reports the last line of its audit log, and the line numbers must increase. Old
+/// reports are thinned out, but some are kept permanently. A report is not itself audited.
 #[test]
 fn audit_heads_must_increase_and_old_ones_are_evicted() {
     let mut cluster = Cluster::new();

@@ -1,5 +1,4 @@
-//! Tests how objects are found by id, by name or by the beginning of an id. To change an object, a
-//! longer beginning is needed than to show it.
+//! Lookup by id, name or id prefix. Changing an object needs a longer prefix than showing it.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Which pods get a service, and what happens to the nodes of Kubernetes.
+//! Which pods may use a service, and how Kubernetes nodes are replaced.
 
 use keyhole_domain::Pod;
 

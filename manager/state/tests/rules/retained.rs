@@ -1,5 +1,5 @@
-//! What level 2 brings for Docker: grants that running tasks keep, empty values, lists of machines, and
-//! versions that stay because they were taken from a file.
+//! The level 2 features for Docker: retained grants, empty values, `in` constraints, and keeping
+//! versions that were imported from a file.
 
 use keyhole_domain::TakenVersions;
 use proptest::prelude::*;
@@ -89,7 +89,7 @@ fn an_operators_change_reaches_the_tasks_that_keep_their_grants() {
     cluster.claim(1, 1, 1).unwrap();
     update(&mut cluster, vec![grant(1, "key", None), grant(2, "moved", None)], RunningTasks::Keep)
         .unwrap();
-    // The untried secret stays away from the task, even if the operator pins it.
+    // The task does not get the untested secret, even if the operator pins it.
     cluster.update(1, vec![grant(1, "key", Some(1)), grant(3, "new", None)]).unwrap();
     assert_eq!(files(&cluster, 1), ["key=s0:1", "new=s3:1"]);
     let revoked = [service(&cluster).retained[0].grants[0].id].into();
@@ -140,7 +140,7 @@ enum Step {
     End(u8),
     /// Docker gives the service these secrets at the targets `a`, `b` and `c`.
     Deploy([Option<u8>; 3]),
-    /// An operator takes this secret from the service.
+    /// An operator revokes this secret from the service.
     Revoke(u8),
 }
 

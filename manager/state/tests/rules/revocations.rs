@@ -1,4 +1,4 @@
-//! What a node may still have after it has lost the right to it.
+//! What a node may still hold after its access was revoked.
 
 use super::*;
 

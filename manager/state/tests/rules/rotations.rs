@@ -1,5 +1,5 @@
-//! Credentials that are made at their source. Only the newest run delivers one, and an ended one never
-//! comes back.
+//! Credentials that are created at their source. Only the newest run can deliver one, and a revoked
+//! credential is never used again.
 
 use super::*;
 
@@ -43,7 +43,7 @@ impl Cluster {
         })
     }
 
-    /// Makes a credential and delivers it.
+    /// Creates a credential and delivers it.
     fn renew(&mut self, credential: &str, to: u64) {
         let run = self.begin();
         self.deliver(run, credential, to).unwrap();
@@ -84,7 +84,7 @@ fn a_revoked_credential_cannot_be_restored_or_pinned() {
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
     let ended = Err(Rejection::Ended { name: "db".to_owned(), version: version(1) });
-    // From the moment on in which the source may have ended it.
+    // From here on, the source may already have revoked the credential.
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
     assert_eq!(
         (cluster.roll_back(None), cluster.roll_back(Some(1))),
@@ -96,8 +96,8 @@ fn a_revoked_credential_cannot_be_restored_or_pinned() {
     assert_eq!((cluster.roll_back(None), cluster.living()), (ended, vec![(2, "shop_b")]));
 }
 
-/// A rotator is about to end `shop_a`. Another one sees that `shop_a` cannot log in, and has just given
-/// it a new password.
+/// A rotator is about to revoke `shop_a`. Another rotator sees that `shop_a` cannot log in, and has
+/// just set a new password for it.
 #[test]
 fn a_credential_is_not_delivered_while_it_is_being_revoked() {
     let mut cluster = new();
