@@ -1,8 +1,8 @@
-//! The audit log as typed events, and the questions that are answered from them.
+//! The audit log as typed events, and the queries over them.
 //!
-//! A [`Draft`] makes the [`Event`] of a command, and [`Event::lines`] encodes it. A [`Decoder`] reads the lines of
-//! all releases back. A [`Query`] removes what the viewer may not see, and only then filters and renders events.
-//! The manager owns the files, and offers them as a [`Log`].
+//! A [`Draft`] builds the [`Event`] for a command, and [`Event::lines`] encodes it. A [`Decoder`]
+//! parses the lines of every release. A [`Query`] redacts what the viewer may not see before it
+//! filters and renders events. The manager owns the files and exposes them as a [`Log`].
 
 mod decode;
 mod encode;

@@ -1,6 +1,6 @@
-//! Reads the lines of a file, in their order.
+//! Decodes the lines of an audit file in order.
 //!
-//! Invariant: a line that says that others are missing, or that cannot be read, becomes a [`Gap`].
+//! Invariant: a line that reports missing lines, or that cannot be parsed, becomes a [`Gap`].
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -12,15 +12,15 @@ use super::legacy::{self, TextFields};
 use super::parts::PartNumber;
 use super::undo::{Undo, Value};
 
-/// A line that a question may need.
+/// A decoded line.
 #[derive(Debug)]
 pub enum Entry {
-    /// A command. All managers have it.
+    /// A command, which every manager logs.
     Change(Event),
-    /// Only the manager that was asked has this: a backup that begins, a confirmed value, or a request
-    /// without the right.
+    /// A request that only the receiving manager logs: the start of a backup, a confirmed value, or
+    /// a denied request.
     Request(Event),
-    /// Only the manager of the node has this.
+    /// A read, which only the node's manager logs.
     Read(Read),
     /// Some lines may be missing.
     Gap(Gap),
@@ -29,7 +29,7 @@ pub enum Entry {
 /// The first read of a day, as a node has reported it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Read {
-    /// When the report came.
+    /// When the manager received the report.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub at: u64,
     /// The time of the read, by the node's clock.
@@ -50,13 +50,13 @@ pub struct Read {
     pub secret_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field_of: Option<String>,
-    /// The secret was removed before the report came, so nobody knows what it was made from.
+    /// The secret was removed before the report arrived, so its inputs are unknown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
 }
 
-/// The kinds of lines that a question needs besides the commands of operators. Most lines are of these kinds,
-/// and are skipped unread if they are not needed.
+/// The kinds of lines that a query needs besides operator commands. They make up most of the log,
+/// so the decoder skips unneeded ones without parsing them.
 #[derive(Debug, Clone, Copy)]
 pub struct Needs {
     /// What nodes have read.
@@ -119,14 +119,14 @@ struct OtherLine {
     at: Option<String>,
 }
 
-/// What one line has added.
+/// The result of decoding one line.
 #[derive(Debug, Default)]
 pub struct Decoded {
-    /// The time of the line, if it was read.
+    /// `None` if the line was not parsed.
     pub at: Option<u64>,
-    /// Its content, and then a gap that ends with it.
+    /// The line's entry, followed by a gap that ends at this line.
     pub entries: [Option<Entry>; 2],
-    /// Whether it cannot be read, or a part before it is missing.
+    /// Whether the line is malformed, or an earlier part of its event is missing.
     pub is_damaged: bool,
 }
 
@@ -150,12 +150,11 @@ pub struct Decoder {
 const SUPPRESSED: &str = "has only counted some refused requests, because there were too many";
 
 impl Decoder {
-    /// A decoder for the first line of a file.
     pub fn new(needs: Needs) -> Self {
         Self { needs, partial: None }
     }
 
-    /// Whether the last line was a part that needs further ones.
+    /// Whether more parts of a split event are expected.
     pub fn is_inside_event(&self) -> bool {
         self.partial.is_some()
     }
@@ -169,7 +168,7 @@ impl Decoder {
         self.decode_any(line)
     }
 
-    /// Decodes the next line.
+    /// Decodes the next line, whatever its kind.
     pub fn decode_any(&mut self, line: &[u8]) -> Decoded {
         let decoded = if line.starts_with(CHANGE_START.as_bytes()) {
             serde_json::from_slice(line).map(|line| self.decode_change(line))
@@ -224,7 +223,7 @@ impl EventLine {
     }
 
     fn into_event(self) -> Event {
-        // The line of a backup that begins has no action.
+        // The line that marks the start of a backup has no action.
         let action = self.action.unwrap_or_else(|| "cluster.backup".to_owned());
         let mut event = Event {
             via: self.via,
@@ -307,7 +306,7 @@ impl OtherLine {
     }
 }
 
-/// The gap that ends with a command.
+/// The gap that an event implies for the time before it.
 fn gap_before(event: &Event) -> Option<Gap> {
     let had_old_node = event.facts.changes.iter().any(|change| {
         matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < super::READS_LEVEL)
@@ -325,9 +324,9 @@ fn gap_before(event: &Event) -> Option<Gap> {
     Some(Gap::new(event.at, missing, reason))
 }
 
-/// JSON escapes the quotes in a text, so only the field itself can match.
+/// JSON escapes quotes inside strings, so only the `action` field itself can match.
 fn is_task_event(line: &[u8]) -> bool {
-    /// The fields of a node's command end before this.
+    /// In a node's command, `action` lies within this prefix.
     const HEAD_BYTES: usize = 200;
     let head = line.get(..HEAD_BYTES).unwrap_or(line);
     line.starts_with(CHANGE_START.as_bytes())
@@ -347,7 +346,7 @@ fn read_time<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D
         .ok_or_else(|| serde::de::Error::custom("not a time"))
 }
 
-/// The opposite of [`format_time`].
+/// The inverse of [`format_time`].
 pub fn parse_time(text: &str) -> Option<u64> {
     let at = humantime::parse_rfc3339(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
     u64::try_from(at.as_nanos()).ok()

@@ -1,4 +1,5 @@
-//! Writes an event as the JSON of its line, before the chain adds a number and a hash.
+//! Encodes an event as a JSON line, to which the hash chain later adds a sequence number and a
+//! hash.
 //!
 //! Invariants: a line begins with the event's log index. Below cluster level 3, it is byte for byte what 0.3
 //! writes, so that a manager of either release recognises it after a restart.
@@ -13,7 +14,7 @@ use super::event::{Event, Facts, Format, Who};
 use super::parts::{MAX_LINE_BYTES, PartNumber};
 use super::undo::{Undo, Value};
 
-/// The first bytes of the line of a command.
+/// The prefix of every command's line.
 pub const CHANGE_START: &str = "{\"index\":";
 
 #[derive(Serialize)]
@@ -52,7 +53,7 @@ struct FieldsSince0_3<'a> {
 }
 
 impl Event {
-    /// The lines of this event. Only a very large one has more than one.
+    /// Encodes the event. Only very large events take more than one line.
     pub fn lines(&self) -> Vec<String> {
         let whole = self.line(None);
         if whole.len() <= MAX_LINE_BYTES {
@@ -63,7 +64,7 @@ impl Event {
         (1..).zip(parts).map(|(number, part)| part.line(Some(PartNumber { number, of }))).collect()
     }
 
-    /// Whether this or an earlier release has written all of this event as `line`.
+    /// Whether `line` is the complete encoding of this event, in this or an earlier release.
     pub fn is_written_as(&self, line: &[u8]) -> bool {
         if line == self.line(None).as_bytes() {
             return true;
@@ -89,7 +90,7 @@ impl Event {
             why: refusal.and_then(|refusal| refusal.text.as_deref()),
             since_0_3: (self.format != Format::ObjectsOnly).then(|| self.fields_since_0_3()),
         };
-        // These types have no map keys or floats, which are all that JSON could refuse.
+        // Serialisation can fail only for map keys and floats, and these types have neither.
         serde_json::to_string(&line).unwrap_or_default()
     }
 
@@ -112,7 +113,7 @@ impl Event {
     }
 }
 
-/// Nanoseconds since 1970 as a line has them, in RFC 3339.
+/// Formats nanoseconds since the Unix epoch as RFC 3339.
 pub fn format_time(nanos: u64) -> String {
     humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string()
 }

@@ -1,4 +1,4 @@
-//! What the audit records about a command, as data.
+//! The data model of audit events.
 //!
 //! Invariant: an event never contains a secret value. The name of a secret or service appears only in a
 //! field that is meant for it, or in text that [`scope`](super::scope) removes.
@@ -10,33 +10,30 @@ use serde::{Deserialize, Serialize};
 
 use super::undo::{Undo, Value};
 
-/// The longest address of a caller without a certificate, in characters.
+/// The length limit for an unauthenticated caller's address.
 const MAX_ADDRESS_CHARS: usize = 500;
 
-/// A command, or a request that one manager has handled alone.
+/// A command, or a request that one manager handled locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The command's index in the Raft log. 0 for a request that is not in the log.
     pub index: u64,
-    /// Nanoseconds since 1970, by the clock of the manager that was asked.
+    /// Nanoseconds since the Unix epoch, by the receiving manager's clock.
     pub at: u64,
-    /// Who has asked.
     pub actor: Who,
-    /// The Raft id of the manager that was asked. 0 if it is unknown.
+    /// The Raft id of the receiving manager, or 0 if unknown.
     pub via: u64,
-    /// What was asked, as `object.verb`.
+    /// The operation, as `object.verb`.
     pub action: Cow<'static, str>,
-    /// What it was about, and what has changed.
     pub facts: Facts,
     /// The values that the caller has sent.
     pub written: Vec<Value>,
     /// How the files of tasks have changed.
     pub undo: Undo,
-    /// How much of this its line has.
     pub format: Format,
 }
 
-/// The generations of lines.
+/// The versions of the line format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Releases before 0.3 wrote only the objects.
@@ -78,16 +75,16 @@ pub enum Who {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
-    /// What the command names.
+    /// The objects that the command refers to.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub objects: Vec<Object>,
-    /// What it has changed, or would have changed if it had not been refused.
+    /// What the command changed, or would have changed had it not been refused.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Change>,
-    /// The secrets that it concerns, also as inputs of a granted result.
+    /// The secrets involved, including the inputs of granted template results.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretRef>,
-    /// `None` if it has succeeded.
+    /// `None` if the command succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<Refusal>,
     /// Where an operator's command may have sent secrets.
@@ -95,22 +92,21 @@ pub struct Facts {
     pub routes: Vec<Route>,
 }
 
-/// A secret. Its name may be used again after its removal, but not its id.
+/// A reference to a secret. Names can be reused after a removal; ids cannot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecretRef {
-    /// Empty in old lines.
+    /// Empty in legacy lines.
     pub id: String,
-    /// The id, if there is no such secret.
+    /// Falls back to the id if the secret does not exist.
     pub name: String,
     /// The name of the secret of which this is a field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field_of: Option<String>,
 }
 
-/// A service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRef {
-    /// Empty in old lines.
+    /// Empty in legacy lines.
     pub id: String,
     /// Empty if there is no such service.
     pub name: String,
@@ -128,7 +124,7 @@ pub struct MachineRef {
 /// The role and the scope of an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// As `operator create --role` takes it.
+    /// Spelled as for `operator create --role`.
     pub role: String,
     /// The patterns for secrets.
     pub secrets: Vec<String>,
@@ -146,7 +142,7 @@ pub enum Token {
     Manager,
 }
 
-/// Something that a command names.
+/// An object that a command refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Object {
@@ -179,11 +175,9 @@ pub struct Change {
     /// The name of the service that it concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// What has changed.
     pub what: ChangeKind,
 }
 
-/// The kinds of [`Change`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
@@ -200,7 +194,7 @@ pub enum ChangeKind {
         list: String,
         item: String,
     },
-    /// The values of labels stay out, because they can be long, and people put anything there.
+    /// Label values are omitted, because they can be long and may contain anything.
     LabelSet {
         key: String,
     },
@@ -214,7 +208,7 @@ pub enum ChangeKind {
     CanaryTask {
         task: String,
     },
-    /// A command other than a verdict has ended the canary of this version.
+    /// A command other than a verdict cancelled this canary version.
     CanaryEnded(Value),
     InputDropped(SecretRef),
     Synced {
@@ -236,7 +230,7 @@ pub enum ChangeKind {
         from_level: u32,
     },
     TokenWithoutEnd,
-    /// Free text, which may name anything. `secrets` are those that it is about.
+    /// Free text, which may mention any name. `secrets` lists the secrets that it concerns.
     Text {
         text: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -244,11 +238,11 @@ pub enum ChangeKind {
     },
 }
 
-/// A file of a service.
+/// A grant of a secret to a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grant {
     pub secret: SecretRef,
-    /// All that the secret's template was ever made from.
+    /// The current and former inputs of the secret's template.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<SecretRef>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -265,17 +259,15 @@ pub struct Grant {
 /// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// The kind of the reason.
     pub kind: RefusalKind,
     /// The first services or templates that still use the secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<Object>,
-    /// What the caller was told. A line has it as `why`.
+    /// The error message, which the line stores as `why`.
     #[serde(skip)]
     pub text: Option<String>,
 }
 
-/// The kinds of [`Refusal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RefusalKind {
@@ -286,11 +278,11 @@ pub enum RefusalKind {
     InvalidArgument,
     ResourceExhausted,
     PermissionDenied,
-    /// An old line does not say.
+    /// Legacy lines do not record the kind.
     Unknown,
 }
 
-/// Something whose secrets an operator may have directed to a place of their choice.
+/// A delivery path that an operator may have redirected to a machine of their choice.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Route {
@@ -300,7 +292,7 @@ pub enum Route {
     Node(String),
     /// The result with this id, whichever service gets it later.
     Result(String),
-    /// An old line does not tell all routes.
+    /// Legacy lines do not record all routes.
     Unknown,
 }
 
@@ -337,7 +329,7 @@ impl Event {
 }
 
 impl Who {
-    /// `name` is that of an operator, if it is known.
+    /// `name` is the operator's name, if known.
     pub fn new(actor: &Actor, name: Option<&str>) -> Self {
         match actor {
             &Actor::Local { uid, gid, pid, login_uid } => Self::Local { uid, gid, pid, login_uid },
@@ -368,7 +360,7 @@ impl Object {
         }
     }
 
-    /// The secrets that this object is or is made from.
+    /// The secret that this object refers to, and its inputs.
     pub(super) fn secrets(&self) -> Vec<SecretRef> {
         match self {
             Self::Secret(secret) => vec![secret.clone()],

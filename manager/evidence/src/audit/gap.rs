@@ -1,4 +1,4 @@
-//! What may be missing in an answer.
+//! Gaps in the audit log, which may make a query's result incomplete.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 pub struct Gap {
     /// Nanoseconds since 1970. [`Gap::ALWAYS`] if even the newest lines may be missing.
     pub until: u64,
-    /// Which kinds of lines.
     pub missing: Missing,
-    /// The reason, as the end of a sentence that begins with the manager.
+    /// A phrase that follows the manager's name, such as `was restored from a backup`.
     pub why: &'static str,
 }
 
@@ -18,23 +17,21 @@ pub struct Gap {
 pub enum Missing {
     /// Commands, which the other managers have, too.
     Changes,
-    /// Reads.
     Reads,
-    /// Requests without the right.
+    /// Denied requests.
     Refusals,
     /// Any line.
     All,
 }
 
 impl Gap {
-    /// No period is complete.
+    /// The `until` of a gap that affects every period.
     pub const ALWAYS: u64 = u64::MAX;
 
-    /// Without this gap, a viewer would take the visible services for all that had a secret.
+    /// Warns a scoped viewer that the visible services are not the only ones that had a secret.
     pub(super) const HIDDEN_SERVICES: Self =
         Self::new(Self::ALWAYS, Missing::All, "has rows about services outside your scope");
 
-    /// A gap that ends at `until`.
     pub const fn new(until: u64, missing: Missing, why: &'static str) -> Self {
         Self { until, missing, why }
     }
@@ -49,7 +46,7 @@ impl Gap {
 pub struct Gaps(BTreeMap<&'static str, Gap>);
 
 impl Gaps {
-    /// Adds a gap, unless there is a newer one with its reason.
+    /// Adds a gap, unless a newer one has the same reason.
     pub fn add(&mut self, gap: Gap) {
         let newest = self.0.entry(gap.why).or_insert(gap);
         newest.until = newest.until.max(gap.until);

@@ -1,7 +1,7 @@
 //! Recovers the facts of a line that was written below cluster level 3.
 //!
-//! This is the only code that parses the texts of the audit. They are released, so they do not change.
-//! Invariant: a text that is not understood stays free text, which no viewer with a scope sees.
+//! This is the only code that parses audit log texts. They are released, so they never change.
+//! Invariant: unrecognised text remains free text, which scoped viewers never see.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use super::event::{
 };
 use super::undo::Value;
 
-/// The name of a field has at most so many characters of its source, if the plain name was taken.
+/// If a field's plain name was already in use, its source's name was truncated to this length.
 const SOURCE_CHARS_IN_FIELD: usize = 45;
 
-/// The fields that such a line has in the place of its facts.
+/// The fields that a legacy line has instead of facts.
 pub(super) struct TextFields {
     pub(super) objects: Vec<String>,
     pub(super) why: Option<String>,
@@ -57,7 +57,7 @@ pub(super) fn recover_facts(event: &mut Event, fields: TextFields) {
     }
 }
 
-/// Lines had no mark for a field, but its name begins with that of its only input.
+/// Legacy lines do not mark fields, but a field's name starts with the name of its only input.
 pub(super) fn source_of_field(name: &str, inputs: &[Value]) -> Option<String> {
     let [input] = inputs else { return None };
     is_named_after(name, &input.secret).then(|| input.secret.clone())
@@ -213,7 +213,8 @@ fn routes(event: &Event) -> Vec<Route> {
     }
 }
 
-/// A canary's version counts as pinned, and only the end of a canary lets a command about secrets remove a pin.
+/// A canary version counts as pinned, so a `secret.*` command that removes a pin must have ended a
+/// canary.
 fn add_ended_canaries(event: &mut Event) {
     if !event.action.starts_with("secret.") || event.action.starts_with("secret.trial-") {
         return;

@@ -1,7 +1,7 @@
 //! Splits a very large event into several lines, and joins them again.
 //!
-//! Invariant: each part is a complete line with the event's index. It has a stretch of each list, so the lists
-//! of all parts together are those of the event.
+//! Invariant: each part is a complete line with the event's index and a slice of each list.
+//! Concatenating the slices restores the event's lists.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ pub(super) const MAX_LINE_BYTES: usize = 1 << 20;
 /// its other fields.
 const MAX_LIST_BYTES: usize = MAX_LINE_BYTES / 5 * 2;
 
-/// The place of a line among those of its event, counted from 1.
+/// The position of a line within its event, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PartNumber {
     pub(super) number: usize,

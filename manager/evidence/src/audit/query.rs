@@ -1,6 +1,7 @@
-//! Answers questions from the lines of one manager. There is no index.
+//! Runs queries by scanning one manager's audit log. There is no index.
 //!
-//! Invariant: an answer has nothing from outside the viewer's scope, and names each gap that may hide a row.
+//! Invariant: a result contains nothing from outside the viewer's scope, and reports every gap that
+//! may hide a row.
 
 mod access;
 mod changes;
@@ -26,10 +27,11 @@ use super::event::{Facts, MachineRef, Object, SecretRef, Who};
 use super::gap::Gaps;
 use super::undo::Value;
 
-/// The lines of one manager.
+/// One manager's audit log.
 pub trait Log {
-    /// Goes through the lines from `since` on, the newest file first. `select` sees the entries of each file in
-    /// their order, and keeps what it needs. Then `consume` gets the last `limit` of these, the newest first.
+    /// Scans the log from `since` on, newest file first. For each file, `select` filters and maps
+    /// the entries in log order. `consume` then receives the last `limit` selected items, newest
+    /// first.
     fn scan<T>(
         &self,
         since: u64,
@@ -49,46 +51,44 @@ pub trait Log {
     }
 }
 
-/// What a viewer asks for. `None` limits nothing.
+/// The filter of a query. A field that is `None` matches everything.
 #[derive(Debug, Clone, Default)]
 pub struct Question {
     /// The beginning of the period, in nanoseconds since 1970.
     pub since: u64,
-    /// Its end.
+    /// The end of the period, inclusive.
     pub until: Option<u64>,
-    /// The name of all secrets that have had it, or the id of one.
+    /// A secret's id or name. A name matches every secret that has ever had it.
     pub secret: Option<String>,
-    /// Chooses one of the secrets with that name.
+    /// Selects one secret if the name has been reused.
     pub secret_id: Option<String>,
     /// The name of a service.
     pub service: Option<String>,
-    /// The host name of a node, its id, or the beginning of the id.
+    /// A node's host name, id or id prefix.
     pub node: Option<String>,
     /// An operator, a node or a uid. For reads, a service, a node or a program.
     pub actor: Option<String>,
 }
 
-/// A question from a viewer with a scope.
+/// A filter, combined with the viewer's scope.
 #[derive(Debug)]
 pub struct Query {
     filter: Question,
     scope: Scope,
-    /// The id that the question's actor has now. Lines before 0.3 have no names of operators.
+    /// The current id of the filter's actor. Lines from before 0.3 identify operators only by id.
     actor_id: Option<String>,
 }
 
-/// What one manager knows about a question.
+/// The result of a query on one manager.
 #[derive(Debug)]
 pub struct Answer<T> {
-    /// What it has found.
     pub found: T,
-    /// What may be missing.
     pub gaps: Gaps,
-    /// Whether a visible line has the names of the question.
+    /// Whether a visible event mentions the names in the filter.
     pub is_known: bool,
 }
 
-/// Whether `text` is the host name of a node, its id, or enough of the id's beginning.
+/// Whether `text` is the node's host name, its id, or a sufficiently long id prefix.
 pub fn names_node(text: &str, id: &str, hostname: &str) -> bool {
     text == hostname || text.len() >= SHORT_ID_LEN && id.starts_with(text)
 }
@@ -106,7 +106,7 @@ impl Question {
         at >= self.since && self.until.is_none_or(|until| at <= until)
     }
 
-    /// Old lines have no ids, so there the name has to do.
+    /// Legacy lines have no ids, so they match by name alone.
     fn matches_secret(&self, name: &str, id: &str) -> bool {
         self.secret.as_ref().is_none_or(|wanted| wanted == name || wanted == id)
             && self.secret_id.as_ref().is_none_or(|wanted| wanted == id || id.is_empty())
@@ -157,7 +157,7 @@ impl MachineRef {
 }
 
 impl Query {
-    /// Prepares a question. The answers need no state, so that it is not locked while the files are read.
+    /// Resolves the actor up front, so that the state need not stay locked during the scan.
     pub fn new(state: &State, filter: Question, scope: Scope) -> Self {
         let actor_id = filter.actor.as_deref().and_then(|actor| match state.find_operator(actor) {
             Ok(operator) => Some(operator.id),
@@ -166,7 +166,6 @@ impl Query {
         Self { filter, scope, actor_id: actor_id.map(|id| id.to_string()) }
     }
 
-    /// Whether `who` is the question's actor.
     fn is_actor(&self, who: &Who) -> bool {
         let Some(actor) = &self.filter.actor else { return false };
         let has_id = |id: &String| self.actor_id.as_ref() == Some(id);
@@ -180,13 +179,13 @@ impl Query {
         }
     }
 
-    /// Whether the viewer may learn from these facts that the names of the question have existed.
+    /// Whether the visible part of `facts` proves that the names in the filter have existed.
     fn reveals_subject(&self, facts: Facts) -> bool {
         let Question { secret, service, .. } = &self.filter;
         if !self.filter.matches_facts(&facts) {
             return false;
         }
-        // No scope hides nodes.
+        // Scopes never hide nodes.
         (secret.is_none() && service.is_none())
             || facts
                 .restricted(&self.scope)
@@ -194,7 +193,7 @@ impl Query {
     }
 }
 
-/// Whether a viewer may see a line as it is, which requires all of its names to be in the scope.
+/// Whether a viewer may see a raw line, which requires every name in it to be in scope.
 pub fn is_line_visible(line: &[u8], scope: &Scope) -> bool {
     if !scope.is_limited() {
         return true;

@@ -1,4 +1,4 @@
-//! Makes the event of a command from the state before and after it.
+//! Builds a command's audit event from the state before and after the command.
 
 mod changes;
 mod deliveries;
@@ -24,20 +24,21 @@ use super::undo::Value;
 use changes::ChangeList;
 use deliveries::Deliveries;
 
-/// Below this cluster level, a manager may go back to a release that would not recognise typed lines.
+/// Below this cluster level, a manager may be downgraded to a release that would not recognise
+/// typed lines.
 const TYPED_LEVEL: u32 = 3;
-/// A refusal lists at most so many users of a secret.
+/// The limit for [`Refusal::users`].
 const MAX_USERS: usize = 100;
 
-/// The part of an event that comes from the state before its command. Afterwards, an object that the command
-/// has removed has no name any more.
+/// The part of an event that must be captured before its command is applied, because the names of
+/// removed objects are gone afterwards.
 #[derive(Debug)]
 pub struct Draft {
     event: Event,
     secrets: BTreeSet<SecretRef>,
     changes: ChangeList,
     deliveries: Deliveries,
-    /// The versions that canaries have.
+    /// The canary versions before the command.
     canaries: Vec<(SecretId, Version)>,
     policy: Option<UnconstrainedPolicy>,
 }
@@ -45,8 +46,9 @@ pub struct Draft {
 impl Draft {
     /// Call this before the command is applied at the log index `index`.
     ///
-    /// `None` for the commands without an event, in which a machine only reports about itself. An event for
-    /// [`Command::NoteAuditHead`] would be a new last line, which the manager would have to report again.
+    /// Returns `None` for unaudited commands, in which a machine only reports about itself.
+    /// Auditing [`Command::NoteAuditHead`] would append a line, which the manager would have to
+    /// report again.
     pub fn begin(state: &State, index: u64, envelope: &Envelope) -> Option<Self> {
         let Envelope { at, actor, via, command } = envelope;
         let action = objects::action(command)?;
@@ -192,12 +194,12 @@ impl ServiceRef {
 }
 
 impl Value {
-    /// A version of a secret that is no field, without its inputs.
+    /// A version of an ordinary secret: not a field, and without inputs.
     pub fn plain(id: SecretId, name: &impl ToString, version: Version) -> Self {
         Self::new(SecretRef::named(id, name), version.get())
     }
 
-    /// A version of a secret with its inputs. Those of a version that is no longer stored have the number 0.
+    /// A version of a secret with its inputs. If the version was pruned, its inputs have version 0.
     pub fn stored(state: &State, id: SecretId, version: Version) -> Option<Self> {
         let plain = |id, version| Some(Self::new(SecretRef::of(state, id)?, version));
         let inputs = match state.secrets().get(&id)?.versions.get(version) {

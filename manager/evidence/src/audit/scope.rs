@@ -1,6 +1,6 @@
-//! Removes from an event what a viewer with a scope may not see.
+//! Redacts events for viewers with a limited scope.
 //!
-//! Invariant: this happens before an event is compared with a question or turned into words. The matches are
+//! Invariant: redaction happens before an event is filtered or rendered. The matches are
 //! exhaustive, so a new kind of object or change cannot slip through.
 
 use keyhole_state::Scope;
@@ -108,8 +108,8 @@ impl Change {
 }
 
 impl Facts {
-    /// What the scope shows of these facts. `None` if they are not about one of its services or, without a
-    /// service, about one of its secrets.
+    /// The facts that are visible in `scope`. `None` unless they concern a service in scope or, if
+    /// they concern no service at all, a secret in scope.
     pub(super) fn restricted(self, scope: &Scope) -> Option<Self> {
         if !scope.is_limited() {
             return Some(self);
@@ -152,7 +152,7 @@ impl Facts {
 }
 
 impl Event {
-    /// Whether the scope hides nothing of this event, so that its line can be shown as it is.
+    /// Whether nothing needs redacting, so that the raw line can be shown.
     pub(super) fn is_fully_visible(&self, scope: &Scope) -> bool {
         let undo = &self.undo;
         let granted = undo.grants.iter().flat_map(|change| change.came.iter().chain(&change.went));

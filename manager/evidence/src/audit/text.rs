@@ -1,4 +1,4 @@
-//! Turns events into words.
+//! Renders events as text.
 //!
 //! The texts of objects and changes are also the released fields `objects` and `details` of a line. After a
 //! restart, a manager recognises the lines of 0.3 by writing them again, so these texts cannot be reworded.
@@ -41,7 +41,7 @@ impl Event {
     }
 }
 
-/// The beginning of a text that a caller can make as long as a whole request.
+/// Truncates caller-controlled text, which could otherwise be as long as a whole request.
 pub fn shortened(text: &str, max_chars: usize) -> String {
     let mut prefix: String = text.chars().take(max_chars).collect();
     if prefix.len() < text.len() {

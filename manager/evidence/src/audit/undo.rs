@@ -1,5 +1,5 @@
-//! How a command has changed the files of tasks. With these differences, a query can go back from today's state
-//! to any earlier one.
+//! Undo records: how a command changed the files of tasks. Queries use them to reconstruct earlier
+//! states from the current one.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +13,10 @@ pub struct Value {
     pub id: String,
     /// 0 if the version is unknown.
     pub version: u64,
-    /// Whether a grant has this version whatever the current one is.
+    /// Whether a grant pins this version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pinned: bool,
-    /// What a template has made it from.
+    /// The versions from which a template rendered this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<Value>,
     /// As in [`SecretRef`].
@@ -33,7 +33,7 @@ pub struct TaskCount {
     pub hostname: String,
     /// The service's name.
     pub service: String,
-    /// How many more tasks have files. It is negative if there are fewer.
+    /// The signed change in the number of tasks with files.
     pub more: i64,
 }
 
@@ -42,9 +42,9 @@ pub struct TaskCount {
 pub struct GrantChange {
     /// The service's name.
     pub service: String,
-    /// What they did not have before.
+    /// The values that were added.
     pub came: Vec<Value>,
-    /// What they no longer have.
+    /// The values that were removed.
     pub went: Vec<Value>,
 }
 
@@ -52,10 +52,10 @@ pub struct GrantChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Undo {
-    /// Tasks that have got or lost their files.
+    /// Tasks that gained or lost their files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tasks: Vec<TaskCount>,
-    /// Services with other grants.
+    /// Services whose grants changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<GrantChange>,
     /// The versions of granted secrets that were current before.
@@ -89,7 +89,7 @@ impl Undo {
         *self == Self::default()
     }
 
-    /// Appends a change of grants, and joins it with the last one if that is about the same service.
+    /// Appends a grant change, merging it with the last one if both concern the same service.
     pub(super) fn append_grants(&mut self, mut next: GrantChange) {
         match self.grants.last_mut() {
             Some(last) if last.service == next.service => {

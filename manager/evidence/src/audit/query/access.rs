@@ -1,4 +1,4 @@
-//! `secret access`: who can get a secret today, and who has lost it.
+//! `secret access`: who can currently get a secret, and who has lost access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,18 +12,16 @@ use crate::audit::event::{ChangeKind, Event, Object};
 use crate::audit::gap::{Gap, Gaps};
 use crate::{Caller, Effect, Holder, Reason};
 
-/// Somebody who can get a secret, or could.
+/// A party with current or former access to a secret.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AccessRow {
-    /// What they are.
     pub kind: AccessKind,
-    /// Their name or host name.
+    /// The party's name or host name.
     pub name: String,
-    /// How they get it, as the end of a sentence.
+    /// How the party gets the secret, such as `has a grant`.
     pub how: String,
 }
 
-/// The kinds of [`AccessRow`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AccessKind {
     Service,
@@ -34,7 +32,7 @@ pub enum AccessKind {
 }
 
 impl AccessKind {
-    /// The word in the column KIND.
+    /// The value of the KIND column.
     pub fn word(self) -> &'static str {
         match self {
             Self::Service => "service",
@@ -50,7 +48,7 @@ impl AccessKind {
     }
 }
 
-/// All that can get a secret today, also through the result of a template, as far as the scope shows them.
+/// Everything in `scope` that can currently get a secret, directly or through a template.
 pub fn access_today(
     state: &State,
     scope: &Scope,
@@ -105,7 +103,7 @@ fn eligible_nodes(state: &State, services: &[(&Service, &Secret)]) -> Vec<Access
     rows
 }
 
-/// The services that have a secret, each with the secret that carries it.
+/// The services with access to a secret, each with the granted secret that contains it.
 fn grantees(state: &State, secret: SecretId) -> Vec<(&Service, &Secret)> {
     let mut services = Vec::new();
     for carrier in state.carriers_of(secret) {
@@ -124,7 +122,7 @@ fn may_run(state: &State, node: &Node, service: &Service) -> bool {
     supports_pods && state.may_serve(node.id, service)
 }
 
-/// The nodes that may still have a secret for a service that may no longer get it there.
+/// The nodes that may still hold a secret for a service that is no longer entitled to it there.
 fn nodes_without_grant(state: &State, scope: &Scope, holders: &[Holder]) -> Vec<AccessRow> {
     let mut reasons = BTreeMap::new();
     for holder in holders {
@@ -174,7 +172,7 @@ pub(super) fn access_path(
 }
 
 impl Query {
-    /// The services and templates that have lost the question's secret in the period.
+    /// The services and templates that lost access to the filter's secret during the period.
     pub fn lost_access(
         &self,
         log: &impl Log,
@@ -182,7 +180,7 @@ impl Query {
     ) -> io::Result<Answer<Vec<AccessRow>>> {
         let subject = Subject::Secret(self.filter.clone());
         let mut gaps = Gaps::default();
-        // Who has taken the secret from each service. `None` if the service still has it.
+        // The actor who revoked each service's grant, or `None` if the service still has it.
         let mut services: BTreeMap<String, Option<String>> = BTreeMap::new();
         let mut rows = BTreeSet::new();
         self.walk_back(

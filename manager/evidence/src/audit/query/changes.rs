@@ -9,16 +9,16 @@ use crate::audit::decode::{Entry, Needs};
 use crate::audit::event::{Event, Facts, Object, Who};
 use crate::audit::gap::{Gap, Gaps, Missing};
 
-/// The most changes in one answer.
+/// The maximum number of rows in one result.
 pub const MAX_CHANGES: usize = 10_000;
-/// The reason of the gap before the oldest change that fits into an answer.
+/// The reason of the gap that marks a truncated result.
 pub const TOO_MANY_CHANGES: &str =
     "has more changes than one answer takes; ask for them with --until";
-/// The text of a change is cut at this length, unless the question names a secret or a service.
+/// A row's text is truncated to this length, unless the query filters by secret or service.
 const MAX_TEXT_BYTES: usize = 1_000;
-/// The most text in one answer.
+/// The limit for the text of all rows together.
 const MAX_ANSWER_BYTES: usize = MAX_CHANGES * MAX_TEXT_BYTES + (1 << 20);
-/// A row lists at most so many secrets beside its text.
+/// The limit for [`ChangeRow::secrets`].
 const MAX_LISTED_SECRETS: usize = 16;
 
 /// One command, as the viewer may see it.
@@ -36,7 +36,7 @@ pub struct ChangeRow {
 }
 
 impl Query {
-    /// The newest changes that fit the question, the newest first.
+    /// The most recent changes that match the filter, newest first.
     pub fn changes(&self, log: &impl Log) -> io::Result<Answer<Vec<ChangeRow>>> {
         let filter = &self.filter;
         let mut result = Answer { found: Vec::new(), gaps: Gaps::default(), is_known: false };
@@ -46,7 +46,7 @@ impl Query {
                 index = event.index;
                 self.change_row(event, &mut result)
             }
-            // The index of the change before it gives the row its place.
+            // A request has no log index, so it is sorted with the preceding change.
             Entry::Request(event) if !event.succeeded() && filter.actor.is_some() => {
                 self.change_row(Event { index, ..event }, &mut result)
             }
@@ -92,7 +92,7 @@ impl Query {
         event.facts =
             event.facts.restricted(&self.scope).filter(|facts| filter.matches_facts(facts))?;
         result.is_known = true;
-        // Tasks come and go all day, so their lines need a question about them.
+        // Task events are frequent, so they appear only when filtering by node or actor.
         let is_routine = matches!(event.actor, Who::Node { .. })
             && filter.node.is_none()
             && filter.actor.is_none();

@@ -14,29 +14,28 @@ use crate::audit::event::{Event, Who};
 use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::undo::Undo;
 
-/// What the lines say about a party. [`Exposure::rows`] joins it with the state.
+/// What the audit log records about a party. [`Exposure::rows`] joins it with the state.
 #[derive(Debug)]
 pub struct Exposure {
     findings: Findings,
     operator: Option<OperatorHistory>,
 }
 
-/// The versions of one secret that the party has got in one way.
+/// The versions of one secret that were exposed by one cause.
 #[derive(Debug)]
 pub struct ExposedRow {
     /// The secret's name.
     pub secret: String,
-    /// Its id. `None` if an old line has none, and no secret has the name today.
+    /// `None` if a legacy line has no id and no secret currently has the name.
     pub secret_id: Option<String>,
-    /// The service through which they have got it.
+    /// The service through which the secret was exposed.
     pub service: Option<String>,
-    /// How they have got it.
     pub cause: Cause,
-    /// 0 stands for versions that are not known.
+    /// 0 stands for unknown versions.
     pub versions: BTreeSet<u64>,
 }
 
-/// A change for the walk. It is much smaller than its event.
+/// The part of an event that the walk needs, which takes much less memory.
 struct Step {
     index: u64,
     undo: Undo,
@@ -44,7 +43,7 @@ struct Step {
 }
 
 impl Query {
-    /// What the node, the service or else the actor of the question may know.
+    /// What the filter's node, service or actor may know, in that order of precedence.
     pub fn exposed(&self, log: &impl Log, present: Present) -> io::Result<Answer<Exposure>> {
         let filter = &self.filter;
         let mut gaps = Gaps::default();
@@ -72,8 +71,9 @@ impl Query {
         Ok(Answer { found: Exposure { findings: walk.findings, operator }, gaps, is_known })
     }
 
-    /// Takes back all changes of the period. `on_event` gets each event, in no particular order. `on_step` is called
-    /// with the actor of each change that was taken back, if the walk is for a secret.
+    /// Undoes all changes in the period. `on_event` receives each event, in no particular order.
+    /// `on_step` runs once at the start and after each undone change; for [`Subject::Secret`], it
+    /// also receives the change's actor.
     pub(super) fn walk_back<'a>(
         &self,
         log: &impl Log,
@@ -96,7 +96,7 @@ impl Query {
                 on_event(event);
                 (!step.undo.is_empty()).then_some(ControlFlow::Continue(step))
             }
-            // What lies before a gap cannot be taken back.
+            // Changes before a gap cannot be undone.
             Entry::Gap(gap) if gap.may_hide(Missing::Changes) => {
                 gaps.add(gap);
                 Some(ControlFlow::Break(()))
@@ -118,7 +118,8 @@ impl Query {
             select,
             consume,
         )?;
-        // No change between the beginning of the period and the operator's removal may have had an undo.
+        // The walk is still outside the period if there was nothing to undo between the period's
+        // start and the operator's removal.
         if !hit_gap {
             walk.enter_period();
         }
@@ -127,7 +128,7 @@ impl Query {
 }
 
 impl Exposure {
-    /// For an operator, how much they could reach and what remains of their access, in sentences.
+    /// For an operator, describes how much they could reach and what access remains.
     pub fn notes(&self, state: &State, scope: &Scope) -> Vec<String> {
         self.operator.as_ref().map(|operator| operator.notes(state, scope)).unwrap_or_default()
     }
@@ -145,7 +146,8 @@ impl Exposure {
                 continue;
             }
             if service.as_ref().is_some_and(|name| !query.scope.has_service_named(name)) {
-                // For a question about one service, the gap would tell that it exists.
+                // In a query for one service, reporting the gap would reveal that the service
+                // exists.
                 if query.filter.service.is_none() {
                     gaps.add(Gap::HIDDEN_SERVICES);
                 }

@@ -1,8 +1,8 @@
-//! What an operator has done that may have shown them a value.
+//! Finds the actions through which an operator may have learned a value.
 //!
-//! Whoever writes a version knows it. Whoever changes a [`Route`] may have led it to a machine of their own, so
-//! they may know all that has gone this way until their removal. That holds also for a route from before the
-//! period of the question.
+//! An operator knows every version that they wrote. An operator who changed a [`Route`] may have
+//! redirected it to their own machine, so they may know everything delivered over it until their
+//! removal. This includes routes changed before the query's period.
 
 mod notes;
 
@@ -26,7 +26,7 @@ const EARLIER_ROUTES: Gap = Gap::new(
 const UNKNOWN_RIGHTS: Gap =
     Gap::new(Gap::ALWAYS, Missing::Changes, "no longer has the line with their role and scope");
 
-/// A point in the history. A line of one manager has no index.
+/// A point in the audit log. `index` is 0 for a request that is not in the Raft log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Moment {
     at: u64,
@@ -49,7 +49,7 @@ struct TokenHistory {
 }
 
 impl TokenHistory {
-    /// The periods in which they had a valid token.
+    /// The periods in which the operator knew a valid token.
     fn periods(&self) -> impl Iterator<Item = (Moment, Moment)> {
         self.seen.iter().map(|seen| {
             let later = self.replaced.iter().filter(|replaced| replaced.index > seen.index);
@@ -58,14 +58,14 @@ impl TokenHistory {
     }
 }
 
-/// What the lines say about one operator, or about all that have had one name.
+/// The history of one operator, or of all operators that have had the same name.
 #[derive(Debug, Default)]
 pub(super) struct OperatorHistory {
     name: String,
     /// The beginning of the period.
     since: u64,
     has_events: bool,
-    /// Whether they can still give commands.
+    /// Whether the operator can still issue commands.
     is_active: bool,
     created_at: Option<u64>,
     removed: Option<Moment>,
@@ -89,7 +89,7 @@ pub(super) struct OperatorHistory {
 }
 
 impl OperatorHistory {
-    /// Reads the lines up to the log index `last_index`.
+    /// Scans the audit log up to the Raft log index `last_index`.
     pub(super) fn load(
         query: &Query,
         log: &impl Log,
@@ -152,7 +152,7 @@ impl OperatorHistory {
         self.unknown_until = self.unknown_until.max(Some(gap.until));
     }
 
-    /// A route lasts until its operator is removed, so a later `--since` does not get past a gap.
+    /// A route lasts until its operator is removed, so a gap matters even before `--since`.
     fn may_have_hidden_routes(&self) -> bool {
         let Some(until) = self.unknown_until else { return false };
         let was_created_later = self.created_at.is_some_and(|at| at > until);
@@ -160,7 +160,7 @@ impl OperatorHistory {
         !was_created_later && (self.is_active || left_at >= self.since)
     }
 
-    /// Notes what matters in anybody's command.
+    /// Records what is relevant regardless of the event's actor.
     fn record_event(&mut self, event: &Event) {
         let moment = Moment::from_event(event);
         for first in event.written.iter().filter(|value| value.version == 1) {
@@ -255,7 +255,7 @@ impl OperatorHistory {
         }
     }
 
-    /// What the walk has to look for.
+    /// The routes that the walk must follow for this operator.
     pub(super) fn subject(&self) -> Subject {
         let end = match self.removed {
             Some(removed) if !self.is_active => removed,
@@ -266,7 +266,7 @@ impl OperatorHistory {
             return Subject::Routes { routes: BTreeMap::new(), until };
         }
         let mut routes = self.routes.clone();
-        // A node that has joined with a token that they knew may be their own.
+        // A node that joined with a token known to the operator may be under their control.
         for (seen, replaced) in self.worker_token.periods() {
             let joins = self.joins.range(seen.index..);
             for (index, node) in joins.take_while(|(index, _)| **index < replaced.index.min(until))
@@ -277,7 +277,7 @@ impl OperatorHistory {
         Subject::Routes { routes, until }
     }
 
-    /// Adds the values that they have sent, and all that a backup or a manager of theirs has had.
+    /// Adds the values that the operator sent, and those exposed by a backup or the manager token.
     pub(super) fn add_findings(mut self, state: &State, findings: &mut Findings) {
         findings.0.append(&mut self.sent.0);
         let backups: Vec<_> = self.backups.iter().map(|backup| (*backup, *backup)).collect();
@@ -322,8 +322,8 @@ fn add_route(routes: &mut BTreeMap<Route, (u64, Cause)>, route: Route, index: u6
     *first = (index, cause).min(*first);
 }
 
-/// The newest version that may have existed at a moment, or 0. A canary's version has the time of its verdict, so
-/// the index counts, too.
+/// The newest version that may have existed at `moment`, or 0. A canary version is timestamped when
+/// it passes, so the log index is compared too.
 fn newest_at(secret: &Secret, moment: Moment) -> u64 {
     if secret.created_at.0 > moment.at {
         return 0;

@@ -10,10 +10,9 @@ use crate::audit::decode::{Entry, Needs, Read};
 use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::undo::Value;
 
-/// The most rows in one answer.
 const MAX_ROWS: usize = 50_000;
 const DAY: u64 = 86_400 * 1_000_000_000;
-/// Stands for the id of a removed secret in a line without ids.
+/// A placeholder for the id of a removed secret, for legacy lines without ids.
 const EARLIER_SECRET: &str = "gone";
 
 const TOO_MANY: Gap = Gap::new(
@@ -24,7 +23,7 @@ const TOO_MANY: Gap = Gap::new(
 const REMOVED_BEFORE_REPORT: &str =
     "has a read of a secret that was removed before the report came, so its inputs are unknown";
 
-/// A node reports only the first read of each day. So a question about reads begins with a day.
+/// A node reports only the first read of each day, so queries for reads start at midnight UTC.
 pub fn day_start(at: u64) -> u64 {
     at / DAY * DAY
 }
@@ -54,7 +53,7 @@ pub struct ReadRow {
     pub count: u64,
 }
 
-/// The id that each name has today, and since when.
+/// The id and creation time of each current secret, by name.
 #[derive(Debug)]
 pub struct SecretNames(HashMap<String, (String, u64)>);
 
@@ -91,7 +90,8 @@ struct ReadStats {
 }
 
 impl Query {
-    /// The reads that fit the question. A result counts as its inputs, too.
+    /// The reads that match the filter. Reading a template's result also counts as reading its
+    /// inputs.
     pub fn reads(&self, log: &impl Log, names: &SecretNames) -> io::Result<Answer<Vec<ReadRow>>> {
         self.collect_reads(log, names, |read, value, rows, gaps| {
             for secret in value.with_inputs() {
@@ -99,7 +99,7 @@ impl Query {
                     continue;
                 }
                 if !self.scope.has_service_named(&read.service) {
-                    // For a question about one service, the gap would tell that it exists.
+                    // In a query for one service, the gap would reveal that the service exists.
                     if self.filter.service.is_none()
                         && self.filter.actor.as_ref() != Some(&read.service)
                     {
@@ -126,7 +126,8 @@ impl Query {
         })
     }
 
-    /// Each service with each secret that it has read as a file. The rows have no other fields.
+    /// The secrets that each service has read directly. The rows identify only the service and the
+    /// secret.
     pub fn used_grants(
         &self,
         log: &impl Log,
@@ -173,7 +174,7 @@ impl Query {
             Entry::Gap(gap) if gap.may_hide(Missing::Reads) => {
                 gaps.add(Gap { until: end_of_day(gap.until), ..gap });
             }
-            // Operators read no values, so a question for their reads is a mistake.
+            // Operators never read values, so a change must not make an actor count as known.
             Entry::Change(event) if filter.actor.is_none() && !is_known => {
                 is_known = self.reveals_subject(event.facts);
             }

@@ -1,7 +1,9 @@
-//! Begins with today's grants and tasks, and takes the changes back, the newest first.
+//! Reconstructs past deliveries by undoing changes, newest first, from the current grants and
+//! tasks.
 //!
-//! Invariant: the walk finds every value that [`State::assignment`] has given to a watched service or node in
-//! between. During a rolling update, it also counts the grants that only the other tasks of the service had.
+//! Invariant: the walk finds every value that [`State::assignment`] delivered to the subject during
+//! the period. During a rolling update, it also counts grants that only the service's other tasks
+//! had.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +18,7 @@ use crate::audit::undo::{TaskCount, Undo, Value};
 /// Why somebody may know a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// A task has got it.
+    /// A task received it.
     Delivered,
     Wrote,
     SentSame,
@@ -46,7 +48,7 @@ impl fmt::Display for Cause {
     }
 }
 
-/// One way in which somebody has got a secret.
+/// One way in which a secret was exposed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Finding {
     pub(super) secret: SecretRef,
@@ -54,7 +56,7 @@ pub(super) struct Finding {
     pub(super) cause: Cause,
 }
 
-/// The versions that were found.
+/// The exposed versions for each finding.
 #[derive(Debug, Default)]
 pub(super) struct Findings(pub(super) BTreeMap<Finding, BTreeSet<u64>>);
 
@@ -72,18 +74,18 @@ impl Findings {
 /// Whose values the walk looks for.
 #[derive(Debug)]
 pub(super) enum Subject {
-    /// The tasks on all nodes that have had this host name, id or beginning of an id.
+    /// The tasks on all nodes that have had this host name, id or id prefix.
     Node(String),
     /// The tasks of all services that have had this name.
     Service(String),
     /// The services with this secret, whether or not they have tasks.
     Secret(Question),
-    /// Each route from a log index on, and before the index `until`.
+    /// Each route, from its own log index up to but excluding `until`.
     Routes { routes: BTreeMap<Route, (u64, Cause)>, until: u64 },
 }
 
 impl Subject {
-    /// Drops what cannot matter, because a walk keeps the changes of a whole file in memory.
+    /// Drops irrelevant entries, because a walk keeps a whole file's changes in memory.
     pub(super) fn narrow(&self, undo: &mut Undo) {
         undo.tasks.retain(|count| self.includes_tasks(count));
         if let Self::Service(name) = self {
@@ -100,7 +102,7 @@ impl Subject {
         }
     }
 
-    /// Why all values of a service count, just before the change with this index.
+    /// The cause that exposes all of a service's values just before the change at `index`.
     fn cause_for_service(&self, name: &str, service: &PastService, index: u64) -> Option<Cause> {
         let mut nodes = service.tasks.iter().filter(|(_, tasks)| **tasks > 0).map(|(node, _)| node);
         match self {
@@ -114,7 +116,7 @@ impl Subject {
         }
     }
 
-    /// Why a value counts, whichever service has it.
+    /// The cause that exposes a value regardless of its service.
     fn cause_for_value(&self, value: &Value, index: u64) -> Option<Cause> {
         match self {
             Self::Node(_) | Self::Service(_) => None,
@@ -172,7 +174,7 @@ struct PastService {
 #[derive(Debug)]
 pub(super) struct Walk<'a> {
     subject: &'a Subject,
-    /// The index of the last change that was taken back. `None` while the walk is after the watched period.
+    /// The index of the last undone change. `None` until the walk reaches the subject's period.
     index: Option<u64>,
     services: BTreeMap<String, PastService>,
     /// The services that have ever had a secret, by its id.
@@ -203,7 +205,7 @@ impl<'a> Walk<'a> {
         walk
     }
 
-    /// Takes back the newest change that was not taken back yet. It has to be [narrowed](Watch::narrow).
+    /// Undoes the next older change. `undo` must have been [narrowed](Subject::narrow).
     pub(super) fn undo(&mut self, index: u64, undo: Undo) {
         if matches!(self.subject, Subject::Routes { until, .. } if index < *until) {
             self.enter_period();
@@ -211,7 +213,8 @@ impl<'a> Walk<'a> {
         if self.index.is_some() {
             self.index = Some(index);
         }
-        // The tasks come first, because a service must not count with tasks that it has got with this change.
+        // Undo tasks first, so that tasks added by this change do not count as having the older
+        // values.
         for count in &undo.tasks {
             self.add_tasks(count, count.more.saturating_neg());
         }
@@ -242,7 +245,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// From now on, what the walk passes counts.
+    /// Starts recording findings.
     pub(super) fn enter_period(&mut self) {
         if self.index.is_none() {
             self.index = Some(u64::MAX);

@@ -12,12 +12,12 @@ use keyhole_state::{
 
 use crate::audit::event::{Change, ChangeKind, Grant, SecretRef, ServiceRef};
 
-/// The changes of one command, and the secrets that they name.
+/// The changes of one command, and the secrets that they mention.
 #[derive(Debug, Default)]
 pub(super) struct ChangeList {
     pub(super) changes: Vec<Change>,
     pub(super) secrets: BTreeSet<SecretId>,
-    /// The tasks that the command may end without naming them, each with the name of its service.
+    /// The tasks that the command may end implicitly, each with its service's name.
     unlisted_tasks: Vec<(TaskId, String)>,
 }
 
@@ -210,7 +210,8 @@ impl ChangeList {
 
     fn add_node(&mut self, state: &State, id: NodeId, change: &NodeChange) {
         let Some(node) = state.nodes().get(&id) else { return };
-        // Constraints look at the values, so they decide who gets a secret.
+        // Unlike other labels, these are logged with their values, because constraints match on
+        // them.
         let pairs = |labels: &Labels| -> Vec<String> {
             labels.as_map().iter().map(|(key, value)| format!("{key}={value}")).collect()
         };

@@ -12,7 +12,7 @@ use crate::audit::undo::{GrantChange, TaskCount, Undo, Value};
 /// The part of the state that one command may change.
 #[derive(Default)]
 pub(super) struct Footprint<'a> {
-    /// The secrets that get another current version.
+    /// The secrets whose current version changes.
     pub(super) secrets: Vec<SecretId>,
     /// The services whose tasks may get other values for another reason.
     services: Vec<ServiceId>,
@@ -83,7 +83,7 @@ impl<'a> Footprint<'a> {
             Command::ChangeCluster(_) | Command::RaiseLevel { .. } => {
                 tasks(state.tasks().values().collect())
             }
-            // No query goes back beyond these two.
+            // No query walks back past these two commands.
             Command::Restore(_) | Command::ForceNewCluster { .. } => Self::default(),
             Command::Init(_)
             | Command::CreateSecret { .. }
@@ -140,10 +140,10 @@ struct ServiceValues {
 impl Deliveries {
     pub(super) fn before(state: &State, command: &Command) -> Self {
         let Footprint { secrets, services, tasks } = Footprint::new(state, command);
-        // Retained grants go with their last task.
+        // Retained grants are dropped with their last task.
         let task_services = tasks.iter().filter_map(|task| state.services().get(&task.service));
         let retaining = task_services.filter(|service| !service.retained.is_empty());
-        // Many commands end a canary, and canaries are few.
+        // Many commands can cancel a canary, and canaries are few, so include them all.
         let canaries = state.trials().flat_map(|(_, trial)| &trial.canaries);
         let services: BTreeSet<_> = services
             .into_iter()

@@ -1,4 +1,4 @@
-//! The name of each command, and the objects that it names.
+//! Maps each command to its audit action and objects.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
     })
 }
 
-/// The secrets that a command names or gives another current version.
+/// The secrets that a command refers to, or whose current version it changes.
 pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
     let mut named = Footprint::new(state, command).secrets;
     match command {

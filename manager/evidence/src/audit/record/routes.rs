@@ -1,7 +1,7 @@
 //! Finds out where a command may have redirected secrets.
 //!
-//! Invariant: the answer follows from the rows that the command has written, and not from its kind. The store
-//! saves only these rows, so no command can have an effect without them.
+//! Invariant: routes are derived from the rows that the command wrote, not from its kind. The
+//! database persists only these rows, so no command can have an effect without them.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,8 @@ pub(super) fn changed_routes(
                     services.extend(unconstrained.map(|service| service.name.as_str()));
                 }
             }
-            // These decide which version goes out, or who may ask. Tasks that get files by them follow below.
+            // These only select a version or authorise callers. Tasks that gain files through them
+            // are handled below.
             RowKey::Secret(_)
             | RowKey::Version(..)
             | RowKey::Rotation(_)

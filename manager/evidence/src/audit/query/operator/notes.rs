@@ -1,4 +1,4 @@
-//! What the reader has to know about an operator beside the list of versions.
+//! Notes about an operator that accompany the list of exposed versions.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::audit::query::parse_uid;
 use crate::audit::record::operator_rights;
 
 impl OperatorHistory {
-    /// One sentence for each thing that the rows do not show.
+    /// One sentence for each risk that the rows do not show.
     pub(in crate::audit::query) fn notes(&self, state: &State, viewer: &Scope) -> Vec<String> {
         let name = &self.name;
         let mut notes: Vec<String> = self.describe_reach(state, viewer).into_iter().collect();
@@ -44,7 +44,7 @@ impl OperatorHistory {
         notes
     }
 
-    /// How much their role and scope could reach.
+    /// Describes how many secrets the operator's role and scope could reach.
     fn describe_reach(&self, state: &State, viewer: &Scope) -> Option<String> {
         let name = &self.name;
         let mut all: Vec<Rights> = self.rights.values().cloned().collect();
@@ -59,7 +59,7 @@ impl OperatorHistory {
             parsed.iter().any(|(role, scope)| access_path(state, *role, scope, secret.id).is_some())
         });
         let share = format!("{} of today's {} secrets", reached.count(), visible.len());
-        // The patterns of another scope may have names outside the viewer's.
+        // The operator's patterns may reveal names outside the viewer's scope.
         if viewer.is_limited() {
             return Some(format!("the role and scope of {name} could reach {share} in your scope"));
         }
