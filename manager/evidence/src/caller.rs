@@ -2,7 +2,7 @@
 
 use crate::Reason;
 
-/// Somebody who asks who has a secret.
+/// A feature that needs to know who holds a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
     /// `--wait` after a new version of a secret.
@@ -26,9 +26,9 @@ pub enum Caller {
 pub enum Effect {
     /// The caller waits, refuses or reports a problem.
     Blocks,
-    /// The caller goes on, but names the holder and does not say "nobody".
+    /// The caller proceeds, but reports the holder instead of saying "nobody".
     Mentioned,
-    /// The caller goes on.
+    /// The caller proceeds.
     Ignored,
 }
 

@@ -6,12 +6,12 @@ use keyhole_state::{Ingredient, Secret, State};
 
 use crate::HeldVersion;
 
-/// A secret that tasks have as a file, as a way to have another one. Both may be the same.
+/// A granted secret that may contain the queried one: the secret itself, or a template's result.
 #[derive(Debug, Clone, Copy)]
 pub struct Carrier<'a> {
     /// The secret in the file.
     pub id: SecretId,
-    /// The secret that is asked about.
+    /// The queried secret.
     pub secret: &'a Secret,
     /// `None` if the secret in the file has been removed.
     stored: Option<&'a Secret>,
@@ -23,15 +23,16 @@ impl<'a> Carrier<'a> {
         Self { id, secret, stored: state.secrets().get(&id) }
     }
 
-    /// Whether a version of the carrier existed before the secret's current version, so that it has nothing new of it.
+    /// Whether this version of the carrier is older than the secret's current version, and so
+    /// cannot contain it.
     pub(crate) fn predates_current(self, version: Version) -> bool {
         let own = self.stored.and_then(|stored| stored.versions.get(version));
         let current = self.secret.versions.get(self.secret.current);
         own.zip(current).is_some_and(|(own, current)| own.index < current.index)
     }
 
-    /// What a version of the carrier has of the secret. A result that is no longer stored, or is older
-    /// than its template, may have any version.
+    /// The version of the secret that this version of the carrier contains. A result that was
+    /// pruned, or predates its template, may contain any version.
     pub fn contents(self, version: Version) -> Option<HeldVersion> {
         let ingredient = self.stored.map(|stored| stored.ingredient(version, self.secret.id));
         match ingredient.unwrap_or(Ingredient::Unknown) {

@@ -11,7 +11,7 @@ use crate::{Caller, Reason};
 /// What a command has changed.
 #[derive(Debug, Clone)]
 pub enum Change {
-    /// These secrets have other current versions.
+    /// The current versions of these secrets changed.
     Secrets(BTreeSet<SecretId>),
     /// These secrets were rotated or revoked: `secret status --wait` does not know which wait it continues.
     SecretsOrGrants(BTreeSet<SecretId>),
@@ -35,7 +35,7 @@ impl Change {
     }
 }
 
-/// The nodes whose files a change affects, or that have not confirmed an earlier loss.
+/// The nodes whose files a change affects, or that have not confirmed an earlier revocation.
 ///
 /// These are the blocking [`holders`](crate::holders) of the change, found by service instead of by
 /// secret: one command may change thousands of secrets on thousands of nodes.
@@ -75,7 +75,7 @@ fn all_exist(state: &State, services: &BTreeSet<ServiceName>) -> bool {
     services.iter().all(|name| state.service_id(name).is_some())
 }
 
-/// The tasks with a file that follows one of these secrets, also through a result.
+/// The tasks with an unpinned grant of one of these secrets, or of a result rendered from one.
 fn unpinned_tasks<'a>(state: &'a State, secrets: &BTreeSet<SecretId>) -> Vec<&'a Task> {
     let results =
         secrets.iter().flat_map(|id| state.templates_of(*id)).map(|template| template.secret);

@@ -7,7 +7,7 @@ use crate::Process;
 /// Something that may have a version of a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// The name of the service. It is empty if neither the state nor the node tells it.
+    /// The service's name. Empty if neither the state nor the node knows it.
     pub service: String,
     /// The id of the service, if it is known. The service may have been removed.
     pub service_id: Option<ServiceId>,
@@ -15,22 +15,19 @@ pub struct Holder {
     pub node: Option<NodeId>,
     /// The task, if the holder is in one.
     pub task: Option<TaskId>,
-    /// The secret in the file: the secret itself, or a result that was made from it.
+    /// The secret in the file: the secret itself, or a result rendered from it.
     pub carrier: SecretId,
     /// The version of the secret itself.
     pub version: HeldVersion,
-    /// Why it may have this version.
     pub reason: Reason,
 }
 
 /// The versions that a holder may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldVersion {
-    /// This one.
     Exactly(Version),
-    /// This one, or an earlier one.
+    /// This version or an earlier one.
     UpTo(Version),
-    /// Any.
     Any,
 }
 
@@ -39,13 +36,13 @@ pub enum HeldVersion {
 pub enum Reason {
     /// A task can open the version.
     File,
-    /// A task is to get the secret, and its node does not show it yet.
+    /// A task is entitled to the secret, but its node does not serve the file yet.
     FilePending,
     /// A process, descriptor, mount or init container has the version.
     Process(Process),
     /// A task runs on an offline node.
     OfflineTask,
-    /// A node has not confirmed that it has lost the secret.
+    /// A node has not confirmed the secret's revocation.
     Revocation {
         /// Without tasks, the node has the secret only in its cache.
         has_tasks: bool,
@@ -54,7 +51,7 @@ pub enum Reason {
     OfflineCache,
     /// A connected node has not answered.
     Unanswered,
-    /// A node could not look at all processes of a task.
+    /// A node could not inspect all processes of a task.
     Unchecked,
     /// A grant pins the version, whether or not a task runs.
     Pin,
@@ -76,7 +73,7 @@ impl HeldVersion {
         }
     }
 
-    /// Whether the holder may have another version than this one.
+    /// Whether the holder may have a version other than `version`.
     pub fn may_differ_from(self, version: Version) -> bool {
         match self {
             Self::Exactly(held) => held != version,

@@ -10,9 +10,9 @@ use crate::{Answer, Carrier, Doubt, HeldVersion, Holder, Process, Reason, Report
 
 type Finding = (HeldVersion, Reason);
 
-/// Everything that may have a version of a secret, also through the result of a template.
+/// Everything that may hold a version of a secret, directly or through a template's result.
 ///
-/// A process that has the version in its task's files is not listed; the file stands for it.
+/// A process with the same version as its task's files is not listed separately.
 pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder> {
     let routes = routes(state, secret.id);
     let mut holders = Vec::new();
@@ -167,14 +167,15 @@ fn unclaimed_task_holders(
     holders
 }
 
-/// Whether a report alone shows that a task has had the secret. Nodes also list the tasks of which they have no
-/// record, whatever their service.
+/// Whether the report alone proves that a task had the secret. Nodes also list every task for which
+/// they have no record, regardless of its service.
 fn proves_access(reads: &TaskReads) -> bool {
     !reads.files.is_empty()
         || reads.processes.iter().any(|process| process.version != Err(Doubt::Unrecorded))
 }
 
-/// Pins, and copies: an installer writes a password into a configuration file, and never reads it again.
+/// The holders that belong to a whole service. A copy arises when, for example, an installer writes
+/// a password into a configuration file and never reads the secret again.
 fn pins_and_copies(
     state: &State,
     reports: &Reports,
@@ -216,7 +217,7 @@ fn copy_findings(history: &ReadHistory, service: &Service, carrier: Carrier<'_>)
     findings
 }
 
-/// Whether some service may have read the current version, by itself or in a template's result.
+/// Whether any service may have read the current version, directly or in a template's result.
 pub fn is_current_read(state: &State, reports: &Reports, secret: &Secret) -> bool {
     answers(reports).any(|(_, carrier, answer)| {
         let carrier = Carrier::new(state, carrier, secret);
@@ -232,7 +233,7 @@ pub fn is_current_read(state: &State, reports: &Reports, secret: &Secret) -> boo
 #[derive(Default)]
 struct ReadHistory {
     last: Option<(Timestamp, Version)>,
-    /// When a node of the service has lost its record, which has no read of the service now.
+    /// When a node lost its read records, unless it has since recorded a read by this service.
     lost_at: Option<Timestamp>,
 }
 

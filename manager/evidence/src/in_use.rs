@@ -1,4 +1,4 @@
-//! Whether a version that somebody else knows is still worth something to them.
+//! Decides whether an exposed version is still a risk.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,8 @@ use crate::{Caller, Holder};
 /// Why a rotation has not made an exposed version useless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StillInUse {
-    /// This version, which is given out, has the same bytes as the exposed one.
-    SameValue {
-        /// The version that is given out.
-        version: Version,
-        /// The exposed version.
-        exposed: Version,
-    },
+    /// An active version has the same bytes as the exposed one.
+    SameValue { version: Version, exposed: Version },
     /// The exposed version is no longer stored, and no stored version shows that the value has ever changed.
     NeverChanged(Version),
     /// Something may still have this exposed version, so it is probably still accepted.
@@ -52,8 +47,8 @@ fn active_versions(state: &State, id: SecretId) -> BTreeSet<Version> {
     versions
 }
 
-/// Judges exposed versions of which none [is given out](is_given_out). `have_same_value` compares two stored
-/// versions.
+/// Checks exposed versions, none of which is [active](is_given_out). `have_same_value` compares two
+/// stored versions.
 pub fn still_in_use(
     state: &State,
     secret: &Secret,
@@ -85,11 +80,11 @@ pub fn still_in_use(
         .map(StillInUse::Held)
 }
 
-/// Who may know a stored version although they have lost their access, as far as the state can tell.
+/// The removed parties that may know a stored version, according to the state.
 pub fn known_to(state: &State, secret: &Secret, version: Version) -> Vec<KnownTo> {
     let Some(stored) = secret.versions.get(version) else { return Vec::new() };
     let mut known = Vec::new();
-    // A user on a manager is no operator. And a name can be used again.
+    // A local user is not an operator. Names can be reused, so the creation time matters too.
     if let Ok(author) = stored.author.parse::<OperatorName>() {
         let mut operators = state.operators().values();
         if !operators

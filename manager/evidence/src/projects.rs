@@ -1,7 +1,7 @@
-//! Notices Compose services that a new version cannot reach.
+//! Detects Compose services that a new version cannot reach.
 //!
-//! Managers cannot tell a stopped container from one that plain `docker compose up` has replaced.
-//! So this is a warning of a rotation, and no problem in `status`.
+//! Managers cannot distinguish a stopped container from one that plain `docker compose up`
+//! replaced. A rotation therefore warns about it, but `status` does not list it as a problem.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What nodes have said. All versions here are those of the secret that a task has as a file.
+//! Reports from nodes. Versions here refer to the granted secret, not to a template's inputs.
 
 use std::collections::BTreeMap;
 
@@ -7,21 +7,19 @@ use keyhole_domain::{HoldKind, NodeId, Revision, SecretId, TaskId, Timestamp, Ve
 /// The reports of the nodes that are connected. All other nodes are offline.
 pub type Reports = BTreeMap<NodeId, NodeReport>;
 
-/// What a connected node has said.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReport {
     /// The revision that the node has confirmed.
     pub confirmed: Revision,
-    /// Its answer about each secret. A node that has not answered in time has none.
+    /// The node's response for each secret. Empty if the node timed out.
     pub answers: BTreeMap<SecretId, Answer>,
 }
 
-/// A node's answer about one secret.
+/// A node's report about one secret.
 #[derive(Debug, Clone, Default)]
 pub struct Answer {
-    /// Whether no task was left out that shows the secret or has read it.
+    /// Whether `tasks` includes every task that has the file or has read it.
     pub is_complete: bool,
-    /// What each task has.
     pub tasks: BTreeMap<TaskId, TaskReads>,
     /// The last read of each service, also if its tasks have ended.
     pub service_reads: Vec<ServiceRead>,
@@ -29,16 +27,16 @@ pub struct Answer {
     pub reads_lost_at: Option<Timestamp>,
 }
 
-/// What one task has of a secret.
+/// The versions of a secret that one task holds.
 #[derive(Debug, Clone, Default)]
 pub struct TaskReads {
-    /// The name or id of the task's service, if the node has said it.
+    /// The name or id of the task's service, if the node reported it.
     pub service: Option<String>,
     /// The versions in the task's files. `None` is a version from before a restore.
     pub files: Vec<Option<Version>>,
-    /// The processes that may have another version than the files.
+    /// The processes whose version may differ from that in the files.
     pub processes: Vec<Process>,
-    /// Whether the node has looked at all processes.
+    /// Whether the node inspected all processes.
     pub is_checked: bool,
 }
 
@@ -51,7 +49,6 @@ pub struct Process {
     pub program: String,
     /// The version, or why it is unknown.
     pub version: Result<Version, Doubt>,
-    /// How it has got the version.
     pub kind: HoldKind,
     /// When the version was read.
     pub read_at: Timestamp,
@@ -64,7 +61,7 @@ pub struct Process {
 pub enum Doubt {
     /// The process is older than its node's record of reads.
     Unrecorded,
-    /// It has read before the cluster was restored.
+    /// The process read the file before the cluster was restored.
     Restored,
     /// It has a result of a template whose inputs are no longer known.
     Pruned,

@@ -1,6 +1,7 @@
 //! Answers "is this service healthy?" after a change, and decides which replica restarts next.
 //!
-//! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only show it.
+//! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only
+//! display it.
 //!
 //! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped or lost has
 //! a healthy successor. `rotate --now` is the one exception.
@@ -29,27 +30,26 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 /// A rollout pauses if one step takes longer.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Where the latest change stands.
+/// The status of the latest change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
-    /// No program is notified until this pair matches.
+    /// No program is notified until this certificate matches its key.
     Held(Mismatch),
     /// The change does not work, or the rollout is paused.
     Failed(Finding),
-    /// A replica has yet to prove itself.
+    /// A replica has not yet been healthy for the monitor period.
     Waiting(Finding),
     /// This node has to answer first.
     Unanswered(NodeId),
-    /// All replicas that have got the change have been healthy for the monitor period.
+    /// All updated replicas have been healthy for the monitor period.
     Healthy,
 }
 
-/// The result of one look at a rollout.
+/// The result of [`assess`].
 #[derive(Debug, Clone)]
 pub struct Assessment {
     /// What the leader has to record. Restarts are ordered only after that.
     pub progress: RolloutProgress,
-    /// Where the latest change stands.
     pub phase: Phase,
     /// Whether the rollout can be forgotten.
     pub is_over: bool,
@@ -57,7 +57,7 @@ pub struct Assessment {
     pub healthy: usize,
     /// How many replicas have yet to be restarted.
     pub outdated: usize,
-    /// The outdated replicas that would not come back.
+    /// The outdated replicas that are not restarted, because nothing would start them again.
     pub left_alone: Vec<ReplicaRef>,
 }
 
@@ -70,7 +70,7 @@ struct Inputs<'a> {
     observed: &'a Observation,
 }
 
-/// Judges a service, and takes its rollout one step further.
+/// Assesses a service's health and advances its rollout by one step.
 pub fn assess(
     state: &State,
     service: &Service,
@@ -116,7 +116,8 @@ impl<'a> Inputs<'a> {
         self.service.spec.update.monitor(self.service.spec.is_paced())
     }
 
-    /// A task without files, as on a drained node, needs its restart when it gets them back.
+    /// Counts offline nodes and tasks without files. Such a task, for example on a drained node,
+    /// still needs a restart once its files return.
     fn skipped(self) -> u32 {
         let running =
             self.state.tasks_of_service(self.service.id).filter(|task| task.end.is_none());
@@ -164,7 +165,8 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// `None` if the replica has been healthy for the monitor period since it got its newest version.
+    /// Why the replica does not count as healthy yet. `None` once it has been healthy with its
+    /// newest version for the monitor period.
     fn unproven(self, replica: &Replica) -> Option<Finding> {
         if replica.health != Health::Healthy {
             return Some(finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone()));

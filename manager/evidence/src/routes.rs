@@ -1,4 +1,4 @@
-//! The ways in which a secret may have reached a node. They follow from the state alone.
+//! The ways in which a secret may have reached a node, derived from the state alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -19,9 +19,9 @@ pub(crate) struct Route {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Link {
-    /// A task runs. It may have lost the secret, or wait for it.
+    /// A running task. It may have lost the secret, or still be waiting for it.
     Task { id: TaskId, is_entitled: bool },
-    /// The service has lost the secret at this revision, and the state has no confirmation.
+    /// The secret was revoked at this revision, and the node has not confirmed that.
     Revoked { at: Revision, has_tasks: bool },
     /// The node has run the service.
     Served { is_entitled: bool },
@@ -29,7 +29,7 @@ pub(crate) enum Link {
     MayHaveServed,
 }
 
-/// The nodes to ask about each secret in which tasks may have this one.
+/// The nodes to poll, for each carrier of `secret`.
 pub fn questions(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet<NodeId>> {
     let mut nodes: BTreeMap<SecretId, BTreeSet<NodeId>> = BTreeMap::new();
     for route in routes(state, secret) {
@@ -38,7 +38,7 @@ pub fn questions(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet
     nodes
 }
 
-/// The secrets that running tasks have lost. A question about all secrets has to name them.
+/// The secrets revoked from running tasks. A poll for all secrets must list them explicitly.
 pub fn revoked_secrets(state: &State) -> BTreeSet<SecretId> {
     state
         .nodes()
@@ -130,7 +130,7 @@ pub(crate) fn routed_tasks(routes: &[Route]) -> BTreeSet<(NodeId, SecretId, Task
     tasks.collect()
 }
 
-/// A lost secret, and all that it may have been made from.
+/// A revoked secret and all its possible inputs.
 pub(crate) fn contents_of(
     state: &State,
     revoked: &RevokedSecret,

@@ -1,4 +1,4 @@
-//! Applies random commands, and compares the answers from their lines with the assignments that nodes have got.
+//! Applies random commands, and compares audit query results with the nodes' actual assignments.
 
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
@@ -17,7 +17,8 @@ use proptest::prelude::*;
 
 use commands::{NODES, cases, command, envelope, init, node};
 
-/// Random commands seldom fit each other. These do, and then use the name `s0` again.
+/// Adjusts a random command to the state, since most would otherwise be refused. Also reuses the
+/// name `s0`.
 fn make_applicable(state: &State, mut command: Command, retains_grants: bool) -> Command {
     match &mut command {
         Command::UpdateService { id, expected, running, .. } => {
@@ -40,7 +41,7 @@ fn make_applicable(state: &State, mut command: Command, retains_grants: bool) ->
     command
 }
 
-/// A state with the lines of its commands.
+/// A state with its audit log.
 struct AuditedState {
     state: State,
     lines: Vec<String>,
@@ -153,7 +154,8 @@ proptest! {
         prop_assert!(retains_grants || found == delivered, "{:?}", found.difference(&delivered));
     }
 
-    /// The test does not know which commands redirect secrets. It sees that a node has begun to get one.
+    /// The test does not know which commands redirect secrets. It observes when a node starts
+    /// receiving one.
     #[test]
     fn exposure_includes_all_deliveries_over_a_route_an_operator_opened(
         commands in prop::collection::vec((command(), 0..4u32), 1..200),

@@ -375,7 +375,7 @@ proptest! {
     }
 }
 
-/// Service 0 has run on node 0, which answers with these reads of services.
+/// The holders when node 0 reports these `(version, time)` reads for service 0.
 fn copies(
     world: &World,
     reads: &[(u64, u64)],

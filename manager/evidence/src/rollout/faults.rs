@@ -11,7 +11,7 @@ use super::{
     finding,
 };
 
-/// So many exits are a loop.
+/// This many exits count as a crash loop.
 const REPEATED_EXITS: usize = 3;
 /// SIGINT, SIGKILL and SIGTERM, with which people and platforms stop programs.
 const STOP_SIGNALS: [i32; 3] = [2, 9, 15];
@@ -20,7 +20,7 @@ const SIGNAL_CODE_BASE: i32 = 128;
 /// This bounds the size of a rollout's row.
 const MAX_LOST: usize = 1024;
 
-/// Something that has gone wrong in a replica after it got a change.
+/// A failure of a replica after it received a change.
 pub(super) struct Fault<'a> {
     pub(super) change: &'a RolloutChange,
     pub(super) finding: Finding,
@@ -51,7 +51,7 @@ impl ExitStatus {
 }
 
 impl<'a> Inputs<'a> {
-    /// The faults that are not over or dismissed, oldest first.
+    /// The faults that are neither resolved nor dismissed, oldest first.
     pub(super) fn faults(self) -> Vec<Fault<'a>> {
         let exits = self.observed.exits.iter().filter_map(|exit| self.exit_fault(exit));
         let checks = self.observed.replicas.iter().filter_map(|replica| self.health_fault(replica));
@@ -61,7 +61,8 @@ impl<'a> Inputs<'a> {
         faults
     }
 
-    /// The newest change that a replica had got. A replica that starts much later says nothing about it.
+    /// `None` for a replica that started much later, because its faults say nothing about the
+    /// change.
     fn last_received_change(
         self,
         receipt: Receipt,
@@ -94,7 +95,7 @@ impl<'a> Inputs<'a> {
             status if status.is_error() && (predates_change || self.is_restartable(&exit.id)) => {
                 FindingKind::Crashed
             }
-            // One failed command, such as a `grep` under `keyhole run`, is no outage.
+            // A single failed command, such as a `grep` under `keyhole run`, is not an outage.
             status
                 if status.is_error()
                     && self.is_repeated(change, exit, |other| other.status.is_error()) =>
@@ -143,7 +144,7 @@ impl<'a> Inputs<'a> {
         let Replica { receipt, started_at, health_since, .. } = *replica;
         let change = self.last_received_change(receipt, started_at)?;
         let progress = &self.rollout.progress;
-        // A successor may fail its checks while it starts. The rollout's own timeout judges it.
+        // A successor may fail its checks while it starts. `PROGRESS_TIMEOUT` covers that case.
         let may_be_starting =
             !progress.restarts.is_empty() && progress.pause.is_none() && started_at > change.at;
         let became_unhealthy = self.health(replica) == Health::Unhealthy
@@ -184,7 +185,7 @@ impl<'a> Inputs<'a> {
                 failure.change = fault.change.clone();
                 failure.finding = fault.finding.clone();
             }
-            // Without a lasting name, each round of a crash loop would count as one more replica.
+            // Without a stable name, each round of a crash loop would count as another replica.
             let replica = &fault.finding.replica;
             let is_first_round =
                 fault.predates_change() && fault.change.revision.index == failure.since;
@@ -202,7 +203,8 @@ impl<'a> Inputs<'a> {
         }
         if progress.failure.as_ref().is_some_and(|failure| self.has_recovered(failure)) {
             progress.failure = None;
-            // Between the last fault and now, far enough from both for any difference between clocks.
+            // Pick a time between the last fault and now, with a margin for clock skew on both
+            // sides.
             let margin = (RECOVERY_PERIOD / 2).as_nanos().try_into().unwrap_or(u64::MAX);
             progress.judged_until = Timestamp(self.observed.now.0.saturating_sub(margin));
         }
@@ -212,7 +214,7 @@ impl<'a> Inputs<'a> {
         self.occupants(failure.lost.iter().map(|lost| (lost, failure.since)))
     }
 
-    /// No running replica is no evidence, unless a job has succeeded since.
+    /// Recovery needs evidence: a replica that stays healthy, or a job that has succeeded since.
     fn has_recovered(self, failure: &ServiceFailure) -> bool {
         let observed = self.observed;
         let is_steady = |replica: &Replica| {

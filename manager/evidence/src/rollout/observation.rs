@@ -1,14 +1,14 @@
-//! What the nodes and platforms have just said about one service. All times are by the manager's clock.
+//! What nodes and platforms report about one service. All times use the manager's clock.
 
 use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, Revision, TaskId, Timestamp};
 use keyhole_state::ReplicaRef;
 
-/// One look at a service.
+/// The result of one poll.
 #[derive(Debug, Clone, Default)]
 pub struct Observation {
-    /// When the nodes were asked.
+    /// When the nodes were polled.
     pub now: Timestamp,
     /// The replicas that run.
     pub replicas: Vec<Replica>,
@@ -16,7 +16,7 @@ pub struct Observation {
     pub exits: Vec<Exit>,
     /// The restarts that have not led to a running replica.
     pub failed_orders: Vec<FailedOrder>,
-    /// Connected nodes that have not answered, or do not show the change yet.
+    /// Connected nodes that have not responded, or have not applied the change yet.
     pub silent: BTreeSet<NodeId>,
     /// Nodes that have run the service, and are offline.
     pub offline: BTreeSet<NodeId>,
@@ -24,14 +24,12 @@ pub struct Observation {
     pub is_without_pod_rights: bool,
 }
 
-/// What its platform says about a replica.
+/// A replica's health, according to its platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// It works.
     Healthy,
     /// It has not been healthy yet, but may serve already.
     Starting,
-    /// It does not work.
     Unhealthy,
     /// The platform does not answer, or has no verdict on a failing check yet.
     Unknown,
@@ -40,59 +38,52 @@ pub enum Health {
 /// When a task was last notified, or first read a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Receipt {
-    /// The revision that its node showed. Unlike a time, it can be compared with a change exactly.
+    /// The revision that the node was serving. Unlike a time, it can be compared exactly with a
+    /// change.
     pub revision: Revision,
     pub at: Timestamp,
 }
 
-/// A replica that runs.
+/// A running replica.
 #[derive(Debug, Clone)]
 pub struct Replica {
-    /// Which one it is.
     pub id: ReplicaRef,
     /// When its main process started.
     pub started_at: Timestamp,
-    /// When its node looked.
+    /// When the node checked the replica.
     pub observed_at: Timestamp,
-    /// Whether it works.
     pub health: Health,
-    /// Since when it has had this health.
+    /// When `health` last changed.
     pub health_since: Timestamp,
-    /// The platform's words for any other health than [`Health::Healthy`].
+    /// The platform's explanation, unless the replica is healthy.
     pub detail: Option<String>,
     /// When it got its newest version.
     pub receipt: Receipt,
-    /// Whether it holds another version of a changed secret than its files show.
+    /// Whether the replica holds a version of a changed secret that differs from its files.
     pub is_outdated: bool,
-    /// Whether it has read the shown version of a changed secret.
+    /// Whether the replica has read the version of a changed secret that its files contain.
     pub has_read: bool,
 }
 
 /// How a process has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitStatus {
-    /// By itself, with this code.
     Code(i32),
-    /// By this signal.
     Signal(i32),
-    /// The kernel has killed it for want of memory.
+    /// Killed by the OOM killer.
     OutOfMemory,
     /// Keyhole or somebody else has asked its platform to stop it.
     Stopped,
-    /// Neither the kernel nor the platform tells.
+    /// Neither the kernel nor the platform reports the status.
     Unknown,
 }
 
 /// The exit of a main process.
 #[derive(Debug, Clone)]
 pub struct Exit {
-    /// The run that is over.
     pub id: ReplicaRef,
-    /// When it started.
     pub started_at: Timestamp,
-    /// When it exited.
     pub at: Timestamp,
-    /// How it exited.
     pub status: ExitStatus,
     /// When it got its newest version.
     pub receipt: Receipt,
@@ -107,8 +98,8 @@ pub struct Exit {
 pub struct FailedOrder {
     /// The task of the run that was to be replaced.
     pub task: TaskId,
-    /// That run.
+    /// See [`ReplicaRef::run`].
     pub run: String,
-    /// The platform's words. `None` if somebody has removed the unit or container.
+    /// The platform's error message. `None` if the unit or container was removed.
     pub why: Option<String>,
 }

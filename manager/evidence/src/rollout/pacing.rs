@@ -11,7 +11,7 @@ use super::{
     ExitStatus, FailedOrder, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding,
 };
 
-/// This bounds the size of a rollout's row, and of a question to the nodes.
+/// Bounds the size of a rollout's row, and of a request to the nodes.
 const MAX_BATCH: usize = 1024;
 
 impl<'a> Inputs<'a> {
@@ -87,7 +87,8 @@ impl<'a> Inputs<'a> {
         self.occupants(progress.restarts.iter().map(|restart| (&restart.replica, restart.since)))
     }
 
-    /// Returns what the batch waits for. It ends as a whole, because successors without a name are interchangeable.
+    /// Returns what the batch is waiting for. A batch completes as a whole, because successors
+    /// without a stable name are interchangeable.
     fn update_batch(self, progress: &mut RolloutProgress) -> Vec<Finding> {
         if progress.restarts.is_empty() {
             return Vec::new();
@@ -114,11 +115,12 @@ impl<'a> Inputs<'a> {
         self.observed.failed_orders.iter().find(|order| order.task == *task && order.run == *run)
     }
 
-    /// An order that a node may be carrying out cannot be taken back. A refused one can.
+    /// A restart that a node may be executing cannot be cancelled, but a refused one can.
     fn is_obsolete(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
         match occupant {
             Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
-            // A replica that has proved itself waits for its turn with the next change.
+            // A healthy successor leaves the batch, and is restarted for the next change like any
+            // other replica.
             Occupant::Successor(replica) => {
                 restart.change != self.rollout.change.revision.index
                     && replica.id.keeps_name()
@@ -197,7 +199,7 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// The replicas outside the batch that are down, or have yet to prove themselves.
+    /// The replicas outside the batch that are down, or not yet proven healthy.
     fn other_obstacles(self, progress: &RolloutProgress) -> Vec<Finding> {
         let mut obstacles = Vec::new();
         if let Some(failure) = &progress.failure {
@@ -217,7 +219,7 @@ impl<'a> Inputs<'a> {
         for replica in &self.observed.replicas {
             let Some(unproven) = self.unproven(replica) else { continue };
             let counts = match self.health(replica) {
-                // New jobs may start all the time, and must not keep anybody waiting.
+                // New jobs may start continuously, and must not block the rollout.
                 Health::Healthy => {
                     self.has_change(replica) && replica.started_at <= progress.active_at
                 }
@@ -271,7 +273,7 @@ impl<'a> Inputs<'a> {
         })
     }
 
-    /// `all_healthy` says that no replica is missing or in doubt.
+    /// `all_healthy` means that no replica is missing or unproven.
     fn begin_restarts(self, all_healthy: bool, progress: &mut RolloutProgress) {
         // A container with several volumes is several tasks, and restarts once.
         let key = |replica: &'a Replica| (replica.id.node, &replica.id.name);

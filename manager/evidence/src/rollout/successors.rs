@@ -1,6 +1,6 @@
-//! Finds what runs in the place of a replica that was restarted or has crashed.
+//! Finds the successor of a replica that was restarted or has crashed.
 //!
-//! Invariant: one running replica stands in for at most one other.
+//! Invariant: a running replica succeeds at most one other replica.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use keyhole_state::{Platform, ReplicaRef};
 
 use super::{Exit, ExitStatus, Inputs, Replica};
 
-/// What is in a replica's place now.
+/// What currently runs in a replica's slot, which is its node and name.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Occupant<'a> {
     Original(&'a Replica),
@@ -67,7 +67,8 @@ impl<'a> Inputs<'a> {
             })
     }
 
-    /// The occupant of each place. Under another name, only a task claimed after the given log index counts.
+    /// The occupant of each slot. A replica with a different name counts only if its task was
+    /// claimed after the slot's log index.
     pub(super) fn occupants<'p>(
         self,
         slots: impl Iterator<Item = (&'p ReplicaRef, u64)>,
@@ -81,7 +82,7 @@ impl<'a> Inputs<'a> {
                 (slot, since, unmatched.remove(&(slot.node, slot.name.clone())).unwrap_or_default())
             })
             .collect();
-        // The oldest come first, so that a passing command does not take the place of a real successor.
+        // Oldest first, so that a short-lived command is not mistaken for the successor.
         let mut unmatched: Vec<&Replica> = unmatched.into_values().flatten().collect();
         unmatched.sort_by_key(|replica| replica.started_at);
         let mut occupants = Vec::new();

@@ -1,4 +1,4 @@
-//! Puts an assessment into words, as far as a scope shows its secrets.
+//! Renders an assessment as text, mentioning only the secrets in the viewer's scope.
 
 use std::fmt;
 
@@ -18,7 +18,6 @@ const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pod
 pub struct Report<'a> {
     viewer: ScopedState<'a>,
     inputs: Inputs<'a>,
-    /// What the words are about.
     pub assessment: Assessment,
 }
 
@@ -50,7 +49,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Where the latest change stands. `None` if no replica has got it.
+    /// The status of the latest change. `None` if no replica has received it.
     pub fn summary(&self) -> Option<String> {
         let Assessment { phase, healthy, outdated, progress, .. } = &self.assessment;
         let monitor = humantime::format_duration(self.inputs.monitor());
@@ -105,7 +104,7 @@ impl<'a> Report<'a> {
         lines
     }
 
-    /// What the rollout leaves out.
+    /// Notes about the tasks that the rollout skips.
     pub fn notes(&self) -> Vec<String> {
         let Inputs { state, service, observed, .. } = self.inputs;
         let mut notes = Vec::new();
@@ -220,7 +219,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// A command, after its purpose.
+    /// Returns the purpose of a suggested command, and the command.
     fn remedy(&self, change: &RolloutChange, finding: &Finding) -> (&'static str, String) {
         if finding.kind == FindingKind::UnhandledSignal {
             let action =

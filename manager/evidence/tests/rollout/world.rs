@@ -1,4 +1,4 @@
-//! Three simulated replicas on three nodes, and a leader that looks at them every second.
+//! Three simulated replicas on three nodes, and a leader that polls them every second.
 
 use keyhole_domain::{
     FileMode, Labels, NodeId, OnRotate, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
@@ -42,7 +42,7 @@ pub(crate) struct World {
     pub(crate) min_serving: usize,
     /// The read with which the health checks of outdated replicas began to fail.
     pub(crate) failed_check: Option<Receipt>,
-    /// When the nodes last forgot since when their replicas are healthy.
+    /// When the nodes last lost their replicas' health history.
     pub(crate) history_lost_at: Timestamp,
     values: Vec<Value>,
     platform: Platform,
