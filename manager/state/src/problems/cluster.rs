@@ -1,0 +1,233 @@
+//! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
+
+use super::{
+    Absence, ClusterFacts, Collector, DAY, HOUR, ManagerFacts, Problem, ProblemKind, SECOND, SOON,
+    short,
+};
+use crate::{Cluster, ForcedRemoval, ShredStanding};
+
+/// As [`SOON`], for the root CA. All machines need new certificates after its replacement.
+const CA_EXPIRY_WARNING: u64 = 30 * DAY;
+/// A daily backup may take two hours longer than the one before.
+const MAX_BACKUP_AGE: u64 = 26 * HOUR;
+/// Above this share of the quota, new secrets may soon be refused.
+const NEARLY_FULL_PERCENT: u64 = 95;
+/// How long a node is listed after it joins under the name of a forcibly removed one.
+const REJOIN_NOTE_AGE: u64 = 30 * DAY;
+const RENEW_COMMAND: &str = "keyhole operator renew";
+
+impl Collector<'_> {
+    pub(super) fn check_cluster(&mut self, facts: &ClusterFacts) {
+        self.check_quorum(facts);
+        self.problems.extend(self.facts.kubernetes.iter().flatten().cloned());
+        self.check_managers(&facts.managers);
+        self.check_manual_unlocks(&facts.managers);
+        if self.facts.has_unsandboxed_rotator {
+            self.add(Problem::new(
+                ProblemKind::NoSandbox,
+                "",
+                "a rotator runs without its own user and sandbox; for the reason, on its machine",
+                "journalctl -u keyhole-rotator -g sandbox",
+            ));
+        }
+        if !facts.can_change {
+            return;
+        }
+        let Some(cluster) = self.visible.state.cluster() else { return };
+        self.check_store_keys(facts);
+        self.check_rejoined_nodes(&cluster.forced_removals);
+        self.check_certificates(facts);
+        self.check_operators();
+        self.check_backup(cluster);
+        self.check_manager_token(cluster);
+        self.check_quota(cluster);
+    }
+
+    fn check_quorum(&mut self, facts: &ClusterFacts) {
+        if facts.health != "ok" || !facts.can_change {
+            let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
+            let mut text = facts.health.clone();
+            if !facts.can_change && self.facts.kubernetes.is_some() {
+                text += "; if volumes are lost for good, see 'Most managers are lost' in docs/KUBERNETES.md";
+            }
+            self.add(Problem::new(kind, "", text, "keyhole manager ls"));
+        }
+    }
+
+    fn check_managers(&mut self, managers: &[ManagerFacts]) {
+        let state = self.visible.state;
+        for manager in managers {
+            if let Some(Absence { since }) = manager.away {
+                // A locked manager does not listen on its port.
+                let (text, command) = if manager.is_stalled {
+                    (
+                        "answers heartbeats, but cannot work with the leader; check the network",
+                        "keyhole manager ls",
+                    )
+                } else if state.store_written(manager.member).under.locked {
+                    (
+                        "does not answer; it may have restarted and be locked; there",
+                        "keyhole status",
+                    )
+                } else {
+                    ("does not answer", "keyhole manager ls")
+                };
+                let problem =
+                    Problem::new(ProblemKind::ManagerAway, &manager.hostname, text, command);
+                self.add(Problem { at: since, ..problem });
+            }
+            self.problems.extend(manager.problems.iter().cloned());
+        }
+    }
+
+    fn check_certificates(&mut self, facts: &ClusterFacts) {
+        if self.expires_within(CA_EXPIRY_WARNING, facts.ca_ends) {
+            let what = "after that, no machine can connect";
+            let problem = self.expiry_problem(
+                "root CA",
+                "root CA",
+                facts.ca_ends,
+                what,
+                "keyhole cluster ca --rotate",
+            );
+            self.add(Problem { kind: ProblemKind::RootCa, ..problem });
+        }
+        // Managers renew their own certificates long before they expire.
+        if self.expires_within(0, facts.certificate_ends) {
+            let what = "compare its clock with those of the others";
+            self.add(self.expiry_problem(
+                "manager",
+                "this manager",
+                facts.certificate_ends,
+                what,
+                "date -u",
+            ));
+        }
+    }
+
+    fn check_operators(&mut self) {
+        let state = self.visible.state;
+        for operator in state.operators().values().filter(|operator| operator.pods.is_none()) {
+            let name = operator.name.as_str();
+            let certificate_expiry = operator.certificate_ends();
+            let expiry = state.access_ends(operator);
+            // Scale the warning period, or a short-lived certificate would always be listed.
+            let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
+            let (what, command) = if self.expires_within(0, expiry) {
+                ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
+            } else if expiry < certificate_expiry {
+                ("it ends with the previous root CA; as this operator", RENEW_COMMAND.to_owned())
+            } else if self.expires_within(soon, expiry) {
+                ("its certificate; as this operator", RENEW_COMMAND.to_owned())
+            } else {
+                continue;
+            };
+            self.add(self.expiry_problem("operator", name, expiry, what, &command));
+        }
+    }
+
+    fn check_backup(&mut self, cluster: &Cluster) {
+        let text = match cluster.last_backup_at {
+            None if self.visible.state.secrets().is_empty() => return,
+            None => "there is none".to_owned(),
+            Some(_) if cluster.backup_is_of_former_ca() => {
+                "the last one is older than the root CA".to_owned()
+            }
+            Some(at) if self.age(at) > MAX_BACKUP_AGE => {
+                format!("the last one was made {} ago", short(self.age(at)))
+            }
+            Some(_) => return,
+        };
+        self.add(Problem::new(ProblemKind::Backup, "", text, "keyhole cluster backup --help"));
+    }
+
+    fn check_manager_token(&mut self, cluster: &Cluster) {
+        if let Some(at) = cluster.manager_token_shown_at
+            && self.age(at) >= DAY
+        {
+            let age = short(self.age(at));
+            let text =
+                format!("the join token for managers was shown {age} ago, and gives all secrets");
+            let command = "keyhole cluster join-token --rotate --expiry 1h manager";
+            self.add(Problem { at, ..Problem::new(ProblemKind::OldToken, "", text, command) });
+        }
+    }
+
+    fn check_quota(&mut self, cluster: &Cluster) {
+        let state = self.visible.state;
+        let percent = state.value_bytes().saturating_mul(100) / cluster.quota_bytes.max(1);
+        if percent >= NEARLY_FULL_PERCENT {
+            let double =
+                state.value_bytes().max(cluster.quota_bytes).saturating_mul(2).div_ceil(1 << 20);
+            let command = format!("keyhole cluster update --quota {double}MiB");
+            self.add(Problem::new(
+                ProblemKind::Quota,
+                "",
+                format!("{percent}% of it is used"),
+                command,
+            ));
+        }
+    }
+
+    /// If some managers use auto-unlock, the operator probably expects all of them to.
+    fn check_manual_unlocks(&mut self, managers: &[ManagerFacts]) {
+        if !managers.iter().any(|manager| manager.has_unlock_program == Some(true)) {
+            return;
+        }
+        for manager in managers {
+            let is_locked = self.visible.state.store_written(manager.member).under.locked;
+            if is_locked && manager.has_unlock_program == Some(false) {
+                self.add(Problem::new(
+                    ProblemKind::ManualStart,
+                    &manager.hostname,
+                    "stays locked after a restart, unlike the others; for auto-unlock, see --unlock-with",
+                    "keyhole manager run --help",
+                ));
+            }
+        }
+    }
+
+    /// Skips Kubernetes nodes, which rejoin automatically and without a join token.
+    fn check_rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
+        for node in self.visible.state.nodes().values().filter(|node| node.machine.is_empty()) {
+            let age = self.age(node.joined_at);
+            if age < REJOIN_NOTE_AGE
+                && removals.iter().any(|removal| {
+                    removal.hostname == node.hostname && removal.at <= node.joined_at
+                })
+            {
+                let text = format!(
+                    "joined {} ago under the name of a forcibly removed node; if you did not join it, run 'keyhole \
+                     cluster join-token --rotate worker' and 'keyhole node rm --force {}'",
+                    short(age),
+                    node.id
+                );
+                // The join may have been deliberate, so the command that people copy changes nothing.
+                let command = format!("keyhole node inspect {}", node.id);
+                let note = Problem::new(ProblemKind::Rejoined, &node.hostname, text, command);
+                self.add(Problem { at: node.joined_at, ..note });
+            }
+        }
+    }
+
+    fn check_store_keys(&mut self, facts: &ClusterFacts) {
+        let state = self.visible.state;
+        let command = if state.unlock_key_is_unseen() {
+            "keyhole cluster unlock-key"
+        } else {
+            "keyhole cluster status"
+        };
+        for ManagerFacts { member, hostname, store_work, .. } in &facts.managers {
+            if !store_work.is_empty() {
+                self.add(Problem::new(ProblemKind::Store, hostname, store_work, command));
+            } else if state.store_is_behind(*member) {
+                let text = "its store is not under the new keys yet";
+                self.add(Problem::new(ProblemKind::Store, hostname, text, command));
+            }
+        }
+        if state.shredding().is_some_and(|standing| standing != ShredStanding::Done) {
+            let text = "it is not finished, so deleted values may still be on disks";
+            self.add(Problem::new(ProblemKind::Shred, "", text, command));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Problems of secrets whose credentials a rotator creates.
+
+use keyhole_domain::{Timestamp, rollback_command};
+
+use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, short, status_command};
+use crate::{CredentialLife, Rotation};
+
+impl Collector<'_> {
+    pub(super) fn check_rotations(&mut self) {
+        let visible = self.visible;
+        for rotation in visible.state.rotations().values() {
+            if !visible.has_secret_name(&rotation.name) {
+                continue;
+            }
+            if let Some(note) = self.no_login_note(rotation) {
+                self.add(note);
+            }
+            if let Some((text, command)) = self.rotation_problem(rotation) {
+                self.add(Problem::new(
+                    ProblemKind::Rotation,
+                    rotation.name.as_str(),
+                    text,
+                    command,
+                ));
+            }
+        }
+        for name in self.facts.rotators.keys() {
+            if !visible.state.is_foreign_to_rotators(name) || !visible.has_secret_name(name) {
+                continue;
+            }
+            let text = "its rotator leaves it alone, because somebody else has made it; to replace its value";
+            let command = format!("keyhole rotator check --adopt {name}");
+            self.add(Problem::new(ProblemKind::Rotation, name.as_str(), text.to_owned(), command));
+        }
+    }
+
+    fn no_login_note(&self, rotation: &Rotation) -> Option<Problem> {
+        let (version, until) = self.facts.rotators.get(&rotation.name)?.unproven?;
+        if self.visible.state.secrets().get(&rotation.secret)?.current != version {
+            return None;
+        }
+        let (old, _) = rotation.living().filter(|(old, _)| *old < version).last()?;
+        let left = short(until.0.checked_sub(self.facts.now.0)?);
+        let text =
+            format!("no login with version {version} was seen; if it does not work, within {left}");
+        let command = rollback_command(&[(&rotation.name, old)]);
+        Some(Problem::new(ProblemKind::NoLogin, rotation.name.as_str(), text, command))
+    }
+
+    /// Returns the problem's text and suggested command.
+    fn rotation_problem(&self, rotation: &Rotation) -> Option<(String, String)> {
+        let secret = self.visible.state.secrets().get(&rotation.secret);
+        let name = &rotation.name;
+        let Some(rotator) = self.facts.rotators.get(name) else {
+            // Setting a value manually detaches a secret from its rotator.
+            let is_managed =
+                secret.is_some_and(|secret| rotation.credentials.contains_key(&secret.current));
+            if !is_managed && rotation.asked.is_none() {
+                return None;
+            }
+            let text = "no rotator looks after it; on the rotator's machine";
+            return Some((text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
+        };
+        if rotator.is_paused {
+            let state = self.visible.state;
+            let mut users =
+                state.carriers_of(rotation.secret).flat_map(|carrier| state.users_of(carrier.id));
+            if !users.any(|service| state.tasks_of_service(service.id).next().is_some()) {
+                return None;
+            }
+            let text = "tasks use it, but its database is stopped or was started without Keyhole; in its project";
+            return Some((text.to_owned(), "keyhole docker compose up -d".to_owned()));
+        }
+        let has_old_credential = rotation.living().any(|(version, credential)| {
+            credential.life == CredentialLife::Living
+                && secret.is_some_and(|secret| secret.current != version)
+        });
+        let command = match secret {
+            Some(secret) if has_old_credential => status_command(secret),
+            // Another request cannot fix a problem that the rotator reported.
+            Some(_) if rotation.problem.is_empty() => format!("keyhole secret rotate {name}"),
+            _ => format!("keyhole rotator check {name}"),
+        };
+        if !rotation.problem.is_empty() {
+            return Some((rotation.problem.clone(), command));
+        }
+        let newest = secret.and_then(|secret| secret.versions.get(secret.last));
+        let scheduled = newest
+            .zip(rotator.every)
+            .map(|(newest, interval)| Timestamp(newest.created_at.0.saturating_add(interval)));
+        let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
+        let late = self.age(due);
+        (late > ROTATION_GRACE)
+            .then(|| (format!("a new credential is {} late", short(late)), command))
+    }
+}
+

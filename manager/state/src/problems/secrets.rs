@@ -1,0 +1,208 @@
+//! Problems of secrets: outdated, expiring and canary versions, and unused secrets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, SecretId, ServiceId, Version, rollback_command};
+
+use super::{Collector, DoubtfulUse, OldUse, Problem, ProblemKind, SOON, short, status_command};
+use crate::Ingredient;
+
+impl Collector<'_> {
+    pub(super) fn check_old_versions(&mut self) {
+        let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
+        for OldUse { secret, service, node, version } in &self.facts.old_uses {
+            let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
+            *known = (*known).min(*version);
+        }
+        for (&(secret, service, node), &version) in &oldest {
+            // Report an outdated input once, rather than once for each of its results.
+            let has_old_input = self.visible.state.ingredients_of(secret).any(|input| {
+                input.id != secret
+                    && self.visible.secret(input.id).is_some()
+                    && oldest.contains_key(&(input.id, service, node))
+            });
+            if has_old_input {
+                continue;
+            }
+            let (Some(service), Some(secret)) =
+                (self.visible.service(service), self.visible.secret(secret))
+            else {
+                continue;
+            };
+            let hostname = self.hostname(node);
+            let at = secret.current_since();
+            let text = format!(
+                "{} on {hostname} uses version {version} of {}, {} after the rotation",
+                service.name,
+                secret.current,
+                short(self.age(at))
+            );
+            self.add(Problem {
+                at,
+                hostname,
+                names: vec![service.name.to_string()],
+                versions: Some((version, secret.current)),
+                ..Problem::new(
+                    ProblemKind::StillInUse,
+                    secret.name.as_str(),
+                    text,
+                    status_command(secret),
+                )
+            });
+        }
+    }
+
+    pub(super) fn check_unknown_versions(&mut self) {
+        // A secret that was never rotated has no old version, unless a restore has lost it.
+        let was_restored = self.visible.state.revision().incarnation > 1;
+        let mut listed = BTreeSet::new();
+        for DoubtfulUse { secret, service, node } in &self.facts.doubtful_uses {
+            let (Some(service), Some(secret)) =
+                (self.visible.service(*service), self.visible.secret(*secret))
+            else {
+                continue;
+            };
+            if (was_restored || secret.last > Version::FIRST) && listed.insert((service.id, *node))
+            {
+                let hostname = self.hostname(*node);
+                let text = format!("may use an old version of {} on {hostname}", secret.name);
+                let problem = Problem::new(
+                    ProblemKind::NotKnown,
+                    service.name.as_str(),
+                    text,
+                    status_command(secret),
+                );
+                self.add(Problem { hostname, ..problem });
+            }
+        }
+    }
+
+    /// Checks the versions that services are granted, and the old ones that their programs still
+    /// hold.
+    pub(super) fn check_expiries(&mut self) {
+        let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
+        for OldUse { secret, service, version, .. } in &self.facts.old_uses {
+            old.entry((*secret, *version)).or_default().insert(*service);
+        }
+        // A server that rejected a mismatched pair still serves the old certificate.
+        for mismatch in self.visible.state.mismatches() {
+            let [certificate, _] = mismatch.last_match();
+            old.entry((certificate.secret, certificate.version))
+                .or_default()
+                .extend(self.services_with(mismatch));
+        }
+        let mut expiring: Vec<_> = self.facts.expiries.iter().collect();
+        expiring.sort_by_key(|(_, at)| *at);
+        for (value, at) in expiring {
+            if !self.expires_within(SOON, *at) {
+                continue;
+            }
+            let Some(secret) = self.visible.secret(value.secret) else { continue };
+            let is_current = value.version == secret.current;
+            let mut users = old.remove(&(secret.id, value.version)).unwrap_or_default();
+            users.extend(self.services_granted(secret.id, value.version));
+            let mut names: Vec<String> = users
+                .iter()
+                .filter_map(|id| self.visible.service(*id))
+                .map(|service| service.name.to_string())
+                .collect();
+            names.sort();
+            let subject =
+                if is_current { "it".to_owned() } else { format!("version {}", value.version) };
+            let what = match &names[..] {
+                // The caller must not learn whether a service outside its scope uses the secret.
+                [] if is_current && self.facts.cluster.is_none() => {
+                    format!("you see no service that uses {subject}")
+                }
+                [] => continue,
+                [service] => format!("{service} uses {subject}"),
+                [first, second] => format!("{first} and {second} use {subject}"),
+                [first, second, more @ ..] => {
+                    format!("{first}, {second} and {} more use {subject}", more.len())
+                }
+            };
+            let command =
+                match (is_current, self.visible.state.rotations().contains_key(&secret.id)) {
+                    (false, _) => status_command(secret),
+                    (true, true) => format!("keyhole secret rotate {}", secret.name),
+                    (true, false) => format!("keyhole secret rotate {} FILE", secret.name),
+                };
+            self.add(Problem {
+                names,
+                ..self.expiry_problem("secret", secret.name.as_str(), *at, &what, &command)
+            });
+        }
+    }
+
+    /// The services whose files contain this version, directly or through a template.
+    fn services_granted(&self, secret: SecretId, version: Version) -> Vec<ServiceId> {
+        let state = self.visible.state;
+        let mut services = Vec::new();
+        for carrier in state.carriers_of(secret) {
+            for service in state.users_of(carrier.id) {
+                let has_version = service.live_grants().any(|grant| {
+                    let granted = grant.pinned.unwrap_or(carrier.current);
+                    grant.secret == carrier.id
+                        && carrier.ingredient(granted, secret) == Ingredient::Version(version)
+                });
+                if has_version {
+                    services.push(service.id);
+                }
+            }
+        }
+        services
+    }
+
+    pub(super) fn check_canary_versions(&mut self) {
+        let visible = self.visible;
+        for (secret, trial) in visible.state.trials() {
+            if visible.secret(secret.id).is_none() || visible.state.template(secret.id).is_some() {
+                continue;
+            }
+            let at = secret
+                .versions
+                .get(trial.version)
+                .map(|stored| stored.created_at)
+                .unwrap_or_default();
+            let all_alive = trial
+                .canaries
+                .iter()
+                .all(|canary| canary.may_move || visible.state.is_task_running(&canary.task));
+            let advice = if all_alive {
+                format!(
+                    "if no command judges it, pass it with --to {}, or end the trial",
+                    trial.version
+                )
+            } else {
+                "a task that had it has ended, perhaps because of it; end the trial".to_owned()
+            };
+            let text = format!(
+                "version {} has had no verdict for {}; {advice}",
+                trial.version,
+                short(self.age(at))
+            );
+            let command = rollback_command(&[(&secret.name, secret.current)]);
+            self.add(Problem {
+                at,
+                ..Problem::new(ProblemKind::Trial, secret.name.as_str(), text, command)
+            });
+        }
+    }
+
+    pub(super) fn check_unused(&mut self) {
+        let names = self.facts.unused.clone();
+        let [first, others @ ..] = &names[..] else { return };
+        let none = match self.facts.cluster {
+            Some(_) => "no service has",
+            None => "you see no service that has",
+        };
+        let text = match others.len() {
+            0 => format!("{first}: {none} it"),
+            more => format!("{first} and {more} more: {none} them"),
+        };
+        let note =
+            Problem::new(ProblemKind::NotUsed, "", text, format!("keyhole secret inspect {first}"));
+        self.add(Problem { names, ..note });
+    }
+}
+
