@@ -15,12 +15,13 @@ mod record;
 mod scope;
 mod text;
 mod undo;
+mod value;
 
 pub use decode::{Decoded, Decoder, Entry, Needs, Read, parse_time};
 pub use encode::{CHANGE_START, format_time};
 pub use event::{
     Change, ChangeKind, Event, Facts, Format, Grant, MachineRef, Object, Refusal, RefusalKind,
-    Rights, Route, SecretRef, ServiceRef, Token, Who,
+    Rights, Route, ServiceRef, Token, Who,
 };
 pub use gap::{Gap, Gaps, Missing};
 pub use query::{
@@ -29,8 +30,17 @@ pub use query::{
     end_of_day, is_line_visible, names_node, parse_uid,
 };
 pub use record::{Draft, service_changes};
-pub use text::shortened;
-pub use undo::{GrantChange, TaskCount, Undo, Value};
+pub use undo::{GrantChange, TaskCount, Undo};
+pub use value::{SecretRef, Value};
 
 /// Nodes report their reads from this cluster level on.
 pub const READS_LEVEL: u32 = 2;
+
+/// Truncates caller-controlled text, which could otherwise be as long as a whole request.
+pub fn shortened(text: &str, max_chars: usize) -> String {
+    let mut prefix: String = text.chars().take(max_chars).collect();
+    if prefix.len() < text.len() {
+        prefix.push('…');
+    }
+    prefix
+}

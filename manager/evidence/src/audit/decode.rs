@@ -10,7 +10,8 @@ use super::event::{ChangeKind, Event, Facts, Format, Object, Who};
 use super::gap::{Gap, Missing};
 use super::legacy::{self, TextFields};
 use super::parts::PartNumber;
-use super::undo::{Undo, Value};
+use super::undo::Undo;
+use super::value::Value;
 
 /// A decoded line.
 #[derive(Debug)]

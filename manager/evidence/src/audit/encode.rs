@@ -12,7 +12,8 @@ use serde::Serialize;
 
 use super::event::{Event, Facts, Format, Who};
 use super::parts::{MAX_LINE_BYTES, PartNumber};
-use super::undo::{Undo, Value};
+use super::undo::Undo;
+use super::value::Value;
 
 /// The prefix of every command's line.
 pub const CHANGE_START: &str = "{\"index\":";

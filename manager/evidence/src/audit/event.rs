@@ -8,7 +8,8 @@ use std::borrow::Cow;
 use keyhole_state::Actor;
 use serde::{Deserialize, Serialize};
 
-use super::undo::{Undo, Value};
+use super::undo::Undo;
+use super::value::{SecretRef, Value};
 
 /// The length limit for an unauthenticated caller's address.
 const MAX_ADDRESS_CHARS: usize = 500;
@@ -90,18 +91,6 @@ pub struct Facts {
     /// Where an operator's command may have sent secrets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<Route>,
-}
-
-/// A reference to a secret. Names can be reused after a removal; ids cannot.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SecretRef {
-    /// Empty in legacy lines.
-    pub id: String,
-    /// Falls back to the id if the secret does not exist.
-    pub name: String,
-    /// The name of the secret of which this is a field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub field_of: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -338,7 +327,7 @@ impl Who {
             }
             Actor::Node(id) => Self::Node { id: id.to_string() },
             Actor::Joiner { address } => {
-                Self::Joiner { address: super::text::shortened(address, MAX_ADDRESS_CHARS) }
+                Self::Joiner { address: super::shortened(address, MAX_ADDRESS_CHARS) }
             }
             Actor::Manager(member) => Self::Manager { member: *member },
         }

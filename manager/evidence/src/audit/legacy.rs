@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::event::{
     Change, ChangeKind, Event, Format, MachineRef, Object, Refusal, RefusalKind, Rights, Route,
-    SecretRef, ServiceRef, Token,
+    ServiceRef, Token,
 };
-use super::undo::Value;
+use super::value::{SecretRef, Value};
 
 /// If a field's plain name was already in use, its source's name was truncated to this length.
 const SOURCE_CHARS_IN_FIELD: usize = 45;

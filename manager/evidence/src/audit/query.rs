@@ -23,9 +23,9 @@ pub use reads::{ReadRow, SecretNames, day_start, end_of_day};
 pub use walk::{Cause, Present};
 
 use super::decode::{Decoder, Entry, Needs};
-use super::event::{Facts, MachineRef, Object, SecretRef, Who};
+use super::event::{Facts, MachineRef, Object, Who};
 use super::gap::Gaps;
-use super::undo::Value;
+use super::value::{SecretRef, Value};
 
 /// One manager's audit log.
 pub trait Log {

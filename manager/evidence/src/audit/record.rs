@@ -18,9 +18,9 @@ pub(super) use deliveries::{count_tasks, granted_values};
 pub(super) use objects::operator_rights;
 
 use super::event::{
-    ChangeKind, Event, Facts, Format, Object, Refusal, RefusalKind, SecretRef, ServiceRef, Who,
+    ChangeKind, Event, Facts, Format, Object, Refusal, RefusalKind, ServiceRef, Who,
 };
-use super::undo::Value;
+use super::value::{SecretRef, Value};
 use changes::ChangeList;
 use deliveries::Deliveries;
 

@@ -5,8 +5,8 @@
 
 use keyhole_state::Scope;
 
-use super::event::{Change, ChangeKind, Event, Facts, Grant, Object, Route, SecretRef};
-use super::undo::Value;
+use super::event::{Change, ChangeKind, Event, Facts, Grant, Object, Route};
+use super::value::{SecretRef, Value};
 
 /// Stands for the name of a result outside the scope, if one of its inputs is inside.
 const HIDDEN_RESULT: &str = "(a result outside your scope)";

@@ -8,7 +8,7 @@ use std::fmt::{self, Display, Formatter};
 use keyhole_state::local_author;
 
 use super::event::{ChangeKind, Event, Grant, Object, Refusal, RefusalKind, Token, Who};
-use super::undo::Value;
+use super::value::Value;
 
 impl Event {
     /// One text for each change.
@@ -39,15 +39,6 @@ impl Event {
             details => format!("{objects}: {details}"),
         }
     }
-}
-
-/// Truncates caller-controlled text, which could otherwise be as long as a whole request.
-pub fn shortened(text: &str, max_chars: usize) -> String {
-    let mut prefix: String = text.chars().take(max_chars).collect();
-    if prefix.len() < text.len() {
-        prefix.push('…');
-    }
-    prefix
 }
 
 fn joined(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {

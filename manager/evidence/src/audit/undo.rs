@@ -3,26 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::event::SecretRef;
-
-/// One version of a secret.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Value {
-    /// The secret's name.
-    pub secret: String,
-    pub id: String,
-    /// 0 if the version is unknown.
-    pub version: u64,
-    /// Whether a grant pins this version.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub pinned: bool,
-    /// The versions from which a template rendered this one.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub inputs: Vec<Value>,
-    /// As in [`SecretRef`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub field_of: Option<String>,
-}
+use super::value::Value;
 
 /// A change of the number of tasks with files, for one service on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,26 +42,6 @@ pub struct Undo {
     /// The versions of granted secrets that were current before.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Value>,
-}
-
-impl Value {
-    pub(super) fn new(secret: SecretRef, version: u64) -> Self {
-        let SecretRef { id, name, field_of } = secret;
-        Self { secret: name, id, version, field_of, ..Self::default() }
-    }
-
-    pub(super) fn secret_ref(&self) -> SecretRef {
-        SecretRef {
-            id: self.id.clone(),
-            name: self.secret.clone(),
-            field_of: self.field_of.clone(),
-        }
-    }
-
-    /// This value, and then its inputs.
-    pub(super) fn with_inputs(&self) -> impl Iterator<Item = &Self> {
-        [self].into_iter().chain(&self.inputs)
-    }
 }
 
 impl Undo {

@@ -14,8 +14,9 @@ use keyhole_state::{Secret, State};
 use super::walk::{Cause, Finding, Findings, Subject};
 use super::{Log, Query, names_node, parse_uid};
 use crate::audit::decode::{Entry, Needs};
-use crate::audit::event::{Event, Object, Rights, Route, SecretRef, Token};
+use crate::audit::event::{Event, Object, Rights, Route, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
+use crate::audit::value::SecretRef;
 
 const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
 const EARLIER_ROUTES: Gap = Gap::new(

@@ -8,7 +8,7 @@ use keyhole_state::State;
 use super::{Answer, Log, Query, names_node};
 use crate::audit::decode::{Entry, Needs, Read};
 use crate::audit::gap::{Gap, Gaps, Missing};
-use crate::audit::undo::Value;
+use crate::audit::value::Value;
 
 const MAX_ROWS: usize = 50_000;
 const DAY: u64 = 86_400 * 1_000_000_000;

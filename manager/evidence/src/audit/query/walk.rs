@@ -11,9 +11,10 @@ use std::fmt;
 use keyhole_state::State;
 
 use super::{Question, names_node};
-use crate::audit::event::{Route, SecretRef};
+use crate::audit::event::Route;
 use crate::audit::record::{count_tasks, granted_values};
-use crate::audit::undo::{TaskCount, Undo, Value};
+use crate::audit::undo::{TaskCount, Undo};
+use crate::audit::value::{SecretRef, Value};
 
 /// Why somebody may know a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

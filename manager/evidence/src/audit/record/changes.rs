@@ -10,7 +10,8 @@ use keyhole_state::{
     ServiceChange, ServiceRequest, State,
 };
 
-use crate::audit::event::{Change, ChangeKind, Grant, SecretRef, ServiceRef};
+use crate::audit::event::{Change, ChangeKind, Grant, ServiceRef};
+use crate::audit::value::SecretRef;
 
 /// The changes of one command, and the secrets that they mention.
 #[derive(Debug, Default)]

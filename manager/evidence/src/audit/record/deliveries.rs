@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, SecretId, ServiceId, Version};
 use keyhole_state::{Command, RenderedResult, Service, SourceStep, State, Task, TaskStanding};
 
-use crate::audit::undo::{GrantChange, TaskCount, Undo, Value};
+use crate::audit::undo::{GrantChange, TaskCount, Undo};
+use crate::audit::value::Value;
 
 /// The part of the state that one command may change.
 #[derive(Default)]

@@ -9,8 +9,8 @@ use keyhole_state::{
 };
 
 use super::deliveries::Footprint;
-use crate::audit::event::{MachineRef, Object, Rights, SecretRef, ServiceRef, Token};
-use crate::audit::undo::Value;
+use crate::audit::event::{MachineRef, Object, Rights, ServiceRef, Token};
+use crate::audit::value::{SecretRef, Value};
 
 pub(super) fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
