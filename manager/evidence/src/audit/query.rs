@@ -172,7 +172,7 @@ impl Query {
         match who {
             Who::Operator { id, name } => has_id(id) || names_node(actor, id, name),
             Who::Local { uid, login_uid, .. } => {
-                parse_uid(actor).is_some_and(|asked| asked == *uid || Some(asked) == *login_uid)
+                parse_uid(actor).is_some_and(|wanted| wanted == *uid || Some(wanted) == *login_uid)
             }
             Who::Node { id } => has_id(id) || names_node(actor, id, id),
             Who::Joiner { .. } | Who::Manager { .. } => who.to_string() == *actor,

@@ -67,6 +67,15 @@ impl<'a> Inputs<'a> {
             })
     }
 
+    fn may_succeed(self, replica: &Replica, slot: &ReplicaRef, since: u64) -> bool {
+        replica.id.platform == slot.platform
+            && self
+                .state
+                .tasks()
+                .get(&replica.id.task)
+                .is_some_and(|task| task.claimed_index > since)
+    }
+
     /// The occupant of each slot. A replica with a different name counts only if its task was
     /// claimed after the slot's log index.
     pub(super) fn occupants<'p>(
@@ -87,14 +96,6 @@ impl<'a> Inputs<'a> {
         unmatched.sort_by_key(|replica| replica.started_at);
         let mut occupants = Vec::new();
         for (slot, since, named) in by_name {
-            let is_new = |replica: &&Replica| {
-                replica.id.platform == slot.platform
-                    && self
-                        .state
-                        .tasks()
-                        .get(&replica.id.task)
-                        .is_some_and(|task| task.claimed_index > since)
-            };
             let original = named.iter().find(|replica| is_same_run(slot, &replica.id));
             let successor =
                 named.iter().max_by_key(|replica| (replica.is_outdated, replica.has_read));
@@ -104,7 +105,10 @@ impl<'a> Inputs<'a> {
                 (None, None) if slot.keeps_name() || !self.has_answered(slot.node) => {
                     Occupant::Nobody
                 }
-                (None, None) => match unmatched.iter().position(is_new) {
+                (None, None) => match unmatched
+                    .iter()
+                    .position(|replica| self.may_succeed(replica, slot, since))
+                {
                     Some(position) => Occupant::Successor(unmatched.remove(position)),
                     None => Occupant::Nobody,
                 },

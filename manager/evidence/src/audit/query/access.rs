@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use keyhole_domain::SecretId;
-use keyhole_state::{Grant, Ingredient, Node, Role, Scope, Secret, Service, State};
+use keyhole_state::{Ingredient, Node, Role, Scope, Secret, Service, State};
 
 use super::walk::{Present, Subject};
 use super::{Answer, Log, Query};
@@ -107,12 +107,16 @@ fn eligible_nodes(state: &State, services: &[(&Service, &Secret)]) -> Vec<Access
 fn grantees(state: &State, secret: SecretId) -> Vec<(&Service, &Secret)> {
     let mut services = Vec::new();
     for carrier in state.carriers_of(secret) {
-        let carries = |grant: &Grant| {
-            let version = grant.pinned.unwrap_or(carrier.current);
-            grant.secret == carrier.id && carrier.ingredient(version, secret) != Ingredient::Absent
-        };
-        let users = state.users_of(carrier.id).filter(|user| user.live_grants().any(carries));
-        services.extend(users.map(|service| (service, carrier)));
+        for service in state.users_of(carrier.id) {
+            let has_secret = service.live_grants().any(|grant| {
+                let version = grant.pinned.unwrap_or(carrier.current);
+                grant.secret == carrier.id
+                    && carrier.ingredient(version, secret) != Ingredient::Absent
+            });
+            if has_secret {
+                services.push((service, carrier));
+            }
+        }
     }
     services
 }
@@ -176,7 +180,7 @@ impl Query {
     pub fn lost_access(
         &self,
         log: &impl Log,
-        present: Present,
+        snapshot: Present,
     ) -> io::Result<Answer<Vec<AccessRow>>> {
         let subject = Subject::Secret(self.filter.clone());
         let mut gaps = Gaps::default();
@@ -185,7 +189,7 @@ impl Query {
         let mut rows = BTreeSet::new();
         self.walk_back(
             log,
-            present,
+            snapshot,
             &subject,
             &mut gaps,
             |walk, actor| {

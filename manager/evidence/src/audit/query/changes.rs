@@ -17,7 +17,7 @@ pub const TOO_MANY_CHANGES: &str =
 /// A row's text is truncated to this length, unless the query filters by secret or service.
 const MAX_TEXT_BYTES: usize = 1_000;
 /// The limit for the text of all rows together.
-const MAX_ANSWER_BYTES: usize = MAX_CHANGES * MAX_TEXT_BYTES + (1 << 20);
+const MAX_RESULT_BYTES: usize = MAX_CHANGES * MAX_TEXT_BYTES + (1 << 20);
 /// The limit for [`ChangeRow::secrets`].
 const MAX_LISTED_SECRETS: usize = 16;
 
@@ -62,17 +62,16 @@ impl Query {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut truncation = None;
-        let consume = |row: ChangeRow| {
+        let needs = Needs { reads: false, tasks: filter.node.is_some() || filter.actor.is_some() };
+        log.scan(filter.since, needs, MAX_CHANGES + 1, select, |row| {
             bytes += row.text.len();
-            if rows.len() == MAX_CHANGES || bytes > MAX_ANSWER_BYTES {
+            if rows.len() == MAX_CHANGES || bytes > MAX_RESULT_BYTES {
                 truncation = Some(Gap::new(row.at, Missing::All, TOO_MANY_CHANGES));
                 return ControlFlow::Break(());
             }
             rows.push(row);
             ControlFlow::Continue(())
-        };
-        let needs = Needs { reads: false, tasks: filter.node.is_some() || filter.actor.is_some() };
-        log.scan(filter.since, needs, MAX_CHANGES + 1, select, consume)?;
+        })?;
         if let Some(gap) = truncation {
             result.gaps.add(gap);
         }

@@ -35,30 +35,30 @@ pub struct ExposedRow {
     pub versions: BTreeSet<u64>,
 }
 
-/// The part of an event that the walk needs, which takes much less memory.
-struct Step {
-    index: u64,
-    undo: Undo,
-    actor: Option<Box<Who>>,
+enum Step {
+    /// The part of an event that the walk needs, which takes much less memory.
+    Change { index: u64, undo: Undo, actor: Option<Box<Who>> },
+    /// Stops the walk, because changes before a gap cannot be undone.
+    Gap,
 }
 
 impl Query {
     /// What the filter's node, service or actor may know, in that order of precedence.
-    pub fn exposed(&self, log: &impl Log, present: Present) -> io::Result<Answer<Exposure>> {
+    pub fn exposed(&self, log: &impl Log, snapshot: Present) -> io::Result<Answer<Exposure>> {
         let filter = &self.filter;
         let mut gaps = Gaps::default();
         let (subject, operator) = match (&filter.node, &filter.service) {
             (Some(node), _) => (Subject::Node(node.clone()), None),
             (None, Some(service)) => (Subject::Service(service.clone()), None),
             (None, None) => {
-                let history = OperatorHistory::load(self, log, present.index, &mut gaps)?;
+                let history = OperatorHistory::load(self, log, snapshot.index, &mut gaps)?;
                 (history.subject(), Some(history))
             }
         };
         let mut is_known = operator.as_ref().is_some_and(OperatorHistory::is_known);
         let walk = self.walk_back(
             log,
-            present,
+            snapshot,
             &subject,
             &mut gaps,
             |_, _| {},
@@ -77,14 +77,14 @@ impl Query {
     pub(super) fn walk_back<'a>(
         &self,
         log: &impl Log,
-        present: Present,
+        snapshot: Present,
         subject: &'a Subject,
         gaps: &mut Gaps,
         mut on_step: impl FnMut(&mut Walk<'a>, Option<&Who>),
         mut on_event: impl FnMut(Event),
     ) -> io::Result<Walk<'a>> {
-        let last_index = present.index;
-        let mut walk = Walk::new(present, subject);
+        let last_index = snapshot.index;
+        let mut walk = Walk::new(snapshot, subject);
         on_step(&mut walk, None);
         let select = |entry| match entry {
             Entry::Change(mut event) if event.index <= last_index => {
@@ -92,32 +92,25 @@ impl Query {
                 subject.narrow(&mut undo);
                 let actor =
                     matches!(subject, Subject::Secret(_)).then(|| event.actor.clone().into());
-                let step = Step { index: event.index, undo, actor };
+                let index = event.index;
                 on_event(event);
-                (!step.undo.is_empty()).then_some(ControlFlow::Continue(step))
+                if undo.is_empty() { None } else { Some(Step::Change { index, undo, actor }) }
             }
-            // Changes before a gap cannot be undone.
             Entry::Gap(gap) if gap.may_hide(Missing::Changes) => {
                 gaps.add(gap);
-                Some(ControlFlow::Break(()))
+                Some(Step::Gap)
             }
             _ => None,
         };
+        let needs = Needs { reads: false, tasks: true };
         let mut hit_gap = false;
-        let consume = |step: ControlFlow<(), Step>| {
-            hit_gap = step.is_break();
-            let Step { index, undo, actor } = step?;
+        log.scan(self.filter.since, needs, usize::MAX, select, |step| {
+            hit_gap = matches!(step, Step::Gap);
+            let Step::Change { index, undo, actor } = step else { return ControlFlow::Break(()) };
             walk.undo(index, undo);
             on_step(&mut walk, actor.as_deref());
             ControlFlow::Continue(())
-        };
-        log.scan(
-            self.filter.since,
-            Needs { reads: false, tasks: true },
-            usize::MAX,
-            select,
-            consume,
-        )?;
+        })?;
         // The walk is still outside the period if there was nothing to undo between the period's
         // start and the operator's removal.
         if !hit_gap {

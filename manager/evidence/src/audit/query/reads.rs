@@ -133,7 +133,7 @@ impl Query {
         log: &impl Log,
         names: &SecretNames,
     ) -> io::Result<Answer<Vec<ReadRow>>> {
-        let mut answer = self.collect_reads(log, names, |read, value, rows, _| {
+        let mut result = self.collect_reads(log, names, |read, value, rows, _| {
             if read.outcome == "allowed"
                 && value.is_in(&self.scope)
                 && self.scope.has_service_named(&read.service)
@@ -142,8 +142,8 @@ impl Query {
             }
         })?;
         // A removed secret has no grants.
-        answer.gaps.remove(REMOVED_BEFORE_REPORT);
-        Ok(answer)
+        result.gaps.remove(REMOVED_BEFORE_REPORT);
+        Ok(result)
     }
 
     fn collect_reads(
@@ -190,10 +190,11 @@ impl Query {
     fn matches_read(&self, read: &Read) -> bool {
         let filter = &self.filter;
         let is_node = |text: &String| names_node(text, &read.node, &read.hostname);
-        let is_reader = |text| [&read.service, &read.program].contains(&text) || is_node(text);
         filter.service.as_ref().is_none_or(|service| *service == read.service)
             && filter.node.as_ref().is_none_or(is_node)
-            && filter.actor.as_ref().is_none_or(is_reader)
+            && filter.actor.as_ref().is_none_or(|actor| {
+                *actor == read.service || *actor == read.program || is_node(actor)
+            })
             && filter.until.is_none_or(|until| read.first <= until)
     }
 }

@@ -184,7 +184,7 @@ pub(super) struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(present: Present, subject: &'a Subject) -> Self {
+    pub(super) fn new(snapshot: Present, subject: &'a Subject) -> Self {
         let mut walk = Self {
             subject,
             index: None,
@@ -192,12 +192,12 @@ impl<'a> Walk<'a> {
             users: BTreeMap::new(),
             findings: Findings::default(),
         };
-        for (name, values) in present.services {
+        for (name, values) in snapshot.services {
             for value in values {
                 walk.grant(&name, value);
             }
         }
-        for count in present.tasks.into_iter().filter(|count| subject.includes_tasks(count)) {
+        for count in snapshot.tasks.into_iter().filter(|count| subject.includes_tasks(count)) {
             walk.add_tasks(&count, count.more);
         }
         if !matches!(subject, Subject::Routes { until, .. } if *until < u64::MAX) {

@@ -24,30 +24,21 @@ pub(super) struct Footprint<'a> {
 impl<'a> Footprint<'a> {
     /// The match is exhaustive, so that a new command cannot change an assignment unnoticed.
     pub(super) fn new(state: &'a State, command: &Command) -> Self {
-        let secrets = |first: &[SecretId], results: &[RenderedResult]| {
-            // Unchanged results count too, because they stand for other versions of their inputs now.
-            let results = results.iter().map(RenderedResult::id);
-            Self { secrets: first.iter().copied().chain(results).collect(), ..Self::default() }
-        };
-        let services = |services: Vec<ServiceId>| {
-            let tasks = services.iter().flat_map(|id| state.tasks_of_service(*id)).collect();
-            Self { services, tasks, ..Self::default() }
-        };
-        let tasks = |tasks: Vec<&'a Task>| Self { tasks, ..Self::default() };
         match command {
             Command::RotateSecrets { items, results, .. } => {
-                secrets(&Vec::from_iter(items.iter().map(|item| item.id)), results)
+                Self::for_secrets(&Vec::from_iter(items.iter().map(|item| item.id)), results)
             }
             Command::RollbackSecret { id, results, .. }
             | Command::RotateAtSource { id, step: SourceStep::Deliver { results, .. } } => {
-                secrets(&[*id], results)
+                Self::for_secrets(&[*id], results)
             }
-            Command::RollbackSecrets { targets, results, .. } => {
-                secrets(&Vec::from_iter(targets.iter().map(|target| target.secret)), results)
-            }
+            Command::RollbackSecrets { targets, results, .. } => Self::for_secrets(
+                &Vec::from_iter(targets.iter().map(|target| target.secret)),
+                results,
+            ),
             Command::SyncItems { items, results, .. } => {
                 let changed = items.iter().flat_map(|sync| &sync.changed);
-                secrets(&Vec::from_iter(changed.map(|item| item.id)), results)
+                Self::for_secrets(&Vec::from_iter(changed.map(|item| item.id)), results)
             }
             Command::EndTrial { id, has_passed: true, .. } => {
                 let mut all = BTreeSet::new();
@@ -56,9 +47,9 @@ impl<'a> Footprint<'a> {
                         state.templates_of(secret).map(|template| template.secret).chain([secret]),
                     );
                 }
-                secrets(&Vec::from_iter(all), &[])
+                Self::for_secrets(&Vec::from_iter(all), &[])
             }
-            Command::WriteTemplate(new) => secrets(&[new.result.id], &[]),
+            Command::WriteTemplate(new) => Self::for_secrets(&[new.result.id], &[]),
             Command::BeginTrial { tasks, .. } => {
                 let canaries = tasks.iter().filter_map(|id| state.tasks().get(id));
                 Self { services: canaries.map(|task| task.service).collect(), ..Self::default() }
@@ -66,23 +57,25 @@ impl<'a> Footprint<'a> {
             Command::CreateService { id, .. }
             | Command::UpdateService { id, .. }
             | Command::RollbackService { id }
-            | Command::RemoveService { id } => services(vec![*id]),
+            | Command::RemoveService { id } => Self::for_services(state, vec![*id]),
             Command::ApplyServices { changes } => {
-                services(changes.iter().map(|change| change.id).collect())
+                Self::for_services(state, changes.iter().map(|change| change.id).collect())
             }
             Command::ClaimTask { id, .. } | Command::EndTask { id, .. } => {
-                tasks(state.tasks().get(id).into_iter().collect())
+                Self::for_tasks(state.tasks().get(id).into_iter().collect())
             }
             Command::SyncTasks { node, .. }
             | Command::NoteLevel { node, .. }
             | Command::ChangeNode { id: node, .. }
-            | Command::RemoveNode { id: node, .. } => tasks(state.live_tasks(*node).collect()),
+            | Command::RemoveNode { id: node, .. } => {
+                Self::for_tasks(state.live_tasks(*node).collect())
+            }
             Command::JoinNode { hostname, machine, .. } if !machine.is_empty() => {
                 let replaced = state.nodes().values().filter(|node| node.hostname == *hostname);
-                tasks(replaced.flat_map(|node| state.live_tasks(node.id)).collect())
+                Self::for_tasks(replaced.flat_map(|node| state.live_tasks(node.id)).collect())
             }
             Command::ChangeCluster(_) | Command::RaiseLevel { .. } => {
-                tasks(state.tasks().values().collect())
+                Self::for_tasks(state.tasks().values().collect())
             }
             // No query walks back past these two commands.
             Command::Restore(_) | Command::ForceNewCluster { .. } => Self::default(),
@@ -121,6 +114,21 @@ impl<'a> Footprint<'a> {
             | Command::NoteBackup { .. }
             | Command::ForgetFormerCas => Self::default(),
         }
+    }
+
+    fn for_secrets(secrets: &[SecretId], results: &[RenderedResult]) -> Self {
+        // Unchanged results count too, because they now stand for other versions of their inputs.
+        let results = results.iter().map(RenderedResult::id);
+        Self { secrets: secrets.iter().copied().chain(results).collect(), ..Self::default() }
+    }
+
+    fn for_services(state: &'a State, services: Vec<ServiceId>) -> Self {
+        let tasks = services.iter().flat_map(|id| state.tasks_of_service(*id)).collect();
+        Self { services, tasks, ..Self::default() }
+    }
+
+    fn for_tasks(tasks: Vec<&'a Task>) -> Self {
+        Self { tasks, ..Self::default() }
     }
 }
 
