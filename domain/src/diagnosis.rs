@@ -1,9 +1,10 @@
 //! Explains why another program failed, without quoting it.
 //!
-//! The error output of a program that handles values may contain one: `sops` quotes the line that it cannot decrypt,
-//! and Redis repeats the arguments of an unknown command.
+//! The error output of a program that handles values may contain one: `sops` quotes the line that
+//! it cannot decrypt, and Redis repeats the arguments of an unknown command.
 //!
-//! Invariant: a [`Diagnosis`] is a constant of this file, so it is safe in every log and for every role.
+//! Invariant: a [`Diagnosis`] is a constant of this file, so it is safe in every log and forevery
+//! role.
 
 use std::fmt;
 

@@ -22,7 +22,8 @@ pub enum HoldKind {
     Orphan,
     /// Its parent still runs, and had the version at the fork.
     Fork,
-    /// A container of its pod has read the file and exited, and may have left a copy in a shared volume.
+    /// A container of its pod has read the file and exited, and may have left a copy in a shared
+    /// volume.
     InitContainer,
     /// The launcher has put it into the environment of this process or of an ancestor.
     Variable,

@@ -20,7 +20,8 @@ pub struct VersionError {
 impl Version {
     /// The version that a new secret has.
     pub const FIRST: Self = Self(NonZeroU64::MIN);
-    /// The number under which the text of a secret's template is encrypted. No version ever gets it.
+    /// The number under which the text of a secret's template is encrypted. No version ever gets
+    /// it.
     pub const TEMPLATE: Self = Self(NonZeroU64::MAX);
 
     /// Returns `None` for zero.

@@ -13,9 +13,11 @@ use crate::{Caller, Reason};
 pub enum Change {
     /// The current versions of these secrets changed.
     Secrets(BTreeSet<SecretId>),
-    /// These secrets were rotated or revoked: `secret status --wait` does not know which wait it continues.
+    /// These secrets were rotated or revoked: `secret status --wait` does not know which wait it
+    /// continues.
     SecretsOrGrants(BTreeSet<SecretId>),
-    /// These services were changed or removed. An offline node may still serve an earlier one with such a name.
+    /// These services were changed or removed. An offline node may still serve an earlier one with
+    /// such a name.
     Services(BTreeSet<ServiceName>),
     /// The command does not say; releases before 0.4 send this for services.
     Unknown,

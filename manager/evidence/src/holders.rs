@@ -36,8 +36,8 @@ pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder>
 
 /// The holders in a node's report about one task, each with its secret.
 ///
-/// This is the part of [`holders`] that `keyhole status` needs. It asks about all secrets at once, and
-/// nodes then report only the tasks that may have an old version.
+/// This is the part of [`holders`] that `keyhole status` needs. It asks about all secrets at once,
+/// and nodes then report only the tasks that may have an old version.
 pub fn reported_holders<'a>(
     state: &'a State,
     node: NodeId,
@@ -131,7 +131,8 @@ fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) 
     findings
 }
 
-/// A node may report tasks that the state does not have yet, because they started while it was offline.
+/// A node may report tasks that the state does not have yet, because they started while it was
+/// offline.
 fn unclaimed_task_holders(
     state: &State,
     reports: &Reports,

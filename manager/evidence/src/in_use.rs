@@ -12,7 +12,8 @@ use crate::{Caller, Holder};
 pub enum StillInUse {
     /// An active version has the same bytes as the exposed one.
     SameValue { version: Version, exposed: Version },
-    /// The exposed version is no longer stored, and no stored version shows that the value has ever changed.
+    /// The exposed version is no longer stored, and no stored version shows that the value has ever
+    /// changed.
     NeverChanged(Version),
     /// Something may still have this exposed version, so it is probably still accepted.
     Held(Version),
@@ -27,8 +28,8 @@ pub enum KnownTo {
     RemovedNode,
 }
 
-/// Whether one of these versions is current, pinned or in a canary, or its source still accepts it. The number 0
-/// stands for any version.
+/// Whether one of these versions is current, pinned or in a canary, or its source still accepts it.
+/// The number 0 stands for any version.
 pub fn is_given_out(state: &State, secret: SecretId, versions: &[u64]) -> bool {
     active_versions(state, secret)
         .into_iter()

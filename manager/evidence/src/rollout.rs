@@ -3,8 +3,8 @@
 //! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only
 //! display it.
 //!
-//! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped or lost has
-//! a healthy successor. `rotate --now` is the one exception.
+//! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped
+//! or lost has a healthy successor. `rotate --now` is the one exception.
 
 mod faults;
 mod observation;

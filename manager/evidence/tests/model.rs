@@ -332,7 +332,8 @@ impl World {
         }
     }
 
-    /// A node that serves a secret without the right to it is awaited, and a node that has never had it is not.
+    /// A node that serves a secret without the right to it is awaited, and a node that has never
+    /// had it is not.
     fn check_waits(&self, services: [ServiceId; SERVICES as usize]) {
         for (number, service) in (0..).zip(services) {
             let awaited = awaited_nodes(&self.state, &service_change(number));

@@ -10,7 +10,7 @@ use crate::{Actor, AuditHead, Command, Envelope, Rejection, RowKey, State, Task,
 /// The effects of a command on the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandEffects {
-    /// The rows that were added, changed or removed. The store writes only these.
+    /// The rows that were added, changed or removed. The database writes only these.
     pub rows: BTreeSet<RowKey>,
     /// The nodes to notify, because their tasks, files or list of managers may have changed.
     pub nodes: BTreeSet<NodeId>,

@@ -28,7 +28,7 @@ pub struct NewCa {
     pub number: u32,
     /// The certificate of the new root CA, in DER.
     pub certificate: Vec<u8>,
-    /// The private key of the new root CA, encrypted for each manager that votes.
+    /// The private key of the new root CA, encrypted for each voting manager.
     pub key: SealedKey,
     /// The root CA that is replaced, with a cross certificate. A peer that trusts only the replaced
     /// root CA needs the cross certificate to accept the new root CA.

@@ -150,7 +150,7 @@ pub struct Cluster {
     /// When a manager was last removed.
     pub removed_at: Option<Timestamp>,
     /// The ids in the certificates of removed managers. Requests with these certificates are
-    /// refused for ever.
+    /// refused forever.
     pub removed_managers: BTreeSet<NodeId>,
     /// When the last backup started. This time is set before the state is copied, so it is also in
     /// the backup.

@@ -151,7 +151,8 @@ pub enum Command {
     /// Sets or replaces a secret's template, creating the secret if necessary.
     WriteTemplate(Box<crate::NewTemplate>),
     /// Makes another stored version of a secret the current one. If `to` is `None`, this is the
-    /// stored version before the current one. `results` is as in [`Self::RotateSecrets`], and needs `to`.
+    /// stored version before the current one. `results` is as in [`Self::RotateSecrets`], and needs
+    /// `to`.
     RollbackSecret { id: SecretId, to: Option<Version>, results: Vec<RenderedResult> },
     /// Atomically makes these stored versions current. `results` covers only the targets that are
     /// not current yet.

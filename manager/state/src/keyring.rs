@@ -18,7 +18,7 @@ use crate::{
 pub struct NewKey {
     /// The epoch of the new key, which is the current epoch plus one.
     pub epoch: u32,
-    /// The new key, encrypted for each manager that votes.
+    /// The new key, encrypted for each voting manager.
     pub key: SealedKey,
     /// The new join token for nodes.
     pub worker_token: TokenRecord,

@@ -277,8 +277,8 @@ impl State {
         }
         let wanted = self.voters();
         let mut voters: BTreeSet<u64> = raft.voters.intersection(&wanted).copied().collect();
-        // While a voter is unreachable, one more voter would make a majority harder to reach, and the
-        // next failure could stop the cluster.
+        // While a voter is unreachable, one more voter would make a majority harder to reach, and
+        // the next failure could stop the cluster.
         if raft.unreached.is_disjoint(&wanted) {
             voters.extend(
                 wanted.intersection(&raft.learners).filter(|id| raft.caught_up.contains(id)),

@@ -47,7 +47,8 @@ pub struct Node {
     /// The `not_before` of the certificate on the node's last stream, in Unix seconds. 0 for its
     /// first certificate, and before cluster level 2.
     pub certified_since: u64,
-    /// The services that the node has run, and whose files it may have cached. Empty before cluster level 3.
+    /// The services that the node has run, and whose files it may have cached. Empty before cluster
+    /// level 3.
     pub served: BTreeSet<ServiceId>,
     /// What the node or its processes may still have without a grant. Empty before cluster level 3.
     pub revocations: Vec<Revocation>,

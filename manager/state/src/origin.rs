@@ -27,7 +27,8 @@ pub struct StoreItem {
     pub store: String,
     /// The server or account, which is empty for a file. `None` below cluster level 3.
     pub address: Option<String>,
-    /// The item's name below the store's path. From cluster level 3 on, it is empty if the path names the item.
+    /// The item's name below the store's path. From cluster level 3 on, it is empty if the path
+    /// names the item.
     pub name: String,
     /// An opaque token that changes with the item's content.
     pub stamp: String,
@@ -40,7 +41,8 @@ pub struct Origin {
     pub item: StoreItem,
     /// The log index at which the item got its stamp. Unlike a stamp, an index never repeats.
     pub index: u64,
-    /// The version with the store's value. `None` if the item has lost the field, or the field is empty.
+    /// The version with the store's value. `None` if the item has lost the field, or the field is
+    /// empty.
     pub taken: Option<Version>,
 }
 
@@ -178,8 +180,9 @@ impl State {
         }
     }
 
-    /// Checks that the item's secrets do not belong to another source or path. Handlers call this, so that it
-    /// holds at cluster level 2 as well; [`Self::check_seen`] covers the time until the command is applied.
+    /// Checks that the item's secrets do not belong to another source or path. Handlers call this,
+    /// so that it holds at cluster level 2 as well; [`Self::check_seen`] covers the time until the
+    /// command is applied.
     pub fn check_store(&self, item: &StoreItem) -> Result<(), Rejection> {
         let Some((secret, Origin { item: known, .. })) = self.fields_of(item).next() else {
             return Ok(());

@@ -27,7 +27,7 @@ pub struct Restoration {
     /// The root CA of the backup, with a cross certificate. A node that trusts only this old root
     /// CA needs the cross certificate to accept the new root CA.
     pub former: FormerCa,
-    /// The epoch (number) of the new value key. All values of the backup were encrypted again with
+    /// The epoch (number) of the new value key. All values of the backup were re-encrypted with
     /// this key.
     pub epoch: u32,
     /// The new value key, encrypted for this manager.

@@ -126,7 +126,8 @@ impl State {
         self.release_secrets(secrets, effects);
     }
 
-    /// Checks that each retained grant has running tasks of its service, and each task one set of grants.
+    /// Checks that each retained grant has running tasks of its service, and each task one set of
+    /// grants.
     pub(crate) fn verify_retained_grants(&self) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         for service in self.services.values() {

@@ -410,8 +410,8 @@ impl State {
     }
 }
 
-/// Whether a task that `before` admits may be refused by `after`. Without patterns, a service is only
-/// for tasks that are not pods.
+/// Whether a task that `before` admits may be refused by `after`. Without patterns, a service is
+/// only for tasks that are not pods.
 fn excludes_pods(before: &[PodPattern], after: &[PodPattern]) -> bool {
     before.is_empty() != after.is_empty() || before.iter().any(|pattern| !after.contains(pattern))
 }

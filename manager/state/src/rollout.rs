@@ -1,8 +1,9 @@
 //! A rollout tracks one service after its files change, until its tasks are healthy with the new
 //! files.
 //!
-//! A command that changes the files begins the rollout. The leader then records its progress, by the rules in
-//! `keyhole_evidence::rollout`. Invariant: a restart is recorded before it is ordered, so the next leader knows it.
+//! A command that changes the files begins the rollout. The leader then records its progress, by
+//! the rules in `keyhole_evidence::rollout`. Invariant: a restart is recorded before it is ordered,
+//! so the next leader knows it.
 
 mod track;
 

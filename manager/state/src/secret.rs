@@ -91,7 +91,8 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// When the current version became current. After a rollback, a change of the labels counts, too.
+    /// When the current version became current. After a rollback, a change of the labels counts,
+    /// too.
     pub fn current_since(&self) -> Timestamp {
         match self.versions.get(self.current) {
             Some(version) if self.current == self.last => version.created_at,

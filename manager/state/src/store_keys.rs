@@ -16,18 +16,18 @@ use keyhole_domain::Timestamp;
 
 use crate::{KeySeal, Outcome, Rejection, RowKey, SealedKey, State, apply::CommandEffects};
 
-/// The last store key renewal, and the managers' reports about the keys of their stores.
+/// The last store key renewal, and the managers' reports about the keys of their databases.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoreKeys {
     /// The number of the last store key renewal. 0 if there was no renewal yet.
     pub number: u64,
-    /// The unlock key, encrypted for each manager that votes. `None` if autolock is off. In this
-    /// case, a key file on the manager's machine opens the manager's store.
+    /// The unlock key, encrypted for each voting manager. `None` if autolock is off. In this case,
+    /// a key file on the manager's machine opens the manager's database.
     pub unlock: Option<SealedKey>,
     /// The newest renewal whose unlock key an operator has received. Managers do not use an unlock
-    /// key that no operator has. Otherwise, nobody could open their stores after a restart.
+    /// key that no operator has. Otherwise, nobody could open their databases after a restart.
     pub seen: u64,
-    /// Each manager's last report about the keys of its store, by Raft id.
+    /// Each manager's last report about the keys of its database, by Raft id.
     pub written: BTreeMap<u64, StoreWritten>,
     /// The last shred that an operator asked for.
     pub shred: Option<Shred>,
@@ -39,20 +39,20 @@ pub struct StoreKeys {
     pub index: u64,
 }
 
-/// Which keys a store is encrypted with.
+/// Which keys a database is encrypted with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreUnder {
-    /// The number of the renewal that the store was rewritten for. 0 if the store still has its
-    /// first keys.
+    /// The number of the renewal that the database was rewritten for. 0 if the database still has
+    /// its first keys.
     pub number: u64,
-    /// Whether the unlock key opens the store. If not, a key file opens the store.
+    /// Whether the unlock key opens the database. If not, a key file opens the database.
     pub locked: bool,
 }
 
-/// A manager's report about its store.
+/// A manager's report about its database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreWritten {
-    /// The keys that the store is encrypted with.
+    /// The keys that the database is encrypted with.
     pub under: StoreUnder,
     /// The time of the report, by the manager's own clock.
     pub at: Timestamp,
@@ -64,37 +64,37 @@ pub struct Shred {
     /// When the operator asked for the shred.
     pub at: Timestamp,
     /// The epoch of the value key for the first step. In this step, all values of secrets are
-    /// encrypted again with this value key or a later one.
+    /// re-encrypted with this value key or a later one.
     pub epoch: u32,
     /// The number and the log index of the renewal for the second step. `None` before this step. In
-    /// the second step, all managers rewrite their stores. They also delete their log entries up to
-    /// this index.
+    /// the second step, all managers rewrite their databases. They also delete their log entries up
+    /// to this index.
     pub stores: Option<(u64, u64)>,
 }
 
 /// The reason for a store key renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenewalReason {
-    /// Autolock was turned on: from now on the unlock key opens the stores.
+    /// Autolock was turned on: from now on the unlock key opens the databases.
     Autolock,
-    /// Autolock was turned off: from now on key files open the stores.
+    /// Autolock was turned off: from now on key files open the databases.
     NoAutolock,
     /// An operator asked for a new unlock key.
     UnlockKey,
     /// An operator asked for new store keys. The leader also asks for them after a manager was
     /// demoted or removed.
     Stores,
-    /// The second step of a shred. All values are already encrypted with a new value key, and
-    /// now the stores have to be rewritten.
+    /// The second step of a shred. All values are already encrypted with a new value key, and now
+    /// the databases have to be rewritten.
     Shred,
 }
 
-/// A renewal, which makes all managers rewrite their stores with new keys.
+/// A renewal, which makes all managers rewrite their databases with new keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewStoreKeys {
     /// The number of this renewal. It must be the number of the last renewal plus one.
     pub number: u64,
-    /// A new unlock key, encrypted for each manager that votes. `None` if autolock is off.
+    /// A new unlock key, encrypted for each voting manager. `None` if autolock is off.
     pub unlock: Option<SealedKey>,
     /// The reason for the renewal.
     pub why: RenewalReason,
@@ -112,7 +112,7 @@ pub struct UnlockSeal {
 /// A pending rewrite of a manager's database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreDue {
-    /// The keys that the rewritten store has to be encrypted with.
+    /// The keys that the rewritten database has to be encrypted with.
     pub under: StoreUnder,
     /// Before the rewrite, the manager has to delete its log entries up to this index. `None` if
     /// the log can stay.
@@ -126,7 +126,7 @@ pub enum ShredStanding {
     Values,
     /// All values are encrypted with a new value key. Next, the leader must start a renewal.
     Ready,
-    /// These managers have not rewritten their stores yet.
+    /// These managers have not rewritten their databases yet.
     Stores(BTreeSet<u64>),
     /// The shred is complete. Everything that was deleted before the shred is gone from all
     /// disks.
@@ -187,8 +187,8 @@ impl State {
         }
     }
 
-    /// Remembers that an operator has received the unlock key. From then on, managers may encrypt
-    /// their stores with this key.
+    /// Records that an operator has received the unlock key. From then on, managers may encrypt
+    /// their databases with this key.
     pub(crate) fn note_unlock_key(&mut self, number: u64) -> Result<CommandEffects, Rejection> {
         let keys = &mut self.cluster_mut()?.store_keys;
         if keys.unlock.is_none() {
@@ -218,8 +218,8 @@ impl State {
         Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    /// The keys that a manager's store should be encrypted with. A manager without a vote has no
-    /// unlock key, so a key file opens its store.
+    /// The keys that a manager's database should be encrypted with. A manager without a vote has no
+    /// unlock key, so a key file opens its database.
     fn desired_store_keys(&self, member: u64) -> StoreUnder {
         let keys = self.cluster.as_ref().map(|cluster| &cluster.store_keys);
         let unlock = keys.and_then(|keys| keys.unlock.as_ref());
@@ -269,14 +269,14 @@ impl State {
         Some(StoreDue { under: wanted, purge: shred.max(demoted) })
     }
 
-    /// The keys that a manager's store is encrypted with, as the manager last reported.
+    /// The keys that a manager's database is encrypted with, as the manager last reported.
     pub fn store_written(&self, member: u64) -> StoreWritten {
         let written =
             self.cluster.as_ref().and_then(|cluster| cluster.store_keys.written.get(&member));
         written.copied().unwrap_or_default()
     }
 
-    /// Whether a manager's store still has to be rewritten with other keys.
+    /// Whether a manager's database still has to be rewritten with other keys.
     pub fn store_is_behind(&self, member: u64) -> bool {
         self.store_written(member).under != self.desired_store_keys(member)
     }
@@ -302,7 +302,7 @@ impl State {
 }
 
 impl StoreKeys {
-    /// Forgets a removed manager's store, so that no shred waits for it.
+    /// Forgets a removed manager's database, so that no shred waits for it.
     pub(crate) fn forget(&mut self, member: u64) {
         self.remove_seals(member);
         self.written.remove(&member);

@@ -210,7 +210,8 @@ impl State {
         self.live_tasks(node).any(|task| !live.contains(&task.id))
     }
 
-    /// Whether [`Command::SyncTasks`](crate::Command::SyncTasks) with this list could change something, or be refused.
+    /// Whether [`Command::SyncTasks`](crate::Command::SyncTasks) with this list could change
+    /// something, or be refused.
     #[must_use]
     pub fn needs_sync(&self, node: NodeId, live: &[TaskId]) -> bool {
         self.nodes.get(&node).is_none_or(|node| node.former_certificate)

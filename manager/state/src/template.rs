@@ -71,7 +71,7 @@ impl Secret {
             return Ingredient::Version(version);
         }
         let Some(stored) = self.versions.get(version) else { return Ingredient::Unknown };
-        // Before a secret got its template, somebody has probably pasted the input into it.
+        // A version from before the template probably had the input pasted into it.
         if stored.inputs.is_empty() && version != self.current {
             return Ingredient::Unknown;
         }

@@ -1,4 +1,5 @@
-//! The table of templates, with an index by input. Each rotation has to find the templates of its secrets.
+//! The table of templates, with an index by input. Each rotation has to find the templates of its
+//! secrets.
 //!
 //! Invariant: the index has exactly the secrets of `Template::all_inputs`.
 

@@ -23,7 +23,8 @@ fn value(content: Vec<u8>) -> SealedValue {
     SealedValue { epoch: 1, salt: [0; 32], ciphertext: [content, vec![0; 16]].concat() }
 }
 
-/// What a manager would render from these versions. Like a field, it changes only with every second one.
+/// What a manager would render from these versions. Like a field, it changes only with every second
+/// one.
 fn rendered(inputs: &[ValueKey]) -> SealedValue {
     let fields = Vec::from_iter(inputs.iter().map(|input| (input.secret, input.version.get() / 2)));
     value(format!("{fields:?}").into_bytes())

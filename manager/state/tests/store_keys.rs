@@ -84,7 +84,7 @@ impl Cluster {
         self.run_ok(Command::NoteUnlockKey { number });
     }
 
-    /// These managers rewrite their stores with the keys that the state asks for.
+    /// These managers rewrite their databases with the keys that the state asks for.
     fn rewrite_stores(&mut self, members: &[u64]) {
         for member in members {
             let current = self.state.store_written(*member).under;
@@ -154,7 +154,7 @@ fn toggling_autolock_makes_every_voter_rewrite_its_database() {
     assert!(cluster.behind().is_empty() && !cluster.state.store_written(1).under.locked);
 }
 
-/// The manager that made the unlock key may crash before an operator gets the key. If the stores
+/// The manager that made the unlock key may crash before an operator gets the key. If the databases
 /// were already encrypted with this key, nobody could open them after a restart.
 #[test]
 fn rewrites_wait_until_an_operator_has_the_unlock_key() {
@@ -178,9 +178,9 @@ fn rewrites_wait_until_an_operator_has_the_unlock_key() {
     assert!(!cluster.state.unlock_key_is_unseen() && !waits(&cluster, under(0, false)));
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)).unwrap().under, under(1, true));
     cluster.rewrite_stores(&[1, 2, 3]);
-    // There is a new unlock key, but no operator has received it yet. So the stores stay encrypted
-    // with the previous unlock key. A manager without a vote does not wait, because a key file
-    // opens its store.
+    // There is a new unlock key, but no operator has received it yet. So the databases stay
+    // encrypted with the previous unlock key. A manager without a vote does not wait, because a key
+    // file opens its database.
     cluster.run_ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
     assert!(waits(&cluster, under(1, true)) && waits(&cluster, under(0, false)));
     assert!(!waits(&cluster, under(3, true)), "it knows more than this state");
@@ -317,8 +317,8 @@ fn a_demotion_gives_every_member_a_new_key_file_without_autolock() {
 }
 
 /// If the last value under an old value key is removed, the leader has no value to encrypt again.
-/// The leader must still notice that the old key is unused. Otherwise, a shredding would wait for
-/// ever.
+/// The leader must still notice that the old key is unused. Otherwise, a shredding would wait
+/// forever.
 #[test]
 fn a_key_is_unused_once_its_last_value_is_removed() {
     let mut cluster = Cluster::new();
@@ -333,7 +333,7 @@ fn a_key_is_unused_once_its_last_value_is_removed() {
 }
 
 /// When one manager continues alone, the state forgets the other managers' reports about their
-/// stores. The remaining manager still has the unlock key, so its store stays locked.
+/// databases. The remaining manager still has the unlock key, so its database stays locked.
 #[test]
 fn force_new_cluster_keeps_autolock_and_forgets_other_managers() {
     let mut cluster = Cluster::new();

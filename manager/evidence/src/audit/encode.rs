@@ -1,8 +1,8 @@
 //! Encodes an event as a JSON line, to which the hash chain later adds a sequence number and a
 //! hash.
 //!
-//! Invariants: a line begins with the event's log index. Below cluster level 3, it is byte for byte what 0.3
-//! writes, so that a manager of either release recognises it after a restart.
+//! Invariants: a line begins with the event's log index. Below cluster level 3, it is byte for byte
+//! what 0.3 writes, so that a manager of either release recognises it after a restart.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;

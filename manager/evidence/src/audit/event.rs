@@ -1,7 +1,7 @@
 //! The data model of audit events.
 //!
-//! Invariant: an event never contains a secret value. The name of a secret or service appears only in a
-//! field that is meant for it, or in text that [`scope`](super::scope) removes.
+//! Invariant: an event never contains a secret value. The name of a secret or service appears only
+//! in a field that is meant for it, or in text that [`scope`](super::scope) removes.
 
 use std::borrow::Cow;
 

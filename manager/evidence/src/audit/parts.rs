@@ -10,8 +10,8 @@ use super::undo::{GrantChange, Undo};
 
 /// An event is split if its line would be longer than this, in bytes.
 pub(super) const MAX_LINE_BYTES: usize = 1 << 20;
-/// The size of the lists in a part. Its line has most items twice, as data and as text, and needs room for
-/// its other fields.
+/// The size of the lists in a part. Its line has most items twice, as data and as text, and needs
+/// room for its other fields.
 const MAX_LIST_BYTES: usize = MAX_LINE_BYTES / 5 * 2;
 
 /// The position of a line within its event, starting at 1.

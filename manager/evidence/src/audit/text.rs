@@ -1,7 +1,8 @@
 //! Renders events as text.
 //!
-//! The texts of objects and changes are also the released fields `objects` and `details` of a line. After a
-//! restart, a manager recognises the lines of 0.3 by writing them again, so these texts cannot be reworded.
+//! The texts of objects and changes are also the released fields `objects` and `details` of a line.
+//! After a restart, a manager recognises the lines of 0.3 by writing them again, so these texts
+//! cannot be reworded.
 
 use std::fmt::{self, Display, Formatter};
 

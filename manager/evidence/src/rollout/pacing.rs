@@ -264,7 +264,8 @@ impl<'a> Inputs<'a> {
         fault.map(|fault| &fault.finding).or(permanent).cloned()
     }
 
-    /// Whether only the health check may have failed, because it reads a newer value than the application has.
+    /// Whether only the health check may have failed, because it reads a newer value than the
+    /// application has.
     fn may_still_serve(self, replica: &Replica) -> bool {
         let mut changes = self.rollout.earlier.iter().chain([&self.rollout.change]);
         changes.any(|change| {

@@ -51,7 +51,8 @@ impl<'a> Inputs<'a> {
             })
     }
 
-    /// Whether a container has been removed, and a newer one runs on its node. Compose gives that one a new number.
+    /// Whether a container has been removed, and a newer one runs on its node. Compose gives that
+    /// one a new number.
     pub(super) fn is_recreated(self, lost: &ReplicaRef) -> bool {
         let Some(exit) = self.last_exit(lost) else { return false };
         let mut on_node =

@@ -214,7 +214,8 @@ impl World {
         }
     }
 
-    /// A replica has started with the first version while its node was offline, and is claimed only now.
+    /// A replica has started with the first version while its node was offline, and is claimed only
+    /// now.
     pub(crate) fn claim_late(&mut self, number: usize) {
         self.apps[number].version = Version::FIRST;
         let ReplicaRef { task: id, node, .. } = self.apps[number].id;

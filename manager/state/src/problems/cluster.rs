@@ -202,7 +202,8 @@ impl Collector<'_> {
                     short(age),
                     node.id
                 );
-                // The join may have been deliberate, so the command that people copy changes nothing.
+                // The join may have been deliberate, so the command that people copy changes
+                // nothing.
                 let command = format!("keyhole node inspect {}", node.id);
                 let note = Problem::new(ProblemKind::Rejoined, &node.hostname, text, command);
                 self.add(Problem { at: node.joined_at, ..note });

@@ -79,7 +79,8 @@ kinds! {
     RootCa "root_ca" "ENDS SOON";
     /// A value in use or a certificate expires soon, or its CA will soon be distrusted.
     EndsSoon "ends_soon" "ENDS SOON";
-    /// No login with a new credential has been seen. This is only a note, because short logins are missed.
+    /// No login with a new credential has been seen. This is only a note, because short logins are
+    /// missed.
     NoLogin "no_login" "NO LOGIN";
     /// A sync works, but has a warning, or one of its secrets was rolled back. This is only a note.
     SyncNote "sync_note" "SYNC NOTE";
@@ -95,7 +96,8 @@ kinds! {
     NoNode "no_node" "NO NODE";
     /// Some secrets are not used by any service. This is only a note.
     NotUsed "not_used" "NOT USED";
-    /// The join token for managers was shown long ago. This is only a note, because scripts may need the token.
+    /// The join token for managers was shown long ago. This is only a note, because scripts may
+    /// need the token.
     OldToken "old_token" "OLD TOKEN";
     /// The caller may not see everything.
     NotShown "not_shown" "NOT SHOWN";
@@ -105,7 +107,8 @@ kinds! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub kind: ProblemKind,
-    /// The name of the secret, service, machine or operator. Empty if it concerns the whole cluster.
+    /// The name of the secret, service, machine or operator. Empty if it concerns the whole
+    /// cluster.
     pub name: String,
     /// What is wrong. A colon and the command may follow it.
     pub text: String,

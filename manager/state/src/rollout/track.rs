@@ -17,7 +17,8 @@ const MAX_SHARED_SECRETS: usize = 16;
 pub(crate) type VersionSwitches = BTreeMap<SecretId, Option<Version>>;
 
 impl Rollout {
-    /// Adds the crashed units and containers to a paused batch, so that the next change starts them first.
+    /// Adds the crashed units and containers to a paused batch, so that the next change starts them
+    /// first.
     fn keep_lost_replicas(&mut self) {
         let RolloutProgress { restarts, pause, failure: Some(failure), .. } = &mut self.progress
         else {

@@ -19,7 +19,7 @@ fn a_new_manager_needs_the_next_raft_id_and_all_keys() {
     assert_eq!(cluster.state.voters(), [1, 3].into());
 }
 
-/// A removed manager is refused for ever. A new manager that is not in the state yet must not be
+/// A removed manager is refused forever. A new manager that is not in the state yet must not be
 /// mistaken for a removed one.
 #[test]
 fn removed_managers_are_remembered_and_never_come_back() {
@@ -160,7 +160,7 @@ fn raft_membership_converges_and_always_has_a_voter() {
     assert_eq!(step(&cluster, degraded), None);
     assert_eq!(step(&cluster, raft(&[1, 2, 3], &[], &[])), None);
     // The leader was lost during a membership change, so Raft is still in joint consensus. Without
-    // this step, every log entry would need two majorities for ever.
+    // this step, every log entry would need two majorities forever.
     let joint = RaftMembers { joint: true, ..raft(&[1, 2, 3], &[], &[]) };
     assert_eq!(step(&cluster, joint), Some(MembershipStep::SetVoters(set(&[1, 2, 3]))));
     // A demoted manager becomes a learner, and a removed manager leaves.

@@ -8,7 +8,8 @@ use super::*;
 
 const SECRETS: u8 = 4;
 
-/// A cluster with the secrets 0 to 3 and the nodes 1 and 2. Its service 1 has the secret 0 as `key`.
+/// A cluster with the secrets 0 to 3 and the nodes 1 and 2. Its service 1 has the secret 0 as
+/// `key`.
 fn cluster(level: u32) -> Cluster {
     let mut cluster = Cluster::new();
     cluster.run(Command::RaiseLevel { level, members: [1].into() }).unwrap();
@@ -174,7 +175,8 @@ proptest! {
                     update(&mut cluster, requests(&wanted), RunningTasks::Keep)
                 }
                 Step::Revoke(secret) => {
-                    // The state itself has to find the retained grants of a secret that leaves the spec.
+                    // The state itself has to find the retained grants of a secret that leaves the
+                    // spec.
                     let is_in_spec = wanted.values().any(|granted| *granted == secret);
                     running.values_mut().chain([&mut wanted]).for_each(|files| files.retain(|_, granted| *granted != secret));
                     let is_named = |grant: &&Grant| !is_in_spec && grant.secret == SecretId::from_entropy(id(secret));

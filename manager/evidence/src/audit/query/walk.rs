@@ -135,7 +135,8 @@ impl Subject {
     }
 }
 
-/// The grants and tasks at one log index. It is a copy, so that the state is not locked during the walk.
+/// The grants and tasks at one log index. It is a copy, so that the state is not locked during the
+/// walk.
 #[derive(Debug)]
 pub struct Present {
     pub(super) index: u64,

@@ -177,7 +177,8 @@ impl ChangeList {
         self.add_label_keys(service, &before.labels, &next.labels);
     }
 
-    /// The grants of `spec` that `other` does not have. Their secrets are added to those of the command.
+    /// The grants of `spec` that `other` does not have. Their secrets are added to those of the
+    /// command.
     fn grants_missing_in(
         &mut self,
         state: &State,

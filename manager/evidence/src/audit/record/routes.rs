@@ -31,7 +31,8 @@ pub(super) fn changed_routes(
                     routes.push(Route::Node(id.to_string()));
                 }
             }
-            // The text of a field is fixed. A template's row also changes when a former input is removed.
+            // The text of a field is fixed. A template's row also changes when a former input is
+            // removed.
             RowKey::Template(id) => {
                 if state.source_of_field(*id).is_none()
                     && effects.rows.contains(&RowKey::Secret(*id))
