@@ -63,6 +63,7 @@ LAYERS["node-fs"] = [
     {"worker", "config", "metrics"},
     {"tasks"},
     {"cluster"},
+    {"evidence"},
     {"serve"},
     {"process"},
     {"memory"},

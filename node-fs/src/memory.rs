@@ -7,5 +7,3 @@ pub mod state_file;
 pub mod state_memfd;
 pub mod value_memory;
 pub mod values;
-
-pub use crate::evidence::{reader_journal, service_reads};

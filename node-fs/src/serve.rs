@@ -10,5 +10,3 @@ pub mod requirements;
 pub mod stale_opens;
 pub mod view_updater;
 pub mod waiting;
-
-pub use crate::evidence::{audit, crash_watcher as trials, exits};

@@ -11,7 +11,7 @@ use keyhole_evidence::audit::{CHANGE_START, Draft};
 use keyhole_manager::codec::{decode_envelope, encode_row};
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::Store;
-use keyhole_node_fs::memory::service_reads::ServiceReads;
+use keyhole_node_fs::evidence::service_reads::ServiceReads;
 use keyhole_proto::v1;
 use keyhole_state::State;
 use keyhole_wire::chain::ChainedLine;

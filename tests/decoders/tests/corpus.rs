@@ -172,16 +172,16 @@ fn node_file(name: &str) -> Vec<u8> {
 
 #[test]
 fn the_state_files_of_release_0_3_are_read() {
+    use keyhole_node_fs::evidence;
     use keyhole_node_fs::memory::state_file::{StateContent, decode};
-    use keyhole_node_fs::{memory, serve};
 
     fn is_read<T: StateContent>() -> bool {
         decode::<T>(&node_file(T::NAME)).is_some()
     }
-    assert!(is_read::<memory::reader_journal::SavedReaders>());
-    assert!(is_read::<memory::service_reads::SavedServiceReads>());
-    assert!(is_read::<serve::trials::SavedTrials>());
-    assert!(is_read::<serve::audit::UnreportedReads>());
+    assert!(is_read::<evidence::reader_journal::SavedReaders>());
+    assert!(is_read::<evidence::service_reads::SavedServiceReads>());
+    assert!(is_read::<evidence::crash_watcher::SavedTrials>());
+    assert!(is_read::<evidence::audit::UnreportedReads>());
 }
 
 fn compressed(bytes: &[u8]) -> Vec<u8> {

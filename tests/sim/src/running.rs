@@ -10,4 +10,3 @@ pub(crate) struct RunningManager {
     pub(crate) replica: RaftHandle,
     pub(crate) store: Arc<Store>,
 }
-

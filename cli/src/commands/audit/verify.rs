@@ -8,7 +8,7 @@ use keyhole_manager::audit::{
     ChainHead, Checkpoint, Finding, Verifier, VerifyReport, files as list_manager_files,
     node_checkpoints, open,
 };
-use keyhole_node_fs::serve::audit;
+use keyhole_node_fs::evidence::audit;
 use keyhole_proto::v1;
 
 use super::{AuditSource, read_failure};

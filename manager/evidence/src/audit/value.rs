@@ -52,4 +52,3 @@ impl Value {
         [self].into_iter().chain(&self.inputs)
     }
 }
-

@@ -104,4 +104,3 @@ fn offline_node_problem(node: &Node, since: Timestamp, namesake: Option<&Node>) 
     };
     Problem { at: since, ..Problem::new(ProblemKind::NodeAway, &node.hostname, text, command) }
 }
-

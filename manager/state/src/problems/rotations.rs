@@ -94,4 +94,3 @@ impl Collector<'_> {
             .then(|| (format!("a new credential is {} late", short(late)), command))
     }
 }
-

@@ -205,4 +205,3 @@ impl Collector<'_> {
         self.add(Problem { names, ..note });
     }
 }
-
