@@ -10,7 +10,6 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, ValueEnum};
 use keyhole_client::options::global::{self, GlobalOptions};
 use keyhole_secmem::ZeroingAllocator;
-use keyhole_terminal as terminal;
 use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
 use tokio::runtime::Builder;
@@ -27,16 +26,6 @@ mod options;
 mod parse;
 #[cfg(test)]
 mod testing;
-
-mod client {
-    pub(crate) use keyhole_client::*;
-
-    #[cfg(test)]
-    pub(crate) mod bundle {
-        pub(crate) use keyhole_client::bundle::*;
-        pub(crate) use keyhole_client::testing as tests;
-    }
-}
 
 /// Wipes all memory when it is freed, in the daemons and in the CLI.
 #[global_allocator]

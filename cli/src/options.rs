@@ -5,5 +5,3 @@ pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod unit_file;
 pub(crate) mod wait;
-
-pub(crate) use keyhole_client::options::{global, host, labels, update};

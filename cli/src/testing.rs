@@ -14,11 +14,11 @@ use std::sync::{Arc, Mutex};
 
 use clap::{CommandFactory, FromArgMatches};
 use keyhole_proto::v1::control_server::ControlServer;
+use keyhole_terminal::console::Console;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 
 use crate::parse::args::Cli;
-use crate::terminal::console::Console;
 use fake::FakeManager;
 use fake_node::FakeNode;
 

@@ -10,13 +10,12 @@ mod verify;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_manager::audit::files;
 use keyhole_proto::v1::AuditKind;
-
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::help;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::help;
 pub(crate) use options::AuditOptions;
 use query::{AuditExposedArgs, AuditSearchArgs};
 use tail::AuditTailArgs;

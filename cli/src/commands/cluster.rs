@@ -11,15 +11,15 @@ mod update;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
+use keyhole_client::contexts::ContextStore;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
-use crate::client::contexts::ContextStore;
-use crate::client::manager::ManagerClient;
 use crate::commands::operator;
-use crate::options::global::GlobalOptions;
 use crate::options::unit_file::CommandLine;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 use backup::{ClusterBackupArgs, ClusterRestoreArgs};
 use imported_ca::ImportedCa;
 use lock::{ClusterRotateStoreKeysArgs, ClusterShredArgs, ClusterUnlockArgs, ClusterUnlockKeyArgs};
@@ -43,7 +43,7 @@ pub(crate) enum ClusterCommand {
         keyhole cluster join-token -q worker | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
     Join(ClusterJoinArgs),
     /// Show the state and the settings of the cluster
-    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole cluster status\n  \
         keyhole cluster status --wait     # after 'manager run ... &'\n  \
         keyhole cluster status --check || echo 'look after the cluster'     # in a cron job\n  \

@@ -7,18 +7,17 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-
-use crate::client::bundle::CredentialBundle;
-use crate::client::contexts::{ContextStore, DEFAULT};
-use crate::options::global::GlobalOptions;
-use crate::options::host::{MANAGER_HOST, host_and_port};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
-use crate::terminal::text::time;
+use keyhole_client::bundle::CredentialBundle;
+use keyhole_client::contexts::{ContextStore, DEFAULT};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host::{MANAGER_HOST, host_and_port};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::text::time;
 
 /// The fields depend on the kind of context, so a test compares this list with the output.
 const INSPECT_HELP: &str = "Examples:\n  \
@@ -54,7 +53,7 @@ pub(crate) enum ContextCommand {
     /// List contexts; a star marks the current one
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole context ls\n  \
         keyhole context ls --format '{{.Name}} {{.Expires}}'", &COLUMNS)
     )]
@@ -161,7 +160,7 @@ impl ContextCommand {
 
 impl ContextCreateArgs {
     fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
-        crate::terminal::value::protect_process()?;
+        keyhole_terminal::value::protect_process()?;
         let mut bundle = CredentialBundle::read(&self.from)?;
         if !self.managers.is_empty() {
             bundle.managers = self.managers;
@@ -347,10 +346,10 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use clap::{CommandFactory, FromArgMatches};
+    use keyhole_client::bundle::NewFile;
     use tempfile::TempDir;
 
     use super::*;
-    use crate::client::bundle::NewFile;
     use crate::parse::args::Cli;
 
     #[derive(Clone, Default)]
@@ -372,7 +371,7 @@ mod tests {
     fn home() -> TempDir {
         let home = tempfile::tempdir().unwrap();
         let mut file = NewFile::create(&home.path().join("ann.toml")).unwrap();
-        file.write(&crate::client::bundle::tests::bundle("ann", 4_000_086_400)).unwrap();
+        file.write(&keyhole_client::testing::bundle("ann", 4_000_086_400)).unwrap();
         file.keep();
         home
     }
@@ -474,7 +473,7 @@ mod tests {
         let home = home();
         let path = home.path().join("old.toml");
         let mut file = NewFile::create(&path).unwrap();
-        file.write(&crate::client::bundle::tests::bundle("ann", 1_000_000_000)).unwrap();
+        file.write(&keyhole_client::testing::bundle("ann", 1_000_000_000)).unwrap();
         file.keep();
         let path = path.display().to_string();
         keyhole(&home, &["context", "create", "old", "--from", &path]).unwrap();

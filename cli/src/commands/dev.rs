@@ -20,18 +20,18 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host::ManagerAddress;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
+use keyhole_terminal::child::{self, EndRequest, HandledSignals, exit_code};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use tokio::time::Instant;
 
-use crate::client::manager::ManagerClient;
 use crate::commands::ui::UiServer;
-use crate::options::global::GlobalOptions;
-use crate::options::host::ManagerAddress;
-use crate::terminal::child::{self, EndRequest, HandledSignals, exit_code};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 use environment::DevEnvironment;
 pub(crate) use processes::DevPartArgs;
 use processes::{DevDaemons, keyhole};

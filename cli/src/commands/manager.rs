@@ -11,19 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host::{UNIT_DATA_DIR, host_and_port};
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::kubernetes::KubernetesConfig;
 use keyhole_manager::unlock::UnlockProgram;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
 use crate::commands::audit::AuditOptions;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
-use crate::options::global::GlobalOptions;
-use crate::options::host::{UNIT_DATA_DIR, host_and_port};
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
 use crate::options::unit_file::CommandLine;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 use admin::{ManagerSelection, ManagerTransferLeaderArgs};
 use next_start::PackagedUnit;
 
@@ -40,7 +40,7 @@ pub(crate) enum ManagerCommand {
     /// List the managers of the cluster
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole manager ls\n  \
         keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n  \
         keyhole manager ls --wait 3     # after a join or a restart", &admin::COLUMNS)

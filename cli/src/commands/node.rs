@@ -9,23 +9,23 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use keyhole_client::connection;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host;
 use keyhole_node_fs::config::{KubernetesPaths, NodeConfig, NodeError};
 use keyhole_node_fs::process::supervisor::{SupervisorError, succession};
 use keyhole_node_fs::serve::caller::IdentitySource;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::inspect::{InspectFormat, pretty_lines};
+use keyhole_terminal::render::listing::ListOptions;
+use keyhole_terminal::text::time;
 
-use crate::client::connection;
-use crate::options::global::GlobalOptions;
-use crate::options::host;
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
 use crate::options::wait::WaitTimeout;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::inspect::{InspectFormat, pretty_lines};
-use crate::terminal::render::listing::ListOptions;
-use crate::terminal::text::time;
 
 /// The commands below `keyhole node`.
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,7 @@ pub(crate) enum NodeCommand {
     #[command(hide = true)]
     Mounter(LogOptions),
     /// Show the state of this machine's node
-    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole node status\n  \
         keyhole node status --wait     # after 'node run ... &'\n  \
         keyhole node status --format '{{.Manager}} {{.Trouble}}'", datum))]
@@ -56,13 +56,13 @@ pub(crate) enum NodeCommand {
     /// List the nodes of the cluster
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole node ls\n  \
         keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &admin::COLUMNS)
     )]
     Ls(ListOptions),
     /// Show everything about nodes
-    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole node inspect --pretty alpha\n  \
         keyhole node inspect --format '{{json .Spec.Labels}}' alpha", admin::datum))]
     Inspect(admin::NodeInspectArgs),
@@ -77,9 +77,9 @@ pub(crate) enum NodeCommand {
         prints on the machine.")]
     Replace(admin::NodeReplaceArgs),
     /// List the tasks of nodes
-    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole node ps alpha\n  \
-        keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta", &crate::terminal::task_table::COLUMNS))]
+        keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta", &keyhole_terminal::task_table::COLUMNS))]
     Ps(admin::NodePsArgs),
     /// Remove nodes from the cluster
     #[command(

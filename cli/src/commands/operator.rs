@@ -8,21 +8,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use keyhole_client::bundle::{CredentialBundle, NewFile, role_word};
+use keyhole_client::contexts::{Context, ContextStore};
+use keyhole_client::manager::{ManagerClient, about, object, removed_name, renewed_bundle};
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::text::{natural, time};
+use keyhole_terminal::value;
 use keyhole_wire::tls::certificate::key_and_csr;
-
-use crate::client::bundle::{CredentialBundle, NewFile, role_word};
-use crate::client::contexts::{Context, ContextStore};
-use crate::client::manager::{ManagerClient, about, object, removed_name, renewed_bundle};
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::{Console, for_each};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
-use crate::terminal::text::{natural, time};
-use crate::terminal::value;
 
 static COLUMNS: Columns = Columns {
     headings: &[
@@ -59,13 +58,13 @@ pub(crate) enum OperatorCommand {
     /// List operators
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole operator ls\n  \
         keyhole operator ls -f role=admin --format '{{.Name}} {{.Expires}}'", &COLUMNS)
     )]
     Ls(ListOptions),
     /// Show everything about operators
-    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole operator inspect ann\n  \
         keyhole operator inspect --format '{{.ExpiresAt}}' ann", datum))]
     Inspect(OperatorInspectArgs),

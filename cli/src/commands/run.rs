@@ -12,21 +12,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_client::connection;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::Target;
 use keyhole_launcher::{Environment, Variable};
 use keyhole_node_fs::serve::mounter::own_namespace;
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use rustix::fs::{Access, access};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
-use crate::client::connection;
 use crate::commands::task::{DEFAULT_WAIT, millis};
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 /// Examples at the end of `keyhole run --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \

@@ -22,17 +22,17 @@ pub(super) use status::TaskProgress;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use keyhole_client::manager::{ManagerClient, about};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_client::seal::SealPurpose;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::{self, ValueOptions};
 
-use crate::client::manager::{ManagerClient, about};
-use crate::client::seal::SealPurpose;
 use crate::commands::audit::query;
-use crate::options::global::GlobalOptions;
-use crate::options::labels::{self, Label};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value::{self, ValueOptions};
 
 /// The commands below `keyhole secret`.
 #[derive(Debug, Subcommand)]
@@ -78,14 +78,14 @@ pub(crate) enum SecretCommand {
     /// List secrets
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret ls -f label=env=prod\n  \
         keyhole secret ls -q -f name=db_\n  \
         keyhole secret ls --format 'table {{.Name}}\\t{{.Version}}'", &show::COLUMNS)
     )]
-    Ls(crate::terminal::render::listing::ListOptions),
+    Ls(keyhole_terminal::render::listing::ListOptions),
     /// Show everything about secrets except their values
-    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole secret inspect db_password\n  \
         keyhole secret inspect --format '{{.CurrentVersion}}' db_password\n  \
         keyhole secret inspect --format '{{json .Spec.Labels}}' db_password", show::datum))]
@@ -99,17 +99,17 @@ pub(crate) enum SecretCommand {
     )]
     Rm(remove::SecretRmArgs),
     /// List the versions of a secret
-    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret history db_password\n  \
         keyhole secret history -f pinned=yes --format '{{.Version}} {{.CreatedAt}}' db_password", &show::HISTORY))]
     History(show::SecretHistoryArgs),
     /// List the services, nodes and operators that can get a secret
-    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret access db_password\n  \
         keyhole secret access db_password --since 30d     # also services that have lost it", &query::ACCESS))]
     Access(query::SecretAccessArgs),
     /// Show which task has which version of a secret
-    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
         keyhole secret status -q -f state=outdated db_password   # ids of tasks with an old version\n\n\
         States: current, outdated, unknown, behind, pending, unreachable, revoked. Only current is good news.", &status::COLUMNS))]

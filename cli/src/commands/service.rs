@@ -7,15 +7,14 @@ mod file;
 mod show;
 
 use clap::{Args, Subcommand};
+use keyhole_client::manager::{ManagerClient, object, removed_name};
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::{Constraint, GrantSpec};
 use keyhole_proto::v1;
-
-use crate::client::manager::{ManagerClient, object, removed_name};
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::{Console, for_each};
-use crate::terminal::failure::Failure;
-use crate::terminal::prompt::confirm;
-use crate::terminal::task_table::{PsOptions, TaskTable};
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::task_table::{PsOptions, TaskTable};
 
 /// The commands below `keyhole service`.
 #[derive(Debug, Subcommand)]
@@ -52,21 +51,21 @@ pub(crate) enum ServiceCommand {
     /// List services
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole service ls\n  \
         keyhole service ls -f label=tier=front --format 'table {{.Name}}\\t{{.Tasks}}'", &show::COLUMNS)
     )]
-    Ls(crate::terminal::render::listing::ListOptions),
+    Ls(keyhole_terminal::render::listing::ListOptions),
     /// Show everything about services
-    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::object("Examples:\n  \
         keyhole service inspect --pretty web\n  \
         keyhole service inspect \\\n    \
         --format '{{range .Spec.Secrets}}{{println .SecretName .File.Name}}{{end}}' web", show::datum))]
     Inspect(show::ServiceInspectArgs),
     /// List the tasks of services
-    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+    #[command(after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole service ps web\n  \
-        keyhole service ps --no-trunc -f desired-state=running web api", &crate::terminal::task_table::COLUMNS))]
+        keyhole service ps --no-trunc -f desired-state=running web api", &keyhole_terminal::task_table::COLUMNS))]
     Ps(ServicePsArgs),
     /// Remove services; their tasks lose their files
     #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole service rm web api")]

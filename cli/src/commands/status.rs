@@ -6,24 +6,24 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_manager::problems::{ProblemKind, short};
 use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, OutputFormat};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::inspect::InspectFormat;
+use keyhole_terminal::render::moment::TemplateTime;
+use keyhole_terminal::text::printable;
 use tonic::Code;
 
-use crate::client::manager::ManagerClient;
 use crate::commands::cluster::status::{EXIT_UNUSABLE, exit_code, finish_check};
 use crate::commands::node;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::{Console, OutputFormat};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::inspect::InspectFormat;
-use crate::terminal::render::moment::TemplateTime;
-use crate::terminal::text::printable;
 
 /// The end of the help of `keyhole status`.
 pub(crate) fn help() -> String {
-    crate::terminal::help::object(
+    keyhole_terminal::help::object(
         "Examples:\n  keyhole status\n  keyhole status --format json\n  keyhole status --check",
         Report::datum,
     )

@@ -5,16 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use keyhole_client::connection;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
-
-use crate::client::connection;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
-use crate::terminal::text::{natural, time};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use keyhole_terminal::text::{natural, time};
 
 /// Default limit for waiting until a task has its files.
 pub(crate) const DEFAULT_WAIT: &str = "10s";
@@ -30,7 +29,7 @@ pub(crate) enum TaskCommand {
     /// List the tasks of this node
     #[command(
         visible_alias = "list",
-        after_help = crate::terminal::help::list("Examples:\n  \
+        after_help = keyhole_terminal::help::list("Examples:\n  \
         keyhole task ls\n  \
         keyhole task ls -q -f service=web", &COLUMNS)
     )]

@@ -14,10 +14,10 @@ mod server;
 use clap::Args;
 
 pub(super) use self::server::UiServer;
-use crate::client::manager::ManagerClient;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
 /// Examples at the end of `keyhole ui --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \

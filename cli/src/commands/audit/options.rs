@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use keyhole_manager::audit::{AuditConfig, LEAST_FILE_BYTES};
-
-use crate::terminal::failure::Failure;
-use crate::terminal::text::size;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::size;
 
 /// The options of `keyhole manager run` for the audit.
 #[derive(Debug, Args)]

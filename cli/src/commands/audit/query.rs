@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgGroup, Args};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1::{self, AuditKind};
-
-use crate::client::manager::ManagerClient;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::{Console, OutputFormat};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
-use crate::terminal::text::time;
+use keyhole_terminal::console::{Console, OutputFormat};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::text::time;
 
 /// A grant is unused after this time without a read.
 const UNUSED_AFTER: Duration = Duration::from_secs(30 * 86_400);

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host::ManagerAddress;
 use keyhole_manager::audit::{LONGEST_LINE, next_line, open};
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
 use super::{AuditSource, DATA_DIR, read_failure};
-use crate::client::manager::ManagerClient;
-use crate::options::global::GlobalOptions;
-use crate::options::host::ManagerAddress;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

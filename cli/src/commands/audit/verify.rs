@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_manager::audit::{
     ChainHead, Checkpoint, Finding, Verifier, VerifyReport, files as list_manager_files,
     node_checkpoints, open,
 };
 use keyhole_node_fs::evidence::audit;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 
 use super::{AuditSource, read_failure};
-use crate::client::manager::ManagerClient;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
 
 /// Arguments of `keyhole audit verify`.
 #[derive(Debug, Args)]

@@ -8,9 +8,8 @@ use std::{fs, io};
 
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1::BackupHeader;
-
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 
 /// These names sort by time. They have no colons, which SMB refuses.
 pub(super) fn file_name(header: &BackupHeader) -> Result<String, Failure> {

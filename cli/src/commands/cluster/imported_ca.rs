@@ -10,13 +10,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use keyhole_client::credentials::expect_file;
+use keyhole_client::seal::{SealPurpose, SealRecipient};
 use keyhole_proto::v1;
 use keyhole_secmem::{ReadError, SecretBytes};
-
-use crate::client::credentials::expect_file;
-use crate::client::seal::{SealPurpose, SealRecipient};
-use crate::terminal::failure::Failure;
-use crate::terminal::value::protect_process;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::protect_process;
 
 const MAX_FILE_BYTES: usize = 64 << 10;
 

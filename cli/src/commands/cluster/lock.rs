@@ -5,21 +5,21 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::seal::SealPurpose;
 use keyhole_domain::ClusterId;
 use keyhole_manager::unlock::UnlockProgram;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::{protect_process, typed_secret};
 use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo};
 use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use crate::client::manager::ManagerClient;
-use crate::client::seal::SealPurpose;
 use crate::commands::manager::admin::warn_of_new_key_files;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value::{protect_process, typed_secret};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a manager may take to accept requests after it was unlocked.

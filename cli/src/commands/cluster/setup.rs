@@ -13,6 +13,10 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use keyhole_client::connection::manager_over_unix;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::host::{ManagerAddress, UNIT_DATA_DIR, host_and_port};
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::store::Store;
 use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
@@ -21,17 +25,13 @@ use keyhole_node_fs::memory::registry;
 use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::{protect_process, typed_secret};
 use keyhole_wire::token::JoinToken;
 
-use crate::client::connection::manager_over_unix;
-use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
-use crate::options::global::GlobalOptions;
-use crate::options::host::{ManagerAddress, UNIT_DATA_DIR, host_and_port};
 use crate::options::unit_file::CommandLine;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value::{protect_process, typed_secret};
 use services::{MANAGER, NODE};
 use settings::UnitVariables;
 

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_manager::api::operator::can_change;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::inspect::{InspectFormat, pretty_lines, pretty_list};
+use keyhole_terminal::text::{manager_role, manager_status, size, time};
 
 use crate::commands::cluster::lock::{self, fetch_status};
-use crate::options::global::GlobalOptions;
 use crate::options::wait::WaitTimeout;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::inspect::{InspectFormat, pretty_lines, pretty_list};
-use crate::terminal::text::{manager_role, manager_status, size, time};
 
 /// Arguments of `keyhole cluster status`.
 #[derive(Debug, Args)]

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::text::size;
 
-use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
 use crate::commands::service::file_loss_warning;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::prompt::confirm;
-use crate::terminal::text::size;
 
 /// Whether nodes may run services that have no constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

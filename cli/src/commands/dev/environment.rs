@@ -25,11 +25,10 @@ use keyhole_node_fs::kernel::cgroups::{
 };
 use keyhole_node_fs::kernel::mount::{MountError, remove_stale};
 use keyhole_node_fs::kernel::mountinfo;
+use keyhole_terminal::failure::Failure;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use serde::{Deserialize, Serialize};
-
-use crate::terminal::failure::Failure;
 
 /// How long killed processes may take to disappear.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use keyhole_terminal::text::shell_word;
+
 use super::environment::DevEnvironment;
-use crate::terminal::text::shell_word;
 
 /// Text above the hint when a shell runs.
 pub(super) const SHELL_BANNER: &str = "This shell is a task of the service 'dev', with a manager and a node of its own; when it ends, they end.\n";

@@ -19,13 +19,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_terminal::child::{self, exit_code, signal};
+use keyhole_terminal::failure::Failure;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::environment::DevEnvironment;
-use crate::terminal::child::{self, exit_code, signal};
-use crate::terminal::failure::Failure;
 
 const SELF_EXE: &str = "/proc/self/exe";
 /// How long the manager or the node may take to start.

@@ -2,17 +2,17 @@
 //! cluster's managers.
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, about, object, removed_name};
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::text::{manager_role, manager_status, natural};
 
-use crate::client::manager::{ManagerClient, about, object, removed_name};
-use crate::options::global::GlobalOptions;
 use crate::options::wait::WaitTimeout;
-use crate::terminal::console::{Console, for_each};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
-use crate::terminal::text::{manager_role, manager_status, natural};
 
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[

@@ -12,10 +12,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown, sym
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use keyhole_terminal::failure::Failure;
 use nix::unistd::User;
 use rustix::fs::OFlags;
-
-use crate::terminal::failure::Failure;
 
 /// The sandbox hides these folders.
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];

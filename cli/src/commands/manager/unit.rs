@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::authz::operator_group;
 use keyhole_manager::keys::USER;
+use keyhole_terminal::failure::Failure;
 use nix::unistd::Group;
 use rustix::fs::{major, minor};
 
 use super::sandbox::{Obstacle, UnitSandbox, io_obstacle};
-use crate::terminal::failure::Failure;
 
 const TPM: &str = "/dev/tpmrm0";
 const TPM_GROUP: &str = "tss";

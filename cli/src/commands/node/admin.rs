@@ -1,21 +1,21 @@
 //! `keyhole node ls`, `inspect`, `update`, `ps` and `rm`: commands about the cluster's nodes.
 
 use clap::{Args, ValueEnum};
+use keyhole_client::manager::{ManagerClient, about, object, removed_name};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
 use keyhole_proto::v1;
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use keyhole_terminal::task_table::{PsOptions, TaskTable};
+use keyhole_terminal::text::{natural, time};
 
-use crate::client::manager::{ManagerClient, about, object, removed_name};
 use crate::commands::service::tasks_lose_files;
-use crate::options::global::GlobalOptions;
-use crate::options::labels::{self, Label};
-use crate::terminal::console::{Console, for_each};
-use crate::terminal::failure::Failure;
-use crate::terminal::prompt::confirm;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
-use crate::terminal::task_table::{PsOptions, TaskTable};
-use crate::terminal::text::{natural, time};
 
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[

@@ -5,10 +5,10 @@
 
 use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
+use keyhole_terminal::text::shell_word;
 use keyhole_wire::records::hold_kind_in;
 
 use super::readers::{outdated, task_location};
-use crate::terminal::text::shell_word;
 
 /// The advice for the first outdated task. Empty if there is none.
 pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {

@@ -1,21 +1,21 @@
 //! `keyhole secret apply`: creates or rotates secrets, idempotently.
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_client::seal::SealPurpose;
+use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, result_lines};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::{self, ValueOptions};
 use tonic::Code;
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::values;
-use crate::client::manager::{ManagerClient, object};
-use crate::client::seal::SealPurpose;
-use crate::client::secrets::{AppliedSecret, SecretChange, apply, result_lines};
-use crate::options::global::GlobalOptions;
-use crate::options::labels::{self, Label};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value::{self, ValueOptions};
 
 /// Arguments of `keyhole secret apply`.
 #[derive(Debug, Args)]

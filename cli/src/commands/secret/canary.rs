@@ -16,14 +16,15 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(in crate::commands) use self::judge::describe_task;
+use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::secrets::{result_lines, rollouts};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+
 use self::judge::{Assessment, Judge};
 use super::delivery::WaitOptions;
 use super::values;
-use crate::client::manager::{ManagerClient, object};
-use crate::client::secrets::{result_lines, rollouts};
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 const DEFAULT_SOAK_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

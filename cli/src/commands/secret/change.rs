@@ -1,14 +1,13 @@
 //! `keyhole secret rollback` and `update`: changes that need no new value.
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, about};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollback_secrets_request::Item;
-
-use crate::client::manager::{ManagerClient, about};
-use crate::options::global::GlobalOptions;
-use crate::options::labels::{self, Label};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
 /// Arguments of `keyhole secret rollback`.
 #[derive(Debug, Args)]
@@ -67,7 +66,7 @@ impl SecretRollbackArgs {
         for secret in &changed {
             console.line(&format!("{}: version {}", secret.name, secret.version))?;
         }
-        console.print(&crate::client::secrets::result_lines(&changed))?;
+        console.print(&keyhole_client::secrets::result_lines(&changed))?;
         changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
         self.wait.run(&mut manager, console, &changed).await
     }

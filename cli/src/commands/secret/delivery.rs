@@ -4,13 +4,13 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_client::manager::ManagerClient;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use tokio::time::{Instant, timeout_at};
 
 use super::read_wait;
-use crate::client::manager::ManagerClient;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]

@@ -5,6 +5,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, result_lines, values_of};
 use keyhole_domain::{SecretName, SectionName};
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
@@ -13,16 +17,11 @@ use keyhole_rotator::stores::batch::{Batches, SPLIT_WARNING};
 use keyhole_rotator::stores::env_file::{self, EnvDialect, MAX_FILE_BYTES};
 use keyhole_rotator::stores::fetch::{FetchedItem, FetchedPage, FieldValue};
 use keyhole_rotator::stores::walk::{NamedItem, StoreWalk, item_label};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value;
 use tonic::Code;
 use zeroize::Zeroizing;
-
-use crate::client::manager::ManagerClient;
-use crate::client::secrets::{AppliedSecret, SecretChange, apply, result_lines, values_of};
-use crate::options::global::GlobalOptions;
-use crate::options::labels::{self, Label};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value;
 
 /// Arguments of `keyhole secret import`.
 #[derive(Debug, Args)]

@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::secrets::rollouts;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1::{self, rollout_info::Phase};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::{advice, readers, survival};
-use crate::client::manager::{ManagerClient, object};
-use crate::client::secrets::rollouts;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the managers may be unavailable, as during an election.

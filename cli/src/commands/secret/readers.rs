@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1::{self, idle_holder};
+use keyhole_terminal::text::time;
 use keyhole_wire::records::hold_kind_in;
-
-use crate::terminal::text::time;
 
 /// The processes of a task that have another version than their files show.
 pub(super) fn outdated(task: &v1::TaskDelivery) -> impl Iterator<Item = &v1::Holder> {

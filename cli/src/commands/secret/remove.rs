@@ -1,12 +1,11 @@
 //! `keyhole secret rm`: removes secrets that no service uses any more.
 
 use clap::Args;
-
-use crate::client::manager::ManagerClient;
-use crate::client::secrets::{lost_rollbacks, remove};
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::{Console, for_each};
-use crate::terminal::failure::Failure;
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::secrets::{lost_rollbacks, remove};
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
 
 /// Arguments of `keyhole secret rm`.
 #[derive(Debug, Args)]

@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::secrets::rollouts;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1::{self, rollout_info::Phase};
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::delivery::WaitOptions;
 use super::read_wait::describe_rollout;
 use super::readers;
-use crate::client::manager::{ManagerClient, object};
-use crate::client::secrets::rollouts;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between requests that make the managers poll the nodes.

@@ -1,18 +1,18 @@
 //! `keyhole secret rotate`: replaces the value of one secret, or of several secrets in one step.
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::seal::SealPurpose;
+use keyhole_client::secrets;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::value::{self, ValueOptions};
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::{renew, values};
-use crate::client::manager::{ManagerClient, object};
-use crate::client::seal::SealPurpose;
-use crate::client::secrets;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::value::{self, ValueOptions};
 
 /// Arguments of `keyhole secret rotate`.
 #[derive(Debug, Args)]

@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::Verdict;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use keyhole_terminal::text::natural;
 
 use super::delivery::WaitOptions;
 use super::{advice, readers};
-use crate::client::manager::{ManagerClient, about, object};
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
-use crate::terminal::text::natural;
 
 /// Arguments of `keyhole secret status`.
 #[derive(Debug, Args)]

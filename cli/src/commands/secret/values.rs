@@ -7,11 +7,10 @@ use std::time::UNIX_EPOCH;
 use clap::Args;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
-use crate::terminal::value::ValueOptions;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
+use keyhole_terminal::value::ValueOptions;
 
 /// The option that says when a value expires.
 #[derive(Debug, Clone, Copy, Default, Args)]

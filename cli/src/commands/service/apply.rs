@@ -4,16 +4,16 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::prompt::confirm;
 
 use super::file::{self, ServiceFile};
 use super::file_loss_warning;
-use crate::client::manager::{ManagerClient, about, object};
 use crate::commands::secret::WaitOptions;
-use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
-use crate::terminal::prompt::confirm;
 
 /// All changes are committed in one Raft entry.
 const MAX_FILE_BYTES: usize = 1 << 20;

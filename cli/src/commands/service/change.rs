@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels::{self, Label};
+use keyhole_client::options::update::{UPDATE_OPTIONS, UpdateOptions};
 use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern};
 use keyhole_proto::v1;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
 use super::{parse_constraints, parse_grants};
-use crate::client::manager::{ManagerClient, about, object};
 use crate::commands::secret::WaitOptions;
-use crate::options::global::GlobalOptions;
-use crate::options::labels::{self, Label};
-use crate::options::update::{UPDATE_OPTIONS, UpdateOptions};
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]";
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use keyhole_client::options::update::{format_monitor, parse_monitor};
 use keyhole_domain::{OnRotate, PodPattern, SERVICE_FILE_LABEL, ServiceName, UpdateConfig};
 use keyhole_proto::v1;
 use keyhole_wire::records::{update_config, update_config_record};
@@ -10,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::{parse_constraint, parse_grant};
-use crate::options::update::{format_monitor, parse_monitor};
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, bound(deserialize = "T: Deserialize<'de> + Ord"))]

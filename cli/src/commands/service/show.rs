@@ -1,19 +1,18 @@
 //! `keyhole service ls` and `inspect`: show services.
 
 use clap::Args;
+use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_client::options::labels;
+use keyhole_client::options::update::format_monitor;
 use keyhole_proto::v1;
-
-use crate::client::manager::{ManagerClient, object};
-use crate::options::global::GlobalOptions;
-use crate::options::labels;
-use crate::options::update::format_monitor;
-use crate::terminal::console::{Console, for_each};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
-use crate::terminal::text::{natural, time};
+use keyhole_terminal::console::{Console, for_each};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::datum::Datum;
+use keyhole_terminal::render::filter::{Filter, FilterSubject};
+use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use keyhole_terminal::text::{natural, time};
 
 pub(super) static COLUMNS: Columns = Columns {
     headings: &[

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use keyhole_client::manager::ManagerClient;
 use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 use maud::{DOCTYPE, Markup, html};
 use tonic::Code;
 
 use super::route::{ObjectKind, Query, Route};
-use crate::client::manager::ManagerClient;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
 
 /// The row limit of a table without pagination.
 pub(super) const MAX_ROWS: usize = 200;

@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 
 use keyhole_proto::v1::{self, AuditKind};
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 use maud::{Markup, html};
 use serde::Serialize;
 use tonic::{Code, Status};
@@ -12,8 +14,6 @@ use tonic::{Code, Status};
 use super::components::{Page, PageContext, Tone, link, node_link, state, table, text, timestamp};
 use super::route::{ObjectKind, Query};
 use crate::commands::audit::query::{TimeArg, read_note, version_ranges};
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
 
 const DEFAULT_SINCE: &str = "7d";
 const PAGE_ROWS: usize = 100;
@@ -213,7 +213,7 @@ pub(super) async fn export(ctx: &mut PageContext<'_>) -> Result<String, Failure>
 /// name that starts like a formula. Some split at `;` despite the quotes, so that starts a cell too.
 fn csv_cell(text: &str) -> String {
     let mut escaped = String::new();
-    for part in crate::terminal::text::printable(text).split_inclusive(';') {
+    for part in keyhole_terminal::text::printable(text).split_inclusive(';') {
         if part.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']) {
             escaped.push('\'');
         }

@@ -1,14 +1,14 @@
 //! The lists of secrets, services and nodes, page by page, and the search over all three.
 
 use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::listing::short;
 use maud::{Markup, html};
 
 use super::components::{
     Page, PageContext, command, labels, link, links, node_link, node_state, table, text,
 };
 use super::route::{ObjectKind, Query};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::listing::short;
 
 const PAGE_ROWS: u32 = 50;
 const SEARCH_ROWS: u32 = 10;

@@ -1,7 +1,10 @@
 //! The pages of one service and of one node.
 
+use keyhole_client::manager::object;
 use keyhole_domain::OnRotate;
 use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::listing::short;
 use maud::{Markup, html};
 
 use super::components::{
@@ -9,9 +12,6 @@ use super::components::{
     text,
 };
 use super::route::ObjectKind;
-use crate::client::manager::object;
-use crate::terminal::failure::Failure;
-use crate::terminal::render::listing::short;
 
 pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
     let service = ctx.manager.api.inspect_service(object(name)).await?.into_inner();

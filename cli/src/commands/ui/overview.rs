@@ -2,6 +2,8 @@
 
 use keyhole_manager::problems::ProblemKind;
 use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::natural;
 use maud::{Markup, html};
 
 use super::components::{
@@ -10,8 +12,6 @@ use super::components::{
 use super::lists::node_table;
 use super::route::{ObjectKind, Query};
 use crate::commands::status;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::natural;
 
 /// The other nodes are in their list.
 const SHOWN_NODES: usize = 12;

@@ -1,7 +1,11 @@
 //! The page of one secret: its rollout progress, tasks, versions, and who has access.
 
+use keyhole_client::manager::object;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::render::listing::short;
+use keyhole_terminal::text::{natural, size, time};
 use maud::{Markup, html};
 
 use super::components::{
@@ -9,11 +13,7 @@ use super::components::{
     timestamp,
 };
 use super::route::ObjectKind;
-use crate::client::manager::object;
 use crate::commands::secret::{TaskProgress, advice, canary, readers, status};
-use crate::terminal::failure::Failure;
-use crate::terminal::render::listing::short;
-use crate::terminal::text::{natural, size, time};
 
 /// A segment of the progress bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,6 +14,10 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use keyhole_client::manager::ManagerClient;
+use keyhole_client::options::global::GlobalOptions;
+use keyhole_terminal::failure::Failure;
+use keyhole_terminal::text::time;
 use maud::{Markup, html};
 use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
@@ -23,10 +27,6 @@ use tonic::Code;
 use super::components::{Page, PageContext, frame};
 use super::route::{ObjectKind, Query, Route};
 use super::{history, lists, objects, overview, secret};
-use crate::client::manager::ManagerClient;
-use crate::options::global::GlobalOptions;
-use crate::terminal::failure::Failure;
-use crate::terminal::text::time;
 
 const TOKEN_HEADER: &str = "x-keyhole-token";
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use keyhole_client::connection;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_terminal::console::Console;
+use keyhole_terminal::failure::Failure;
 
-use crate::client::connection;
 use crate::options::wait::WaitTimeout;
-use crate::terminal::console::Console;
-use crate::terminal::failure::Failure;
 
 /// The unit of this machine's manager.
 pub(super) const MANAGER: &str = "keyhole-manager";

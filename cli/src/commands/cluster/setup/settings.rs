@@ -6,14 +6,14 @@ use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
+use keyhole_client::options::host::NODE_SOCKET;
 use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::unlock::UnlockProgram;
+use keyhole_terminal::failure::Failure;
 
 use crate::commands::manager::ManagerRunArgs;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
-use crate::options::host::NODE_SOCKET;
 use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile, quoted};
-use crate::terminal::failure::Failure;
 
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
 const KEK_FILE: &str = "KEYHOLE_MANAGER_RUN_KEK_FILE";

@@ -13,10 +13,10 @@ use std::time::Duration;
 use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollout_info::Phase;
+use keyhole_terminal::render::listing::short;
 use keyhole_wire::records::hold_kind_in;
 
 use crate::commands::secret::{read_wait, readers};
-use crate::terminal::render::listing::short;
 
 /// A program must read the new version within the soak time, or within this time if it is longer.
 const MIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
