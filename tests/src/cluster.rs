@@ -17,7 +17,7 @@ use crate::command::{Ran, command_on, plain_command, run};
 use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::Ground;
 use crate::network::Network;
-pub(crate) use crate::network::free_address;
+use crate::network::free_address;
 use crate::operate::create_secrets;
 use crate::relay::Relay;
 use crate::wait;

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
-use crate::cluster::free_address;
+use crate::network::free_address;
 
 /// The last part of each token that this server accepts.
 pub const SIGNATURE: &str = "signed";
