@@ -185,7 +185,7 @@ fn uses_child_exit_codes(argv: &[OsString]) -> bool {
 
 /// The index of the command's name, such as `secret`, which follows the global options.
 fn command_index(argv: &[OsString]) -> Option<usize> {
-    const WITH_VALUE: [&str; 11] = [
+    const WITH_VALUE: [&str; 12] = [
         "-H",
         "--host",
         "-c",
@@ -194,6 +194,7 @@ fn command_index(argv: &[OsString]) -> Option<usize> {
         "--cert",
         "--key",
         "--ca",
+        "--pod-token",
         "--node-socket",
         "--config",
         "--output",
@@ -340,6 +341,15 @@ mod tests {
         let mut missing = Vec::new();
         visit(&Cli::command(), "keyhole", &mut missing);
         assert!(missing.is_empty(), "no examples in the help of {missing:?}");
+    }
+
+    #[test]
+    fn the_value_of_a_global_option_is_not_taken_for_the_command() {
+        for option in Cli::command().get_arguments().filter(|arg| arg.get_action().takes_values()) {
+            let flag = format!("--{}", option.get_long().unwrap());
+            let argv = ["keyhole", &flag, "value", "run"].map(OsString::from);
+            assert_eq!(command_index(&argv), Some(3), "{flag}");
+        }
     }
 
     #[test]
