@@ -465,7 +465,11 @@ mod tests {
         assert!(with(&["--host", "unix:///nonexistent"]).contains("unix:///nonexistent"));
         let both = with(&["--host", "unix:///nonexistent", "--context", "prod"]);
         assert!(both.contains("either --host or --context"), "{both}");
-        assert!(with(&["--context", "default"]).contains("unix:///run/keyhole/manager.sock"));
+        // The default context is this machine's socket, where a real manager may listen.
+        let dir = home.path().join("contexts").display().to_string();
+        let argv = ["keyhole", "--context-dir", &dir, "--context", "default", "secret", "ls"];
+        let cli = Cli::from_arg_matches(&Cli::command().get_matches_from(argv)).unwrap();
+        assert!(ContextStore::chosen(&cli.global).unwrap().is_none());
     }
 
     #[test]
