@@ -4,6 +4,8 @@
 //! Invariant: anything that could not be checked is a problem too, so an empty list means that all
 //! is well.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use keyhole_domain::{NodeId, Timestamp};
 
 use crate::{ScopedState, Secret};
@@ -125,23 +127,6 @@ pub fn short(nanos: u64) -> String {
 
 /// The day in UTC, such as `2027-01-02`.
 fn format_date(at: Timestamp) -> String {
-    let is_leap = |year: u64| {
-        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-    };
-    let mut year = 1970;
-    let mut month = 1;
-    let mut day = at.0 / DAY;
-    loop {
-        let length = match month {
-            2 => 28 + u64::from(is_leap(year)),
-            4 | 6 | 9 | 11 => 30,
-            _ => 31,
-        };
-        if day < length {
-            return format!("{year}-{month:02}-{:02}", day + 1);
-        }
-        day -= length;
-        year += month / 12;
-        month = month % 12 + 1;
-    }
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0));
+    time.to_string()[.."YYYY-MM-DD".len()].to_owned()
 }
