@@ -168,7 +168,8 @@ struct Page {
     start: NonNull<u8>,
 }
 
-// SAFETY: only `SecretFd::create` writes to the page, before any other code can have mapped it.
+// SAFETY: the page is written only by `SecretFd::create`, before any other code can have mapped it,
+// and by `SecretFd::erase`, after its last use.
 unsafe impl Send for Page {}
 // SAFETY: as above.
 unsafe impl Sync for Page {}

@@ -45,7 +45,9 @@ fn main() -> ExitCode {
     let seed = args.next().and_then(|text| text.parse().ok());
     let scene = args.next().map_or(Ok(run::Scene::Faults), |text| text.parse());
     let (Some(seed), Ok(scene)) = (seed, scene) else {
-        eprintln!("usage: keyhole-sim SEED [faults|one-in-reach|back|mistakes]");
+        eprintln!(
+            "usage: keyhole-sim SEED [faults|one-in-reach|back|large-packets|firewall|nobody-is-better|slow|mistakes]"
+        );
         return ExitCode::from(2);
     };
     // A panic in any async task aborts the whole simulation.
