@@ -192,7 +192,7 @@ impl Work<'_> {
     async fn attempt(&mut self) -> Result<(), ApplyStop> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::of(manager, by)?;
-        let found = manager.read_scoped(by, |seen| self.find_existing(seen))?;
+        let found = manager.read_scoped(by, |scoped| self.find_existing(scoped))?;
         let mut same = Same::default();
         let to_do = self.compare(&key, &found, &mut same);
         if !same.versions.is_empty() {
@@ -357,13 +357,16 @@ impl Work<'_> {
     }
 
     /// Finds the secrets of the request. `None` stands for a secret that does not exist.
-    fn find_existing(&self, seen: ScopedState<'_>) -> Result<Vec<Option<ExistingSecret>>, Status> {
+    fn find_existing(
+        &self,
+        scoped: ScopedState<'_>,
+    ) -> Result<Vec<Option<ExistingSecret>>, Status> {
         let mut ids = BTreeSet::new();
-        let incarnation = seen.state.revision().incarnation;
+        let incarnation = scoped.state.revision().incarnation;
         let items = self.request.items.iter();
         let look = |item: &Item| {
             // The beginning of an id may be the name of a new secret.
-            let Ok(secret) = seen.find_secret(&item.secret, LookupIntent::Grant) else {
+            let Ok(secret) = scoped.find_secret(&item.secret, LookupIntent::Grant) else {
                 return Ok(None);
             };
             if ids.insert(secret.id) {
@@ -488,8 +491,8 @@ impl Work<'_> {
                     let version = *next;
                     // With an origin, `compose up` is about to start the containers.
                     if request.origin.is_empty() {
-                        self.manager.read_scoped(self.by, |seen| {
-                            to_do.warnings.note_idle_projects(seen, id)
+                        self.manager.read_scoped(self.by, |scoped| {
+                            to_do.warnings.note_idle_projects(scoped, id)
                         });
                     }
                     let value = key.seal(ValueKey { secret: id, version }, value)?;

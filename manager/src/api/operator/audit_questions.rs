@@ -43,7 +43,7 @@ pub(super) async fn ask(
         }
         _ => {}
     }
-    let unknown = manager.read_scoped(by, |seen| resolve(seen, &mut question));
+    let unknown = manager.read_scoped(by, |scoped| resolve(scoped, &mut question));
     let mut answer = history::of_cluster(manager, by, &question, by.scope()).await?;
     // The rows for `unused` are about all secrets.
     let has_rows = !answer.rows.is_empty() && question.kind() != AuditKind::Unused;
@@ -75,16 +75,16 @@ fn is_wanted(filter: &str, name: &str) -> bool {
 }
 
 /// Replaces the ids of secrets and services by their names. Returns the first name that the state does not know.
-fn resolve(seen: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<String> {
-    let state = seen.state;
-    let secret = seen.find_secret(&question.secret, LookupIntent::Grant);
+fn resolve(scoped: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<String> {
+    let state = scoped.state;
+    let secret = scoped.find_secret(&question.secret, LookupIntent::Grant);
     let service =
-        seen.find_service(&question.service, LookupIntent::Grant).map(|it| it.name.to_string());
+        scoped.find_service(&question.service, LookupIntent::Grant).map(|it| it.name.to_string());
     let is_node = |text: &str| {
         state.nodes().values().any(|it| names_node(text, it.id.as_str(), &it.hostname))
     };
     let actor = question.actor.as_str();
-    let is_service = seen.find_service(actor, LookupIntent::Grant).is_ok();
+    let is_service = scoped.find_service(actor, LookupIntent::Grant).is_ok();
     let is_uid = parse_uid(actor).is_some();
     let (kind_of_actor, is_actor) = match question.kind() {
         AuditKind::Reads => ("service, node or program", is_service || is_node(actor)),
@@ -126,16 +126,18 @@ async fn unused(
         .collect();
     let mut unread = BTreeMap::new();
     let mut questions = BTreeMap::<SecretId, BTreeSet<NodeId>>::new();
-    manager.read_scoped(by, |seen| {
+    manager.read_scoped(by, |scoped| {
         let is_asked =
             |name: &str| is_wanted(&question.service, name) && is_wanted(&question.actor, name);
-        for service in seen.services().filter(|it| is_asked(it.name.as_str())) {
-            let live = seen.state.tasks_of_service(service.id).filter(|task| task.end.is_none());
+        for service in scoped.services().filter(|it| is_asked(it.name.as_str())) {
+            let live = scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none());
             let tasks: BTreeSet<_> = live.map(|task| (task.id.to_string(), task.node)).collect();
-            for secret in service.live_grants().filter_map(|grant| seen.secret(grant.secret)) {
+            for secret in service.live_grants().filter_map(|grant| scoped.secret(grant.secret)) {
                 let names = (service.name.to_string(), secret.name.to_string());
-                let mut ingredients =
-                    seen.state.ingredients_of(secret.id).filter_map(|input| seen.secret(input.id));
+                let mut ingredients = scoped
+                    .state
+                    .ingredients_of(secret.id)
+                    .filter_map(|input| scoped.secret(input.id));
                 if !used.contains(&names)
                     && ingredients.any(|it| is_wanted(&question.secret, it.name.as_str()))
                 {
@@ -188,28 +190,28 @@ async fn access(
     mut question: v1::AuditQuestion,
 ) -> Result<v1::AuditAnswer, Status> {
     let actor = std::mem::take(&mut question.actor);
-    let questions = manager.read_scoped(by, |seen| {
-        let secret = seen.find_secret(&question.secret, LookupIntent::Show);
-        secret.map(|secret| questions(seen.state, secret.id)).unwrap_or_default()
+    let questions = manager.read_scoped(by, |scoped| {
+        let secret = scoped.find_secret(&question.secret, LookupIntent::Show);
+        secret.map(|secret| questions(scoped.state, secret.id)).unwrap_or_default()
     });
     let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
-    let mut rows = manager.read_scoped(by, |seen| {
+    let mut rows = manager.read_scoped(by, |scoped| {
         let secret =
-            seen.find_secret(&question.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
+            scoped.find_secret(&question.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
         question.secret = secret.name.to_string();
         question.secret_id = secret.id.to_string();
-        let is_machine = seen.state.nodes().values().any(|it| it.hostname == actor)
-            || seen.state.members().values().any(|it| it.hostname == actor);
+        let is_machine = scoped.state.nodes().values().any(|it| it.hostname == actor)
+            || scoped.state.members().values().any(|it| it.hostname == actor);
         let is_known = is_machine
-            || seen.state.operators().values().any(|it| it.name.as_str() == actor)
-            || seen.services().any(|it| it.name.as_str() == actor);
+            || scoped.state.operators().values().any(|it| it.name.as_str() == actor)
+            || scoped.services().any(|it| it.name.as_str() == actor);
         if !actor.is_empty() && !is_known && question.since == 0 {
             return Err(Status::not_found(format!(
                 "no service, node or operator has the name {actor}; check it"
             )));
         }
-        let holders = inquiry.holders(seen.state, secret);
-        let rows = access_today(seen.state, by.scope(), secret.id, &holders);
+        let holders = inquiry.holders(scoped.state, secret);
+        let rows = access_today(scoped.state, by.scope(), secret.id, &holders);
         Ok::<Vec<_>, Status>(rows.into_iter().map(history::access_row).collect())
     })?;
     let mut gaps = Vec::new();

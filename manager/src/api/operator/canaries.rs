@@ -37,18 +37,18 @@ pub(super) async fn on_trial<A: OperatorAction>(
     let tasks = if request.tasks.is_empty() {
         choose(manager, by, &secrets).await?
     } else {
-        manager.read_scoped(by, |seen| named(seen, &secrets, &request.tasks))?
+        manager.read_scoped(by, |scoped| named(scoped, &secrets, &request.tasks))?
     };
     Ok(Command::BeginTrial { items, results, tasks, mismatches })
 }
 
 fn named(
-    seen: ScopedState<'_>,
+    scoped: ScopedState<'_>,
     secrets: &BTreeSet<SecretId>,
     texts: &[String],
 ) -> Result<BTreeSet<TaskId>, Status> {
-    let mut followers = seen.state.followers(secrets);
-    followers.retain(|task| seen.service(task.service).is_some());
+    let mut followers = scoped.state.followers(secrets);
+    followers.retain(|task| scoped.service(task.service).is_some());
     let find = |text: &String| {
         let mut found = followers.iter().filter(|task| task.id.as_str().starts_with(text));
         match (found.next(), found.next()) {
@@ -67,13 +67,13 @@ async fn choose<A: OperatorAction>(
     by: &Authorized<A>,
     secrets: &BTreeSet<SecretId>,
 ) -> Result<BTreeSet<TaskId>, Status> {
-    let services = manager.read_scoped(by, |seen| {
+    let services = manager.read_scoped(by, |scoped| {
         let mut services = BTreeMap::<ServiceId, (String, Vec<(TaskId, NodeId)>)>::new();
-        for task in seen.state.followers(secrets) {
+        for task in scoped.state.followers(secrets) {
             let hidden = || refusal("a service outside your scope has the secret, and you could not watch it; name tasks with --canary-task");
-            let name = &seen.service(task.service).ok_or_else(hidden)?.name;
+            let name = &scoped.service(task.service).ok_or_else(hidden)?.name;
             let (_, tasks) = services.entry(task.service).or_insert_with(|| (name.to_string(), Vec::new()));
-            let is_new_enough = seen.state.nodes().get(&task.node).is_some_and(|node| node.level >= 2);
+            let is_new_enough = scoped.state.nodes().get(&task.node).is_some_and(|node| node.level >= 2);
             tasks.extend((is_new_enough && tasks.len() < CANDIDATES).then_some((task.id, task.node)));
         }
         Ok::<_, Status>(services)
@@ -120,12 +120,12 @@ pub(super) fn readers_of(tasks: impl Iterator<Item = TaskId>) -> v1::ReadsQuesti
 
 /// The trial of a secret, with those of its canaries that have the secret.
 pub(super) fn describe(
-    seen: ScopedState<'_>,
+    scoped: ScopedState<'_>,
     secret: &Secret,
     answers: &[(SecretId, BTreeSet<NodeId>, NodeAnswers)],
 ) -> Option<v1::TrialInfo> {
     let trial = secret.trial.as_ref()?;
-    let state = seen.state;
+    let state = scoped.state;
     let end_of = |canary: &Canary| {
         answers.iter().find_map(|(carrier, _, answers)| {
             let version = state.secrets().get(carrier)?.trial.as_ref()?.version.get();
@@ -138,7 +138,7 @@ pub(super) fn describe(
     };
     let describe = |canary: &Canary| {
         let task = state.tasks().get(&canary.task).filter(|task| task.end.is_none());
-        let service = seen.service(canary.service);
+        let service = scoped.service(canary.service);
         let pattern = task.map(|task| pattern_in(state, task, secret));
         // A canary of another secret of the trial may not have this one.
         (pattern != Some(None)).then(|| v1::CanaryInfo {
@@ -169,7 +169,7 @@ pub(super) fn describe(
     let untried: BTreeSet<String> = users
         .filter(follows)
         .filter(|it| {
-            seen.service(it.id).is_some()
+            scoped.service(it.id).is_some()
                 && trial.canaries.iter().all(|canary| canary.service != it.id)
         })
         .map(|it| it.name.to_string())

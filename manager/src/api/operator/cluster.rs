@@ -71,11 +71,11 @@ async fn raise_level(
     level: u32,
 ) -> Reply<()> {
     manager.catch_up(by).await.map_err(Status::unavailable)?;
-    let seen = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
     let (members, missing) = manager.view(by, |state| {
         let missing = |member: &Member| {
             let name = format!("{} ({})", member.hostname, member.address);
-            match (seen.level(member.id), seen.version(member.id)) {
+            match (sessions.level(member.id), sessions.version(member.id)) {
                 (Some(known), _) if known >= level => None,
                 (Some(known), Some(version)) => {
                     Some(format!("{name} runs keyhole {version}, which knows levels up to {known}"))

@@ -20,13 +20,13 @@ pub(super) async fn describe<A: Action>(
     by: &Authorized<A>,
 ) -> Result<v1::ClusterInfo, Status> {
     let known = manager.digest().index;
-    let seen = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    let managers = managers::seen(manager, by, Some(&seen)).await;
-    let connected = seen.connected();
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    let managers = managers::seen(manager, by, Some(&sessions)).await;
+    let connected = sessions.connected();
     let raft = manager.replica_status(by);
-    let differing = seen.differing(manager, by).await;
-    let lagging = seen.lagging(manager, by, known).await;
-    let health = health(&raft, &managers, &seen, [&differing, &lagging]);
+    let differing = sessions.differing(manager, by).await;
+    let lagging = sessions.lagging(manager, by, known).await;
+    let health = health(&raft, &managers, &sessions, [&differing, &lagging]);
     manager.view_cluster(by, |state, cluster| {
         let connected = u32::try_from(connected).unwrap_or(u32::MAX);
         Ok(v1::ClusterInfo { managers, connected, health, ..info(manager, state, cluster, &raft) })
@@ -46,7 +46,7 @@ pub fn can_change(cluster: &v1::ClusterInfo) -> bool {
 fn health(
     raft: &RaftStatus,
     managers: &[v1::ManagerInfo],
-    seen: &ClusterSessions,
+    sessions: &ClusterSessions,
     [differing, lagging]: [&[u64]; 2],
 ) -> String {
     let of = |is: fn(&v1::ManagerInfo) -> bool| -> BTreeSet<u64> {
@@ -66,7 +66,7 @@ fn health(
         );
     }
     let health = match votes {
-        Health::Whole => seen.audits_waiting().next().map(|(member, why)| {
+        Health::Whole => sessions.audits_waiting().next().map(|(member, why)| {
             format!("manager {member} cannot write its audit: {why}; the new lines wait in memory")
         }),
         Health::Degraded { missing, spare } => Some(format!(
@@ -77,16 +77,16 @@ fn health(
              tasks keep their secrets"
         )),
     };
-    let slow = managers.iter().map(|manager| (manager.member, seen.slow_disk(manager.member)));
+    let slow = managers.iter().map(|manager| (manager.member, sessions.slow_disk(manager.member)));
     let slow = slow.filter(|(_, slow)| !slow.is_empty());
     let slow = slow.map(|(member, slow)| format!("the disk of manager {member} is slow: {slow}"));
     let lagging = lagging.iter().map(|member| {
         format!("manager {member} lacks the newest changes; it may still be catching up")
     });
-    let apart = seen.kubernetes_troubles().map(|(member, why)| {
+    let apart = sessions.kubernetes_troubles().map(|(member, why)| {
         format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {why}")
     });
-    let locked = seen.unlock_troubles().map(|(member, why)| format!("manager {member} {why}"));
+    let locked = sessions.unlock_troubles().map(|(member, why)| format!("manager {member} {why}"));
     // Scripts that restart managers one at a time look only at the health.
     let unsafe_restarts = managers
         .iter()

@@ -27,9 +27,9 @@ pub(super) async fn usage(
 ) -> v1::RotateAtSourceReply {
     let questions = manager.view(by, |state| questions(state, id));
     let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
-    manager.read_scoped(by, |seen| {
-        let Some(secret) = seen.state.secrets().get(&id) else { return Default::default() };
-        let mut holders = inquiry.holders(seen.state, secret);
+    manager.read_scoped(by, |scoped| {
+        let Some(secret) = scoped.state.secrets().get(&id) else { return Default::default() };
+        let mut holders = inquiry.holders(scoped.state, secret);
         holders.retain(|holder| {
             let may_have_it = match version {
                 Some(version) => holder.version.may_be(version),
@@ -38,23 +38,23 @@ pub(super) async fn usage(
             may_have_it && Caller::Rotator.is_blocked_by(&holder.reason)
         });
         v1::RotateAtSourceReply {
-            needed_by: describe(seen, &holders),
-            is_current_read: is_current_read(seen.state, &inquiry.reports(seen.state), secret),
+            needed_by: describe(scoped, &holders),
+            is_current_read: is_current_read(scoped.state, &inquiry.reports(scoped.state), secret),
             ..Default::default()
         }
     })
 }
 
-fn describe(seen: ScopedState<'_>, holders: &[Holder]) -> String {
+fn describe(scoped: ScopedState<'_>, holders: &[Holder]) -> String {
     let mut processes = BTreeMap::new();
     let [mut copying, mut pinning, mut unrecorded, mut silent, mut late] =
         [const { BTreeSet::new() }; 5];
     for holder in holders {
-        let service = match holder.service_id.and_then(|id| seen.service(id)) {
+        let service = match holder.service_id.and_then(|id| scoped.service(id)) {
             Some(_) => holder.service.as_str(),
             None => "one outside your scope",
         };
-        let node = holder.node.and_then(|node| seen.state.nodes().get(&node));
+        let node = holder.node.and_then(|node| scoped.state.nodes().get(&node));
         let hostname = node.map_or("a node", |node| node.hostname.as_str());
         match &holder.reason {
             Reason::Process(process) if process.version.is_ok() => {

@@ -38,7 +38,7 @@ pub(super) fn watch(
     by: Authorized<act::WatchDelivery>,
     request: v1::WatchDeliveryRequest,
 ) -> Reply<Progress> {
-    let change = manager.read_scoped(&by, |known| change_of(known, &request))?;
+    let change = manager.read_scoped(&by, |scoped| change_of(scoped, &request))?;
     let revision = revision_in(request.revision);
     let (sender, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
@@ -50,9 +50,9 @@ pub(super) fn watch(
     Ok(ReceiverStream::new(receiver))
 }
 
-fn change_of(known: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Reply<Change> {
+fn change_of(scoped: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Reply<Change> {
     if !request.secrets.is_empty() {
-        let find = |text: &String| match known.find_secret(text, LookupIntent::Show) {
+        let find = |text: &String| match scoped.find_secret(text, LookupIntent::Show) {
             Ok(secret) => Ok(secret.id),
             Err(why) => Err(rejected(&why)),
         };
@@ -63,7 +63,7 @@ fn change_of(known: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Repl
         return Ok(Change::Unknown);
     }
     let visible = |text: &String| {
-        if !known.has_service_named(text) {
+        if !scoped.has_service_named(text) {
             return Err(Status::not_found(format!("service {text:.80} not found")));
         }
         text.parse().map_err(invalid)

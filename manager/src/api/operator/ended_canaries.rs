@@ -27,14 +27,14 @@ pub(super) async fn reporting<A: OperatorAction, R: HasWarnings>(
     });
     let mut reply = change.await?;
     for ValueKey { secret: id, version } in before {
-        let warning = manager.read_scoped(by, |seen| {
-            let secret = seen.state.secrets().get(&id)?;
+        let warning = manager.read_scoped(by, |scoped| {
+            let secret = scoped.state.secrets().get(&id)?;
             let is_running = secret.trial.as_ref().is_some_and(|trial| trial.version == version);
-            let has_failed = seen.state.level() >= 3 && secret.versions.get(version)?.has_failed;
+            let has_failed = scoped.state.level() >= 3 && secret.versions.get(version)?.has_failed;
             if is_running || has_failed || secret.current == version {
                 return None;
             }
-            Some(match seen.secret(id) {
+            Some(match scoped.secret(id) {
                 Some(secret) => format!("this ends the trial of {}; its canary version {version} has no verdict, and is not current", secret.name),
                 None => "this ends the trial of a secret outside your scope".to_owned(),
             })

@@ -101,18 +101,18 @@ pub(super) fn plan_field<A: OperatorAction>(
             grant.source
         )));
     }
-    let (known, name, text, input) = manager.read_scoped(by, |seen| {
+    let (known, name, text, input) = manager.read_scoped(by, |scoped| {
         let source =
-            seen.find_secret(&grant.source, LookupIntent::Grant).map_err(|why| rejected(&why))?;
-        let known = seen
+            scoped.find_secret(&grant.source, LookupIntent::Grant).map_err(|why| rejected(&why))?;
+        let known = scoped
             .state
             .templates_of(source.id)
             .find(|template| template.field.as_deref() == Some(key));
         Ok::<_, Status>((
             known.map(|template| template.secret),
-            field_name(seen, source, key)?,
+            field_name(scoped, source, key)?,
             field_template(&source.name, key),
-            TemplateInput::current(seen, source),
+            TemplateInput::current(scoped, source),
         ))
     })?;
     if let Some(known) = known {
@@ -125,9 +125,9 @@ pub(super) fn plan_field<A: OperatorAction>(
 }
 
 /// `SOURCE.field.KEY`. If that is no name or is taken, a random word stands for the key.
-fn field_name(seen: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
+fn field_name(scoped: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
     let plain = format!("{}.field.{key}", source.name).parse().ok();
-    match plain.filter(|name| seen.state.secret_id(name).is_none()) {
+    match plain.filter(|name| scoped.state.secret_id(name).is_none()) {
         Some(name) => Ok(name),
         None => format!(
             "{:.45}.field.{:.12}",

@@ -151,8 +151,9 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
             return Ok(None);
         }
         let name = |id| {
-            let name =
-                self.manager.read_scoped(self.by, |seen| Some(seen.secret(id)?.name.to_string()));
+            let name = self
+                .manager
+                .read_scoped(self.by, |scoped| Some(scoped.secret(id)?.name.to_string()));
             name.unwrap_or_else(|| "a secret outside your scope".to_owned())
         };
         let pair = format!("the certificate in {} and the key in {}", name(certificate), name(key));

@@ -48,8 +48,8 @@ pub(super) async fn list(
     by: &Authorized<act::ListManagers>,
     _: v1::ListRequest,
 ) -> Reply<v1::ManagerList> {
-    let said = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    Ok(v1::ManagerList { managers: seen(manager, by, Some(&said)).await })
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    Ok(v1::ManagerList { managers: seen(manager, by, Some(&sessions)).await })
 }
 
 pub(super) async fn promote(
@@ -198,16 +198,16 @@ async fn one<A: Action>(manager: &Manager, by: &Authorized<A>, id: u64) -> Reply
 }
 
 /// All managers, as the leader sees them. Without a leader, the answer has what this manager knows.
-/// `said` adds what the managers report about themselves.
+/// `sessions` adds what the managers report about themselves.
 pub(super) async fn seen<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    said: Option<&ClusterSessions>,
+    sessions: Option<&ClusterSessions>,
 ) -> Vec<v1::ManagerInfo> {
     let progress = manager.progress().await.ok();
     let raft = manager.replica_status(by);
     let failures = manager.peers().failures();
-    let seen = ManagerFacts { raft, progress, failures, said };
+    let seen = ManagerFacts { raft, progress, failures, sessions };
     manager
         .view(by, |state| state.members().values().map(|member| seen.info(state, member)).collect())
 }
@@ -219,15 +219,17 @@ struct ManagerFacts<'a> {
     progress: Option<(u64, BTreeMap<u64, FollowerProgress>)>,
     /// Which managers this manager does not reach.
     failures: BTreeMap<u64, PeerFailure>,
-    said: Option<&'a ClusterSessions>,
+    sessions: Option<&'a ClusterSessions>,
 }
 
 impl ManagerFacts<'_> {
     fn info(&self, state: &State, member: &Member) -> v1::ManagerInfo {
         let store = state.store_written(member.id);
         // Without the leader's word, a manager is reached if it has answered this one.
-        let answers =
-            self.said.filter(|_| self.progress.is_none()).map(|it| it.version(member.id).is_some());
+        let answers = self
+            .sessions
+            .filter(|_| self.progress.is_none())
+            .map(|it| it.version(member.id).is_some());
         let leader = self.raft.leader == Some(member.id) && answers != Some(false);
         let progress = self.progress.as_ref().and_then(|(_, others)| others.get(&member.id));
         let last = self.progress.as_ref().map_or(self.raft.last_log, |(last, _)| *last);
@@ -237,8 +239,8 @@ impl ManagerFacts<'_> {
         };
         let reached =
             leader || answers == Some(true) || progress.is_some_and(FollowerProgress::is_reached);
-        let said = |what: fn(&ClusterSessions, u64) -> &str| {
-            self.said.map_or("", |said| what(said, member.id)).to_owned()
+        let sessions = |what: fn(&ClusterSessions, u64) -> &str| {
+            self.sessions.map_or("", |sessions| what(sessions, member.id)).to_owned()
         };
         v1::ManagerInfo {
             member: member.id,
@@ -255,17 +257,19 @@ impl ManagerFacts<'_> {
             store_locked: store.under.locked,
             store_written_at: store.at.0,
             store_behind: state.store_is_behind(member.id),
-            store_work: said(ClusterSessions::store_work),
-            version: said(|said, member| said.version(member).unwrap_or_default()),
+            store_work: sessions(ClusterSessions::store_work),
+            version: sessions(|sessions, member| sessions.version(member).unwrap_or_default()),
             away_since: if reached { 0 } else { self.away_since(member, progress) },
             is_stalled: progress.is_some_and(|progress| progress.stall.is_some()),
             problems: self.problems(member).to_vec(),
-            has_unlock_program: self.said.and_then(|said| said.has_unlock_program(member.id)),
+            has_unlock_program: self
+                .sessions
+                .and_then(|sessions| sessions.has_unlock_program(member.id)),
         }
     }
 
     fn problems(&self, member: &Member) -> &[v1::Problem] {
-        self.said.map_or(&[], |said| said.problems(member.id))
+        self.sessions.map_or(&[], |sessions| sessions.problems(member.id))
     }
 
     /// When a manager stopped answering, in nanoseconds since 1970. 0 if this is not known.
@@ -280,7 +284,7 @@ impl ManagerFacts<'_> {
     fn trouble(&self, member: &Member, reached: bool, behind: u64) -> String {
         let voter = self.raft.voters.contains(&member.id);
         let progress = self.progress.as_ref().map(|(_, others)| others.get(&member.id));
-        let slow = self.said.map_or("", |said| said.slow_disk(member.id));
+        let slow = self.sessions.map_or("", |sessions| sessions.slow_disk(member.id));
         let text = match progress {
             Some(Some(progress)) if progress.went_back => {
                 "its disk was restored from an old copy: remove it, empty its folder and join it again"

@@ -25,11 +25,11 @@ pub(super) async fn list(
     by: &Authorized<act::ListNodes>,
     _: v1::ListRequest,
 ) -> Reply<v1::NodeList> {
-    let seen = ClusterSessions::gather_with_away(manager).await;
-    let piece = |known: ScopedState<'_>, last: Option<NodeId>| {
+    let sessions = ClusterSessions::gather_with_away(manager).await;
+    let piece = |scoped: ScopedState<'_>, last: Option<NodeId>| {
         let start = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let nodes = known.state.nodes().range((start, Bound::Unbounded)).take(PIECE);
-        nodes.map(|(id, node)| (*id, info(&seen, known.state, node))).collect()
+        let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(PIECE);
+        nodes.map(|(id, node)| (*id, info(&sessions, scoped.state, node))).collect()
     };
     Ok(v1::NodeList { nodes: manager.view_all(by, piece).await })
 }
@@ -39,10 +39,10 @@ pub(super) async fn inspect(
     by: &Authorized<act::InspectNode>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::NodeInfo> {
-    let seen = ClusterSessions::gather_with_away(manager).await;
+    let sessions = ClusterSessions::gather_with_away(manager).await;
     manager.view(by, |state| {
         let node = state.find_node(&request.object, LookupIntent::Show);
-        node.map(|node| info(&seen, state, node)).map_err(|e| rejected(&e))
+        node.map(|node| info(&sessions, state, node)).map_err(|e| rejected(&e))
     })
 }
 
@@ -75,9 +75,9 @@ pub(super) async fn update(
         })
     };
     let (id, _) = manager.propose_from_state(by, change).await?;
-    let seen = ClusterSessions::gather_with_away(manager).await;
+    let sessions = ClusterSessions::gather_with_away(manager).await;
     manager.view(by, |state| match state.nodes().get(&id) {
-        Some(node) => Ok(info(&seen, state, node)),
+        Some(node) => Ok(info(&sessions, state, node)),
         None => Err(Status::not_found(format!("node {id} not found"))),
     })
 }
@@ -100,8 +100,8 @@ pub(super) async fn remove(
     request: v1::RemoveNodeRequest,
 ) -> Reply<v1::Removed> {
     let (id, hostname) = find(manager, by, &request.node)?;
-    let seen = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    let is_connected = seen.view(id).connected;
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    let is_connected = sessions.view(id).connected;
     if !request.force && is_connected {
         return Err(Status::failed_precondition(format!(
             "node {hostname} is connected; stop it first, or use --force"
@@ -132,8 +132,8 @@ fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(
     })
 }
 
-pub(super) fn info(seen: &ClusterSessions, state: &State, node: &Node) -> v1::NodeInfo {
-    let session = seen.view(node.id);
+pub(super) fn info(sessions: &ClusterSessions, state: &State, node: &Node) -> v1::NodeInfo {
+    let session = sessions.view(node.id);
     let tasks = state.tasks_of_node(node.id).filter(|task| task.end.is_none()).count();
     v1::NodeInfo {
         id: node.id.to_string(),
@@ -148,6 +148,6 @@ pub(super) fn info(seen: &ClusterSessions, state: &State, node: &Node) -> v1::No
         version: session.peer.version,
         tasks: u32::try_from(tasks).unwrap_or(u32::MAX),
         spared_tasks: 0,
-        away_since: seen.away(node.id).map_or(0, clock::began),
+        away_since: sessions.away(node.id).map_or(0, clock::began),
     }
 }

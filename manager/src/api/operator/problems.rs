@@ -185,8 +185,8 @@ async fn add_secrets<A: Action>(
     let mut last: Option<SecretId> = None;
     loop {
         last = manager.view(by, |state| {
-            let seen = state.scoped_to(scope);
-            let piece = seen.secrets_after(last).take(PIECE).inspect(|secret| {
+            let scoped = state.scoped_to(scope);
+            let piece = scoped.secrets_after(last).take(PIECE).inspect(|secret| {
                 let ending = VersionExpiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
                 let key = |version| ValueKey { secret: secret.id, version };
                 facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
@@ -196,7 +196,7 @@ async fn add_secrets<A: Action>(
                         facts.behind_store.push((secret.name.clone(), taken));
                     }
                 }
-                if seen.users_of(secret.id).is_empty()
+                if scoped.users_of(secret.id).is_empty()
                     && state.templates_of(secret.id).next().is_none()
                 {
                     unused.push((secret.updated_at, secret.name.to_string()));

@@ -39,11 +39,11 @@ pub(super) struct TemplateInput {
 }
 
 impl TemplateInput {
-    pub(super) fn current(seen: ScopedState<'_>, secret: &Secret) -> Option<Self> {
+    pub(super) fn current(scoped: ScopedState<'_>, secret: &Secret) -> Option<Self> {
         Some(Self {
             key: ValueKey { secret: secret.id, version: secret.current },
             value: secret.versions.get(secret.current)?.value.clone(),
-            name: seen.secret(secret.id).map(|it| it.name.to_string()),
+            name: scoped.secret(secret.id).map(|it| it.name.to_string()),
             is_new: false,
         })
     }
@@ -263,7 +263,7 @@ pub(super) fn within_budget<'a, A: OperatorAction>(
     empty: EmptyValue,
     budget: &mut RenderBudget,
 ) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
-    let due = manager.read_scoped(by, |seen| due(seen, changed));
+    let due = manager.read_scoped(by, |scoped| due(scoped, changed));
     if due.is_empty() {
         return Ok(Default::default());
     }
@@ -316,10 +316,10 @@ fn render_all<A: OperatorAction>(
 /// Each result with its template's text, in the order of their ids. All comes from one moment, so that the
 /// result's number stands for the versions of its inputs.
 fn due<'a>(
-    seen: ScopedState<'_>,
+    scoped: ScopedState<'_>,
     changed: impl IntoIterator<Item = &'a RotateItem>,
 ) -> Vec<StoredTemplate> {
-    let state = seen.state;
+    let state = scoped.state;
     let mut templates: BTreeMap<SecretId, &Template> = BTreeMap::new();
     let mut new = BTreeMap::new();
     for item in changed.into_iter().filter(|item| state.templates_of(item.id).next().is_some()) {
@@ -330,7 +330,7 @@ fn due<'a>(
         );
     }
     let input = |id: &SecretId| {
-        let current = TemplateInput::current(seen, state.secrets().get(id)?)?;
+        let current = TemplateInput::current(scoped, state.secrets().get(id)?)?;
         Some(match new.get(id).cloned() {
             Some((key, value)) => TemplateInput { key, value, is_new: true, ..current },
             None => current,
@@ -339,12 +339,12 @@ fn due<'a>(
     let due = |template: &Template| {
         let result = state.secrets().get(&template.secret)?;
         let key = ValueKey { secret: result.id, version: result.last.next() };
-        let name = seen.secret(template.secret).map(|it| it.name.to_string());
+        let name = scoped.secret(template.secret).map(|it| it.name.to_string());
         let inputs = template.inputs.iter().map(input).collect::<Option<_>>()?;
         Some(StoredTemplate {
             due: DueResult { key, name, inputs, field: template.field.clone() },
             text: template.text.clone(),
-            current: TemplateInput::current(seen, result)?,
+            current: TemplateInput::current(scoped, result)?,
         })
     };
     templates.into_values().filter_map(due).collect()

@@ -73,7 +73,7 @@ async fn roll_back(
             pairs.bring(id, &open_stored(manager, by, ValueKey { secret: id, version }, value)?)?;
             warnings.extend(manager.view(by, |state| exposure_warnings(state, id, version)));
         }
-        warnings.extend(manager.read_scoped(by, |seen| split_item_warnings(seen, &items)));
+        warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &items)));
         let broken = pairs.check(&items, force)?;
         warnings.extend(broken.warnings);
         let (results, mut report) = results::of(manager, by, &items, EmptyValue::Allowed)?;
@@ -137,14 +137,14 @@ fn unchanged(manager: &Manager, by: &By, id: SecretId, current: Version) -> Appl
 }
 
 /// A user and its password have to go back together.
-fn split_item_warnings(seen: ScopedState<'_>, items: &[RotateItem]) -> Vec<(SecretId, String)> {
+fn split_item_warnings(scoped: ScopedState<'_>, items: &[RotateItem]) -> Vec<(SecretId, String)> {
     let mut warnings = Vec::new();
-    for secret in items.iter().filter_map(|item| seen.secret(item.id)) {
-        let mut left = seen
+    for secret in items.iter().filter_map(|item| scoped.secret(item.id)) {
+        let mut left = scoped
             .state
             .synced_with(secret)
             .filter(|other| items.iter().all(|item| item.id != other.id));
-        if let Some(other) = left.find_map(|other| seen.secret(other.id)) {
+        if let Some(other) = left.find_map(|other| scoped.secret(other.id)) {
             let text = format!(
                 "{} has changed together with {}, which keeps its value; you may have to roll that back too",
                 secret.name, other.name
@@ -189,11 +189,11 @@ async fn end_trial(
     const MAX_REASON_CHARS: usize = 1000;
     let reason = if reason.is_empty() { "decided by hand" } else { reason };
     let reason = reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();
-    let others = manager.read_scoped(by, |seen| {
-        let others = seen.state.tried_with(id).into_iter().filter(|other| *other != id);
+    let others = manager.read_scoped(by, |scoped| {
+        let others = scoped.state.tried_with(id).into_iter().filter(|other| *other != id);
         let version = |secret: &Secret| if has_passed { secret.last } else { secret.current }.get();
         others
-            .filter_map(|id| seen.secret(id))
+            .filter_map(|id| scoped.secret(id))
             .map(|secret| v1::ResultVersion {
                 name: secret.name.to_string(),
                 version: version(secret),

@@ -21,19 +21,23 @@ pub(super) async fn status(
     by: &Authorized<act::SecretStatus>,
     request: v1::RolloutStatusRequest,
 ) -> Result<v1::RolloutList, Status> {
-    let services = manager.read_scoped(by, |seen| {
+    let services = manager.read_scoped(by, |scoped| {
         let mut carriers = BTreeSet::new();
         for text in &request.secrets {
             let secret =
-                seen.find_secret(text, LookupIntent::Show).map_err(|why| rejected(&why))?;
-            carriers.extend(seen.state.carriers_of(secret.id).map(|carrier| carrier.id));
+                scoped.find_secret(text, LookupIntent::Show).map_err(|why| rejected(&why))?;
+            carriers.extend(scoped.state.carriers_of(secret.id).map(|carrier| carrier.id));
         }
-        Ok::<_, Status>(affected_services(seen.state, &carriers))
+        Ok::<_, Status>(affected_services(scoped.state, &carriers))
     })?;
     let observed = observe(manager, by, &services, Purpose::Show).await;
-    let rollouts =
-        manager.read_scoped(by, |seen| observed.iter().filter_map(|one| info(seen, one)).collect());
-    Ok(v1::RolloutList { rollouts, age: observed.iter().map(|one| one.age).max().unwrap_or(0) })
+    let rollouts = manager.read_scoped(by, |scoped| {
+        observed.iter().filter_map(|rollout| info(scoped, rollout)).collect()
+    });
+    Ok(v1::RolloutList {
+        rollouts,
+        age: observed.iter().map(|rollout| rollout.age).max().unwrap_or(0),
+    })
 }
 
 fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<ServiceId> {
@@ -52,22 +56,22 @@ pub(super) async fn are_healthy<A: OperatorAction>(
         affected_services(state, &state.carriers_of(secret).map(|carrier| carrier.id).collect())
     });
     let observed = observe(manager, by, &services, Purpose::Show).await;
-    manager.read_scoped(by, |seen| {
-        let mut rollouts = observed.iter().filter_map(|one| info(seen, one));
+    manager.read_scoped(by, |scoped| {
+        let mut rollouts = observed.iter().filter_map(|rollout| info(scoped, rollout));
         rollouts.all(|rollout| rollout.phase() == rollout_info::Phase::Healthy)
     })
 }
 
-fn info(seen: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {
-    let state = seen.state;
+fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {
+    let state = scoped.state;
     let service = state.services().get(&observed.rollout.service)?;
-    let report = Report::new(seen, service, &observed.rollout, &observed.seen);
+    let report = Report::new(scoped, service, &observed.rollout, &observed.seen);
     let (phase, changed_half) = match report.assessment.phase {
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
         Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
         Phase::Failed(_) => (rollout_info::Phase::Failed, None),
         Phase::Held(mismatch) => {
-            (rollout_info::Phase::Held, mismatch.changed_half().and_then(|id| seen.secret(id)))
+            (rollout_info::Phase::Held, mismatch.changed_half().and_then(|id| scoped.secret(id)))
         }
     };
     let info = v1::RolloutInfo {
@@ -75,7 +79,7 @@ fn info(seen: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollout
         changed_half: changed_half.map(|secret| secret.id.to_string()),
         ..Default::default()
     };
-    if seen.service(service.id).is_none() {
+    if scoped.service(service.id).is_none() {
         return (phase != rollout_info::Phase::Healthy).then_some(info);
     }
     let canaries = state
@@ -105,11 +109,11 @@ pub(super) async fn problems<A: Action>(
     scope: &Scope,
 ) -> Vec<Problem> {
     let (recent, mut observed) = manager.view(by, |state| {
-        let seen = state.scoped_to(scope);
+        let scoped = state.scoped_to(scope);
         let mut visible: Vec<_> = state
             .rollouts()
             .values()
-            .filter(|rollout| seen.service(rollout.service).is_some())
+            .filter(|rollout| scoped.service(rollout.service).is_some())
             .collect();
         visible.sort_by_key(|rollout| Reverse(rollout.index));
         let mut older = visible.split_off(visible.len().min(SERVICES_PER_QUESTION));

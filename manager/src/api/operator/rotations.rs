@@ -29,9 +29,9 @@ pub(super) async fn ask(
     by: &Authorized<act::AskRotation>,
     request: v1::AskRotationRequest,
 ) -> Reply<v1::RotationList> {
-    let ids: BTreeSet<SecretId> = manager.read_scoped(by, |seen| {
+    let ids: BTreeSet<SecretId> = manager.read_scoped(by, |scoped| {
         let find =
-            |text: &String| seen.find_secret(text, LookupIntent::Change).map(|secret| secret.id);
+            |text: &String| scoped.find_secret(text, LookupIntent::Change).map(|secret| secret.id);
         let found: Result<_, Rejection> = request.secrets.iter().map(find).collect();
         found.map_err(|reason| rejected(&reason))
     })?;
@@ -51,15 +51,15 @@ pub(super) async fn list(
 }
 
 fn known<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
-    manager.read_scoped(by, |seen| {
+    manager.read_scoped(by, |scoped| {
         let visible = |rotation: &&Rotation| by.scope().has_secret(&rotation.name);
-        let rotations = seen.state.rotations().values().filter(visible);
-        v1::RotationList { rotations: rotations.map(|rotation| info(seen, rotation)).collect() }
+        let rotations = scoped.state.rotations().values().filter(visible);
+        v1::RotationList { rotations: rotations.map(|rotation| info(scoped, rotation)).collect() }
     })
 }
 
-fn info(seen: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
-    let secret = seen.state.secrets().get(&rotation.secret);
+fn info(scoped: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
+    let secret = scoped.state.secrets().get(&rotation.secret);
     let newest = secret.and_then(|secret| secret.versions.get(secret.last));
     let index = |version: &Version| Some(secret?.versions.get(*version)?.index);
     let made_after = |version: &Version| {
@@ -87,10 +87,10 @@ fn info(seen: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
         made_at: newest.map_or(0, |version| version.created_at.0),
         asked_at: rotation.asked.map_or(0, |asked| asked.at.0),
         now: rotation.asked.is_some_and(|asked| asked.now),
-        restored: rotation.run.incarnation < seen.state.revision().incarnation,
+        restored: rotation.run.incarnation < scoped.state.revision().incarnation,
         problem: rotation.problem.clone(),
         credentials: credentials.collect(),
-        run: run_out(seen.state, rotation.run),
+        run: run_out(scoped.state, rotation.run),
     }
 }
 

@@ -34,42 +34,42 @@ pub(super) async fn search(
     let mut found = v1::SearchResults::default();
     match request.of() {
         Of::Secrets => {
-            let piece = |seen: ScopedState<'_>, after: &str, most| {
-                let all = seen.state.secrets_by_name(after).take(PIECE);
+            let piece = |scoped: ScopedState<'_>, after: &str, most| {
+                let all = scoped.state.secrets_by_name(after).take(PIECE);
                 let all = all.map(|it| {
                     (
                         it.name.as_str(),
-                        seen.secret(it.id).filter(|it| fits(it.name.as_str(), &it.labels)),
+                        scoped.secret(it.id).filter(|it| fits(it.name.as_str(), &it.labels)),
                     )
                 });
                 take(all, most, |secret| {
                     // An input of a template would look as if nobody needed it.
                     let users =
-                        seen.state.carriers_of(secret.id).flat_map(|it| seen.users_of(it.id));
+                        scoped.state.carriers_of(secret.id).flat_map(|it| scoped.users_of(it.id));
                     let services = BTreeSet::from_iter(users).into_iter().collect();
-                    v1::SecretInfo { services, ..secrets::info(seen, secret) }
+                    v1::SecretInfo { services, ..secrets::info(scoped, secret) }
                 })
             };
             (found.secrets, found.next) = page(manager, by, &request, piece).await;
         }
         Of::Services => {
-            let piece = |seen: ScopedState<'_>, after: &str, most| {
-                let all = seen.state.services_by_name(after).take(PIECE);
+            let piece = |scoped: ScopedState<'_>, after: &str, most| {
+                let all = scoped.state.services_by_name(after).take(PIECE);
                 let all = all.map(|it| {
                     (
                         it.name.as_str(),
-                        seen.service(it.id).filter(|it| fits(it.name.as_str(), &it.spec.labels)),
+                        scoped.service(it.id).filter(|it| fits(it.name.as_str(), &it.spec.labels)),
                     )
                 });
-                take(all, most, |service| services::info(seen, service))
+                take(all, most, |service| services::info(scoped, service))
             };
             (found.services, found.next) = page(manager, by, &request, piece).await;
         }
         Of::Nodes => {
             let sessions = ClusterSessions::gather_with_away(manager).await;
-            let piece = |seen: ScopedState<'_>, after: &str, most| {
+            let piece = |scoped: ScopedState<'_>, after: &str, most| {
                 // Two nodes can have the same name.
-                let all = seen
+                let all = scoped
                     .state
                     .nodes()
                     .values()
@@ -81,7 +81,7 @@ pub(super) async fn search(
                     .collect();
                 all.sort_unstable_by(|a, b| a.0.cmp(&b.0));
                 take(all.iter().map(|(key, node)| (key.as_str(), Some(*node))), most, |node| {
-                    nodes::info(&sessions, seen.state, node)
+                    nodes::info(&sessions, scoped.state, node)
                 })
             };
             (found.nodes, found.next) = page(manager, by, &request, piece).await;
@@ -119,7 +119,7 @@ async fn page<R>(
     let mut after = Some(request.after.clone());
     while let Some(start) = after.filter(|_| hits.len() <= limit) {
         let (more, last) =
-            manager.read_scoped(by, |seen| piece(seen, &start, limit + 1 - hits.len()));
+            manager.read_scoped(by, |scoped| piece(scoped, &start, limit + 1 - hits.len()));
         hits.extend(more);
         after = last;
         // No command can be applied during a piece.

@@ -31,43 +31,43 @@ pub(super) async fn secret_status(
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Result<v1::SecretDelivery, Status> {
-    let (form, questions, is_rotated) = manager.read_scoped(by, |known| {
-        let secret = known.find_secret(&request.object, LookupIntent::Show);
+    let (form, questions, is_rotated) = manager.read_scoped(by, |scoped| {
+        let secret = scoped.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
         let form = canaries::readers_of(canaries.map(|canary| canary.task));
         Ok::<_, Status>((
             form,
-            questions(known.state, secret.id),
-            known.state.rotations().contains_key(&secret.id),
+            questions(scoped.state, secret.id),
+            scoped.state.rotations().contains_key(&secret.id),
         ))
     })?;
     let reports =
         if is_rotated { Some(ClusterSessions::gather_with_away(manager).await) } else { None };
     let inquiry = Inquiry::make(manager, &form, questions).await;
-    manager.read_scoped(by, |known| {
-        let secret = known.find_secret(&request.object, LookupIntent::Show);
+    manager.read_scoped(by, |scoped| {
+        let secret = scoped.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
-        let holders = inquiry.holders(known.state, secret);
-        let (tasks, hidden) = rows::of_holders(known, secret, &inquiry, &holders);
+        let holders = inquiry.holders(scoped.state, secret);
+        let (tasks, hidden) = rows::of_holders(scoped, secret, &inquiry, &holders);
         let mut status = v1::SecretDelivery {
             id: secret.id.to_string(),
             name: secret.name.to_string(),
             current: secret.current.get(),
-            previous: known.state.rollback_target(secret.id).map_or(0, Version::get),
-            trial: canaries::describe(known, secret, &inquiry.answers),
-            revision: Some(revision_out(known.state.revision())),
+            previous: scoped.state.rollback_target(secret.id).map_or(0, Version::get),
+            trial: canaries::describe(scoped, secret, &inquiry.answers),
+            revision: Some(revision_out(scoped.state.revision())),
             tasks,
             hidden,
             rotator: reports.and_then(|reports| reports.rotators().remove(&secret.name).cloned()),
-            idle: holders.iter().filter_map(|holder| idle_holder(known, secret, holder)).collect(),
+            idle: holders.iter().filter_map(|holder| idle_holder(scoped, secret, holder)).collect(),
             ..Default::default()
         };
         for (carrier, asked, answers) in &inquiry.answers {
-            let Some(carrier) = known.state.secrets().get(carrier) else { continue };
+            let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
             // A later change of another input is not this secret's fault.
-            if known.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
-                add_ends(&mut status, known, carrier, asked, answers);
+            if scoped.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
+                add_ends(&mut status, scoped, carrier, asked, answers);
             }
         }
         // A program with several results of this secret has ended only once.
@@ -79,7 +79,11 @@ pub(super) async fn secret_status(
     })
 }
 
-fn idle_holder(known: ScopedState<'_>, secret: &Secret, holder: &Holder) -> Option<v1::IdleHolder> {
+fn idle_holder(
+    scoped: ScopedState<'_>,
+    secret: &Secret,
+    holder: &Holder,
+) -> Option<v1::IdleHolder> {
     if Caller::ReadWait.effect(&holder.reason) != Effect::Mentioned {
         return None;
     }
@@ -89,7 +93,7 @@ fn idle_holder(known: ScopedState<'_>, secret: &Secret, holder: &Holder) -> Opti
         _ => idle_holder::Reason::Copy,
     };
     let is_current = !holder.version.may_differ_from(secret.current);
-    if !known.has_service_named(&holder.service) {
+    if !scoped.has_service_named(&holder.service) {
         let hidden = v1::IdleHolder { reason: reason.into(), ..Default::default() };
         return (!is_current).then_some(hidden);
     }
@@ -104,14 +108,14 @@ fn idle_holder(known: ScopedState<'_>, secret: &Secret, holder: &Holder) -> Opti
 /// Adds the programs that have ended after the current version of `carrier`.
 fn add_ends(
     status: &mut v1::SecretDelivery,
-    known: ScopedState<'_>,
+    scoped: ScopedState<'_>,
     carrier: &Secret,
     asked: &BTreeSet<NodeId>,
     answers: &NodeAnswers,
 ) {
-    let state = known.state;
+    let state = scoped.state;
     for end in answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer)) {
-        if known.find_service(&end.service, LookupIntent::Grant).is_ok() {
+        if scoped.find_service(&end.service, LookupIntent::Grant).is_ok() {
             status.ends.push(v1::ProgramEnd {
                 secret: status.id.clone(),
                 version: status.current,
@@ -155,15 +159,15 @@ pub(super) async fn old_versions(
 ) -> Result<v1::OldVersionList, Status> {
     let nodes = manager.view(by, |state| state.nodes().keys().copied().collect());
     let answers = reads::gather(manager, v1::ReadsQuestion::default(), &nodes).await;
-    manager.read_scoped(by, |known| {
+    manager.read_scoped(by, |scoped| {
         let old = |(secret, holder): (&Secret, Holder)| {
-            if known.secret(secret.id).is_none() || !Caller::Status.is_blocked_by(&holder.reason) {
+            if scoped.secret(secret.id).is_none() || !Caller::Status.is_blocked_by(&holder.reason) {
                 return None;
             }
             Some(v1::OldVersion {
                 secret: secret.name.to_string(),
-                service: known.service(holder.service_id?)?.name.to_string(),
-                hostname: known.state.nodes().get(&holder.node?)?.hostname.clone(),
+                service: scoped.service(holder.service_id?)?.name.to_string(),
+                hostname: scoped.state.nodes().get(&holder.node?)?.hostname.clone(),
                 version: holder.version.exact().filter(|held| *held != secret.current)?.get(),
                 current: secret.current.get(),
                 since: secret.current_since().0,
@@ -171,7 +175,7 @@ pub(super) async fn old_versions(
         };
         let holders = answers
             .all()
-            .flat_map(|(node, answer)| reads::reported_holders(known.state, node, answer));
+            .flat_map(|(node, answer)| reads::reported_holders(scoped.state, node, answer));
         let mut versions: Vec<_> = holders.filter_map(old).collect();
         versions.dedup();
         Ok(v1::OldVersionList { versions })

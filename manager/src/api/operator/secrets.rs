@@ -220,8 +220,8 @@ impl ValueWarnings {
         expires
     }
 
-    pub(super) fn note_idle_projects(&mut self, seen: ScopedState<'_>, id: SecretId) {
-        self.extend(idle_project_warnings(seen, id).into_iter().map(|text| (id, text)));
+    pub(super) fn note_idle_projects(&mut self, scoped: ScopedState<'_>, id: SecretId) {
+        self.extend(idle_project_warnings(scoped, id).into_iter().map(|text| (id, text)));
     }
 
     pub(super) fn extend(&mut self, warnings: impl IntoIterator<Item = (SecretId, String)>) {
@@ -321,9 +321,9 @@ fn rotation(
 ) -> Reply<SealedRotation> {
     let items = &request.items;
     let key = SealingKey::of(manager, by)?;
-    let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |seen| {
+    let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |scoped| {
         let place = |item: &v1::rotate_secrets_request::Item| {
-            let secret = seen.find_secret(&item.secret, LookupIntent::Change)?;
+            let secret = scoped.find_secret(&item.secret, LookupIntent::Change)?;
             Ok((secret.id, secret.last.next()))
         };
         let places: Result<_, Rejection> = items.iter().map(place).collect();
@@ -339,7 +339,7 @@ fn rotation(
         let value = open(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
         let expires = warnings.expiry(id, &item.secret, &value, request.expires_at);
         pairs.bring(id, &value)?;
-        manager.read_scoped(by, |seen| warnings.note_idle_projects(seen, id));
+        manager.read_scoped(by, |scoped| warnings.note_idle_projects(scoped, id));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         Ok(RotateItem { id, version, value })
@@ -363,8 +363,8 @@ pub(super) async fn update(
         }
     }
     let change = || {
-        manager.read_scoped(by, |seen| {
-            let secret = seen
+        manager.read_scoped(by, |scoped| {
+            let secret = scoped
                 .find_secret(&request.secret, LookupIntent::Change)
                 .map_err(|e| rejected(&e))?;
             let labels = labels::changed(&secret.labels, &request.label_rm, &request.label_add)?;
@@ -398,9 +398,9 @@ pub(super) async fn list(
     by: &Authorized<act::ListSecrets>,
     _: v1::ListRequest,
 ) -> Reply<v1::SecretList> {
-    let piece = |seen: ScopedState<'_>, last| {
-        let secrets = seen.secrets_after(last).take(PIECE);
-        secrets.map(|secret| (secret.id, info(seen, secret))).collect()
+    let piece = |scoped: ScopedState<'_>, last| {
+        let secrets = scoped.secrets_after(last).take(PIECE);
+        secrets.map(|secret| (secret.id, info(scoped, secret))).collect()
     };
     Ok(v1::SecretList { secrets: manager.view_all(by, piece).await })
 }
@@ -410,9 +410,9 @@ pub(super) async fn inspect(
     by: &Authorized<act::InspectSecret>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::SecretInfo> {
-    manager.read_scoped(by, |seen| {
-        let secret = seen.find_secret(&request.object, LookupIntent::Show);
-        secret.map(|secret| info(seen, secret)).map_err(|e| rejected(&e))
+    manager.read_scoped(by, |scoped| {
+        let secret = scoped.find_secret(&request.object, LookupIntent::Show);
+        secret.map(|secret| info(scoped, secret)).map_err(|e| rejected(&e))
     })
 }
 
@@ -422,8 +422,8 @@ pub(super) fn find<A: OperatorAction>(
     by: &Authorized<A>,
     text: &str,
 ) -> Reply<(SecretId, String)> {
-    manager.read_scoped(by, |seen| {
-        let secret = seen.find_secret(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
+    manager.read_scoped(by, |scoped| {
+        let secret = scoped.find_secret(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
         Ok((secret.id, secret.name.to_string()))
     })
 }
@@ -464,16 +464,16 @@ pub(super) fn all_changed<A: Action>(
     Ok(manager.view(by, all))
 }
 
-pub(super) fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
-    let pinned = seen.state.pinned_versions(secret.id);
+pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
+    let pinned = scoped.state.pinned_versions(secret.id);
     let expiries = VersionExpiries::of(secret);
     let input = |input: &ValueKey| {
         Some(v1::ResultVersion {
-            name: seen.secret(input.secret)?.name.to_string(),
+            name: scoped.secret(input.secret)?.name.to_string(),
             version: input.version.get(),
         })
     };
-    let templates = seen.state.templates_of(secret.id).filter_map(|it| seen.secret(it.secret));
+    let templates = scoped.state.templates_of(secret.id).filter_map(|it| scoped.secret(it.secret));
     let templates: std::collections::BTreeSet<String> =
         templates.map(|it| it.name.to_string()).collect();
     let versions = secret.versions.iter().map(|(version, kept)| v1::VersionInfo {
@@ -501,8 +501,8 @@ pub(super) fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         index: secret.index,
         current: secret.current.get(),
         versions: versions.collect(),
-        services: seen.users_of(secret.id),
-        is_result: seen.state.template(secret.id).is_some(),
+        services: scoped.users_of(secret.id),
+        is_result: scoped.state.template(secret.id).is_some(),
         templates: templates.into_iter().collect(),
         origin: secret.origin.as_ref().map(|origin| origin.item.to_string()).unwrap_or_default(),
     }

@@ -38,7 +38,7 @@ pub(super) async fn apply(
     for service in request.services.iter_mut().filter(|_| !request.owner.is_empty()) {
         service.labels.insert(SERVICE_FILE_LABEL.to_owned(), request.owner.clone());
     }
-    let planned = manager.read_scoped(by, |seen| plan(seen, &request));
+    let planned = manager.read_scoped(by, |scoped| plan(scoped, &request));
     let (Plan { changes, items }, field_warnings) = match planned
         .and_then(|plan| Ok((plan, check_fields(manager, by, &request)?)))
     {
@@ -55,7 +55,7 @@ pub(super) async fn apply(
         let places = request.services.iter_mut().flat_map(|service| &mut service.grants);
         places.zip(grants).for_each(|(place, grant)| *place = grant);
         let command = || {
-            let planned = manager.read_scoped(by, |seen| plan(seen, &request));
+            let planned = manager.read_scoped(by, |scoped| plan(scoped, &request));
             let Plan { changes, items } = planned.map_err(|fault| Status::aborted(fault.why))?;
             Ok((items, Command::ApplyServices { changes }))
         };
@@ -101,26 +101,26 @@ fn check_fields(
     Ok(all)
 }
 
-fn named<'a>(seen: ScopedState<'a>, name: &str) -> Option<&'a Service> {
-    seen.find_service(name, LookupIntent::Grant).ok().filter(|it| it.name.as_str() == name)
+fn named<'a>(scoped: ScopedState<'a>, name: &str) -> Option<&'a Service> {
+    scoped.find_service(name, LookupIntent::Grant).ok().filter(|it| it.name.as_str() == name)
 }
 
-fn plan(seen: ScopedState<'_>, request: &v1::ApplyServicesRequest) -> Result<Plan, Fault> {
+fn plan(scoped: ScopedState<'_>, request: &v1::ApplyServicesRequest) -> Result<Plan, Fault> {
     let mut plan = Plan::default();
     for (service, wanted) in (0..).zip(&request.services) {
         let mut at = None;
-        let planned = plan.add(seen, wanted, &request.owner, &mut at);
+        let planned = plan.add(scoped, wanted, &request.owner, &mut at);
         planned.map_err(|why| Fault { service, grant: at, why: why.message().to_owned() })?;
     }
     let is_left = |service: &&Service| {
         service.spec.labels.value(SERVICE_FILE_LABEL) == Some(&request.owner)
             && !request.services.iter().any(|wanted| wanted.name == service.name.as_str())
     };
-    for service in seen.services().filter(|_| request.prune).filter(is_left) {
+    for service in scoped.services().filter(|_| request.prune).filter(is_left) {
         let name = service.name.clone();
         let mut warnings = Vec::new();
         if !service.spec.grants.is_empty()
-            && seen.state.tasks_of_service(service.id).any(|task| task.end.is_none())
+            && scoped.state.tasks_of_service(service.id).any(|task| task.end.is_none())
         {
             warnings.push(format!("service {name} has running tasks, which lose their files"));
         }
@@ -144,29 +144,29 @@ impl Plan {
     /// After an error, `at` has the place of the grant that has caused it.
     fn add(
         &mut self,
-        seen: ScopedState<'_>,
+        scoped: ScopedState<'_>,
         wanted: &v1::CreateServiceRequest,
         owner: &str,
         at: &mut Option<u32>,
     ) -> Result<(), Status> {
         let name: ServiceName = wanted.name.parse().map_err(invalid)?;
-        if !seen.has_service_named(name.as_str()) {
+        if !scoped.has_service_named(name.as_str()) {
             return Err(invalid(format!("service {name} is not in your scope")));
         }
-        let known = named(seen, name.as_str());
+        let known = named(scoped, name.as_str());
         let other = known.and_then(|it| it.spec.labels.value(SERVICE_FILE_LABEL));
         let other = other.filter(|other| *other != owner);
         // An export may have the services of several files, and leaves them with their own.
         let mut wanted = wanted.clone();
         wanted.labels.extend(other.map(|other| (SERVICE_FILE_LABEL.to_owned(), other.to_owned())));
-        let mut spec = spec_without_grants(&wanted, seen.state.level())?;
+        let mut spec = spec_without_grants(&wanted, scoped.state.level())?;
         let mut new_fields = Vec::new();
         for (place, input) in (0..).zip(&wanted.grants) {
             *at = Some(place);
-            let mut request = grant(seen, input)?;
+            let mut request = grant(scoped, input)?;
             if let Some(key) = &input.field {
                 // Until its field is made, the whole secret stands in for it.
-                match seen
+                match scoped
                     .state
                     .templates_of(request.secret)
                     .find(|it| it.field.as_ref() == Some(key))
@@ -180,14 +180,14 @@ impl Plan {
             spec.grants.push(request);
         }
         *at = None;
-        seen.state.check_spec(&spec).map_err(|why| rejected(&why))?;
+        scoped.state.check_spec(&spec).map_err(|why| rejected(&why))?;
         let (id, expected) = match known {
             Some(service) => (service.id, service.index),
             None => (ServiceId::from_entropy(entropy()?), 0),
         };
-        let warnings = warnings(seen.state, &name, &spec);
+        let warnings = warnings(scoped.state, &name, &spec);
         let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
-        let mut changes = service_changes(seen.state, &change);
+        let mut changes = service_changes(scoped.state, &change);
         if known.is_none() {
             changes.retain(
                 |what| !matches!(what, ChangeKind::LabelSet { key } if key == SERVICE_FILE_LABEL),

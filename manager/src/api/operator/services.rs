@@ -40,7 +40,7 @@ pub(super) async fn create(
     let id = ServiceId::from_entropy(entropy()?);
     let create = async |inputs: Vec<v1::GrantInput>| {
         let spec = ServiceRequest {
-            grants: manager.read_scoped(by, |seen| grants(seen, &inputs))?,
+            grants: manager.read_scoped(by, |scoped| grants(scoped, &inputs))?,
             ..spec
         };
         let done = manager.propose(by, Command::CreateService { id, name, spec }).await?;
@@ -87,8 +87,8 @@ async fn update_with(
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let update = || {
-        manager.read_scoped(by, |seen| {
-            let service = seen
+        manager.read_scoped(by, |scoped| {
+            let service = scoped
                 .find_service(&request.service, LookupIntent::Change)
                 .map_err(|e| rejected(&e))?;
             if ![0, service.index].contains(&request.expected) {
@@ -99,7 +99,7 @@ async fn update_with(
                     actual: service.index,
                 }));
             }
-            let (spec, running) = updated(seen, service, &request)?;
+            let (spec, running) = updated(scoped, service, &request)?;
             let command =
                 Command::UpdateService { id: service.id, expected: service.index, spec, running };
             Ok((service.id, command))
@@ -141,7 +141,7 @@ pub(super) async fn forget_previous(
 ) -> Reply<Vec<String>> {
     let mut names = Vec::new();
     let mut attempt = 1;
-    while let Some((name, update)) = manager.read_scoped(by, |seen| forgetting(seen, secret)) {
+    while let Some((name, update)) = manager.read_scoped(by, |scoped| forgetting(scoped, secret)) {
         match manager.propose(by, update).await {
             Ok(_) => names.push(name),
             // Somebody else has changed the service. The secret may have to stay now.
@@ -183,10 +183,10 @@ pub(super) fn in_use(
     let retains_it = |service: &&Service| {
         !has_it_now(service) && service.retained_grants().any(|grant| grant.secret == secret)
     };
-    let all_now = manager.read_scoped(by, |seen| seen.state.users_of(secret).all(has_it_now));
-    let retainer = manager.read_scoped(by, |seen| {
-        let service = seen.service(seen.state.users_of(secret).find(retains_it)?.id)?;
-        Some((service.name.clone(), seen.secret(secret)?.name.clone()))
+    let all_now = manager.read_scoped(by, |scoped| scoped.state.users_of(secret).all(has_it_now));
+    let retainer = manager.read_scoped(by, |scoped| {
+        let service = scoped.service(scoped.state.users_of(secret).find(retains_it)?.id)?;
+        Some((service.name.clone(), scoped.secret(secret)?.name.clone()))
     });
     if let Some((service, secret)) = retainer {
         let why = format!(
@@ -201,19 +201,19 @@ pub(super) fn in_use(
 /// The next service whose previous spec has to forget a secret, and the command for it. `None` if
 /// there is none, or if the secret has to stay. It stays if a task may have it now, if a previous
 /// spec pins one of its versions, or if the operator may not update one of the services.
-fn forgetting(seen: ScopedState<'_>, secret: SecretId) -> Option<(String, Command)> {
+fn forgetting(scoped: ScopedState<'_>, secret: SecretId) -> Option<(String, Command)> {
     let stays = |service: &&Service| {
         let pins = |grant: &Grant| grant.secret == secret && grant.pinned.is_some();
         service
             .live_grants()
-            .any(|grant| grant.secret == secret || seen.secret(grant.secret).is_none())
+            .any(|grant| grant.secret == secret || scoped.secret(grant.secret).is_none())
             || service.previous.iter().any(|spec| spec.grants.iter().any(pins))
-            || seen.service(service.id).is_none()
+            || scoped.service(service.id).is_none()
     };
-    if seen.state.users_of(secret).any(|service| stays(&service)) {
+    if scoped.state.users_of(secret).any(|service| stays(&service)) {
         return None;
     }
-    let service = seen.state.users_of(secret).next()?;
+    let service = scoped.state.users_of(secret).next()?;
     let command = Command::UpdateService {
         id: service.id,
         expected: service.index,
@@ -228,9 +228,9 @@ pub(super) async fn list(
     by: &Authorized<act::ListServices>,
     _: v1::ListRequest,
 ) -> Reply<v1::ServiceList> {
-    let piece = |seen: ScopedState<'_>, last| {
-        let services = seen.services_after(last).take(PIECE);
-        services.map(|service| (service.id, info(seen, service))).collect()
+    let piece = |scoped: ScopedState<'_>, last| {
+        let services = scoped.services_after(last).take(PIECE);
+        services.map(|service| (service.id, info(scoped, service))).collect()
     };
     Ok(v1::ServiceList { services: manager.view_all(by, piece).await })
 }
@@ -240,9 +240,9 @@ pub(super) async fn inspect(
     by: &Authorized<act::InspectService>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::ServiceInfo> {
-    manager.read_scoped(by, |seen| {
-        let service = seen.find_service(&request.object, LookupIntent::Show);
-        service.map(|service| info(seen, service)).map_err(|e| rejected(&e))
+    manager.read_scoped(by, |scoped| {
+        let service = scoped.find_service(&request.object, LookupIntent::Show);
+        service.map(|service| info(scoped, service)).map_err(|e| rejected(&e))
     })
 }
 
@@ -252,8 +252,8 @@ fn find<A: OperatorAction>(
     by: &Authorized<A>,
     text: &str,
 ) -> Reply<(ServiceId, String)> {
-    manager.read_scoped(by, |seen| {
-        let service = seen.find_service(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
+    manager.read_scoped(by, |scoped| {
+        let service = scoped.find_service(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
         Ok((service.id, service.name.to_string()))
     })
 }
@@ -261,7 +261,7 @@ fn find<A: OperatorAction>(
 /// Makes the complete new spec of a service. First the request's removals are done, and then its
 /// additions.
 fn updated(
-    seen: ScopedState<'_>,
+    scoped: ScopedState<'_>,
     service: &Service,
     request: &v1::UpdateServiceRequest,
 ) -> Reply<(ServiceRequest, RunningTasks)> {
@@ -269,8 +269,8 @@ fn updated(
     let mut kept: Vec<&Grant> = spec.grants.iter().collect();
     let mut revoked = BTreeSet::new();
     for text in &request.secret_rm {
-        let removed = named_grants(seen, kept.iter().copied(), text);
-        let retained = named_grants(seen, service.retained_grants(), text);
+        let removed = named_grants(scoped, kept.iter().copied(), text);
+        let retained = named_grants(scoped, service.retained_grants(), text);
         if removed.is_empty() && retained.is_empty() {
             // A target is not a valid secret name, but only `NAME=VALUE` looks like a value.
             let shown = if text.contains('=') {
@@ -289,7 +289,7 @@ fn updated(
     let mut wanted: Vec<GrantRequest> = kept.iter().copied().map(Grant::request).collect();
     let places: BTreeMap<&Target, usize> =
         kept.iter().map(|grant| &grant.target).zip(0..).collect();
-    for added in grants(seen, &request.secret_add)? {
+    for added in grants(scoped, &request.secret_add)? {
         // A grant that differs only in `reads=` replaces the present one.
         let place = places.get(&added.target).copied();
         match place.filter(|place| kept[*place].is(&added) && kept[*place].reads != added.reads) {
@@ -323,14 +323,14 @@ fn updated(
 
 /// The grants of the secret that `text` names, and of its fields. If there are none, the grants with the target `text`.
 fn named_grants<'a>(
-    seen: ScopedState<'_>,
+    scoped: ScopedState<'_>,
     grants: impl Iterator<Item = &'a Grant>,
     text: &str,
 ) -> BTreeSet<GrantId> {
     let secret: Option<SecretId> =
-        seen.find_secret(text, LookupIntent::Change).ok().map(|secret| secret.id);
+        scoped.find_secret(text, LookupIntent::Change).ok().map(|secret| secret.id);
     let target: Option<Target> = text.parse().ok();
-    let source = |grant: &Grant| seen.state.template(grant.secret)?.source_of_field();
+    let source = |grant: &Grant| scoped.state.template(grant.secret)?.source_of_field();
     let is_named =
         |grant: &&Grant| secret.is_some() && [Some(grant.secret), source(grant)].contains(&secret);
     let (mut named, others): (Vec<&Grant>, Vec<&Grant>) = grants.partition(is_named);
@@ -381,12 +381,13 @@ fn constraint(text: &str) -> Reply<Constraint> {
     text.parse().map_err(invalid)
 }
 
-fn grants(seen: ScopedState<'_>, inputs: &[v1::GrantInput]) -> Reply<Vec<GrantRequest>> {
-    inputs.iter().map(|input| grant(seen, input)).collect()
+fn grants(scoped: ScopedState<'_>, inputs: &[v1::GrantInput]) -> Reply<Vec<GrantRequest>> {
+    inputs.iter().map(|input| grant(scoped, input)).collect()
 }
 
-pub(super) fn grant(seen: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
-    let secret = seen.find_secret(&input.source, LookupIntent::Grant).map_err(|e| rejected(&e))?;
+pub(super) fn grant(scoped: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
+    let secret =
+        scoped.find_secret(&input.source, LookupIntent::Grant).map_err(|e| rejected(&e))?;
     let target = match input.target.as_str() {
         "" => secret.name.as_str(),
         target => target,
@@ -482,13 +483,13 @@ fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Op
     })
 }
 
-pub(super) fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
-    let state = seen.state;
+pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
+    let state = scoped.state;
     let admitted = |task: &&Task| state.standing(task) == TaskStanding::Admitted;
     let running = state.tasks_of_service(service.id).filter(admitted).count();
     let retained = service.retained.iter().map(|retained| v1::RetainedInfo {
         tasks: retained.tasks.iter().map(ToString::to_string).collect(),
-        grants: grant_infos(seen, &retained.grants),
+        grants: grant_infos(scoped, &retained.grants),
     });
     v1::ServiceInfo {
         id: service.id.to_string(),
@@ -496,8 +497,8 @@ pub(super) fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo 
         created_at: service.created_at.0,
         updated_at: service.updated_at.0,
         index: service.index,
-        spec: Some(spec(seen, &service.spec)),
-        previous: service.previous.as_ref().map(|before| spec(seen, before)),
+        spec: Some(spec(scoped, &service.spec)),
+        previous: service.previous.as_ref().map(|before| spec(scoped, before)),
         running: u32::try_from(running).unwrap_or(u32::MAX),
         retained: retained.collect(),
         has_failed_rollout: state
@@ -509,10 +510,10 @@ pub(super) fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo 
 
 /// A secret outside the caller's scope is shown without id and name. The path of its file is still
 /// shown, because that path belongs to the service.
-fn grant_infos(seen: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
-    let known = |grant: &Grant| seen.secret(grant.secret);
-    let template = |grant: &Grant| known(grant).and(seen.state.template(grant.secret));
-    let source = |grant: &Grant| seen.secret(template(grant)?.source_of_field()?);
+fn grant_infos(scoped: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
+    let known = |grant: &Grant| scoped.secret(grant.secret);
+    let template = |grant: &Grant| known(grant).and(scoped.state.template(grant.secret));
+    let source = |grant: &Grant| scoped.secret(template(grant)?.source_of_field()?);
     let grants = grants.iter().map(|grant| v1::GrantInfo {
         field: template(grant).and_then(|template| template.field.clone()),
         field_source: source(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
@@ -529,10 +530,10 @@ fn grant_infos(seen: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
     grants.collect()
 }
 
-fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
+fn spec(scoped: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
     v1::SpecInfo {
         labels: labels::out(&spec.labels),
-        grants: grant_infos(seen, &spec.grants),
+        grants: grant_infos(scoped, &spec.grants),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         pods: spec.pods.iter().map(ToString::to_string).collect(),
         update: update_config_record(spec.update),

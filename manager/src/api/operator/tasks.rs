@@ -18,18 +18,18 @@ pub(super) async fn of_service(
     by: &Authorized<act::ServiceTasks>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::TaskList> {
-    let find = |seen: ScopedState<'_>| {
-        let service = seen.find_service(&request.object, LookupIntent::Show);
+    let find = |scoped: ScopedState<'_>| {
+        let service = scoped.find_service(&request.object, LookupIntent::Show);
         service.map(|service| service.id).map_err(|e| rejected(&e))
     };
-    let nodes = manager.read_scoped(by, |known| {
-        let id = find(known)?;
-        Ok::<_, Status>(known.state.tasks_of_service(id).map(|task| task.node).collect())
+    let nodes = manager.read_scoped(by, |scoped| {
+        let id = find(scoped)?;
+        Ok::<_, Status>(scoped.state.tasks_of_service(id).map(|task| task.node).collect())
     })?;
-    let seen = ClusterSessions::gather(manager, nodes).await;
-    manager.read_scoped(by, |known| {
-        let tasks = known.state.tasks_of_service(find(known)?);
-        Ok(v1::TaskList { tasks: tasks.map(|task| info(&seen, known.state, task)).collect() })
+    let sessions = ClusterSessions::gather(manager, nodes).await;
+    manager.read_scoped(by, |scoped| {
+        let tasks = scoped.state.tasks_of_service(find(scoped)?);
+        Ok(v1::TaskList { tasks: tasks.map(|task| info(&sessions, scoped.state, task)).collect() })
     })
 }
 
@@ -42,18 +42,18 @@ pub(super) async fn of_node(
         let node = state.find_node(&request.object, LookupIntent::Show);
         node.map(|node| node.id).map_err(|e| rejected(&e))
     })?;
-    let seen = ClusterSessions::gather(manager, [node].into()).await;
-    Ok(manager.read_scoped(by, |known| {
-        let tasks = known.state.tasks_of_node(node);
-        let tasks = tasks.filter(|task| known.service(task.service).is_some());
-        v1::TaskList { tasks: tasks.map(|task| info(&seen, known.state, task)).collect() }
+    let sessions = ClusterSessions::gather(manager, [node].into()).await;
+    Ok(manager.read_scoped(by, |scoped| {
+        let tasks = scoped.state.tasks_of_node(node);
+        let tasks = tasks.filter(|task| scoped.service(task.service).is_some());
+        v1::TaskList { tasks: tasks.map(|task| info(&sessions, scoped.state, task)).collect() }
     }))
 }
 
-fn info(seen: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo {
+fn info(sessions: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo {
     let service = state.services().get(&task.service);
     let node = state.nodes().get(&task.node);
-    let (word, reason) = standing(seen, state, task);
+    let (word, reason) = standing(sessions, state, task);
     v1::TaskInfo {
         id: task.id.to_string(),
         service_id: task.service.to_string(),
@@ -70,23 +70,23 @@ fn info(seen: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo {
 }
 
 /// The task's state in the same words as in Docker, with the reason.
-fn standing(seen: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
+fn standing(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
     match state.standing(task) {
         TaskStanding::Rejected(reason) => ("Rejected", reason),
         TaskStanding::Ended => {
             let reason = task.end.as_ref().map(|end| end.reason.clone());
             ("Complete", reason.unwrap_or_default())
         }
-        TaskStanding::Admitted => admitted(seen, state, task),
+        TaskStanding::Admitted => admitted(sessions, state, task),
     }
 }
 
-fn admitted(seen: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
+fn admitted(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
     let entitled = state.assigned(task);
     if let Some(reason) = entitled.as_ref().and_then(|own| own.rejected.clone()) {
         return ("Rejected", reason);
     }
-    let session = seen.view(task.node);
+    let session = sessions.view(task.node);
     if !session.connected {
         return ("Unreachable", "its node is not connected".to_owned());
     }

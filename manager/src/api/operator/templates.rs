@@ -101,16 +101,16 @@ fn plan(
 ) -> Reply<(AppliedItem, Option<Command>)> {
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
-    let (before, stored, inputs, incarnation) = manager.read_scoped(by, |seen| {
-        let before = seen.find_secret(name, LookupIntent::Grant).ok().cloned();
-        let stored = before.as_ref().and_then(|it| seen.state.template(it.id)).cloned();
+    let (before, stored, inputs, incarnation) = manager.read_scoped(by, |scoped| {
+        let before = scoped.find_secret(name, LookupIntent::Grant).ok().cloned();
+        let stored = before.as_ref().and_then(|it| scoped.state.template(it.id)).cloned();
         let input = |named: &SecretName| {
             let named =
                 request.input_names.get(named.as_str()).map_or(named.as_str(), String::as_str);
-            let found = seen
+            let found = scoped
                 .find_secret(named, LookupIntent::Grant)
                 .ok()
-                .and_then(|it| TemplateInput::current(seen, it));
+                .and_then(|it| TemplateInput::current(scoped, it));
             found.ok_or_else(|| {
                 Status::not_found(format!(
                     "template {name}: secret {named} not found: create it first"
@@ -118,7 +118,7 @@ fn plan(
             })
         };
         let inputs: Vec<_> = template.inputs.iter().map(input).collect::<Reply<_>>()?;
-        Ok::<_, Status>((before, stored, inputs, seen.state.revision().incarnation))
+        Ok::<_, Status>((before, stored, inputs, scoped.state.revision().incarnation))
     })?;
     let labels = labels::changed(
         &before.as_ref().map(|it| it.labels.clone()).unwrap_or_default(),

@@ -20,7 +20,7 @@ struct Place<'a> {
 }
 
 struct Rows<'a> {
-    known: ScopedState<'a>,
+    scoped: ScopedState<'a>,
     secret: &'a Secret,
     inquiry: &'a Inquiry,
     reads: HashMap<SecretId, HashMap<(NodeId, TaskId), &'a v1::SecretReads>>,
@@ -28,7 +28,7 @@ struct Rows<'a> {
 
 /// The entries that the caller may see, and the number of tasks and nodes outside its scope.
 pub(super) fn of_holders<'a>(
-    known: ScopedState<'a>,
+    scoped: ScopedState<'a>,
     secret: &'a Secret,
     inquiry: &'a Inquiry,
     holders: &'a [Holder],
@@ -40,11 +40,12 @@ pub(super) fn of_holders<'a>(
         places.entry(place).or_default().push(holder);
     }
     let reads = inquiry.answers.iter().map(|(carrier, _, answers)| (*carrier, answers.by_task()));
-    let rows = Rows { known, secret, inquiry, reads: reads.collect() };
+    let rows = Rows { scoped, secret, inquiry, reads: reads.collect() };
     let mut all = Vec::new();
-    for carrier in known.state.carriers_of(secret.id) {
-        for service in known.state.users_of(carrier.id) {
-            for task in known.state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
+    for carrier in scoped.state.carriers_of(secret.id) {
+        for service in scoped.state.users_of(carrier.id) {
+            for task in scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none())
+            {
                 let service_name = service.name.as_str();
                 let place = Place {
                     node: task.node,
@@ -74,7 +75,7 @@ pub(super) fn of_holders<'a>(
         }
     }
     let (seen, hidden): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|row| known.has_service_named(&row.service));
+        all.into_iter().partition(|row| scoped.has_service_named(&row.service));
     let hidden: BTreeSet<_> = hidden.into_iter().map(|row| (row.node, row.task)).collect();
     (seen, u32::try_from(hidden.len()).unwrap_or(u32::MAX))
 }
@@ -89,7 +90,7 @@ impl<'a> Rows<'a> {
         task: &Task,
         carrier: &Secret,
     ) -> Vec<v1::TaskDelivery> {
-        let state = self.known.state;
+        let state = self.scoped.state;
         let shown = self.inquiry.sessions.view(task.node).shown.task(task.id).unwrap_or_default();
         let is_admitted = state.standing(task) == TaskStanding::Admitted;
         let mut versions = BTreeMap::new();
@@ -122,7 +123,7 @@ impl<'a> Rows<'a> {
         let version = versions.max_by_key(|version| *version != self.secret.current);
         let is_entitled = |holder: &&Holder| {
             holder.service_id.is_some_and(|service| {
-                self.known.state.is_entitled(place.node, service, place.carrier)
+                self.scoped.state.is_entitled(place.node, service, place.carrier)
             })
         };
         let row = v1::TaskDelivery {
@@ -134,8 +135,8 @@ impl<'a> Rows<'a> {
     }
 
     fn empty(&self, place: Place<'_>) -> v1::TaskDelivery {
-        let state = self.known.state;
-        let template = match self.known.secret(place.carrier) {
+        let state = self.scoped.state;
+        let template = match self.scoped.secret(place.carrier) {
             _ if place.carrier == self.secret.id => String::new(),
             Some(result) => result.name.to_string(),
             None if state.secrets().contains_key(&place.carrier) => "outside your scope".to_owned(),
@@ -210,7 +211,7 @@ impl<'a> Rows<'a> {
         for version in readers.chain(&mut reads.shown).chain([&mut reads.version]) {
             *version = self.translated(place.carrier, *version);
         }
-        let task = place.task.and_then(|task| self.known.state.tasks().get(&task));
+        let task = place.task.and_then(|task| self.scoped.state.tasks().get(&task));
         let is_new = task.is_some_and(|task| task.claimed_at >= self.secret.current_since());
         if is_new && reads.trial() == v1::Trial::OfOldProcess {
             reads.set_trial(v1::Trial::OfNewProcess);
@@ -220,7 +221,7 @@ impl<'a> Rows<'a> {
 
     /// The version of the secret in a version of a carrier. 0 stands for none, and for an unknown one.
     fn translated(&self, carrier: SecretId, version: u64) -> u64 {
-        let carrier = Carrier::new(self.known.state, carrier, self.secret);
+        let carrier = Carrier::new(self.scoped.state, carrier, self.secret);
         let held = Version::new(version).and_then(|version| carrier.contents(version)?.exact());
         held.map_or(0, Version::get)
     }
