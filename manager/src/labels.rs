@@ -13,13 +13,13 @@ pub(crate) fn parse(labels: BTreeMap<String, String>) -> Result<Labels, Status> 
     Labels::new(labels.into_iter().collect()).map_err(invalid)
 }
 
-pub(crate) fn out(labels: &Labels) -> BTreeMap<String, String> {
+pub(crate) fn to_map(labels: &Labels) -> BTreeMap<String, String> {
     labels.as_map().clone().into_iter().collect()
 }
 
 /// The labels of a secret without those in which the managers keep their own notes.
 pub(crate) fn visible(labels: &Labels) -> BTreeMap<String, String> {
-    let mut visible = expiry::without(labels);
+    let mut visible = expiry::without_expiry(labels);
     if TakenVersions::of(labels).is_some() {
         visible.remove(TakenVersions::LABEL);
     }

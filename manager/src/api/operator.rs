@@ -45,6 +45,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::authz::{Action, Authorized, Caller, OperatorSubject, act};
 use crate::manager::Manager;
+
 pub use cluster_info::can_change;
 pub(crate) use locked::{LockedApi, locked};
 
@@ -90,9 +91,13 @@ impl<A: Action<Subject = OperatorSubject>> OperatorAction for A {}
 
 /// Writes a refusal to the audit if an operator with a limited scope gets the answer "not found".
 /// The object may exist, but outside the operator's scope.
-fn note_hidden<A: OperatorAction>(manager: &Manager, by: &Authorized<A>, why: &Status) {
-    if why.code() == Code::NotFound && by.scope().is_limited() {
-        manager.audit.refused(by.actor(), A::NAME, why.message());
+fn audit_scoped_not_found<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    status: &Status,
+) {
+    if status.code() == Code::NotFound && by.scope().is_limited() {
+        manager.audit.refused(by.actor(), A::NAME, status.message());
     }
 }
 
@@ -108,7 +113,7 @@ macro_rules! operator_api {
                 let work = $handler(&self.0, &by, request.into_inner());
                 $(let work = $wrapper(&self.0, &by, Box::pin(work));)?
                 let done = work.await;
-                done.inspect_err(|why| note_hidden(&self.0, &by, why)).map(Response::new).map_err(with_short_message)
+                done.inspect_err(|status| audit_scoped_not_found(&self.0, &by, status)).map(Response::new).map_err(with_short_message)
             })*
 
             async fn get_seal_key(
@@ -250,12 +255,12 @@ macro_rules! operator_api {
 
 operator_api! {
     create_secret(CreateSecretRequest) -> SecretChanged: CreateSecret, secrets::create;
-    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate, ended_canaries::reporting;
-    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply, ended_canaries::reporting;
-    rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::one;
-    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::several, ended_canaries::reporting;
+    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate, ended_canaries::with_warnings;
+    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply, ended_canaries::with_warnings;
+    rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::rollback_one;
+    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many, ended_canaries::with_warnings;
     update_secret(UpdateSecretRequest) -> SecretChanged: UpdateSecret, secrets::update;
-    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove, ended_canaries::reporting;
+    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove, ended_canaries::with_warnings;
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
     inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
@@ -265,11 +270,11 @@ operator_api! {
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;
     follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::follow;
-    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, ended_canaries::reporting;
-    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, ended_canaries::reporting;
-    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, ended_canaries::reporting;
+    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, ended_canaries::with_warnings;
+    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, ended_canaries::with_warnings;
+    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, ended_canaries::with_warnings;
     rollback_service(ObjectRequest) -> ServiceChanged: RollbackService, services::rollback;
-    remove_service(ObjectRequest) -> Removed: RemoveService, services::remove, ended_canaries::reporting;
+    remove_service(ObjectRequest) -> Removed: RemoveService, services::remove, ended_canaries::with_warnings;
     list_services(ListRequest) -> ServiceList: ListServices, services::list;
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
     service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::of_service;

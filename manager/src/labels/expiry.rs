@@ -21,11 +21,11 @@ pub(super) const LABEL: &str = "keyhole.expires";
 const SECOND: u64 = 1_000_000_000;
 
 /// When a value expires: at the time that the operator typed, or else when its certificates say so.
-/// `typed` is 0 if there is none.
-pub(crate) fn of_value(value: &[u8], typed: u64) -> Option<Timestamp> {
+/// `explicit` is 0 if there is none.
+pub(crate) fn value_expiry(value: &[u8], explicit: u64) -> Option<Timestamp> {
     // The label has no fractions of a second.
-    let typed = (typed != 0).then_some(Timestamp(typed / SECOND * SECOND));
-    typed.or_else(|| of_certificates(value))
+    let explicit = (explicit != 0).then_some(Timestamp(explicit / SECOND * SECOND));
+    explicit.or_else(|| of_certificates(value))
 }
 
 /// When the versions of one secret expire. Versions without a time are left out.
@@ -34,8 +34,8 @@ pub(crate) struct VersionExpiries(BTreeMap<Version, Timestamp>);
 
 impl VersionExpiries {
     /// The times of the versions that the secret still has.
-    pub(crate) fn of(secret: &Secret) -> Self {
-        let mut all = read(&secret.labels).unwrap_or_default();
+    pub(crate) fn from_secret(secret: &Secret) -> Self {
+        let mut all = parse_label(&secret.labels).unwrap_or_default();
         all.0.retain(|version, _| secret.versions.contains(*version));
         all
     }
@@ -65,7 +65,7 @@ impl VersionExpiries {
 }
 
 /// Reads the label. `None` if there is none, or if an operator used its key for something else.
-fn read(labels: &Labels) -> Option<VersionExpiries> {
+fn parse_label(labels: &Labels) -> Option<VersionExpiries> {
     let pair = |text: &str| {
         let (version, at) = text.split_once('=')?;
         let at = humantime::parse_rfc3339(at).ok()?.duration_since(UNIX_EPOCH).ok()?;
@@ -76,9 +76,9 @@ fn read(labels: &Labels) -> Option<VersionExpiries> {
 }
 
 /// The labels that operators gave a secret.
-pub(crate) fn without(labels: &Labels) -> BTreeMap<String, String> {
-    let mut map = super::out(labels);
-    if read(labels).is_some() {
+pub(crate) fn without_expiry(labels: &Labels) -> BTreeMap<String, String> {
+    let mut map = super::to_map(labels);
+    if parse_label(labels).is_some() {
         map.remove(LABEL);
     }
     map
@@ -94,13 +94,13 @@ mod tests {
     const MARCH_1: Timestamp = Timestamp(1_803_859_200_000_000_000);
 
     #[test]
-    fn a_typed_date_wins() {
+    fn an_explicit_date_overrides_the_certificate() {
         let mut params = CertificateParams::new(vec!["shop".to_owned()]).unwrap();
         params.not_after = date_time_ymd(2027, 1, 2);
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
-        assert_eq!(of_value(certificate.as_bytes(), 0), Some(JANUARY_2));
-        assert_eq!(of_value(certificate.as_bytes(), MARCH_1.0 + 7), Some(MARCH_1));
-        assert_eq!(of_value(b"hunter2", 0), None);
+        assert_eq!(value_expiry(certificate.as_bytes(), 0), Some(JANUARY_2));
+        assert_eq!(value_expiry(certificate.as_bytes(), MARCH_1.0 + 7), Some(MARCH_1));
+        assert_eq!(value_expiry(b"hunter2", 0), None);
     }
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
@@ -114,17 +114,20 @@ mod tests {
         let version = |number| Version::new(number).unwrap();
         let one = VersionExpiries::default().with(version(7), JANUARY_2, &own);
         assert_eq!(one.value(LABEL), Some("7=2027-01-02T00:00:00Z"));
-        let two = read(&one).unwrap().with(version(10), MARCH_1, &one);
-        let times = read(&two).unwrap();
+        let two = parse_label(&one).unwrap().with(version(10), MARCH_1, &one);
+        let times = parse_label(&two).unwrap();
         assert_eq!([7, 8, 10].map(|n| times.at(version(n))), [JANUARY_2.0, 0, MARCH_1.0]);
-        assert_eq!(without(&two), own.as_map().clone());
+        assert_eq!(without_expiry(&two), own.as_map().clone());
         // An operator may have used the key before.
         let foreign = labels(&[(LABEL, "never")]);
-        assert_eq!((read(&foreign), without(&foreign)), (None, foreign.as_map().clone()));
+        assert_eq!(
+            (parse_label(&foreign), without_expiry(&foreign)),
+            (None, foreign.as_map().clone())
+        );
     }
 
     #[test]
-    fn the_operators_labels_need_no_room_for_this_one() {
+    fn the_expiry_label_is_dropped_at_the_label_limit() {
         let names: Vec<String> = (0..keyhole_domain::MAX_LABELS).map(|n| n.to_string()).collect();
         let pairs: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
         let full = labels(&pairs);

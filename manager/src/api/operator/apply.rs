@@ -18,10 +18,10 @@ use keyhole_state::{Command, LookupIntent, Mismatch, Rejection, RotateItem, Scop
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::origins::{FileState, OriginHistory, note_taken, with_taken};
+use super::origins::{FileState, OriginHistory, labels_with_import, record_import};
 use super::secrets::{
-    EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, all_changed, first_labels, info_of,
-    note_expiries, open, stored_value,
+    EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, all_changed, initial_labels,
+    note_expiries, open_sent, seal_info, stored_value,
 };
 use super::{canaries, results, templates};
 use crate::authz::{Action, Authorized, act};
@@ -56,26 +56,26 @@ struct ExistingSecret {
 }
 
 /// Why an attempt to apply the request ended.
-enum ApplyStop {
+enum AttemptError {
     /// The replicated state refused a command.
     Refused(CommandRefusal),
     /// The request cannot be done.
     Failed(Status),
 }
 
-impl From<CommandRefusal> for ApplyStop {
+impl From<CommandRefusal> for AttemptError {
     fn from(refused: CommandRefusal) -> Self {
         Self::Refused(refused)
     }
 }
 
-impl From<Status> for ApplyStop {
+impl From<Status> for AttemptError {
     fn from(status: Status) -> Self {
         Self::Failed(status)
     }
 }
 
-impl ApplyStop {
+impl AttemptError {
     /// Whether somebody else changed the secrets or the value key after this attempt had looked.
     fn was_overtaken(&self) -> bool {
         let Self::Refused(CommandRefusal::Rejected(reason)) = self else { return false };
@@ -109,13 +109,13 @@ pub(super) async fn apply(
     if !request.origin.is_empty() && !TakenVersions::is_origin(&request.origin) {
         return Err(invalid("an origin has at most 255 printable ASCII characters, and no space"));
     }
-    let empty = EmptyValue::of(manager, by, request.allow_empty);
+    let empty = EmptyValue::policy(manager, by, request.allow_empty);
     // Open all values before the first one is compared. Otherwise, a broken value could end the
     // request after a comparison, and the time until then would confirm a guess without a record.
-    let info = info_of(manager, by);
+    let info = seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     for item in items {
-        drop(open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), empty)?);
+        drop(open_sent(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), empty)?);
     }
     if request.trial.is_some() && (request.template || !request.origin.is_empty()) {
         return Err(invalid("only values can go on trial, and no templates or files of a project"));
@@ -123,7 +123,7 @@ pub(super) async fn apply(
     if request.template {
         return templates::apply(manager, by, &request).await;
     }
-    let mut work = Work {
+    let mut run = ApplyRun {
         manager,
         by,
         request: &request,
@@ -135,17 +135,19 @@ pub(super) async fn apply(
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
-        match work.attempt().await {
-            Ok(()) => return Ok(work.answer()),
-            Err(stopped) if stopped.was_overtaken() && attempt < ATTEMPTS => attempt += 1,
-            Err(ApplyStop::Refused(refused)) => return Err(work.explain(refused.into())),
-            Err(ApplyStop::Failed(status)) => return Err(work.explain(status)),
+        match run.attempt().await {
+            Ok(()) => return Ok(run.into_reply()),
+            Err(error) if error.was_overtaken() && attempt < ATTEMPTS => attempt += 1,
+            Err(AttemptError::Refused(refused)) => {
+                return Err(run.report_partial_failure(refused.into()));
+            }
+            Err(AttemptError::Failed(status)) => return Err(run.report_partial_failure(status)),
         }
     }
 }
 
 /// The work on one request.
-struct Work<'a> {
+struct ApplyRun<'a> {
     manager: &'a Manager,
     by: &'a By,
     request: &'a v1::ApplySecretsRequest,
@@ -160,7 +162,7 @@ struct Work<'a> {
 
 /// What is still to do after the comparison, with the places in the request.
 #[derive(Default)]
-struct ToDo {
+struct Changes {
     rotations: Vec<(usize, RotateItem)>,
     mismatches: Vec<Mismatch>,
     /// The new versions that expire at a known time.
@@ -169,107 +171,108 @@ struct ToDo {
     /// The secrets that have their values already.
     unchanged: Vec<(usize, v1::SecretChanged)>,
     /// Those of them for which the operator has typed another date.
-    dated: Vec<usize>,
+    redated: Vec<usize>,
     /// Those of them that have another value than their file, which has not changed.
     kept: Vec<usize>,
     /// The versions with the values of the files, where the secret does not know this yet.
-    taken: Vec<(SecretId, Version)>,
+    imports: Vec<(SecretId, Version)>,
     warnings: ValueWarnings,
 }
 
 /// The items of the request whose values are equal to the present ones.
 #[derive(Default)]
-struct Same {
+struct EqualValues {
     /// Their versions, for the audit.
     versions: Vec<Value>,
     /// Those whose expiry is not noted yet.
     expiring: Vec<ExpiringVersion>,
 }
 
-impl Work<'_> {
+impl ApplyRun<'_> {
     /// Does what is still missing. Fails if somebody else is faster; then the next attempt looks at
     /// the secrets again.
-    async fn attempt(&mut self) -> Result<(), ApplyStop> {
+    async fn attempt(&mut self) -> Result<(), AttemptError> {
         let Self { manager, by, .. } = *self;
-        let key = SealingKey::of(manager, by)?;
+        let key = SealingKey::current(manager, by)?;
         let found = manager.read_scoped(by, |scoped| self.find_existing(scoped))?;
-        let mut same = Same::default();
-        let to_do = self.compare(&key, &found, &mut same);
-        if !same.versions.is_empty() {
-            manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &same.versions);
+        let mut equal = EqualValues::default();
+        let changes = self.compare(&key, &found, &mut equal);
+        if !equal.versions.is_empty() {
+            manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &equal.versions);
         }
-        let ToDo {
+        let Changes {
             rotations,
             mismatches,
             expiring,
             new,
             unchanged,
-            dated,
+            redated,
             kept,
-            mut taken,
+            mut imports,
             warnings,
-        } = to_do?;
+        } = changes?;
         let (rotated, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
         let mut planned: Vec<_> = rotated
             .iter()
             .zip(&items)
-            .map(|(place, item)| (*place, item.id, item.version))
+            .map(|(index, item)| (*index, item.id, item.version))
             .collect();
-        for (place, command) in &new {
+        for (index, command) in &new {
             if let Command::CreateSecret { id, .. } = command {
-                planned.push((*place, *id, Version::FIRST));
+                planned.push((*index, *id, Version::FIRST));
             }
         }
-        taken.extend(items.iter().map(|item| (item.id, item.version)));
-        let (places, mut commands): (Vec<usize>, Vec<Command>) =
+        imports.extend(items.iter().map(|item| (item.id, item.version)));
+        let (indices, mut commands): (Vec<usize>, Vec<Command>) =
             self.label_changes(&found).chain(new).unzip();
-        let (results, mut report) = results::of(manager, by, &items, self.empty)?;
+        let (results, mut report) = results::render_results(manager, by, &items, self.empty)?;
         commands.extend((!items.is_empty()).then_some(Command::RotateSecrets {
             items,
             results,
             mismatches,
         }));
         let mut commands = manager.check_together(by, commands)?;
-        let mut rotation = commands.split_off(places.len()).pop();
+        let mut rotation = commands.split_off(indices.len()).pop();
 
         self.warnings = warnings;
         if self.request.dry_run {
-            for place in places.into_iter().chain(dated) {
-                self.done[place].labelled = found[place].is_some();
+            for index in indices.into_iter().chain(redated) {
+                self.done[index].labelled = found[index].is_some();
             }
-            for (place, secret) in unchanged {
-                self.done[place].secret = Some(secret);
+            for (index, secret) in unchanged {
+                self.done[index].secret = Some(secret);
             }
             self.preview(planned, report);
             return Ok(());
         }
 
         if let Some(command) = rotation.take() {
-            rotation =
-                Some(canaries::on_trial(manager, by, command, self.request.trial.as_ref()).await?);
+            rotation = Some(
+                canaries::wrap_in_canary(manager, by, command, self.request.trial.as_ref()).await?,
+            );
         }
-        self.propose_all(places, commands).await?;
-        note_expiries(manager, by, same.expiring).await;
-        for place in dated {
-            self.done[place].labelled = true;
+        self.propose_all(indices, commands).await?;
+        note_expiries(manager, by, equal.expiring).await;
+        for index in redated {
+            self.done[index].labelled = true;
         }
-        for place in kept {
-            self.done[place].kept = true;
+        for index in kept {
+            self.done[index].kept = true;
         }
-        for (place, secret) in unchanged {
-            self.done[place].secret = Some(secret);
+        for (index, secret) in unchanged {
+            self.done[index].secret = Some(secret);
         }
         if let Some(rotation) = rotation {
             let done = manager.propose(by, rotation).await?;
             note_expiries(manager, by, expiring).await;
-            for (place, secret) in rotated.into_iter().zip(all_changed(manager, by, &done)?) {
-                self.done[place].secret = Some(report.add_to(secret));
-                self.done[place].rotated = true;
+            for (index, secret) in rotated.into_iter().zip(all_changed(manager, by, &done)?) {
+                self.done[index].secret = Some(report.add_to(secret));
+                self.done[index].rotated = true;
             }
         }
         if let Some(origin) = self.origin() {
-            let note = |(id, version)| note_taken(manager, by, origin, id, version);
-            join_all(taken.into_iter().map(note)).await.into_iter().collect::<Result<(), _>>()?;
+            let note = |(id, version)| record_import(manager, by, origin, id, version);
+            join_all(imports.into_iter().map(note)).await.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(())
     }
@@ -280,13 +283,13 @@ impl Work<'_> {
         planned: Vec<(usize, SecretId, Version)>,
         mut report: results::ResultReport,
     ) {
-        for (place, id, version) in planned {
-            let item = &mut self.done[place];
+        for (index, id, version) in planned {
+            let item = &mut self.done[index];
             item.created = version == Version::FIRST;
             item.rotated = !item.created;
             item.secret = Some(report.add_to(v1::SecretChanged {
                 id: id.to_string(),
-                name: self.request.items[place].secret.clone(),
+                name: self.request.items[index].secret.clone(),
                 version: version.get(),
                 ..Default::default()
             }));
@@ -301,21 +304,21 @@ impl Work<'_> {
     /// that the answer knows of them.
     async fn propose_all(
         &mut self,
-        places: Vec<usize>,
+        indices: Vec<usize>,
         commands: Vec<Command>,
-    ) -> Result<(), ApplyStop> {
+    ) -> Result<(), AttemptError> {
         let Self { manager, by, .. } = *self;
-        let mut rest = places.into_iter().zip(commands).peekable();
+        let mut rest = indices.into_iter().zip(commands).peekable();
         while rest.peek().is_some() {
-            let propose = async |(place, command)| {
+            let propose = async |(index, command)| {
                 let creates = matches!(command, Command::CreateSecret { .. });
-                (place, creates, manager.propose(by, command).await)
+                (index, creates, manager.propose(by, command).await)
             };
             let mut failure = None;
-            for (place, creates, outcome) in
+            for (index, creates, outcome) in
                 join_all(rest.by_ref().take(CONCURRENT_COMMANDS).map(propose)).await
             {
-                let item: &mut Applied = &mut self.done[place];
+                let item: &mut Applied = &mut self.done[index];
                 match outcome {
                     Ok(done) if creates => {
                         item.secret = all_changed(manager, by, &done)?.pop();
@@ -332,7 +335,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    fn answer(mut self) -> v1::SecretsApplied {
+    fn into_reply(mut self) -> v1::SecretsApplied {
         for item in &mut self.done {
             item.secret = item.secret.take().map(|secret| self.warnings.add_to(secret));
         }
@@ -341,8 +344,9 @@ impl Work<'_> {
 
     /// Adds to an error what was done before it. That happens only if the managers fail, or somebody else
     /// uses up the quota at the same moment.
-    fn explain(&self, error: Status) -> Status {
-        let is_changed = |(_, it): &(&Item, &Applied)| it.created || it.rotated || it.labelled;
+    fn report_partial_failure(&self, error: Status) -> Status {
+        let is_changed =
+            |(_, item): &(&Item, &Applied)| item.created || item.rotated || item.labelled;
         let mut changed = self.request.items.iter().zip(&self.done).filter(is_changed);
         let Some((first, _)) = changed.next() else { return error };
         let more = match changed.count() {
@@ -386,7 +390,7 @@ impl Work<'_> {
             changed: Revision { incarnation, index: secret.index },
             labels: (labels != secret.labels).then_some(labels),
             current: secret.current,
-            expires_at: VersionExpiries::of(secret).at(secret.current),
+            expires_at: VersionExpiries::from_secret(secret).at(secret.current),
             next: secret.last.next(),
             history: self.origin().map(|origin| OriginHistory::of(secret, origin)),
         })
@@ -397,13 +401,13 @@ impl Work<'_> {
         &self,
         found: &[Option<ExistingSecret>],
     ) -> impl Iterator<Item = (usize, Command)> {
-        let open = found.iter().enumerate().filter(|(place, _)| self.done[*place].secret.is_none());
-        open.filter_map(|(place, secret)| {
+        let open = found.iter().enumerate().filter(|(index, _)| self.done[*index].secret.is_none());
+        open.filter_map(|(index, secret)| {
             let ExistingSecret { id, changed, labels, .. } = secret.as_ref()?;
             let id = *id;
             let expected = changed.index;
             let labels = labels.clone()?;
-            Some((place, Command::SetSecretLabels { id, expected, labels }))
+            Some((index, Command::SetSecretLabels { id, expected, labels }))
         })
     }
 
@@ -412,24 +416,30 @@ impl Work<'_> {
         &self,
         key: &SealingKey,
         found: &[Option<ExistingSecret>],
-        same: &mut Same,
-    ) -> Result<ToDo, Status> {
+        equal: &mut EqualValues,
+    ) -> Result<Changes, Status> {
         let request = self.request;
-        let info = info_of(self.manager, self.by);
+        let info = seal_info(self.manager, self.by);
         let mut opener = InputOpener::new(&self.manager.input_key, &info);
-        let mut to_do = ToDo::default();
+        let mut changes = Changes::default();
         let mut pairs = KeyPairs::new(self.manager, self.by);
-        for (place, ((item, secret), done)) in
+        for (index, ((item, secret), done)) in
             request.items.iter().zip(found).zip(&self.done).enumerate()
         {
             // The values may share one HPKE context. Then each one opens only after the one before it.
-            let value =
-                open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), self.empty)?;
+            let value = open_sent(
+                &mut opener,
+                InputFor::Apply,
+                &item.secret,
+                item.value.as_ref(),
+                self.empty,
+            )?;
             let id = match secret {
                 Some(secret) => secret.id,
                 None => SecretId::from_entropy(entropy()?),
             };
-            let expires = to_do.warnings.expiry(id, &item.secret, &value, request.expires_at);
+            let expires =
+                changes.warnings.check_expiry(id, &item.secret, &value, request.expires_at);
             let file = match secret {
                 Some(secret) => self.file_state(secret, &value)?,
                 None => FileState::Changed,
@@ -443,7 +453,7 @@ impl Work<'_> {
             if let (Some(history), FileState::Unchanged(version)) = (history, file)
                 && history.taken != Some(version)
             {
-                to_do.taken.push((id, version));
+                changes.imports.push((id, version));
             }
             match secret {
                 _ if done.secret.is_some() => {}
@@ -451,25 +461,25 @@ impl Work<'_> {
                     let name = item.secret.parse().map_err(invalid)?;
                     let value =
                         key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
-                    let mut labels = first_labels(&self.labels, expires);
+                    let mut labels = initial_labels(&self.labels, expires);
                     if let Some(origin) = self.origin() {
-                        labels = with_taken(&labels, origin, Version::FIRST)?;
+                        labels = labels_with_import(&labels, origin, Version::FIRST)?;
                     }
-                    to_do.new.push((place, Command::CreateSecret { id, name, labels, value }));
+                    changes.new.push((index, Command::CreateSecret { id, name, labels, value }));
                 }
                 Some(secret) if !is_same && file != FileState::Changed => {
-                    to_do.warnings.forget(id);
+                    changes.warnings.forget(id);
                     if let FileState::Unchanged(version) = file {
-                        same.versions.push(Value::plain(secret.id, &secret.name, version));
-                        to_do.kept.push(place);
+                        equal.versions.push(Value::plain(secret.id, &secret.name, version));
+                        changes.kept.push(index);
                     } else {
-                        to_do.warnings.extend([(id, secret.doubt())]);
+                        changes.warnings.extend([(id, secret.doubt())]);
                     }
-                    to_do.unchanged.push((place, secret.unchanged()));
+                    changes.unchanged.push((index, secret.unchanged()));
                 }
                 Some(secret) if is_same => {
                     let ExistingSecret { id, current: version, .. } = *secret;
-                    same.versions.push(Value::plain(id, &secret.name, version));
+                    equal.versions.push(Value::plain(id, &secret.name, version));
                     let mut unchanged = secret.unchanged();
                     // Without --expires, an earlier --expires stays.
                     let is_new = |at: &Timestamp| match request.expires_at {
@@ -477,14 +487,14 @@ impl Work<'_> {
                         _ => secret.expires_at != at.0,
                     };
                     if let Some(at) = expires.filter(is_new) {
-                        same.expiring.push(ExpiringVersion { id, version, at });
+                        equal.expiring.push(ExpiringVersion { id, version, at });
                         unchanged.expires_at = at.0;
-                        to_do.dated.extend((request.expires_at != 0).then_some(place));
+                        changes.redated.extend((request.expires_at != 0).then_some(index));
                     }
                     if unchanged.expires_at != 0 {
-                        to_do.warnings.forget(id);
+                        changes.warnings.forget(id);
                     }
-                    to_do.unchanged.push((place, unchanged));
+                    changes.unchanged.push((index, unchanged));
                 }
                 Some(ExistingSecret { id, next, .. }) => {
                     let id = *id;
@@ -492,19 +502,19 @@ impl Work<'_> {
                     // With an origin, `compose up` is about to start the containers.
                     if request.origin.is_empty() {
                         self.manager.read_scoped(self.by, |scoped| {
-                            to_do.warnings.note_idle_projects(scoped, id)
+                            changes.warnings.warn_of_idle_projects(scoped, id)
                         });
                     }
                     let value = key.seal(ValueKey { secret: id, version }, value)?;
-                    to_do.expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
-                    to_do.rotations.push((place, RotateItem { id, version, value }));
+                    changes.expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
+                    changes.rotations.push((index, RotateItem { id, version, value }));
                 }
             }
         }
-        let broken = pairs.check(to_do.rotations.iter().map(|(_, item)| item), request.force)?;
-        to_do.warnings.extend(broken.warnings);
-        to_do.mismatches = broken.mismatches;
-        Ok(to_do)
+        let broken = pairs.check(changes.rotations.iter().map(|(_, item)| item), request.force)?;
+        changes.warnings.extend(broken.warnings);
+        changes.mismatches = broken.mismatches;
+        Ok(changes)
     }
 
     /// Without an origin, each value but the current one counts as changed.

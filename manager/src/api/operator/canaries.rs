@@ -18,7 +18,7 @@ use crate::status::invalid;
 const CANDIDATES: usize = 32;
 
 /// Turns a rotation into a trial, if the caller has asked for one.
-pub(super) async fn on_trial<A: OperatorAction>(
+pub(super) async fn wrap_in_canary<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     rotation: Command,
@@ -85,10 +85,13 @@ async fn choose<A: OperatorAction>(
     }
     let all = || services.values().flat_map(|(_, tasks)| tasks);
     let nodes: BTreeSet<NodeId> = all().map(|(_, node)| *node).collect();
-    let form = readers_of(all().map(|(task, _)| *task));
-    let answers =
-        reads::gather_each(manager, &form, secrets.iter().map(|id| (*id, nodes.clone())).collect())
-            .await;
+    let request = readers_request(all().map(|(task, _)| *task));
+    let answers = reads::gather_each(
+        manager,
+        &request,
+        secrets.iter().map(|id| (*id, nodes.clone())).collect(),
+    )
+    .await;
     let answers: Vec<_> = answers.iter().map(|(.., answers)| answers.by_task()).collect();
     let fitness = |(task, node): &(TaskId, NodeId)| {
         let reads = answers.iter().filter_map(|by_task| by_task.get(&(*node, *task)));
@@ -106,14 +109,14 @@ async fn choose<A: OperatorAction>(
     services.values().map(best).collect()
 }
 
-fn refusal(why: &str) -> Status {
+fn refusal(reason: &str) -> Status {
     Status::failed_precondition(format!(
-        "cannot try the new version, so nothing has changed: {why}"
+        "cannot try the new version, so nothing has changed: {reason}"
     ))
 }
 
 /// The question that also finds the processes with the shown version, in these tasks.
-pub(super) fn readers_of(tasks: impl Iterator<Item = TaskId>) -> v1::ReadsQuestion {
+pub(super) fn readers_request(tasks: impl Iterator<Item = TaskId>) -> v1::ReadsQuestion {
     let readers_of: Vec<_> = tasks.map(|task| task.to_string()).collect();
     v1::ReadsQuestion { with_readers: !readers_of.is_empty(), readers_of, ..Default::default() }
 }

@@ -14,7 +14,7 @@ pub(super) trait HasWarnings {
 }
 
 /// Runs `change`, and warns of the canaries that have ended meanwhile without a verdict.
-pub(super) async fn reporting<A: OperatorAction, R: HasWarnings>(
+pub(super) async fn with_warnings<A: OperatorAction, R: HasWarnings>(
     manager: &Manager,
     by: &Authorized<A>,
     change: impl Future<Output = Result<R, Status>>,

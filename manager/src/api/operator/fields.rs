@@ -7,7 +7,7 @@ use tonic::Status;
 
 use super::OperatorAction;
 use super::results::{self, TemplateInput};
-use super::templates::{locked, new_template};
+use super::templates::{copy_to_locked_memory, new_template};
 use crate::authz::Authorized;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::status::{invalid, rejected};
@@ -76,10 +76,10 @@ async fn find_or_create<A: OperatorAction>(
                 created.warnings.extend(warnings);
                 return Ok(id);
             }
-            Err(CommandRefusal::Rejected(why))
+            Err(CommandRefusal::Rejected(rejection))
                 if attempt < ATTEMPTS
-                    && (results::was_overtaken(&why)
-                        || matches!(why, Rejection::Exists { .. })) =>
+                    && (results::was_overtaken(&rejection)
+                        || matches!(rejection, Rejection::Exists { .. })) =>
             {
                 attempt += 1
             }
@@ -101,24 +101,25 @@ pub(super) fn plan_field<A: OperatorAction>(
             grant.source
         )));
     }
-    let (known, name, text, input) = manager.read_scoped(by, |scoped| {
-        let source =
-            scoped.find_secret(&grant.source, LookupIntent::Grant).map_err(|why| rejected(&why))?;
-        let known = scoped
+    let (existing, name, text, input) = manager.read_scoped(by, |scoped| {
+        let source = scoped
+            .find_secret(&grant.source, LookupIntent::Grant)
+            .map_err(|rejection| rejected(&rejection))?;
+        let existing = scoped
             .state
             .templates_of(source.id)
             .find(|template| template.field.as_deref() == Some(key));
         Ok::<_, Status>((
-            known.map(|template| template.secret),
+            existing.map(|template| template.secret),
             field_name(scoped, source, key)?,
             field_template(&source.name, key),
             TemplateInput::current(scoped, source),
         ))
     })?;
-    if let Some(known) = known {
-        return Ok(FieldPlan::Exists(known));
+    if let Some(existing) = existing {
+        return Ok(FieldPlan::Exists(existing));
     }
-    let text = locked(text.as_bytes())?;
+    let text = copy_to_locked_memory(text.as_bytes())?;
     let (template, warnings) =
         new_template(manager, by, name, None, Vec::from_iter(input), &text, Some(key.to_owned()))?;
     Ok(FieldPlan::New { template: Box::new(template), warnings })

@@ -47,7 +47,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
 
     /// Notes that the command gives this value to a secret, also if the secret has it already.
     pub(super) fn bring(&mut self, id: SecretId, value: &SecretBytes) -> Result<(), Status> {
-        let before = self.current(id)?;
+        let before = self.current_keys(id)?;
         if before != PublicKeys::default() || self.known.iter().any(|pair| pair.involves(id)) {
             self.before.insert(id, before);
             self.after.insert(id, PublicKeys::of(value.as_slice()));
@@ -67,8 +67,12 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
             return Ok(BrokenPairs::default());
         }
         let partners: BTreeSet<SecretId> = self.manager.view(self.by, |state| {
-            let carriers: Vec<SecretId> =
-                self.after.keys().flat_map(|id| state.carriers_of(*id)).map(|it| it.id).collect();
+            let carriers: Vec<SecretId> = self
+                .after
+                .keys()
+                .flat_map(|id| state.carriers_of(*id))
+                .map(|secret| secret.id)
+                .collect();
             let users = carriers.iter().flat_map(|id| state.users_of(*id));
             let users: BTreeMap<_, _> = users.map(|user| (user.id, user)).collect();
             let grants = users.into_values().flat_map(|user| user.live_grants());
@@ -77,12 +81,12 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
                 .chain(carriers)
                 .flat_map(|id| state.ingredients_of(id));
             // A result follows its inputs, so only they can stay behind.
-            all.map(|it| it.id)
+            all.map(|secret| secret.id)
                 .filter(|id| !self.after.contains_key(id) && state.template(*id).is_none())
                 .collect()
         });
         for id in partners {
-            self.before.insert(id, self.current(id)?);
+            self.before.insert(id, self.current_keys(id)?);
         }
         let mut keys: BTreeMap<&Vec<u8>, Vec<SecretId>> = BTreeMap::new();
         for (id, before) in &self.before {
@@ -97,7 +101,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         let versions = items.into_iter().map(|item| (item.id, item.version)).collect();
         let mut broken = BrokenPairs::default();
         for (certificate, key) in pairs {
-            let Some(warning) = self.judge(certificate, key, force)? else { continue };
+            let Some(warning) = self.check_pair(certificate, key, force)? else { continue };
             broken.warnings.push(warning);
             if !(force && self.is_dissolved(certificate, key)) {
                 let record =
@@ -139,7 +143,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     }
 
     /// The warning, if a pair does not match after the command.
-    fn judge(
+    fn check_pair(
         &self,
         certificate: SecretId,
         key: SecretId,
@@ -158,11 +162,11 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         };
         let pair = format!("the certificate in {} and the key in {}", name(certificate), name(key));
         // The two files may also have been swapped.
-        let brings_both = self.after.contains_key(&certificate)
+        let replaces_both = self.after.contains_key(&certificate)
             && self.after.contains_key(&key)
-            && [first, second].iter().any(|it| !it.certified.is_empty())
-            && [first, second].iter().any(|it| it.of_private_key.is_some());
-        if brings_both && !force {
+            && [first, second].iter().any(|keys| !keys.certified.is_empty())
+            && [first, second].iter().any(|keys| keys.of_private_key.is_some());
+        if replaces_both && !force {
             return Err(Status::failed_precondition(format!(
                 "{pair} would no longer match, so nothing was changed; check the files, or add --force"
             )));
@@ -185,7 +189,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     }
 
     /// The keys in a secret's current version.
-    fn current(&self, id: SecretId) -> Result<PublicKeys, Status> {
+    fn current_keys(&self, id: SecretId) -> Result<PublicKeys, Status> {
         let version: Option<Version> = self.manager.view(self.by, |state| {
             let secret = state.secrets().get(&id)?;
             (secret.versions.get(secret.current)?.value.size() >= MIN_KEY_BYTES)

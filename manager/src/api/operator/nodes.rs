@@ -138,7 +138,7 @@ pub(super) fn info(sessions: &ClusterSessions, state: &State, node: &Node) -> v1
     v1::NodeInfo {
         id: node.id.to_string(),
         hostname: node.hostname.clone(),
-        labels: labels::out(&node.labels),
+        labels: labels::to_map(&node.labels),
         availability: node.availability.to_wire(),
         joined_at: node.joined_at.0,
         index: node.index,

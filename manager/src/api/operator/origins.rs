@@ -64,7 +64,7 @@ impl OriginHistory {
 }
 
 /// The labels of a secret after this version was taken from the origin.
-pub(super) fn with_taken(
+pub(super) fn labels_with_import(
     labels: &Labels,
     origin: &str,
     version: Version,
@@ -74,7 +74,7 @@ pub(super) fn with_taken(
 }
 
 /// Notes that the origin has the value of this version.
-pub(super) async fn note_taken(
+pub(super) async fn record_import(
     manager: &Manager,
     by: &By,
     origin: &str,
@@ -85,7 +85,7 @@ pub(super) async fn note_taken(
         manager.view(by, |state| {
             let gone = || Status::not_found(format!("secret {id} not found"));
             let secret = state.secrets().get(&id).ok_or_else(gone)?;
-            let labels = with_taken(&secret.labels, origin, version)?;
+            let labels = labels_with_import(&secret.labels, origin, version)?;
             Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
         })
     };

@@ -187,7 +187,8 @@ async fn add_secrets<A: Action>(
         last = manager.view(by, |state| {
             let scoped = state.scoped_to(scope);
             let piece = scoped.secrets_after(last).take(PIECE).inspect(|secret| {
-                let ending = VersionExpiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
+                let ending =
+                    VersionExpiries::from_secret(secret).all().filter(|(_, at)| at.0 <= soon);
                 let key = |version| ValueKey { secret: secret.id, version };
                 facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
                 if let Some(origin) = &secret.origin {

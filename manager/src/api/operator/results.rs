@@ -43,7 +43,7 @@ impl TemplateInput {
         Some(Self {
             key: ValueKey { secret: secret.id, version: secret.current },
             value: secret.versions.get(secret.current)?.value.clone(),
-            name: scoped.secret(secret.id).map(|it| it.name.to_string()),
+            name: scoped.secret(secret.id).map(|secret| secret.name.to_string()),
             is_new: false,
         })
     }
@@ -51,7 +51,7 @@ impl TemplateInput {
 
 /// A result that is about to be made.
 #[derive(Debug)]
-pub(super) struct DueResult {
+pub(super) struct PendingResult {
     pub(super) key: ValueKey,
     /// `None` outside the caller's scope.
     pub(super) name: Option<String>,
@@ -62,7 +62,7 @@ pub(super) struct DueResult {
 
 /// A template of which a command changes an input.
 struct StoredTemplate {
-    due: DueResult,
+    pending: PendingResult,
     text: Arc<SealedValue>,
     /// The current result.
     current: TemplateInput,
@@ -121,7 +121,7 @@ pub(super) fn off_runtime<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-impl DueResult {
+impl PendingResult {
     /// The result, and the warnings about it.
     pub(super) fn render<A: OperatorAction>(
         &self,
@@ -141,18 +141,18 @@ impl DueResult {
                 .ok_or_else(|| internal("a template lacks an input", number))?;
             open_stored(manager, by, input.key, &input.value)
         };
-        let filled = fill(template, open).map_err(|error| match error {
+        let rendered = fill(template, open).map_err(|error| match error {
             FillError::Input(status) => status.into(),
-            FillError::Value(place, fault) => self.blocked(place, &fault),
+            FillError::Value(placeholder, fault) => self.blocked(placeholder, &fault),
             FillError::Lock(error) => internal("cannot fill a template", error).into(),
         })?;
-        let warnings = self.warnings(&filled);
-        Ok((filled.value, warnings))
+        let warnings = self.warnings(&rendered);
+        Ok((rendered.value, warnings))
     }
 
-    fn warnings(&self, filled: &FilledTemplate<'_>) -> Vec<String> {
+    fn warnings(&self, rendered: &FilledTemplate<'_>) -> Vec<String> {
         if let Some(field) = self.field_label() {
-            return match &filled.value {
+            return match &rendered.value {
                 value if value.is_empty() => vec![format!("{field} is empty")],
                 value if is_line(value) => vec![format!(
                     "{field} ends with a newline, which programs get as a part of the value"
@@ -165,11 +165,13 @@ impl DueResult {
         let newline =
             "ends with a newline, which is now inside a line; add | trim, or use --trim-newline";
         let mut warnings = Vec::new();
-        for (places, what) in
-            [(&filled.newlines, newline), (&filled.empty_fields, "has an empty field here")]
+        for (placeholders, what) in
+            [(&rendered.newlines, newline), (&rendered.empty_fields, "has an empty field here")]
         {
-            let first = places.iter().find(|place| !is_rotation || self.inputs[place.input].is_new);
-            warnings.extend(first.map(|place| self.about(place, &what)));
+            let first = placeholders
+                .iter()
+                .find(|placeholder| !is_rotation || self.inputs[placeholder.input].is_new);
+            warnings.extend(first.map(|placeholder| self.describe(placeholder, &what)));
         }
         warnings
     }
@@ -199,19 +201,19 @@ impl DueResult {
         Ok(RotateItem { id, version, value: key.seal(self.key, value)? })
     }
 
-    fn blocked(&self, place: &Placeholder, fault: &dyn Display) -> RenderError {
+    fn blocked(&self, placeholder: &Placeholder, fault: &dyn Display) -> RenderError {
         // A new value can make the result too large at the placeholder of an old one.
-        let here = &self.inputs[place.input];
+        let here = &self.inputs[placeholder.input];
         let cause = [here].into_iter().chain(&self.inputs).find(|input| input.is_new);
         RenderError::Blocked {
             template: self.key.secret,
             input: cause.unwrap_or(here).key.secret,
-            why: self.about(place, fault),
+            why: self.describe(placeholder, fault),
         }
     }
 
-    fn about(&self, place: &Placeholder, what: &dyn Display) -> String {
-        let TemplateInput { name, is_new, .. } = &self.inputs[place.input];
+    fn describe(&self, placeholder: &Placeholder, what: &dyn Display) -> String {
+        let TemplateInput { name, is_new, .. } = &self.inputs[placeholder.input];
         let input = name.as_deref().unwrap_or("a secret outside your scope");
         let template = match &self.name {
             _ if self.field.is_some() && !is_new => return format!("{input}: the value {what}"),
@@ -221,7 +223,7 @@ impl DueResult {
                      'keyhole secret inspect {name}'"
                 );
             }
-            Some(name) => format!("template {name}, line {}", place.line),
+            Some(name) => format!("template {name}, line {}", placeholder.line),
             None => "a template outside your scope".to_owned(),
         };
         format!("{input}: {template}: the {}value {what}", if *is_new { "new " } else { "" })
@@ -232,13 +234,13 @@ impl DueResult {
 #[derive(Debug, Default)]
 pub(super) struct ResultReport {
     /// By the first changed input of each result.
-    made: BTreeMap<String, Vec<v1::ResultVersion>>,
+    versions: BTreeMap<String, Vec<v1::ResultVersion>>,
     warnings: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl ResultReport {
     pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
-        changed.results = self.made.remove(&changed.id).unwrap_or_default();
+        changed.results = self.versions.remove(&changed.id).unwrap_or_default();
         changed.results.sort_by(|a, b| a.name.cmp(&b.name));
         changed.warnings.extend(self.warnings.remove(&changed.id).unwrap_or_default());
         changed
@@ -246,7 +248,7 @@ impl ResultReport {
 }
 
 /// The results for a command that makes these versions current.
-pub(super) fn of<A: OperatorAction>(
+pub(super) fn render_results<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     changed: &[RotateItem],
@@ -255,7 +257,7 @@ pub(super) fn of<A: OperatorAction>(
     Ok(within_budget(manager, by, changed, empty, &mut RenderBudget::default())?)
 }
 
-/// As [`of`], for a request that renders more than once.
+/// As [`render_results`], for a request that renders more than once.
 pub(super) fn within_budget<'a, A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
@@ -263,49 +265,56 @@ pub(super) fn within_budget<'a, A: OperatorAction>(
     empty: EmptyValue,
     budget: &mut RenderBudget,
 ) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
-    let due = manager.read_scoped(by, |scoped| due(scoped, changed));
-    if due.is_empty() {
+    let pending = manager.read_scoped(by, |scoped| affected_templates(scoped, changed));
+    if pending.is_empty() {
         return Ok(Default::default());
     }
-    off_runtime(|| render_all(manager, by, due, empty, budget))
+    off_runtime(|| render_all(manager, by, pending, empty, budget))
 }
 
 fn render_all<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
-    due: Vec<StoredTemplate>,
+    pending: Vec<StoredTemplate>,
     empty: EmptyValue,
     budget: &mut RenderBudget,
 ) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
     let mut results = Vec::new();
     let mut report = ResultReport::default();
     let mut size = 0;
-    for StoredTemplate { due, text, current } in due {
-        let text =
-            open_stored(manager, by, ValueKey { version: Version::TEMPLATE, ..due.key }, &text)?;
+    for StoredTemplate { pending, text, current } in pending {
+        let text = open_stored(
+            manager,
+            by,
+            ValueKey { version: Version::TEMPLATE, ..pending.key },
+            &text,
+        )?;
         let template = ParsedTemplate::parse(text.as_slice());
         let template =
             template.map_err(|error| internal("cannot read a stored template", error))?;
-        let (value, warnings) = due.render(manager, by, &template, budget)?;
+        let (value, warnings) = pending.render(manager, by, &template, budget)?;
         let current = open_stored(manager, by, current.key, &current.value)?;
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
-            due.refuse_empty_field()?;
+            pending.refuse_empty_field()?;
         }
         if current == value && manager.view(by, State::level) >= 3 {
-            results.push(RenderedResult::Unchanged(due.key));
+            results.push(RenderedResult::Unchanged(pending.key));
             continue;
         }
-        let result = due.seal(&SealingKey::of(manager, by)?, value)?;
+        let result = pending.seal(&SealingKey::current(manager, by)?, value)?;
         size += result.value.size();
         if size > MAX_RESULTS_BYTES {
             return Err(rejected(&Rejection::ResultsTooLarge).into());
         }
-        if let Some(cause) =
-            due.inputs.iter().find(|input| input.is_new).map(|it| it.key.secret.to_string())
+        if let Some(cause) = pending
+            .inputs
+            .iter()
+            .find(|input| input.is_new)
+            .map(|input| input.key.secret.to_string())
         {
-            let made =
-                due.name.map(|name| v1::ResultVersion { name, version: result.version.get() });
-            report.made.entry(cause.clone()).or_default().extend(made);
+            let versions =
+                pending.name.map(|name| v1::ResultVersion { name, version: result.version.get() });
+            report.versions.entry(cause.clone()).or_default().extend(versions);
             report.warnings.entry(cause).or_default().extend(warnings);
         }
         results.push(RenderedResult::Changed(result));
@@ -315,7 +324,7 @@ fn render_all<A: OperatorAction>(
 
 /// Each result with its template's text, in the order of their ids. All comes from one moment, so that the
 /// result's number stands for the versions of its inputs.
-fn due<'a>(
+fn affected_templates<'a>(
     scoped: ScopedState<'_>,
     changed: impl IntoIterator<Item = &'a RotateItem>,
 ) -> Vec<StoredTemplate> {
@@ -339,10 +348,10 @@ fn due<'a>(
     let due = |template: &Template| {
         let result = state.secrets().get(&template.secret)?;
         let key = ValueKey { secret: result.id, version: result.last.next() };
-        let name = scoped.secret(template.secret).map(|it| it.name.to_string());
+        let name = scoped.secret(template.secret).map(|result| result.name.to_string());
         let inputs = template.inputs.iter().map(input).collect::<Option<_>>()?;
         Some(StoredTemplate {
-            due: DueResult { key, name, inputs, field: template.field.clone() },
+            pending: PendingResult { key, name, inputs, field: template.field.clone() },
             text: template.text.clone(),
             current: TemplateInput::current(scoped, result)?,
         })

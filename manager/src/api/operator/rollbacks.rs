@@ -11,7 +11,7 @@ use keyhole_state::{
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::secrets::{EmptyValue, ValueWarnings, all_changed, changed, find, open_stored};
+use super::secrets::{EmptyValue, ValueWarnings, all_changed, find, open_stored, secret_changed};
 use super::{ended_canaries, results};
 use crate::authz::{Authorized, act};
 use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};
@@ -20,28 +20,32 @@ use crate::status::{invalid, rejected};
 type By = Authorized<act::RollbackSecret>;
 type Reply<T> = Result<T, Status>;
 
-pub(super) async fn one(
+pub(super) async fn rollback_one(
     manager: &Manager,
     by: &By,
     request: v1::RollbackSecretRequest,
 ) -> Reply<v1::SecretChanged> {
     let (id, _) = find(manager, by, &request.secret)?;
-    let asked = Version::new(request.to);
+    let requested = Version::new(request.to);
     let decided = manager.view(by, |state| {
         let secret = state.secrets().get(&id)?;
         let tried = secret.trial.as_ref()?.version;
-        asked.is_none_or(|to| to == tried || to == secret.current).then_some(tried)
+        requested.is_none_or(|to| to == tried || to == secret.current).then_some(tried)
     });
     if let Some(version) = Version::new(request.trial).or(decided) {
-        return end_trial(manager, by, id, version, asked == Some(version), &request.reason).await;
+        return end_trial(manager, by, id, version, requested == Some(version), &request.reason)
+            .await;
     }
     let change = async {
-        Ok(roll_back(manager, by, &[(id, asked)], request.force).await?.pop().unwrap_or_default())
+        Ok(roll_back(manager, by, &[(id, requested)], request.force)
+            .await?
+            .pop()
+            .unwrap_or_default())
     };
-    ended_canaries::reporting(manager, by, change).await
+    ended_canaries::with_warnings(manager, by, change).await
 }
 
-pub(super) async fn several(
+pub(super) async fn rollback_many(
     manager: &Manager,
     by: &By,
     request: v1::RollbackSecretsRequest,
@@ -49,24 +53,25 @@ pub(super) async fn several(
     if request.items.is_empty() {
         return Err(invalid("no secret to roll back was named"));
     }
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
     for item in &request.items {
-        asked.push((find(manager, by, &item.secret)?.0, Version::new(item.to)));
+        requested.push((find(manager, by, &item.secret)?.0, Version::new(item.to)));
     }
-    Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &asked, request.force).await? })
+    Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &requested, request.force).await? })
 }
 
 async fn roll_back(
     manager: &Manager,
     by: &By,
-    asked: &[(SecretId, Option<Version>)],
+    requested: &[(SecretId, Option<Version>)],
     force: bool,
 ) -> Reply<Vec<v1::SecretChanged>> {
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
-        let (targets, items) =
-            manager.view(by, |state| resolve(state, asked)).map_err(|why| rejected(&why))?;
+        let (targets, items) = manager
+            .view(by, |state| resolve(state, requested))
+            .map_err(|rejection| rejected(&rejection))?;
         let mut pairs = KeyPairs::new(manager, by);
         let mut warnings = ValueWarnings::default();
         for &RotateItem { id, version, ref value } in &items {
@@ -76,12 +81,13 @@ async fn roll_back(
         warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &items)));
         let broken = pairs.check(&items, force)?;
         warnings.extend(broken.warnings);
-        let (results, mut report) = results::of(manager, by, &items, EmptyValue::Allowed)?;
+        let (results, mut report) =
+            results::render_results(manager, by, &items, EmptyValue::Allowed)?;
         let depends_on_target =
             items.is_empty() || !results.is_empty() || !broken.mismatches.is_empty();
         let command = match targets[..] {
             // The state machine chooses the version, because a rotation may overtake this command.
-            [ValueKey { secret: id, .. }] if asked == [(id, None)] && !depends_on_target => {
+            [ValueKey { secret: id, .. }] if requested == [(id, None)] && !depends_on_target => {
                 Command::RollbackSecret { id, to: None, results }
             }
             [ValueKey { secret: id, version }] if manager.view(by, State::level) < 3 => {
@@ -94,12 +100,12 @@ async fn roll_back(
             _ => Command::RollbackSecrets { targets, results, mismatches: broken.mismatches },
         };
         match manager.propose(by, command).await {
-            Ok(done) => {
-                let secrets = all_changed(manager, by, &done)?.into_iter();
+            Ok(applied) => {
+                let secrets = all_changed(manager, by, &applied)?.into_iter();
                 return Ok(secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect());
             }
-            Err(CommandRefusal::Rejected(why))
-                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            Err(CommandRefusal::Rejected(rejection))
+                if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>
             {
                 attempt += 1
             }
@@ -111,11 +117,11 @@ async fn roll_back(
 /// The version for each secret, and the values of those that are not current yet.
 fn resolve(
     state: &State,
-    asked: &[(SecretId, Option<Version>)],
+    requested: &[(SecretId, Option<Version>)],
 ) -> Result<(Vec<ValueKey>, Vec<RotateItem>), Rejection> {
     let mut targets = Vec::new();
     let mut items = Vec::new();
-    for &(id, to) in asked {
+    for &(id, to) in requested {
         let secret = state.secrets().get(&id);
         // During a canary, going back means staying at the current version.
         let kept = secret.filter(|secret| secret.trial.is_some()).map(|secret| secret.current);
@@ -200,7 +206,7 @@ async fn end_trial(
             })
             .collect()
     });
-    let done =
+    let applied =
         match manager.propose(by, Command::EndTrial { id, version, has_passed, reason }).await {
             // The caller repeats its verdict if the answer is lost.
             Err(CommandRefusal::Rejected(Rejection::NoTrial { current, .. }))
@@ -208,7 +214,7 @@ async fn end_trial(
             {
                 unchanged(manager, by, id, current)
             }
-            done => done?,
+            applied => applied?,
         };
-    Ok(v1::SecretChanged { results: others, ..changed(manager, by, &done)? })
+    Ok(v1::SecretChanged { results: others, ..secret_changed(manager, by, &applied)? })
 }

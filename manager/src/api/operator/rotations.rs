@@ -37,8 +37,8 @@ pub(super) async fn ask(
     })?;
     let all = ids.iter().copied().collect();
     manager.propose(by, Command::AskRotation { ids: all, now: request.now }).await?;
-    let mut asked = known(manager, by);
-    asked.rotations.retain(|one| one.secret.parse().is_ok_and(|id| ids.contains(&id)));
+    let mut asked = visible_rotations(manager, by);
+    asked.rotations.retain(|rotation| rotation.secret.parse().is_ok_and(|id| ids.contains(&id)));
     Ok(asked)
 }
 
@@ -47,10 +47,10 @@ pub(super) async fn list(
     by: &Authorized<act::ListRotations>,
     _: v1::ListRequest,
 ) -> Reply<v1::RotationList> {
-    Ok(known(manager, by))
+    Ok(visible_rotations(manager, by))
 }
 
-fn known<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
+fn visible_rotations<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
     manager.read_scoped(by, |scoped| {
         let visible = |rotation: &&Rotation| by.scope().has_secret(&rotation.name);
         let rotations = scoped.state.rotations().values().filter(visible);
@@ -67,18 +67,18 @@ fn info(scoped: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
             rotation.credentials.range(..version).next_back().and_then(|(it, _)| index(it));
         earlier.filter(|earlier| Some(*earlier) < index(version))
     };
-    let credentials = rotation.credentials.iter().map(|(version, one)| v1::CredentialInfo {
+    let credentials = rotation.credentials.iter().map(|(version, credential)| v1::CredentialInfo {
         version: version.get(),
-        id: one.id.clone(),
-        ending: matches!(one.life, CredentialLife::Ending { .. }),
-        now: matches!(one.life, CredentialLife::Ending { now: true }),
-        ended_at: match one.life {
+        id: credential.id.clone(),
+        ending: matches!(credential.life, CredentialLife::Ending { .. }),
+        now: matches!(credential.life, CredentialLife::Ending { now: true }),
+        ended_at: match credential.life {
             CredentialLife::Ended(at) => at.0,
             CredentialLife::Living | CredentialLife::Ending { .. } => 0,
         },
-        made_after: one.run.or(made_after(version)).unwrap_or(0),
+        made_after: credential.run.or(made_after(version)).unwrap_or(0),
         made_before: index(version).unwrap_or(0),
-        warnings: one.warnings.clone(),
+        warnings: credential.warnings.clone(),
     });
     v1::RotationInfo {
         secret: rotation.secret.to_string(),
@@ -103,8 +103,8 @@ pub(super) async fn step(
     if !by.scope().has_secret(&name) {
         return Err(Status::permission_denied(format!("secret {name} is not in your scope")));
     }
-    let report = async |step| {
-        let id = id_of(manager, by, &name)?;
+    let propose_step = async |step| {
+        let id = existing_or_new_id(manager, by, &name)?;
         manager.propose(by, Command::RotateAtSource { id, step }).await.map_err(Status::from)
     };
     match request.step.ok_or_else(|| invalid("the step is missing"))? {
@@ -115,7 +115,7 @@ pub(super) async fn step(
                      replace its value with 'keyhole rotator check --adopt {name}'"
                 )));
             }
-            let done = report(SourceStep::Begin { name: name.clone() }).await?;
+            let applied = propose_step(SourceStep::Begin { name: name.clone() }).await?;
             Ok(manager.view(by, |state| {
                 let rotation = state.secret_id(&name).and_then(|id| state.rotations().get(&id));
                 let living = rotation.into_iter().flat_map(Rotation::living);
@@ -123,7 +123,7 @@ pub(super) async fn step(
                 let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
                 let known = all.map(|credential| credential.id.clone()).collect();
                 v1::RotateAtSourceReply {
-                    run: run_out(state, done.revision),
+                    run: run_out(state, applied.revision),
                     keep,
                     known,
                     ..Default::default()
@@ -134,15 +134,19 @@ pub(super) async fn step(
             let changed = Some(deliver(manager, by, &name, &credential).await?);
             Ok(v1::RotateAtSourceReply { changed, ..Default::default() })
         }
-        Step::End(request) => end(manager, by, id_of(manager, by, &name)?, request).await,
+        Step::End(request) => {
+            revoke(manager, by, existing_or_new_id(manager, by, &name)?, request).await
+        }
         Step::Ended(Ended { version, evidence, mut warnings }) => {
-            let version = version_in(version)?;
+            let version = parse_version(version)?;
             if !warnings.is_empty() && manager.view(by, State::level) < 2 {
                 // An operator who waits sees it there, until the rotator takes it back.
-                report(SourceStep::Failed { problem: std::mem::take(&mut warnings).join("; ") })
-                    .await?;
+                propose_step(SourceStep::Failed {
+                    problem: std::mem::take(&mut warnings).join("; "),
+                })
+                .await?;
             }
-            report(SourceStep::Ended { version, evidence, warnings }).await?;
+            propose_step(SourceStep::Ended { version, evidence, warnings }).await?;
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Watch(watch) => {
@@ -154,14 +158,14 @@ pub(super) async fn step(
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Failed(problem) => {
-            report(SourceStep::Failed { problem }).await?;
+            propose_step(SourceStep::Failed { problem }).await?;
             Ok(v1::RotateAtSourceReply::default())
         }
     }
 }
 
 /// Decides whether a credential may be revoked.
-async fn end(
+async fn revoke(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,
     id: SecretId,
@@ -170,7 +174,7 @@ async fn end(
     if version == 0 && only_ask {
         return Ok(usage(manager, by, id, None).await);
     }
-    let version = version_in(version)?;
+    let version = parse_version(version)?;
     let is_decided = manager.view(by, |state| {
         let credential = state.rotations().get(&id)?.credentials.get(&version)?;
         Some(matches!(credential.life, CredentialLife::Ending { .. }))
@@ -187,14 +191,14 @@ async fn end(
     }
     if !only_ask && reply.needed_by.is_empty() {
         let step = SourceStep::Ending { version, now };
-        let done = manager.propose(by, Command::RotateAtSource { id, step }).await?;
-        reply.run = manager.view(by, |state| run_out(state, done.revision));
+        let applied = manager.propose(by, Command::RotateAtSource { id, step }).await?;
+        reply.run = manager.view(by, |state| run_out(state, applied.revision));
     }
     Ok(reply)
 }
 
 /// The id of the secret with this name, or a new id if the secret does not exist yet.
-fn id_of<A: OperatorAction>(
+fn existing_or_new_id<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     name: &SecretName,
@@ -207,46 +211,51 @@ async fn deliver(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,
     name: &SecretName,
-    made: &Deliver,
+    delivery: &Deliver,
 ) -> Reply<v1::SecretChanged> {
-    let id = id_of(manager, by, name)?;
-    let run = manager.view(by, |state| run_in(state, &made.run))?;
+    let id = existing_or_new_id(manager, by, name)?;
+    let run = manager.view(by, |state| run_in(state, &delivery.run))?;
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
         let next = manager.view(by, |state| {
             state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
         });
-        let key = SealingKey::of(manager, by)?;
+        let key = SealingKey::current(manager, by)?;
         let (value, expires) = {
-            let info = secrets::info_of(manager, by);
+            let info = secrets::seal_info(manager, by);
             let mut opener = InputOpener::new(&manager.input_key, &info);
-            let value = secrets::open(
+            let value = secrets::open_sent(
                 &mut opener,
                 InputFor::Rotate,
                 name.as_str(),
-                made.value.as_ref(),
+                delivery.value.as_ref(),
                 secrets::EmptyValue::Refused,
             )?;
-            let expires = expiry::of_value(value.as_slice(), made.expires_at);
+            let expires = expiry::value_expiry(value.as_slice(), delivery.expires_at);
             (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
         };
-        let credential = made.credential.clone();
+        let credential = delivery.credential.clone();
         let item = keyhole_state::RotateItem { id, version: next, value };
-        let (results, mut report) =
-            results::of(manager, by, std::slice::from_ref(&item), secrets::EmptyValue::Refused)?;
+        let (results, mut report) = results::render_results(
+            manager,
+            by,
+            std::slice::from_ref(&item),
+            secrets::EmptyValue::Refused,
+        )?;
         let step =
             SourceStep::Deliver { run, credential, version: next, value: item.value, results };
         match manager.propose(by, Command::RotateAtSource { id, step }).await {
-            Ok(done) => {
+            Ok(applied) => {
                 let expiring = expires.map(|at| secrets::ExpiringVersion { id, version: next, at });
                 // The role `rotator` may not change labels.
                 let own = Authorized::of_member(manager.own.member);
                 secrets::note_expiries(manager, &own, expiring.into_iter().collect()).await;
-                return secrets::changed(manager, by, &done).map(|changed| report.add_to(changed));
+                return secrets::secret_changed(manager, by, &applied)
+                    .map(|changed| report.add_to(changed));
             }
-            Err(CommandRefusal::Rejected(why))
-                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            Err(CommandRefusal::Rejected(rejection))
+                if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>
             {
                 attempt += 1;
             }
@@ -255,7 +264,7 @@ async fn deliver(
     }
 }
 
-fn version_in(version: u64) -> Reply<Version> {
+fn parse_version(version: u64) -> Reply<Version> {
     Version::new(version).ok_or_else(|| invalid("there is no version 0"))
 }
 

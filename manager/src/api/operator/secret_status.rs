@@ -35,7 +35,7 @@ pub(super) async fn secret_status(
         let secret = scoped.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
-        let form = canaries::readers_of(canaries.map(|canary| canary.task));
+        let form = canaries::readers_request(canaries.map(|canary| canary.task));
         Ok::<_, Status>((
             form,
             questions(scoped.state, secret.id),

@@ -58,7 +58,7 @@ pub(super) struct SealingKey {
 }
 
 impl SealingKey {
-    pub(super) fn of<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
+    pub(super) fn current<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
         manager.view_cluster(by, |_, cluster| {
             let (epoch, key) = manager.value_key(cluster)?;
             Ok(Self { cluster: cluster.id, epoch, key })
@@ -66,34 +66,34 @@ impl SealingKey {
     }
 
     /// Seals a value for the Raft log.
-    pub(super) fn seal(&self, place: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
-        seal_value(&self.key, self.epoch, &self.cluster, place, value)
+    pub(super) fn seal(&self, value_key: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
+        seal_value(&self.key, self.epoch, &self.cluster, value_key, value)
             .map_err(|error| internal("cannot seal the value", error))
     }
 }
 
-/// Opens a value that an operator has sent, and checks its length. `typed` is the name of the
+/// Opens a value that an operator has sent, and checks its length. `name` is the name of the
 /// secret in the request.
-pub(super) fn open(
+pub(super) fn open_sent(
     opener: &mut InputOpener<'_>,
     operation: InputFor,
-    typed: &str,
+    name: &str,
     input: Option<&v1::SealedInput>,
     empty: EmptyValue,
 ) -> Reply<SecretBytes> {
-    let input = input.ok_or_else(|| invalid(format!("secret {typed}: no value was sent")))?;
-    let opened = opener.open(&input_aad(operation, typed), input).map_err(|error| {
+    let input = input.ok_or_else(|| invalid(format!("secret {name}: no value was sent")))?;
+    let opened = opener.open(&input_aad(operation, name), input).map_err(|error| {
         Status::failed_precondition(format!(
-            "the value of secret {typed} does not open ({error}); if the manager has just restarted, run the command again"
+            "the value of secret {name} does not open ({error}); if the manager has just restarted, run the command again"
         ))
     })?;
     match (check_value_len(opened.len() as u64), empty) {
         (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
         (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
-            let what = format!("the empty value of secret {typed}");
+            let what = format!("the empty value of secret {name}");
             Err(rejected(&Rejection::NeedsLevel { what, level: 2 }))
         }
-        (Err(error), _) => Err(invalid(format!("secret {typed}: {error}"))),
+        (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
     }
 }
 
@@ -107,7 +107,7 @@ pub(super) enum EmptyValue {
 }
 
 impl EmptyValue {
-    pub(super) fn of<A: OperatorAction>(
+    pub(super) fn policy<A: OperatorAction>(
         manager: &Manager,
         by: &Authorized<A>,
         allow_empty: bool,
@@ -121,7 +121,7 @@ impl EmptyValue {
 }
 
 /// What the values of this caller's request are bound to.
-pub(super) fn info_of<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
+pub(super) fn seal_info<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
     input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
 }
 
@@ -135,20 +135,20 @@ pub(super) async fn create(
     let id = SecretId::from_entropy(entropy()?);
     let mut attempt = 1;
     loop {
-        let key = SealingKey::of(manager, by)?;
+        let key = SealingKey::current(manager, by)?;
         let value = {
-            let info = info_of(manager, by);
+            let info = seal_info(manager, by);
             let opener = &mut InputOpener::new(&manager.input_key, &info);
-            let empty = EmptyValue::of(manager, by, request.allow_empty);
-            open(opener, InputFor::Create, &request.name, request.value.as_ref(), empty)?
+            let empty = EmptyValue::policy(manager, by, request.allow_empty);
+            open_sent(opener, InputFor::Create, &request.name, request.value.as_ref(), empty)?
         };
         let mut warnings = ValueWarnings::default();
-        let expires = warnings.expiry(id, &request.name, &value, request.expires_at);
+        let expires = warnings.check_expiry(id, &request.name, &value, request.expires_at);
         let value = key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
         let name = name.clone();
-        let labels = first_labels(&labels, expires);
+        let labels = initial_labels(&labels, expires);
         match manager.propose(by, Command::CreateSecret { id, name, labels, value }).await {
-            Ok(done) => return Ok(warnings.add_to(changed(manager, by, &done)?)),
+            Ok(applied) => return Ok(warnings.add_to(secret_changed(manager, by, &applied)?)),
             // The value key was replaced in the meantime, so seal the value again.
             Err(CommandRefusal::Rejected(Rejection::Epoch { .. })) if attempt < ATTEMPTS => {
                 attempt += 1
@@ -170,23 +170,24 @@ pub(super) async fn rotate(
     loop {
         let _turn = results::turn(manager, attempt).await;
         let SealedRotation { items, mismatches, expiring, mut warnings } =
-            rotation(manager, by, &request)?;
-        let empty = EmptyValue::of(manager, by, request.allow_empty);
-        let (results, mut report) = results::of(manager, by, &items, empty)?;
+            seal_rotation(manager, by, &request)?;
+        let empty = EmptyValue::policy(manager, by, request.allow_empty);
+        let (results, mut report) = results::render_results(manager, by, &items, empty)?;
         let rotation = Command::RotateSecrets { items, results, mismatches };
-        let rotation = canaries::on_trial(manager, by, rotation, request.trial.as_ref()).await?;
+        let rotation =
+            canaries::wrap_in_canary(manager, by, rotation, request.trial.as_ref()).await?;
         match manager.propose(by, rotation).await {
-            Ok(done) => {
+            Ok(applied) => {
                 note_expiries(manager, by, expiring).await;
-                let secrets = all_changed(manager, by, &done)?.into_iter();
+                let secrets = all_changed(manager, by, &applied)?.into_iter();
                 return Ok(v1::SecretsChanged {
-                    secrets: secrets.map(|it| warnings.add_to(report.add_to(it))).collect(),
+                    secrets: secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect(),
                 });
             }
             // Another rotation was faster, or the value key was replaced. Each value is sealed for
             // one version and under one key. So seal all values again.
-            Err(CommandRefusal::Rejected(why))
-                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            Err(CommandRefusal::Rejected(rejection))
+                if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>
             {
                 attempt += 1;
             }
@@ -200,16 +201,16 @@ pub(super) async fn rotate(
 pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
 
 impl ValueWarnings {
-    /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `typed` is
+    /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `explicit` is
     /// what the operator said, or 0.
-    pub(super) fn expiry(
+    pub(super) fn check_expiry(
         &mut self,
         id: SecretId,
         name: &str,
         value: &SecretBytes,
-        typed: u64,
+        explicit: u64,
     ) -> Option<Timestamp> {
-        let expires = expiry::of_value(value.as_slice(), typed);
+        let expires = expiry::value_expiry(value.as_slice(), explicit);
         if expires.is_none() && hides_certificate(value.as_slice()) {
             let text = format!(
                 "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \
@@ -220,7 +221,7 @@ impl ValueWarnings {
         expires
     }
 
-    pub(super) fn note_idle_projects(&mut self, scoped: ScopedState<'_>, id: SecretId) {
+    pub(super) fn warn_of_idle_projects(&mut self, scoped: ScopedState<'_>, id: SecretId) {
         self.extend(idle_project_warnings(scoped, id).into_iter().map(|text| (id, text)));
     }
 
@@ -256,7 +257,7 @@ pub(super) fn stored_value<A: OperatorAction>(
 pub(super) fn open_stored<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
-    place: ValueKey,
+    value_key: ValueKey,
     sealed: &SealedValue,
 ) -> Reply<SecretBytes> {
     let failed = |error: &dyn Display| internal("cannot open a stored value", error);
@@ -264,11 +265,11 @@ pub(super) fn open_stored<A: OperatorAction>(
         Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
     })?;
     let key = key.map_err(|error| failed(&error))?;
-    open_value(&key, &cluster, place, sealed).map_err(|error| failed(&error))
+    open_value(&key, &cluster, value_key, sealed).map_err(|error| failed(&error))
 }
 
 /// The labels of a new secret whose value expires at this time.
-pub(super) fn first_labels(labels: &Labels, expires: Option<Timestamp>) -> Labels {
+pub(super) fn initial_labels(labels: &Labels, expires: Option<Timestamp>) -> Labels {
     match expires {
         Some(at) => VersionExpiries::default().with(Version::FIRST, at, labels),
         None => labels.clone(),
@@ -294,7 +295,7 @@ pub(super) async fn note_expiries<A: Action>(
             manager.view(by, |state| {
                 let gone = || Status::not_found(format!("secret {id} not found"));
                 let secret = state.secrets().get(&id).ok_or_else(gone)?;
-                let labels = VersionExpiries::of(secret).with(version, at, &secret.labels);
+                let labels = VersionExpiries::from_secret(secret).with(version, at, &secret.labels);
                 Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
             })
         };
@@ -314,13 +315,13 @@ struct SealedRotation {
     warnings: ValueWarnings,
 }
 
-fn rotation(
+fn seal_rotation(
     manager: &Manager,
     by: &Authorized<act::RotateSecrets>,
     request: &v1::RotateSecretsRequest,
 ) -> Reply<SealedRotation> {
     let items = &request.items;
-    let key = SealingKey::of(manager, by)?;
+    let key = SealingKey::current(manager, by)?;
     let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |scoped| {
         let place = |item: &v1::rotate_secrets_request::Item| {
             let secret = scoped.find_secret(&item.secret, LookupIntent::Change)?;
@@ -329,17 +330,18 @@ fn rotation(
         let places: Result<_, Rejection> = items.iter().map(place).collect();
         places.map_err(|reason| rejected(&reason))
     })?;
-    let info = info_of(manager, by);
+    let info = seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let mut expiring = Vec::new();
     let mut warnings = ValueWarnings::default();
     let mut pairs = KeyPairs::new(manager, by);
-    let empty = EmptyValue::of(manager, by, request.allow_empty);
+    let empty = EmptyValue::policy(manager, by, request.allow_empty);
     let sealed = items.iter().zip(next).map(|(item, (id, version))| {
-        let value = open(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
-        let expires = warnings.expiry(id, &item.secret, &value, request.expires_at);
+        let value =
+            open_sent(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
+        let expires = warnings.check_expiry(id, &item.secret, &value, request.expires_at);
         pairs.bring(id, &value)?;
-        manager.read_scoped(by, |scoped| warnings.note_idle_projects(scoped, id));
+        manager.read_scoped(by, |scoped| warnings.warn_of_idle_projects(scoped, id));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         Ok(RotateItem { id, version, value })
@@ -357,9 +359,9 @@ pub(super) async fn update(
 ) -> Reply<v1::SecretChanged> {
     if request.origin_rm {
         let (id, _) = find(manager, by, &request.secret)?;
-        let done = manager.propose(by, Command::ForgetOrigin { id }).await?;
+        let applied = manager.propose(by, Command::ForgetOrigin { id }).await?;
         if request.label_add.is_empty() && request.label_rm.is_empty() {
-            return changed(manager, by, &done);
+            return secret_changed(manager, by, &applied);
         }
     }
     let change = || {
@@ -373,8 +375,8 @@ pub(super) async fn update(
             Ok((id, Command::SetSecretLabels { id, expected, labels }))
         })
     };
-    let (_, done) = manager.propose_from_state(by, change).await?;
-    changed(manager, by, &done)
+    let (_, applied) = manager.propose_from_state(by, change).await?;
+    secret_changed(manager, by, &applied)
 }
 
 pub(super) async fn remove(
@@ -398,11 +400,11 @@ pub(super) async fn list(
     by: &Authorized<act::ListSecrets>,
     _: v1::ListRequest,
 ) -> Reply<v1::SecretList> {
-    let piece = |scoped: ScopedState<'_>, last| {
+    let batch = |scoped: ScopedState<'_>, last| {
         let secrets = scoped.secrets_after(last).take(PIECE);
         secrets.map(|secret| (secret.id, info(scoped, secret))).collect()
     };
-    Ok(v1::SecretList { secrets: manager.view_all(by, piece).await })
+    Ok(v1::SecretList { secrets: manager.view_all(by, batch).await })
 }
 
 pub(super) async fn inspect(
@@ -429,13 +431,13 @@ pub(super) fn find<A: OperatorAction>(
 }
 
 /// The answer to a change of one secret.
-pub(super) fn changed<A: Action>(
+pub(super) fn secret_changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    done: &AppliedCommand,
+    applied: &AppliedCommand,
 ) -> Reply<v1::SecretChanged> {
-    let changed = all_changed(manager, by, done)?.pop();
-    changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", done.outcome)))
+    let changed = all_changed(manager, by, applied)?.pop();
+    changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", applied.outcome)))
 }
 
 /// The answer to a change of several secrets. It has the versions that this change made, even if
@@ -443,10 +445,10 @@ pub(super) fn changed<A: Action>(
 pub(super) fn all_changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    done: &AppliedCommand,
+    applied: &AppliedCommand,
 ) -> Reply<Vec<v1::SecretChanged>> {
-    let Outcome::Secrets(made) = &done.outcome else {
-        return Err(internal("a change returned no versions", format!("{:?}", done.outcome)));
+    let Outcome::Secrets(versions) = &applied.outcome else {
+        return Err(internal("a change returned no versions", format!("{:?}", applied.outcome)));
     };
     let changed = |state: &State, id: &SecretId, version: &Version| {
         let secret = state.secrets().get(id);
@@ -454,40 +456,42 @@ pub(super) fn all_changed<A: Action>(
             id: id.to_string(),
             name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
             version: version.get(),
-            revision: Some(revision_out(done.revision)),
-            expires_at: secret.map_or(0, |secret| VersionExpiries::of(secret).at(*version)),
+            revision: Some(revision_out(applied.revision)),
+            expires_at: secret
+                .map_or(0, |secret| VersionExpiries::from_secret(secret).at(*version)),
             ..Default::default()
         }
     };
     let all =
-        |state: &State| made.iter().map(|(id, version)| changed(state, id, version)).collect();
+        |state: &State| versions.iter().map(|(id, version)| changed(state, id, version)).collect();
     Ok(manager.view(by, all))
 }
 
 pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = scoped.state.pinned_versions(secret.id);
-    let expiries = VersionExpiries::of(secret);
+    let expiries = VersionExpiries::from_secret(secret);
     let input = |input: &ValueKey| {
         Some(v1::ResultVersion {
             name: scoped.secret(input.secret)?.name.to_string(),
             version: input.version.get(),
         })
     };
-    let templates = scoped.state.templates_of(secret.id).filter_map(|it| scoped.secret(it.secret));
+    let templates =
+        scoped.state.templates_of(secret.id).filter_map(|template| scoped.secret(template.secret));
     let templates: std::collections::BTreeSet<String> =
-        templates.map(|it| it.name.to_string()).collect();
-    let versions = secret.versions.iter().map(|(version, kept)| v1::VersionInfo {
-        inputs: kept.inputs.iter().filter_map(input).collect(),
+        templates.map(|result| result.name.to_string()).collect();
+    let versions = secret.versions.iter().map(|(version, stored)| v1::VersionInfo {
+        inputs: stored.inputs.iter().filter_map(input).collect(),
         version: version.get(),
-        created_at: kept.created_at.0,
-        author: kept.author.to_string(),
+        created_at: stored.created_at.0,
+        author: stored.author.to_string(),
         trial: match &secret.trial {
             Some(trial) if trial.version == version => "on trial",
-            _ if kept.has_failed => "failed",
+            _ if stored.has_failed => "failed",
             _ => "",
         }
         .to_owned(),
-        size: kept.value.size(),
+        size: stored.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),
         expires_at: expiries.at(version),

@@ -43,8 +43,8 @@ pub(super) async fn create(
             grants: manager.read_scoped(by, |scoped| grants(scoped, &inputs))?,
             ..spec
         };
-        let done = manager.propose(by, Command::CreateService { id, name, spec }).await?;
-        changed(manager, by, &done, id)
+        let applied = manager.propose(by, Command::CreateService { id, name, spec }).await?;
+        service_changed(manager, by, &applied, id)
     };
     with_fields(manager, by, &request.grants, create).await.map(add_warnings)
 }
@@ -105,8 +105,8 @@ async fn update_with(
             Ok((service.id, command))
         })
     };
-    let (id, done) = manager.propose_from_state(by, update).await?;
-    changed(manager, by, &done, id)
+    let (id, applied) = manager.propose_from_state(by, update).await?;
+    service_changed(manager, by, &applied, id)
 }
 
 pub(super) async fn rollback(
@@ -115,8 +115,8 @@ pub(super) async fn rollback(
     request: v1::ObjectRequest,
 ) -> Reply<v1::ServiceChanged> {
     let (id, _) = find(manager, by, &request.object)?;
-    let done = manager.propose(by, Command::RollbackService { id }).await?;
-    changed(manager, by, &done, id)
+    let applied = manager.propose(by, Command::RollbackService { id }).await?;
+    service_changed(manager, by, &applied, id)
 }
 
 pub(super) async fn remove(
@@ -228,11 +228,11 @@ pub(super) async fn list(
     by: &Authorized<act::ListServices>,
     _: v1::ListRequest,
 ) -> Reply<v1::ServiceList> {
-    let piece = |scoped: ScopedState<'_>, last| {
+    let batch = |scoped: ScopedState<'_>, last| {
         let services = scoped.services_after(last).take(PIECE);
         services.map(|service| (service.id, info(scoped, service))).collect()
     };
-    Ok(v1::ServiceList { services: manager.view_all(by, piece).await })
+    Ok(v1::ServiceList { services: manager.view_all(by, batch).await })
 }
 
 pub(super) async fn inspect(
@@ -410,10 +410,10 @@ pub(super) fn grant(scoped: ScopedState<'_>, input: &v1::GrantInput) -> Reply<Gr
     })
 }
 
-fn changed<A: Action>(
+fn service_changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    done: &AppliedCommand,
+    applied: &AppliedCommand,
     id: ServiceId,
 ) -> Reply<v1::ServiceChanged> {
     let (name, warnings) = manager.view(by, |state| {
@@ -426,7 +426,7 @@ fn changed<A: Action>(
     Ok(v1::ServiceChanged {
         id: id.to_string(),
         name: name.unwrap_or_default(),
-        revision: Some(revision_out(done.revision)),
+        revision: Some(revision_out(applied.revision)),
         warnings,
     })
 }
@@ -497,8 +497,8 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
         created_at: service.created_at.0,
         updated_at: service.updated_at.0,
         index: service.index,
-        spec: Some(spec(scoped, &service.spec)),
-        previous: service.previous.as_ref().map(|before| spec(scoped, before)),
+        spec: Some(spec_info(scoped, &service.spec)),
+        previous: service.previous.as_ref().map(|before| spec_info(scoped, before)),
         running: u32::try_from(running).unwrap_or(u32::MAX),
         retained: retained.collect(),
         has_failed_rollout: state
@@ -511,15 +511,15 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
 /// A secret outside the caller's scope is shown without id and name. The path of its file is still
 /// shown, because that path belongs to the service.
 fn grant_infos(scoped: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
-    let known = |grant: &Grant| scoped.secret(grant.secret);
-    let template = |grant: &Grant| known(grant).and(scoped.state.template(grant.secret));
+    let visible = |grant: &Grant| scoped.secret(grant.secret);
+    let template = |grant: &Grant| visible(grant).and(scoped.state.template(grant.secret));
     let source = |grant: &Grant| scoped.secret(template(grant)?.source_of_field()?);
     let grants = grants.iter().map(|grant| v1::GrantInfo {
         field: template(grant).and_then(|template| template.field.clone()),
         field_source: source(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
         id: grant.id.0,
-        secret_id: known(grant).map(|secret| secret.id.to_string()).unwrap_or_default(),
-        secret_name: known(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
+        secret_id: visible(grant).map(|secret| secret.id.to_string()).unwrap_or_default(),
+        secret_name: visible(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
         target: grant.target.to_string(),
         uid: grant.uid,
         gid: grant.gid,
@@ -530,9 +530,9 @@ fn grant_infos(scoped: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> 
     grants.collect()
 }
 
-fn spec(scoped: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
+fn spec_info(scoped: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
     v1::SpecInfo {
-        labels: labels::out(&spec.labels),
+        labels: labels::to_map(&spec.labels),
         grants: grant_infos(scoped, &spec.grants),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         pods: spec.pods.iter().map(ToString::to_string).collect(),

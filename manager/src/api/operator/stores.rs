@@ -38,8 +38,8 @@ pub(super) async fn follow(
     let mut reply = v1::FollowStoreReply::default();
     match request.step.ok_or_else(|| invalid("the step is missing"))? {
         Step::Known(section) => {
-            let section = section_in(by, &section)?;
-            reply.known = manager.view(by, |state| known(state, &section));
+            let section = authorize_section(by, &section)?;
+            reply.known = manager.view(by, |state| known_items(state, &section));
         }
         Step::Write(only) => {
             reply = write_items(manager, by, std::slice::from_ref(&only)).await?;
@@ -61,13 +61,13 @@ pub(super) async fn follow(
                 *text = shortened.replace(char::is_control, " ");
             }
             report.last_success = report.last_success.min(crate::clock::now().0);
-            manager.rotators.note_section(section_in(by, &report.section)?, report);
+            manager.rotators.note_section(authorize_section(by, &report.section)?, report);
         }
     }
     Ok(reply)
 }
 
-fn section_in(by: &By, text: &str) -> Reply<SectionName> {
+fn authorize_section(by: &By, text: &str) -> Reply<SectionName> {
     let section: SectionName = text.parse().map_err(invalid)?;
     if by.scope().has_section(&section) {
         Ok(section)
@@ -78,7 +78,7 @@ fn section_in(by: &By, text: &str) -> Reply<SectionName> {
     }
 }
 
-fn known(state: &State, section: &SectionName) -> Vec<v1::KnownItem> {
+fn known_items(state: &State, section: &SectionName) -> Vec<v1::KnownItem> {
     let mut items = BTreeMap::new();
     let all = state.origins_from(section.prefix());
     for (secret, origin) in all.filter(|(_, origin)| origin.item.section == *section) {

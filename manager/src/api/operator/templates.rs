@@ -12,7 +12,7 @@ use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, Secret, State
 use tonic::Status;
 
 use super::OperatorAction;
-use super::results::{self, DueResult, TemplateInput};
+use super::results::{self, PendingResult, TemplateInput};
 use super::secrets::{self, EmptyValue, SealingKey, open_stored};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
@@ -37,52 +37,57 @@ pub(super) async fn apply(
     let mut attempt = 1;
     'attempts: loop {
         let _turn = results::turn(manager, attempt).await;
-        let info = secrets::info_of(manager, by);
+        let info = secrets::seal_info(manager, by);
         let mut opener = InputOpener::new(&manager.input_key, &info);
-        let mut due = Vec::new();
-        for (place, item) in request.items.iter().enumerate() {
-            let text = secrets::open(
+        let mut pending = Vec::new();
+        for (index, item) in request.items.iter().enumerate() {
+            let text = secrets::open_sent(
                 &mut opener,
                 InputFor::Apply,
                 &item.secret,
                 item.value.as_ref(),
                 EmptyValue::Refused,
             )?;
-            match plan(manager, by, request, &item.secret, text)? {
-                _ if done.contains_key(&place) => {}
-                (answer, None) => drop(done.insert(place, answer)),
-                (answer, Some(command)) => due.push(((place, answer), command)),
+            match plan_template(manager, by, request, &item.secret, text)? {
+                _ if done.contains_key(&index) => {}
+                (reply, None) => drop(done.insert(index, reply)),
+                (reply, Some(command)) => pending.push(((index, reply), command)),
             }
         }
-        let (answers, commands): (Vec<_>, Vec<_>) = due.into_iter().unzip();
+        let (replies, commands): (Vec<_>, Vec<_>) = pending.into_iter().unzip();
         let mut is_overtaken = |refused: &CommandRefusal| {
-            let CommandRefusal::Rejected(why) = refused else { return false };
+            let CommandRefusal::Rejected(rejection) = refused else { return false };
             attempt += 1;
             attempt <= ATTEMPTS
-                && (results::was_overtaken(why)
-                    || matches!(why, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))
+                && (results::was_overtaken(rejection)
+                    || matches!(
+                        rejection,
+                        Rejection::OutOfSequence { .. } | Rejection::Exists { .. }
+                    ))
         };
         let commands = match manager.check_together(by, commands) {
             Err(refused) if is_overtaken(&refused) => continue,
             checked => checked?,
         };
-        for ((place, mut answer), command) in answers.into_iter().zip(commands) {
+        for ((index, mut reply), command) in replies.into_iter().zip(commands) {
             if !request.dry_run {
                 let written = match manager.propose(by, command).await {
                     Err(refused) if is_overtaken(&refused) => continue 'attempts,
-                    written => written.map_err(|refused| in_part(refused.into(), &done))?,
+                    written => {
+                        written.map_err(|refused| report_partial_failure(refused.into(), &done))?
+                    }
                 };
-                answer.secret.get_or_insert_default().revision =
+                reply.secret.get_or_insert_default().revision =
                     Some(revision_out(written.revision));
             }
-            done.insert(place, answer);
+            done.insert(index, reply);
         }
         return Ok(v1::SecretsApplied { items: done.into_values().collect() });
     }
 }
 
-fn in_part(error: Status, done: &BTreeMap<usize, AppliedItem>) -> Status {
-    if !done.values().any(|it| it.created || it.rotated || it.labelled) {
+fn report_partial_failure(error: Status, done: &BTreeMap<usize, AppliedItem>) -> Status {
+    if !done.values().any(|item| item.created || item.rotated || item.labelled) {
         return error;
     }
     Status::aborted(format!(
@@ -92,7 +97,7 @@ fn in_part(error: Status, done: &BTreeMap<usize, AppliedItem>) -> Status {
 }
 
 /// The answer for one template, and the command that makes it true. `None` if all is as wanted.
-fn plan(
+fn plan_template(
     manager: &Manager,
     by: &Authorized<act::ApplySecrets>,
     request: &v1::ApplySecretsRequest,
@@ -101,16 +106,16 @@ fn plan(
 ) -> Reply<(AppliedItem, Option<Command>)> {
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
-    let (before, stored, inputs, incarnation) = manager.read_scoped(by, |scoped| {
-        let before = scoped.find_secret(name, LookupIntent::Grant).ok().cloned();
-        let stored = before.as_ref().and_then(|it| scoped.state.template(it.id)).cloned();
+    let (existing, stored, inputs, incarnation) = manager.read_scoped(by, |scoped| {
+        let existing = scoped.find_secret(name, LookupIntent::Grant).ok().cloned();
+        let stored = existing.as_ref().and_then(|secret| scoped.state.template(secret.id)).cloned();
         let input = |named: &SecretName| {
             let named =
                 request.input_names.get(named.as_str()).map_or(named.as_str(), String::as_str);
             let found = scoped
                 .find_secret(named, LookupIntent::Grant)
                 .ok()
-                .and_then(|it| TemplateInput::current(scoped, it));
+                .and_then(|secret| TemplateInput::current(scoped, secret));
             found.ok_or_else(|| {
                 Status::not_found(format!(
                     "template {name}: secret {named} not found: create it first"
@@ -118,18 +123,18 @@ fn plan(
             })
         };
         let inputs: Vec<_> = template.inputs.iter().map(input).collect::<Reply<_>>()?;
-        Ok::<_, Status>((before, stored, inputs, scoped.state.revision().incarnation))
+        Ok::<_, Status>((existing, stored, inputs, scoped.state.revision().incarnation))
     })?;
     let labels = labels::changed(
-        &before.as_ref().map(|it| it.labels.clone()).unwrap_or_default(),
+        &existing.as_ref().map(|secret| secret.labels.clone()).unwrap_or_default(),
         &[],
         &request.labels,
     )?;
     let names = inputs.iter().filter_map(|input| input.name.clone()).collect();
-    let mut answer = AppliedItem { inputs: names, ..AppliedItem::default() };
-    let stored =
-        stored.filter(|it| it.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret)));
-    if let Some((secret, stored)) = before.as_ref().zip(stored)
+    let mut reply = AppliedItem { inputs: names, ..AppliedItem::default() };
+    let stored = stored
+        .filter(|template| template.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret)));
+    if let Some((secret, stored)) = existing.as_ref().zip(stored)
         && open_stored(
             manager,
             by,
@@ -144,28 +149,29 @@ fn plan(
             &[Value::plain(secret.id, &secret.name, secret.current)],
         );
         let revision = Some(revision_out(Revision { incarnation, index: secret.index }));
-        answer.secret = Some(v1::SecretChanged {
+        reply.secret = Some(v1::SecretChanged {
             revision,
             ..changed(secret.id, &secret.name, secret.current)
         });
-        answer.labelled = labels != secret.labels;
-        let relabel = answer.labelled.then_some(Command::SetSecretLabels {
+        reply.labelled = labels != secret.labels;
+        let relabel = reply.labelled.then_some(Command::SetSecretLabels {
             id: secret.id,
             expected: secret.index,
             labels,
         });
-        return Ok((answer, relabel));
+        return Ok((reply, relabel));
     }
-    let name =
-        before.as_ref().map_or_else(|| name.parse().map_err(invalid), |it| Ok(it.name.clone()))?;
-    let (new, warnings) = new_template(manager, by, name, before.as_ref(), inputs, &text, None)?;
-    answer.secret = Some(v1::SecretChanged {
+    let name = existing
+        .as_ref()
+        .map_or_else(|| name.parse().map_err(invalid), |secret| Ok(secret.name.clone()))?;
+    let (new, warnings) = new_template(manager, by, name, existing.as_ref(), inputs, &text, None)?;
+    reply.secret = Some(v1::SecretChanged {
         warnings,
         ..changed(new.result.id, &new.name, new.result.version)
     });
-    answer.created = before.is_none();
-    answer.rotated = before.is_some();
-    Ok((answer, Some(Command::WriteTemplate(Box::new(NewTemplate { labels, ..new })))))
+    reply.created = existing.is_none();
+    reply.rotated = existing.is_some();
+    Ok((reply, Some(Command::WriteTemplate(Box::new(NewTemplate { labels, ..new })))))
 }
 
 fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChanged {
@@ -182,12 +188,12 @@ pub(super) fn new_template<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     name: SecretName,
-    before: Option<&Secret>,
+    existing: Option<&Secret>,
     inputs: Vec<TemplateInput>,
     text: &SecretBytes,
     field: Option<String>,
 ) -> Reply<(NewTemplate, Vec<String>)> {
-    let place = match before {
+    let value_key = match existing {
         Some(secret) => ValueKey { secret: secret.id, version: secret.last.next() },
         None => ValueKey { secret: SecretId::from_entropy(entropy()?), version: Version::FIRST },
     };
@@ -197,23 +203,25 @@ pub(super) fn new_template<A: OperatorAction>(
         let what = "a template with base64decode, properties or env".to_owned();
         return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
     }
-    let key = SealingKey::of(manager, by)?;
-    let due = DueResult { key: place, name: Some(name.to_string()), inputs, field };
+    let key = SealingKey::current(manager, by)?;
+    let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };
     let (value, mut warnings) =
-        results::off_runtime(|| due.render(manager, by, &template, &mut Default::default()))?;
-    let result = due.seal(&key, value)?;
-    for (line, why) in template.warnings() {
-        warnings.push(format!("template {name}, line {line}: {why}"));
+        results::off_runtime(|| pending.render(manager, by, &template, &mut Default::default()))?;
+    let result = pending.seal(&key, value)?;
+    for (line, warning) in template.warnings() {
+        warnings.push(format!("template {name}, line {line}: {warning}"));
     }
     if template.inputs.is_empty() {
         warnings.push(format!(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#
         ));
     }
-    let text =
-        key.seal(ValueKey { version: Version::TEMPLATE, ..place }, locked(text.as_slice())?)?;
-    let inputs = due.inputs.iter().map(|input| input.key).collect();
-    let expected = before.map_or(0, |secret| secret.index);
+    let text = key.seal(
+        ValueKey { version: Version::TEMPLATE, ..value_key },
+        copy_to_locked_memory(text.as_slice())?,
+    )?;
+    let inputs = pending.inputs.iter().map(|input| input.key).collect();
+    let expected = existing.map_or(0, |secret| secret.index);
     Ok((
         NewTemplate {
             name,
@@ -221,13 +229,13 @@ pub(super) fn new_template<A: OperatorAction>(
             expected,
             text,
             inputs,
-            field: due.field,
+            field: pending.field,
             result,
         },
         warnings,
     ))
 }
 
-pub(super) fn locked(bytes: &[u8]) -> Reply<SecretBytes> {
+pub(super) fn copy_to_locked_memory(bytes: &[u8]) -> Reply<SecretBytes> {
     SecretBytes::joined(&[bytes]).map_err(|error| internal("cannot fill a template", error))
 }

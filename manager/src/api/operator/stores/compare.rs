@@ -6,7 +6,7 @@ use keyhole_proto::v1::follow_store_request::Write;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{ItemSync, NewField, Rejection, RotateItem, State, StoreItem};
 
-use super::{By, Reply, section_in};
+use super::{By, Reply, authorize_section};
 use crate::api::operator::secrets::{
     self, EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, stored_value,
 };
@@ -46,7 +46,7 @@ pub(super) fn compare(
         }
         address = None;
     }
-    let item = StoreItem { section: section_in(by, &section)?, store, address, name, stamp };
+    let item = StoreItem { section: authorize_section(by, &section)?, store, address, name, stamp };
     let known = manager.view(by, |state| known_fields(state, &item, request))?;
     let values = open_values(manager, by, request)?;
     let has = |id, version: Option<Version>, value: &SecretBytes| -> Reply<bool> {
@@ -68,7 +68,7 @@ pub(super) fn compare(
         changed: Vec::new(),
         same: Vec::new(),
     };
-    let key = SealingKey::of(manager, by)?;
+    let key = SealingKey::current(manager, by)?;
     let mut expiring = Vec::new();
     for ((field, known), value) in request.fields.iter().zip(known).zip(values) {
         let (id, version) = match known {
@@ -86,7 +86,7 @@ pub(super) fn compare(
                 (id, next)
             }
         };
-        let expires = warnings.expiry(id, &field.secret, &value, 0);
+        let expires = warnings.check_expiry(id, &field.secret, &value, 0);
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         if known.is_some() {
@@ -133,12 +133,12 @@ fn known_fields(
 }
 
 fn open_values(manager: &Manager, by: &By, request: &Write) -> Reply<Vec<SecretBytes>> {
-    let info = secrets::info_of(manager, by);
+    let info = secrets::seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let mut values = Vec::new();
     for field in &request.fields {
         let sealed = field.value.as_ref();
-        values.push(secrets::open(
+        values.push(secrets::open_sent(
             &mut opener,
             InputFor::Apply,
             &field.secret,
