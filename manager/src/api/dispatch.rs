@@ -11,7 +11,7 @@ mod stream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId};
+use keyhole_domain::{Pod, Revision, ServiceId, TaskId};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, Node, Outcome, Rejection, State};
 use keyhole_wire::format;
@@ -31,7 +31,7 @@ use crate::other_managers;
 use crate::seal::stream_info;
 use crate::sessions::Peer;
 use crate::status::{internal, invalid, rejected};
-use stream::NodeStream;
+use stream::{NodeStream, note_level};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -219,20 +219,6 @@ async fn note_certificate(
     if manager.view(by, |state| state.level() >= 2 && state.nodes().get(&node).is_some_and(is_new))
     {
         manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
-    }
-    Ok(())
-}
-
-/// Notes in the replicated state which cluster level a node knows, if this is new. Call this before
-/// the state decides which files the node gets.
-async fn note_level<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    node: NodeId,
-    level: u32,
-) -> Result<(), Status> {
-    if manager.view(by, |state| state.awaits_level(node, level)) {
-        manager.propose(by, Command::NoteLevel { node, level }).await?;
     }
     Ok(())
 }

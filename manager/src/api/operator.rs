@@ -13,6 +13,7 @@ mod cluster_info;
 mod credential_users;
 mod delivery;
 mod ended_canaries;
+mod expiries;
 mod fields;
 mod key_pairs;
 mod lock;
@@ -22,6 +23,7 @@ mod nodes;
 mod operators;
 mod origins;
 pub(crate) mod problems;
+mod replies;
 mod results;
 mod rollbacks;
 mod rollouts;
@@ -34,6 +36,7 @@ mod services;
 mod stores;
 mod tasks;
 mod templates;
+mod values;
 
 use std::sync::Arc;
 

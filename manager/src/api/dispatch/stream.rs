@@ -8,18 +8,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::Assignment;
+use keyhole_domain::{Assignment, NodeId};
 use keyhole_proto::v1;
-use keyhole_state::State;
+use keyhole_state::{Command, State};
 use keyhole_wire::seal::StreamSealer;
 use keyhole_wire::tls::key_id;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::note_level;
 use super::part::{AssignmentParts, PartSources};
-use crate::authz::{Authorized, act};
+use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
 use crate::sessions::SessionTicket;
@@ -166,4 +165,18 @@ impl NodeStream {
         }
         Ok(())
     }
+}
+
+/// Notes in the replicated state which cluster level a node knows, if this is new. Call this before
+/// the state decides which files the node gets.
+pub(super) async fn note_level<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    node: NodeId,
+    level: u32,
+) -> Result<(), Status> {
+    if manager.view(by, |state| state.awaits_level(node, level)) {
+        manager.propose(by, Command::NoteLevel { node, level }).await?;
+    }
+    Ok(())
 }

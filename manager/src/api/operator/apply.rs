@@ -17,12 +17,11 @@ use keyhole_secmem::SecretBytes;
 use keyhole_state::{Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret};
 use tonic::Status;
 
+use super::expiries::{ExpiringVersion, initial_labels, note_expiries};
 use super::key_pairs::KeyPairs;
 use super::origins::{FileState, OriginHistory, labels_with_import, record_import};
-use super::secrets::{
-    EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, all_changed, initial_labels,
-    note_expiries, open_sent, seal_info, stored_value,
-};
+use super::replies::{ValueWarnings, all_changed};
+use super::values::{EmptyValue, SealingKey, open_sent, seal_info, stored_value};
 use super::{canaries, results, templates};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;

@@ -10,7 +10,7 @@ use keyhole_state::{Mismatch, RotateItem, State};
 use tonic::Status;
 
 use super::OperatorAction;
-use super::secrets::stored_value;
+use super::values::stored_value;
 use crate::authz::Authorized;
 use crate::certificates::PublicKeys;
 use crate::manager::Manager;

@@ -8,7 +8,7 @@ use keyhole_secmem::SecretBytes;
 use keyhole_state::{Command, Secret};
 use tonic::Status;
 
-use super::secrets::stored_value;
+use super::values::stored_value;
 use crate::authz::{Authorized, act};
 use crate::labels;
 use crate::manager::Manager;

@@ -21,7 +21,7 @@ use tokio::task::block_in_place;
 use tonic::Status;
 
 use super::OperatorAction;
-use super::secrets::{EmptyValue, SealingKey, open_stored};
+use super::values::{EmptyValue, SealingKey, open_stored};
 use crate::authz::Authorized;
 use crate::fill::{FillError, FilledTemplate, fill, is_line};
 use crate::manager::Manager;

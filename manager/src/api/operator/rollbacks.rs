@@ -11,7 +11,9 @@ use keyhole_state::{
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::secrets::{EmptyValue, ValueWarnings, all_changed, find, open_stored, secret_changed};
+use super::replies::{ValueWarnings, all_changed, secret_changed};
+use super::secrets::find;
+use super::values::{EmptyValue, open_stored};
 use super::{ended_canaries, results};
 use crate::authz::{Authorized, act};
 use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};

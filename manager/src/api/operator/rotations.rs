@@ -14,7 +14,9 @@ use keyhole_state::{
 use tonic::Status;
 
 use super::credential_users::usage;
-use super::secrets::{self, SealingKey};
+use super::expiries::{ExpiringVersion, note_expiries};
+use super::replies::secret_changed;
+use super::values::{EmptyValue, SealingKey, open_sent, seal_info};
 use super::{OperatorAction, results, rollouts};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
@@ -223,36 +225,31 @@ async fn deliver(
         });
         let key = SealingKey::current(manager, by)?;
         let (value, expires) = {
-            let info = secrets::seal_info(manager, by);
+            let info = seal_info(manager, by);
             let mut opener = InputOpener::new(&manager.input_key, &info);
-            let value = secrets::open_sent(
+            let value = open_sent(
                 &mut opener,
                 InputFor::Rotate,
                 name.as_str(),
                 delivery.value.as_ref(),
-                secrets::EmptyValue::Refused,
+                EmptyValue::Refused,
             )?;
             let expires = expiry::value_expiry(value.as_slice(), delivery.expires_at);
             (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
         };
         let credential = delivery.credential.clone();
         let item = keyhole_state::RotateItem { id, version: next, value };
-        let (results, mut report) = results::render_results(
-            manager,
-            by,
-            std::slice::from_ref(&item),
-            secrets::EmptyValue::Refused,
-        )?;
+        let (results, mut report) =
+            results::render_results(manager, by, std::slice::from_ref(&item), EmptyValue::Refused)?;
         let step =
             SourceStep::Deliver { run, credential, version: next, value: item.value, results };
         match manager.propose(by, Command::RotateAtSource { id, step }).await {
             Ok(applied) => {
-                let expiring = expires.map(|at| secrets::ExpiringVersion { id, version: next, at });
+                let expiring = expires.map(|at| ExpiringVersion { id, version: next, at });
                 // The role `rotator` may not change labels.
                 let own = Authorized::of_member(manager.own.member);
-                secrets::note_expiries(manager, &own, expiring.into_iter().collect()).await;
-                return secrets::secret_changed(manager, by, &applied)
-                    .map(|changed| report.add_to(changed));
+                note_expiries(manager, &own, expiring.into_iter().collect()).await;
+                return secret_changed(manager, by, &applied).map(|changed| report.add_to(changed));
             }
             Err(CommandRefusal::Rejected(rejection))
                 if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>

@@ -3,35 +3,28 @@
 //! Invariant: operators send a value sealed to this process, and never get it back. The value is in
 //! plaintext only in locked memory, until it is sealed for the Raft log.
 
-use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::sync::Arc;
-
-use futures::future::join_all;
-use keyhole_domain::{
-    ClusterId, Labels, SecretId, SecretName, Timestamp, ValueKey, ValueLenError, Version,
-    check_value_len,
-};
-use keyhole_evidence::idle_project_warnings;
+use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
-use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Command, LookupIntent, Mismatch, Outcome, Rejection, RotateItem, ScopedState, SealedValue,
-    Secret, State,
+    Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret, State,
 };
-use keyhole_wire::seal::SealInfo;
 use tonic::Status;
 
+use super::expiries::{ExpiringVersion, initial_labels};
 use super::key_pairs::KeyPairs;
+use super::replies::secret_changed;
+use super::values::{SealingKey, open_sent, seal_info};
 use super::{OperatorAction, canaries, results, services};
-use crate::authz::{Action, Authorized, act};
-use crate::certificates::hides_certificate;
-use crate::codec::revision_out;
+use crate::authz::{Authorized, act};
 use crate::labels;
-use crate::labels::expiry::{self, VersionExpiries};
-use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager, PIECE, entropy};
-use crate::seal::{InputFor, InputOpener, input_aad, input_info, open_value, seal_value};
-use crate::status::{internal, invalid, rejected};
+use crate::labels::expiry::VersionExpiries;
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager, PIECE, entropy};
+use crate::seal::{InputFor, InputOpener};
+use crate::status::{invalid, rejected};
+
+pub(super) use super::expiries::note_expiries;
+pub(super) use super::replies::{ValueWarnings, all_changed};
+pub(super) use super::values::{EmptyValue, open_stored};
 
 type Reply<T> = Result<T, Status>;
 
@@ -48,81 +41,6 @@ pub(super) async fn seal_key(
         origins: true,
         level: manager.view(by, State::level),
     })
-}
-
-/// The key with which new values are sealed for the Raft log.
-pub(super) struct SealingKey {
-    cluster: ClusterId,
-    epoch: u32,
-    key: Arc<Key32>,
-}
-
-impl SealingKey {
-    pub(super) fn current<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
-        manager.view_cluster(by, |_, cluster| {
-            let (epoch, key) = manager.value_key(cluster)?;
-            Ok(Self { cluster: cluster.id, epoch, key })
-        })
-    }
-
-    /// Seals a value for the Raft log.
-    pub(super) fn seal(&self, value_key: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
-        seal_value(&self.key, self.epoch, &self.cluster, value_key, value)
-            .map_err(|error| internal("cannot seal the value", error))
-    }
-}
-
-/// Opens a value that an operator has sent, and checks its length. `name` is the name of the
-/// secret in the request.
-pub(super) fn open_sent(
-    opener: &mut InputOpener<'_>,
-    operation: InputFor,
-    name: &str,
-    input: Option<&v1::SealedInput>,
-    empty: EmptyValue,
-) -> Reply<SecretBytes> {
-    let input = input.ok_or_else(|| invalid(format!("secret {name}: no value was sent")))?;
-    let opened = opener.open(&input_aad(operation, name), input).map_err(|error| {
-        Status::failed_precondition(format!(
-            "the value of secret {name} does not open ({error}); if the manager has just restarted, run the command again"
-        ))
-    })?;
-    match (check_value_len(opened.len() as u64), empty) {
-        (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
-        (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
-            let what = format!("the empty value of secret {name}");
-            Err(rejected(&Rejection::NeedsLevel { what, level: 2 }))
-        }
-        (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
-    }
-}
-
-/// What becomes of an empty value in a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EmptyValue {
-    Refused,
-    /// The caller allows it, but older managers would refuse it.
-    NeedsLevel,
-    Allowed,
-}
-
-impl EmptyValue {
-    pub(super) fn policy<A: OperatorAction>(
-        manager: &Manager,
-        by: &Authorized<A>,
-        allow_empty: bool,
-    ) -> Self {
-        match allow_empty.then(|| manager.view(by, State::level)) {
-            None => Self::Refused,
-            Some(..2) => Self::NeedsLevel,
-            Some(_) => Self::Allowed,
-        }
-    }
-}
-
-/// What the values of this caller's request are bound to.
-pub(super) fn seal_info<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
-    input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
 }
 
 pub(super) async fn create(
@@ -194,117 +112,6 @@ pub(super) async fn rotate(
             Err(refused) => return Err(refused.into()),
         }
     }
-}
-
-/// What an operator should know about new values, by the ids of their secrets.
-#[derive(Debug, Default)]
-pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
-
-impl ValueWarnings {
-    /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `explicit` is
-    /// what the operator said, or 0.
-    pub(super) fn check_expiry(
-        &mut self,
-        id: SecretId,
-        name: &str,
-        value: &SecretBytes,
-        explicit: u64,
-    ) -> Option<Timestamp> {
-        let expires = expiry::value_expiry(value.as_slice(), explicit);
-        if expires.is_none() && hides_certificate(value.as_slice()) {
-            let text = format!(
-                "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \
-                 with 'keyhole secret apply --expires DATE'"
-            );
-            self.extend([(id, text)]);
-        }
-        expires
-    }
-
-    pub(super) fn warn_of_idle_projects(&mut self, scoped: ScopedState<'_>, id: SecretId) {
-        self.extend(idle_project_warnings(scoped, id).into_iter().map(|text| (id, text)));
-    }
-
-    pub(super) fn extend(&mut self, warnings: impl IntoIterator<Item = (SecretId, String)>) {
-        for (id, text) in warnings {
-            self.0.entry(id.to_string()).or_default().push(text);
-        }
-    }
-
-    pub(super) fn forget(&mut self, id: SecretId) {
-        self.0.remove(id.as_str());
-    }
-
-    pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
-        changed.warnings.extend(self.0.remove(&changed.id).unwrap_or_default());
-        changed
-    }
-}
-
-/// A stored value. `None` if the version is gone.
-pub(super) fn stored_value<A: OperatorAction>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    secret: SecretId,
-    version: Version,
-) -> Reply<Option<SecretBytes>> {
-    let sealed = manager
-        .view(by, |state| Some(state.secrets().get(&secret)?.versions.get(version)?.value.clone()));
-    sealed.map(|sealed| open_stored(manager, by, ValueKey { secret, version }, &sealed)).transpose()
-}
-
-/// Opens a value that is sealed for the Raft log.
-pub(super) fn open_stored<A: OperatorAction>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    value_key: ValueKey,
-    sealed: &SealedValue,
-) -> Reply<SecretBytes> {
-    let failed = |error: &dyn Display| internal("cannot open a stored value", error);
-    let (cluster, key) = manager.view_cluster(by, |_, cluster| {
-        Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
-    })?;
-    let key = key.map_err(|error| failed(&error))?;
-    open_value(&key, &cluster, value_key, sealed).map_err(|error| failed(&error))
-}
-
-/// The labels of a new secret whose value expires at this time.
-pub(super) fn initial_labels(labels: &Labels, expires: Option<Timestamp>) -> Labels {
-    match expires {
-        Some(at) => VersionExpiries::default().with(Version::FIRST, at, labels),
-        None => labels.clone(),
-    }
-}
-
-/// A version that expires at a known time.
-pub(super) struct ExpiringVersion {
-    pub(super) id: SecretId,
-    pub(super) version: Version,
-    pub(super) at: Timestamp,
-}
-
-/// Notes when these versions expire. The versions exist already, so the request does not fail if this
-/// does not work. The answer then lacks the time.
-pub(super) async fn note_expiries<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    all: Vec<ExpiringVersion>,
-) {
-    let note = async |ExpiringVersion { id, version, at }| {
-        let change = || {
-            manager.view(by, |state| {
-                let gone = || Status::not_found(format!("secret {id} not found"));
-                let secret = state.secrets().get(&id).ok_or_else(gone)?;
-                let labels = VersionExpiries::from_secret(secret).with(version, at, &secret.labels);
-                Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
-            })
-        };
-        if let Err(status) = manager.propose_from_state(by, change).await {
-            let why = status.message();
-            tracing::warn!(why, "cannot note when version {version} of secret {id} expires");
-        }
-    };
-    join_all(all.into_iter().map(note)).await;
 }
 
 /// The values of a request, each sealed for the next version of its secret.
@@ -428,43 +235,6 @@ pub(super) fn find<A: OperatorAction>(
         let secret = scoped.find_secret(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
         Ok((secret.id, secret.name.to_string()))
     })
-}
-
-/// The answer to a change of one secret.
-pub(super) fn secret_changed<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    applied: &AppliedCommand,
-) -> Reply<v1::SecretChanged> {
-    let changed = all_changed(manager, by, applied)?.pop();
-    changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", applied.outcome)))
-}
-
-/// The answer to a change of several secrets. It has the versions that this change made, even if
-/// there are newer versions by now.
-pub(super) fn all_changed<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    applied: &AppliedCommand,
-) -> Reply<Vec<v1::SecretChanged>> {
-    let Outcome::Secrets(versions) = &applied.outcome else {
-        return Err(internal("a change returned no versions", format!("{:?}", applied.outcome)));
-    };
-    let changed = |state: &State, id: &SecretId, version: &Version| {
-        let secret = state.secrets().get(id);
-        v1::SecretChanged {
-            id: id.to_string(),
-            name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
-            version: version.get(),
-            revision: Some(revision_out(applied.revision)),
-            expires_at: secret
-                .map_or(0, |secret| VersionExpiries::from_secret(secret).at(*version)),
-            ..Default::default()
-        }
-    };
-    let all =
-        |state: &State| versions.iter().map(|(id, version)| changed(state, id, version)).collect();
-    Ok(manager.view(by, all))
 }
 
 pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {

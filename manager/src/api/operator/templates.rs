@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::OperatorAction;
 use super::results::{self, PendingResult, TemplateInput};
-use super::secrets::{self, EmptyValue, SealingKey, open_stored};
+use super::values::{EmptyValue, SealingKey, open_sent, open_stored, seal_info};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -37,11 +37,11 @@ pub(super) async fn apply(
     let mut attempt = 1;
     'attempts: loop {
         let _turn = results::turn(manager, attempt).await;
-        let info = secrets::seal_info(manager, by);
+        let info = seal_info(manager, by);
         let mut opener = InputOpener::new(&manager.input_key, &info);
         let mut pending = Vec::new();
         for (index, item) in request.items.iter().enumerate() {
-            let text = secrets::open_sent(
+            let text = open_sent(
                 &mut opener,
                 InputFor::Apply,
                 &item.secret,

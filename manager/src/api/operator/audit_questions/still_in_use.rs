@@ -11,7 +11,7 @@ use keyhole_state::Secret;
 use tonic::Status;
 
 use super::Caller;
-use crate::api::operator::secrets::open_stored;
+use crate::api::operator::values::open_stored;
 use crate::manager::Manager;
 use crate::reads::Inquiry;
 

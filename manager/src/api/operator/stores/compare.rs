@@ -7,9 +7,9 @@ use keyhole_secmem::SecretBytes;
 use keyhole_state::{ItemSync, NewField, Rejection, RotateItem, State, StoreItem};
 
 use super::{By, Reply, authorize_section};
-use crate::api::operator::secrets::{
-    self, EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, stored_value,
-};
+use crate::api::operator::expiries::ExpiringVersion;
+use crate::api::operator::replies::ValueWarnings;
+use crate::api::operator::values::{EmptyValue, SealingKey, open_sent, seal_info, stored_value};
 use crate::manager::{Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
@@ -133,12 +133,12 @@ fn known_fields(
 }
 
 fn open_values(manager: &Manager, by: &By, request: &Write) -> Reply<Vec<SecretBytes>> {
-    let info = secrets::seal_info(manager, by);
+    let info = seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let mut values = Vec::new();
     for field in &request.fields {
         let sealed = field.value.as_ref();
-        values.push(secrets::open_sent(
+        values.push(open_sent(
             &mut opener,
             InputFor::Apply,
             &field.secret,

@@ -1,0 +1,101 @@
+//! Builds the replies to requests that change secrets.
+
+use std::collections::BTreeMap;
+
+use keyhole_domain::{SecretId, Timestamp, Version};
+use keyhole_evidence::idle_project_warnings;
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_state::{Outcome, ScopedState, State};
+use tonic::Status;
+
+use crate::authz::{Action, Authorized};
+use crate::certificates::hides_certificate;
+use crate::codec::revision_out;
+use crate::labels::expiry::{self, VersionExpiries};
+use crate::manager::{AppliedCommand, Manager};
+use crate::status::internal;
+
+type Reply<T> = Result<T, Status>;
+
+/// What an operator should know about new values, by the ids of their secrets.
+#[derive(Debug, Default)]
+pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
+
+impl ValueWarnings {
+    /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `explicit` is
+    /// what the operator said, or 0.
+    pub(super) fn check_expiry(
+        &mut self,
+        id: SecretId,
+        name: &str,
+        value: &SecretBytes,
+        explicit: u64,
+    ) -> Option<Timestamp> {
+        let expires = expiry::value_expiry(value.as_slice(), explicit);
+        if expires.is_none() && hides_certificate(value.as_slice()) {
+            let text = format!(
+                "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \
+                 with 'keyhole secret apply --expires DATE'"
+            );
+            self.extend([(id, text)]);
+        }
+        expires
+    }
+
+    pub(super) fn warn_of_idle_projects(&mut self, scoped: ScopedState<'_>, id: SecretId) {
+        self.extend(idle_project_warnings(scoped, id).into_iter().map(|text| (id, text)));
+    }
+
+    pub(super) fn extend(&mut self, warnings: impl IntoIterator<Item = (SecretId, String)>) {
+        for (id, text) in warnings {
+            self.0.entry(id.to_string()).or_default().push(text);
+        }
+    }
+
+    pub(super) fn forget(&mut self, id: SecretId) {
+        self.0.remove(id.as_str());
+    }
+
+    pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
+        changed.warnings.extend(self.0.remove(&changed.id).unwrap_or_default());
+        changed
+    }
+}
+
+/// The answer to a change of one secret.
+pub(super) fn secret_changed<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    applied: &AppliedCommand,
+) -> Reply<v1::SecretChanged> {
+    let changed = all_changed(manager, by, applied)?.pop();
+    changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", applied.outcome)))
+}
+
+/// The answer to a change of several secrets. It has the versions that this change made, even if
+/// there are newer versions by now.
+pub(super) fn all_changed<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    applied: &AppliedCommand,
+) -> Reply<Vec<v1::SecretChanged>> {
+    let Outcome::Secrets(versions) = &applied.outcome else {
+        return Err(internal("a change returned no versions", format!("{:?}", applied.outcome)));
+    };
+    let changed = |state: &State, id: &SecretId, version: &Version| {
+        let secret = state.secrets().get(id);
+        v1::SecretChanged {
+            id: id.to_string(),
+            name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
+            version: version.get(),
+            revision: Some(revision_out(applied.revision)),
+            expires_at: secret
+                .map_or(0, |secret| VersionExpiries::from_secret(secret).at(*version)),
+            ..Default::default()
+        }
+    };
+    let all =
+        |state: &State| versions.iter().map(|(id, version)| changed(state, id, version)).collect();
+    Ok(manager.view(by, all))
+}

@@ -1,0 +1,123 @@
+//! Opens the values that operators send, and seals and opens the values in the Raft log.
+//!
+//! Invariant: a value is in plaintext only in locked memory.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use keyhole_domain::{ClusterId, SecretId, ValueKey, ValueLenError, Version, check_value_len};
+use keyhole_proto::v1;
+use keyhole_secmem::{Key32, SecretBytes};
+use keyhole_state::{Rejection, SealedValue, State};
+use keyhole_wire::seal::SealInfo;
+use tonic::Status;
+
+use super::OperatorAction;
+use crate::authz::Authorized;
+use crate::manager::Manager;
+use crate::seal::{InputFor, InputOpener, input_aad, input_info, open_value, seal_value};
+use crate::status::{internal, invalid, rejected};
+
+type Reply<T> = Result<T, Status>;
+
+/// The key with which new values are sealed for the Raft log.
+pub(super) struct SealingKey {
+    cluster: ClusterId,
+    epoch: u32,
+    key: Arc<Key32>,
+}
+
+impl SealingKey {
+    pub(super) fn current<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
+        manager.view_cluster(by, |_, cluster| {
+            let (epoch, key) = manager.value_key(cluster)?;
+            Ok(Self { cluster: cluster.id, epoch, key })
+        })
+    }
+
+    /// Seals a value for the Raft log.
+    pub(super) fn seal(&self, value_key: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
+        seal_value(&self.key, self.epoch, &self.cluster, value_key, value)
+            .map_err(|error| internal("cannot seal the value", error))
+    }
+}
+
+/// Opens a value that an operator has sent, and checks its length. `name` is the name of the
+/// secret in the request.
+pub(super) fn open_sent(
+    opener: &mut InputOpener<'_>,
+    operation: InputFor,
+    name: &str,
+    input: Option<&v1::SealedInput>,
+    empty: EmptyValue,
+) -> Reply<SecretBytes> {
+    let input = input.ok_or_else(|| invalid(format!("secret {name}: no value was sent")))?;
+    let opened = opener.open(&input_aad(operation, name), input).map_err(|error| {
+        Status::failed_precondition(format!(
+            "the value of secret {name} does not open ({error}); if the manager has just restarted, run the command again"
+        ))
+    })?;
+    match (check_value_len(opened.len() as u64), empty) {
+        (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
+        (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
+            let what = format!("the empty value of secret {name}");
+            Err(rejected(&Rejection::NeedsLevel { what, level: 2 }))
+        }
+        (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
+    }
+}
+
+/// What becomes of an empty value in a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EmptyValue {
+    Refused,
+    /// The caller allows it, but older managers would refuse it.
+    NeedsLevel,
+    Allowed,
+}
+
+impl EmptyValue {
+    pub(super) fn policy<A: OperatorAction>(
+        manager: &Manager,
+        by: &Authorized<A>,
+        allow_empty: bool,
+    ) -> Self {
+        match allow_empty.then(|| manager.view(by, State::level)) {
+            None => Self::Refused,
+            Some(..2) => Self::NeedsLevel,
+            Some(_) => Self::Allowed,
+        }
+    }
+}
+
+/// What the values of this caller's request are bound to.
+pub(super) fn seal_info<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
+    input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
+}
+
+/// A stored value. `None` if the version is gone.
+pub(super) fn stored_value<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    secret: SecretId,
+    version: Version,
+) -> Reply<Option<SecretBytes>> {
+    let sealed = manager
+        .view(by, |state| Some(state.secrets().get(&secret)?.versions.get(version)?.value.clone()));
+    sealed.map(|sealed| open_stored(manager, by, ValueKey { secret, version }, &sealed)).transpose()
+}
+
+/// Opens a value that is sealed for the Raft log.
+pub(super) fn open_stored<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    value_key: ValueKey,
+    sealed: &SealedValue,
+) -> Reply<SecretBytes> {
+    let failed = |error: &dyn Display| internal("cannot open a stored value", error);
+    let (cluster, key) = manager.view_cluster(by, |_, cluster| {
+        Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
+    })?;
+    let key = key.map_err(|error| failed(&error))?;
+    open_value(&key, &cluster, value_key, sealed).map_err(|error| failed(&error))
+}
