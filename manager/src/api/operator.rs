@@ -42,12 +42,14 @@ use std::sync::Arc;
 
 use keyhole_proto::v1;
 use keyhole_state::Act;
+use keyhole_state::plan::PlanError;
 use keyhole_wire::status::with_short_message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::authz::{Action, Authorized, Caller, OperatorSubject, act};
 use crate::manager::Manager;
+use crate::status::rejected;
 
 pub use cluster_info::can_change;
 pub(crate) use locked::{LockedApi, locked};
@@ -91,6 +93,15 @@ impl OperatorApi {
 trait OperatorAction: Action<Subject = OperatorSubject> {}
 
 impl<A: Action<Subject = OperatorSubject>> OperatorAction for A {}
+
+fn to_status(error: PlanError) -> Status {
+    match error {
+        PlanError::Rejected(rejection) => rejected(&rejection),
+        PlanError::InvalidArgument(message) => Status::invalid_argument(message),
+        PlanError::NotFound(message) => Status::not_found(message),
+        PlanError::FailedPrecondition(message) => Status::failed_precondition(message),
+    }
+}
 
 /// Writes a refusal to the audit if an operator with a limited scope gets the answer "not found".
 /// The object may exist, but outside the operator's scope.

@@ -10,12 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::{Labels, Timestamp, Version};
 use keyhole_state::Secret;
+use keyhole_state::plan::labels::{EXPIRY_LABEL, edit_labels};
 
-use super::checked;
 use crate::certificates::of_certificates;
-
-/// The key of the label. Its value is a list such as `7=2027-01-02T12:00:00Z 8=2027-04-01T12:00:00Z`.
-pub(super) const LABEL: &str = "keyhole.expires";
 
 /// One second in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
@@ -57,10 +54,9 @@ impl VersionExpiries {
             humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0))
         };
         let times = self.0.iter().map(|(version, at)| format!("{version}={}", time(at)));
-        let mut map = labels.as_map().clone();
-        map.insert(LABEL.to_owned(), times.collect::<Vec<_>>().join(" "));
-        // The labels of the operator are more important than this one.
-        checked(map).unwrap_or_else(|_| labels.clone())
+        let label = [(EXPIRY_LABEL.to_owned(), times.collect::<Vec<_>>().join(" "))].into();
+        // The operator's labels take precedence over this one.
+        edit_labels(labels, &[], &label).unwrap_or_else(|_| labels.clone())
     }
 }
 
@@ -72,14 +68,14 @@ fn parse_label(labels: &Labels) -> Option<VersionExpiries> {
         let at = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
         Some((Version::new(version.parse().ok()?)?, Timestamp(at)))
     };
-    labels.value(LABEL)?.split(' ').map(pair).collect::<Option<_>>().map(VersionExpiries)
+    labels.value(EXPIRY_LABEL)?.split(' ').map(pair).collect::<Option<_>>().map(VersionExpiries)
 }
 
 /// The labels that operators gave a secret.
 pub(crate) fn without_expiry(labels: &Labels) -> BTreeMap<String, String> {
     let mut map = super::to_map(labels);
     if parse_label(labels).is_some() {
-        map.remove(LABEL);
+        map.remove(EXPIRY_LABEL);
     }
     map
 }
@@ -113,13 +109,13 @@ mod tests {
         let own = labels(&[("env", "prod")]);
         let version = |number| Version::new(number).unwrap();
         let one = VersionExpiries::default().with(version(7), JANUARY_2, &own);
-        assert_eq!(one.value(LABEL), Some("7=2027-01-02T00:00:00Z"));
+        assert_eq!(one.value(EXPIRY_LABEL), Some("7=2027-01-02T00:00:00Z"));
         let two = parse_label(&one).unwrap().with(version(10), MARCH_1, &one);
         let times = parse_label(&two).unwrap();
         assert_eq!([7, 8, 10].map(|n| times.at(version(n))), [JANUARY_2.0, 0, MARCH_1.0]);
         assert_eq!(without_expiry(&two), own.as_map().clone());
         // An operator may have used the key before.
-        let foreign = labels(&[(LABEL, "never")]);
+        let foreign = labels(&[(EXPIRY_LABEL, "never")]);
         assert_eq!(
             (parse_label(&foreign), without_expiry(&foreign)),
             (None, foreign.as_map().clone())
@@ -134,6 +130,6 @@ mod tests {
         assert_eq!(VersionExpiries::default().with(Version::FIRST, MARCH_1, &full), full);
         let almost = VersionExpiries::default().with(Version::FIRST, MARCH_1, &labels(&pairs[1..]));
         let add = BTreeMap::from([("0".to_owned(), String::new())]);
-        assert_eq!(super::super::changed(&almost, &[], &add).unwrap(), full);
+        assert_eq!(edit_labels(&almost, &[], &add).unwrap(), full);
     }
 }

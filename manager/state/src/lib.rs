@@ -7,7 +7,7 @@
 //! them in plaintext.
 //!
 //! Start to read at [`State::apply`], which executes every command. [`State::assignment`] decides
-//! which secrets a node gets.
+//! which secrets a node gets. [`plan`] turns the requests of operators into commands.
 
 mod apply;
 mod assignment;
@@ -27,6 +27,7 @@ mod node;
 mod operator;
 mod origin;
 mod permit;
+pub mod plan;
 pub mod problems;
 mod rejection;
 mod resolve;

@@ -14,6 +14,7 @@ use keyhole_domain::{
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
+use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret};
 use tonic::Status;
 
@@ -22,7 +23,7 @@ use super::key_pairs::KeyPairs;
 use super::origins::{FileState, OriginHistory, labels_with_import, record_import};
 use super::replies::{ValueWarnings, all_changed};
 use super::values::{EmptyValue, SealingKey, open_sent, seal_info, stored_value};
-use super::{canaries, results, templates};
+use super::{canaries, results, templates, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -382,7 +383,7 @@ impl ApplyRun<'_> {
     }
 
     fn existing(&self, incarnation: u64, secret: &Secret) -> Result<ExistingSecret, Status> {
-        let labels = labels::changed(&secret.labels, &[], &self.request.labels)?;
+        let labels = edit_labels(&secret.labels, &[], &self.request.labels).map_err(to_status)?;
         Ok(ExistingSecret {
             id: secret.id,
             name: secret.name.clone(),

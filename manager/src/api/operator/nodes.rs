@@ -7,9 +7,11 @@ use std::ops::Bound;
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
+use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, ScopedState, State};
 use tonic::Status;
 
+use super::to_status;
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::codec::{WireForm, revision_out};
@@ -58,7 +60,7 @@ pub(super) async fn update(
             .find_node(&request.node, LookupIntent::Change)
             .ok()
             .filter(|_| request.spare_tasks)?;
-        let labels = labels::changed(&node.labels, &request.label_rm, &request.label_add).ok()?;
+        let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add).ok()?;
         u32::try_from(state.tasks_losing_files(node, &labels)).ok()
     });
     if let Some(spared_tasks @ 1..) = spared {
@@ -68,7 +70,8 @@ pub(super) async fn update(
         manager.view(by, |state| {
             let node = state.find_node(&request.node, LookupIntent::Change);
             let node = node.map_err(|e| rejected(&e))?;
-            let labels = labels::changed(&node.labels, &request.label_rm, &request.label_add)?;
+            let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add)
+                .map_err(to_status)?;
             let labels = touched.then_some(labels);
             let change = NodeChange { labels, expected: node.index, availability };
             Ok((node.id, Command::ChangeNode { id: node.id, change }))

@@ -5,12 +5,13 @@
 
 use keyhole_domain::{Labels, SecretId, TakenVersions, Version};
 use keyhole_secmem::SecretBytes;
+use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Command, Secret};
 use tonic::Status;
 
+use super::to_status;
 use super::values::stored_value;
 use crate::authz::{Authorized, act};
-use crate::labels;
 use crate::manager::Manager;
 
 type By = Authorized<act::ApplySecrets>;
@@ -70,7 +71,8 @@ pub(super) fn labels_with_import(
     version: Version,
 ) -> Result<Labels, Status> {
     let taken = TakenVersions::of(labels).unwrap_or_default().with(origin, version);
-    labels::changed(labels, &[], &[(TakenVersions::LABEL.to_owned(), taken.to_string())].into())
+    edit_labels(labels, &[], &[(TakenVersions::LABEL.to_owned(), taken.to_string())].into())
+        .map_err(to_status)
 }
 
 /// Notes that the origin has the value of this version.

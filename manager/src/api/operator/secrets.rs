@@ -5,6 +5,7 @@
 
 use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
+use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{
     Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret, State,
 };
@@ -14,7 +15,7 @@ use super::expiries::{ExpiringVersion, initial_labels};
 use super::key_pairs::KeyPairs;
 use super::replies::secret_changed;
 use super::values::{SealingKey, open_sent, seal_info};
-use super::{OperatorAction, canaries, results, services};
+use super::{OperatorAction, canaries, results, services, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels;
 use crate::labels::expiry::VersionExpiries;
@@ -176,7 +177,8 @@ pub(super) async fn update(
             let secret = scoped
                 .find_secret(&request.secret, LookupIntent::Change)
                 .map_err(|e| rejected(&e))?;
-            let labels = labels::changed(&secret.labels, &request.label_rm, &request.label_add)?;
+            let labels = edit_labels(&secret.labels, &request.label_rm, &request.label_add)
+                .map_err(to_status)?;
             let id = secret.id;
             let expected = secret.index;
             Ok((id, Command::SetSecretLabels { id, expected, labels }))

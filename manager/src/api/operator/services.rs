@@ -13,6 +13,7 @@ use keyhole_domain::{
     ServiceName, Target, Version, shown_secret_name,
 };
 use keyhole_proto::v1;
+use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{
     Command, Grant, GrantRequest, LookupIntent, Node, Rejection, RunningTasks, ScopedState,
     Service, ServiceRequest, ServiceSpec, State, Task, TaskStanding, UnconstrainedPolicy,
@@ -20,8 +21,8 @@ use keyhole_state::{
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
-use super::OperatorAction;
 use super::fields::with_fields;
+use super::{OperatorAction, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -305,7 +306,8 @@ fn updated(
     let running =
         if request.keep_running { RunningTasks::Keep } else { RunningTasks::Follow { revoked } };
     let spec = ServiceRequest {
-        labels: labels::changed(&spec.labels, &request.label_rm, &request.label_add)?,
+        labels: edit_labels(&spec.labels, &request.label_rm, &request.label_add)
+            .map_err(to_status)?,
         update: if request.update.is_some() { update_config(request.update) } else { spec.update },
         grants: wanted,
         constraints: changed_list(

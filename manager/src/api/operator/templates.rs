@@ -8,15 +8,15 @@ use keyhole_domain::{Labels, ParsedTemplate, Revision, SecretId, SecretName, Val
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
+use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, Secret, State};
 use tonic::Status;
 
-use super::OperatorAction;
 use super::results::{self, PendingResult, TemplateInput};
 use super::values::{EmptyValue, SealingKey, open_sent, open_stored, seal_info};
+use super::{OperatorAction, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
-use crate::labels;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{internal, invalid, rejected};
@@ -125,11 +125,12 @@ fn plan_template(
         let inputs: Vec<_> = template.inputs.iter().map(input).collect::<Reply<_>>()?;
         Ok::<_, Status>((existing, stored, inputs, scoped.state.revision().incarnation))
     })?;
-    let labels = labels::changed(
+    let labels = edit_labels(
         &existing.as_ref().map(|secret| secret.labels.clone()).unwrap_or_default(),
         &[],
         &request.labels,
-    )?;
+    )
+    .map_err(to_status)?;
     let names = inputs.iter().filter_map(|input| input.name.clone()).collect();
     let mut reply = AppliedItem { inputs: names, ..AppliedItem::default() };
     let stored = stored

@@ -1,0 +1,48 @@
+//! Edits the labels of an object. As in Docker, removals come first and additions second.
+
+use std::collections::BTreeMap;
+
+use keyhole_domain::Labels;
+
+use super::PlanError;
+
+/// The hidden label with the expiry dates of a secret's versions. Its value is a list such as
+/// `7=2027-01-02T12:00:00Z 8=2027-04-01T12:00:00Z`.
+pub const EXPIRY_LABEL: &str = "keyhole.expires";
+
+/// Removing a label that does not exist is an error, because the key is probably misspelt.
+pub fn edit_labels(
+    before: &Labels,
+    remove: &[String],
+    add: &BTreeMap<String, String>,
+) -> Result<Labels, PlanError> {
+    let mut labels = before.as_map().clone();
+    for key in remove {
+        if labels.remove(key).is_none() {
+            return Err(PlanError::NotFound(format!("label {key:?} not found")));
+        }
+    }
+    labels.extend(add.clone());
+    // Operators cannot see the expiry label, so it must not count against their limits.
+    match Labels::new(labels.clone()) {
+        Err(_) if labels.remove(EXPIRY_LABEL).is_some() => {
+            Labels::new(labels).map_err(PlanError::invalid)
+        }
+        checked => checked.map_err(PlanError::invalid),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removals_come_first_and_unknown_keys_are_reported() {
+        let pair = |k: &str, v: &str| BTreeMap::from([(k.to_owned(), v.to_owned())]);
+        let before = Labels::new(pair("a", "1")).unwrap();
+        let after = edit_labels(&before, &["a".into()], &pair("a", "2")).unwrap();
+        assert_eq!(after.value("a"), Some("2"));
+        let error = edit_labels(&before, &["b".into()], &pair("a", "2")).unwrap_err();
+        assert!(error.to_string().contains("\"b\""), "{error}");
+    }
+}
