@@ -103,6 +103,11 @@ fn to_status(error: PlanError) -> Status {
     }
 }
 
+/// Protobuf encodes an absent string as an empty one.
+fn non_empty(text: &str) -> Option<&str> {
+    if text.is_empty() { None } else { Some(text) }
+}
+
 /// Writes a refusal to the audit if an operator with a limited scope gets the answer "not found".
 /// The object may exist, but outside the operator's scope.
 fn audit_scoped_not_found<A: OperatorAction>(

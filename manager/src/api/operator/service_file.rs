@@ -6,11 +6,13 @@ use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId, ServiceName};
 use keyhole_evidence::audit::{ChangeKind, service_changes};
 use keyhole_proto::v1;
 use keyhole_proto::v1::services_applied::{Fault, Item};
+use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{Command, LookupIntent, ScopedState, Service, ServiceChange};
 use tonic::Status;
 
 use super::fields::{FieldPlan, plan_field, with_fields};
-use super::services::{grant, spec_without_grants, warnings};
+use super::services::{grant_args, service_args};
+use super::to_status;
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
@@ -159,11 +161,12 @@ impl Plan {
         // An export may have the services of several files, and leaves them with their own.
         let mut wanted = wanted.clone();
         wanted.labels.extend(other.map(|other| (SERVICE_FILE_LABEL.to_owned(), other.to_owned())));
-        let mut spec = spec_without_grants(&wanted, scoped.state.level())?;
+        let mut spec =
+            service_args(&wanted).spec_without_grants(scoped.state.level()).map_err(to_status)?;
         let mut new_fields = Vec::new();
         for (place, input) in (0..).zip(&wanted.grants) {
             *at = Some(place);
-            let mut request = grant(scoped, input)?;
+            let mut request = grant_args(input).resolve(scoped).map_err(to_status)?;
             if let Some(key) = &input.field {
                 // Until its field is made, the whole secret stands in for it.
                 match scoped
@@ -185,7 +188,7 @@ impl Plan {
             Some(service) => (service.id, service.index),
             None => (ServiceId::from_entropy(entropy()?), 0),
         };
-        let warnings = warnings(scoped.state, &name, &spec);
+        let warnings = constraint_warnings(scoped.state, &name, &spec);
         let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
         let mut changes = service_changes(scoped.state, &change);
         if known.is_none() {

@@ -4,25 +4,20 @@
 //! another operator changes the service in the meantime, the replicated state refuses the update.
 //! Then the new spec is made again.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::str::FromStr;
-
-use keyhole_domain::{
-    Constraint, FileMode, GrantId, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, ServiceId,
-    ServiceName, Target, Version, shown_secret_name,
-};
+use keyhole_domain::{SecretId, ServiceId, ServiceName, Version};
 use keyhole_proto::v1;
-use keyhole_state::plan::labels::edit_labels;
+use keyhole_state::plan::PlanError;
+use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
+use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
-    Command, Grant, GrantRequest, LookupIntent, Node, Rejection, RunningTasks, ScopedState,
-    Service, ServiceRequest, ServiceSpec, State, Task, TaskStanding, UnconstrainedPolicy,
+    Command, Grant, LookupIntent, Rejection, RunningTasks, ScopedState, Service, ServiceRequest,
+    ServiceSpec, State, Task, TaskStanding,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::fields::with_fields;
-use super::{OperatorAction, to_status};
+use super::{OperatorAction, non_empty, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -37,32 +32,19 @@ pub(super) async fn create(
     request: v1::CreateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
-    let spec = spec_without_grants(&request, manager.view(by, State::level))?;
+    let spec = service_args(&request)
+        .spec_without_grants(manager.view(by, State::level))
+        .map_err(to_status)?;
     let id = ServiceId::from_entropy(entropy()?);
     let create = async |inputs: Vec<v1::GrantInput>| {
-        let spec = ServiceRequest {
-            grants: manager.read_scoped(by, |scoped| grants(scoped, &inputs))?,
-            ..spec
-        };
+        let grants: Result<_, PlanError> = manager.read_scoped(by, |scoped| {
+            inputs.iter().map(|input| grant_args(input).resolve(scoped)).collect()
+        });
+        let spec = ServiceRequest { grants: grants.map_err(to_status)?, ..spec };
         let applied = manager.propose(by, Command::CreateService { id, name, spec }).await?;
         service_changed(manager, by, &applied, id)
     };
     with_fields(manager, by, &request.grants, create).await.map(add_warnings)
-}
-
-pub(super) fn spec_without_grants(
-    request: &v1::CreateServiceRequest,
-    level: u32,
-) -> Reply<ServiceRequest> {
-    check_on_rotate(&request.labels, level)?;
-    let constraints = request.constraints.iter().map(|text| constraint(text));
-    Ok(ServiceRequest {
-        labels: labels::parse(request.labels.clone())?,
-        grants: Vec::new(),
-        constraints: constraints.collect::<Reply<_>>()?,
-        pods: changed_list(&[], &[], &request.pods, |_| String::new())?,
-        update: update_config(request.update),
-    })
 }
 
 pub(super) async fn update(
@@ -70,44 +52,28 @@ pub(super) async fn update(
     by: &Authorized<act::UpdateService>,
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
-    check_on_rotate(&request.label_add, manager.view(by, State::level))?;
-    let change = async |secret_add| {
-        update_with(manager, by, v1::UpdateServiceRequest { secret_add, ..request.clone() }).await
+    check_on_rotate(&request.label_add, manager.view(by, State::level)).map_err(to_status)?;
+    let update = async |secret_add: Vec<v1::GrantInput>| {
+        let args = update_args(&request, &secret_add);
+        let (id, applied) = manager
+            .propose_from_state(by, || {
+                manager
+                    .read_scoped(by, |scoped| {
+                        let service =
+                            scoped.find_service(&request.service, LookupIntent::Change)?;
+                        Ok((service.id, args.command(scoped, service)?))
+                    })
+                    .map_err(to_status)
+            })
+            .await?;
+        service_changed(manager, by, &applied, id)
     };
-    with_fields(manager, by, &request.secret_add, change).await.map(add_warnings)
+    with_fields(manager, by, &request.secret_add, update).await.map(add_warnings)
 }
 
 fn add_warnings((mut changed, warnings): (v1::ServiceChanged, Vec<String>)) -> v1::ServiceChanged {
     changed.warnings.extend(warnings);
     changed
-}
-
-async fn update_with(
-    manager: &Manager,
-    by: &Authorized<act::UpdateService>,
-    request: v1::UpdateServiceRequest,
-) -> Reply<v1::ServiceChanged> {
-    let update = || {
-        manager.read_scoped(by, |scoped| {
-            let service = scoped
-                .find_service(&request.service, LookupIntent::Change)
-                .map_err(|e| rejected(&e))?;
-            if ![0, service.index].contains(&request.expected) {
-                return Err(rejected(&Rejection::OutOfSequence {
-                    kind: "service",
-                    name: service.name.to_string(),
-                    expected: request.expected,
-                    actual: service.index,
-                }));
-            }
-            let (spec, running) = updated(scoped, service, &request)?;
-            let command =
-                Command::UpdateService { id: service.id, expected: service.index, spec, running };
-            Ok((service.id, command))
-        })
-    };
-    let (id, applied) = manager.propose_from_state(by, update).await?;
-    service_changed(manager, by, &applied, id)
 }
 
 pub(super) async fn rollback(
@@ -259,157 +225,48 @@ fn find<A: OperatorAction>(
     })
 }
 
-/// Makes the complete new spec of a service. First the request's removals are done, and then its
-/// additions.
-fn updated(
-    scoped: ScopedState<'_>,
-    service: &Service,
-    request: &v1::UpdateServiceRequest,
-) -> Reply<(ServiceRequest, RunningTasks)> {
-    let spec = &service.spec;
-    let mut kept: Vec<&Grant> = spec.grants.iter().collect();
-    let mut revoked = BTreeSet::new();
-    for text in &request.secret_rm {
-        let removed = named_grants(scoped, kept.iter().copied(), text);
-        let retained = named_grants(scoped, service.retained_grants(), text);
-        if removed.is_empty() && retained.is_empty() {
-            // A target is not a valid secret name, but only `NAME=VALUE` looks like a value.
-            let shown = if text.contains('=') {
-                shown_secret_name(text).to_owned()
-            } else {
-                format!("{text:?}")
-            };
-            return Err(Status::not_found(format!(
-                "service {} has no grant with the secret or the target {shown}",
-                service.name
-            )));
-        }
-        kept.retain(|grant| !removed.contains(&grant.id));
-        revoked.extend(retained);
-    }
-    let mut wanted: Vec<GrantRequest> = kept.iter().copied().map(Grant::request).collect();
-    let places: BTreeMap<&Target, usize> =
-        kept.iter().map(|grant| &grant.target).zip(0..).collect();
-    for added in grants(scoped, &request.secret_add)? {
-        // A grant that differs only in `reads=` replaces the present one.
-        let place = places.get(&added.target).copied();
-        match place.filter(|place| kept[*place].is(&added) && kept[*place].reads != added.reads) {
-            Some(place) => wanted[place] = added,
-            None => wanted.push(added),
-        }
-    }
-    // A secret that is removed and added again is changed, and not revoked.
-    let stays = |grant: &Grant| wanted.iter().any(|wanted| grant.is(wanted));
-    for grant in service.retained_grants().filter(|grant| stays(grant)) {
-        revoked.remove(&grant.id);
-    }
-    let running =
-        if request.keep_running { RunningTasks::Keep } else { RunningTasks::Follow { revoked } };
-    let spec = ServiceRequest {
-        labels: edit_labels(&spec.labels, &request.label_rm, &request.label_add)
-            .map_err(to_status)?,
-        update: if request.update.is_some() { update_config(request.update) } else { spec.update },
-        grants: wanted,
-        constraints: changed_list(
-            &spec.constraints,
-            &request.constraint_rm,
-            &request.constraint_add,
-            |it| format!("service {} has no constraint {it}", service.name),
-        )?,
-        pods: changed_list(&spec.pods, &request.pods_rm, &request.pods_add, |it| {
-            format!("service {} has no --pods {it}", service.name)
-        })?,
-    };
-    Ok((spec, running))
-}
-
-/// The grants of the secret that `text` names, and of its fields. If there are none, the grants with the target `text`.
-fn named_grants<'a>(
-    scoped: ScopedState<'_>,
-    grants: impl Iterator<Item = &'a Grant>,
-    text: &str,
-) -> BTreeSet<GrantId> {
-    let secret: Option<SecretId> =
-        scoped.find_secret(text, LookupIntent::Change).ok().map(|secret| secret.id);
-    let target: Option<Target> = text.parse().ok();
-    let source = |grant: &Grant| scoped.state.template(grant.secret)?.source_of_field();
-    let is_named =
-        |grant: &&Grant| secret.is_some() && [Some(grant.secret), source(grant)].contains(&secret);
-    let (mut named, others): (Vec<&Grant>, Vec<&Grant>) = grants.partition(is_named);
-    if named.is_empty() {
-        named.extend(others.into_iter().filter(|grant| Some(&grant.target) == target.as_ref()));
-    }
-    named.into_iter().map(|grant| grant.id).collect()
-}
-
-/// A list after its removals and then its additions. `missing` is the error for a removal without effect.
-fn changed_list<T: FromStr<Err: Display> + Clone + PartialEq>(
-    before: &[T],
-    removed: &[String],
-    added: &[String],
-    missing: impl Fn(&T) -> String,
-) -> Reply<Vec<T>> {
-    let mut list = before.to_vec();
-    for text in removed {
-        let unwanted: T = text.parse().map_err(invalid)?;
-        if !list.contains(&unwanted) {
-            return Err(Status::not_found(missing(&unwanted)));
-        }
-        list.retain(|kept| *kept != unwanted);
-    }
-    for text in added {
-        let new = text.parse().map_err(invalid)?;
-        // The state refuses a list that is too long, so the search for repetitions can end there.
-        if list.len() > MAX_CONSTRAINTS || !list.contains(&new) {
-            list.push(new);
-        }
-    }
-    Ok(list)
-}
-
-/// Nodes would ignore a wrong value, and no program would be told.
-fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Reply<()> {
-    match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
-        Some(Err(error)) => Err(invalid(format!("label {}: {error}", OnRotate::LABEL))),
-        Some(Ok(OnRotate::Restart)) if level < 2 => Err(rejected(&Rejection::NeedsLevel {
-            what: "--on-rotate restart".to_owned(),
-            level: 2,
-        })),
-        _ => Ok(()),
+pub(super) fn service_args(request: &v1::CreateServiceRequest) -> ServiceArgs<'_> {
+    ServiceArgs {
+        name: &request.name,
+        labels: request.labels.clone(),
+        grants: request.grants.iter().map(grant_args).collect(),
+        constraints: &request.constraints,
+        pods: &request.pods,
+        update: update_config(request.update),
     }
 }
 
-fn constraint(text: &str) -> Reply<Constraint> {
-    text.parse().map_err(invalid)
-}
-
-fn grants(scoped: ScopedState<'_>, inputs: &[v1::GrantInput]) -> Reply<Vec<GrantRequest>> {
-    inputs.iter().map(|input| grant(scoped, input)).collect()
-}
-
-pub(super) fn grant(scoped: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
-    let secret =
-        scoped.find_secret(&input.source, LookupIntent::Grant).map_err(|e| rejected(&e))?;
-    let target = match input.target.as_str() {
-        "" => secret.name.as_str(),
-        target => target,
-    };
-    // To the kernel, `u32::MAX` does not stand for a user or group. For example, `chown` with this
-    // number leaves the owner as it is.
-    if input.uid == u32::MAX || input.gid == u32::MAX {
-        let most = u32::MAX - 1;
-        let why = format!("secret {}: uid and gid are numbers from 0 to {most}", secret.name);
-        return Err(invalid(why));
+/// `secret_add` has the grants of the request, with their fields resolved.
+fn update_args<'a>(
+    request: &'a v1::UpdateServiceRequest,
+    secret_add: &'a [v1::GrantInput],
+) -> UpdateArgs<'a> {
+    UpdateArgs {
+        expected: (request.expected != 0).then_some(request.expected),
+        secret_rm: &request.secret_rm,
+        secret_add: secret_add.iter().map(grant_args).collect(),
+        label_rm: &request.label_rm,
+        label_add: request.label_add.clone(),
+        constraint_rm: &request.constraint_rm,
+        constraint_add: &request.constraint_add,
+        pods_rm: &request.pods_rm,
+        pods_add: &request.pods_add,
+        update: request.update.map(|record| update_config(Some(record))),
+        keep_running: request.keep_running,
     }
-    Ok(GrantRequest {
-        secret: secret.id,
-        target: target.parse().map_err(invalid)?,
+}
+
+pub(super) fn grant_args(input: &v1::GrantInput) -> GrantArgs<'_> {
+    GrantArgs {
+        source: &input.source,
+        field: input.field.as_deref(),
+        target: non_empty(&input.target),
         uid: input.uid,
         gid: input.gid,
-        mode: FileMode::new(input.mode).map_err(invalid)?,
+        mode: input.mode,
         pinned: Version::new(input.pinned),
-        reads: ReadPattern::from_record(&input.reads).map_err(invalid)?,
-    })
+        reads: &input.reads,
+    }
 }
 
 fn service_changed<A: Action>(
@@ -421,7 +278,7 @@ fn service_changed<A: Action>(
     let (name, warnings) = manager.view(by, |state| {
         let service = state.services().get(&id);
         let warnings = service
-            .map(|service| warnings(state, &service.name, &service.spec.request()))
+            .map(|service| constraint_warnings(state, &service.name, &service.spec.request()))
             .unwrap_or_default();
         (service.map(|s| s.name.to_string()), warnings)
     });
@@ -430,58 +287,6 @@ fn service_changed<A: Action>(
         name: name.unwrap_or_default(),
         revision: Some(revision_out(applied.revision)),
         warnings,
-    })
-}
-
-pub(super) fn warnings(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Vec<String> {
-    let unmet = || {
-        let constraint = state.unmet_constraint(&spec.constraints)?;
-        Some(format!(
-            "no node meets the constraint {constraint}, so service {name} cannot start yet; see 'keyhole node ls'",
-        ))
-    };
-    let nowhere = unmeetable(name, spec).or_else(|| other_case(state, name, spec)).or_else(unmet);
-    unconstrained(state, name, spec).into_iter().chain(nowhere).collect()
-}
-
-/// People write two constraints for two machines, but a node has to meet all of them.
-fn unmeetable(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    let all = &spec.constraints;
-    let (first, second) =
-        all.iter().find_map(|first| Some((first, all.iter().find(|it| first.excludes(it))?)))?;
-    Some(format!(
-        "no node meets both {first} and {second}, so service {name} runs nowhere; for either of them, write '{}'",
-        first.or(second)
-    ))
-}
-
-/// Below cluster level 1, constraints compare host names with their case, but people do not expect
-/// this.
-fn other_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    let constraints = spec.constraints.iter().filter(|_| state.level() < 1);
-    let mut hostnames = constraints.filter_map(|constraint| constraint.hostname());
-    hostnames.find_map(|wanted| {
-        let same = |node: &&Node| node.hostname.eq_ignore_ascii_case(wanted);
-        let node = state.nodes().values().filter(same).find(|node| node.hostname != wanted)?;
-        Some(format!(
-            "the constraint of service {name} names {wanted}, but the node is called {}, and upper and lower case make a \
-             difference until cluster level 1; write {} instead",
-            node.hostname, node.hostname
-        ))
-    })
-}
-
-fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
-    let open = spec.constraints.is_empty() && spec.pods.is_empty() && !spec.grants.is_empty();
-    let setting = state.cluster().map(|cluster| cluster.unconstrained)?;
-    open.then(|| match setting {
-        UnconstrainedPolicy::Allow => format!(
-            "service {name} has no constraint: any node of the cluster may run it and read its secrets; \
-             add --constraint to name the nodes",
-            ),
-        UnconstrainedPolicy::Deny => format!(
-            "service {name} has no constraint, so no node may run it (unconstrained=deny); add --constraint",
-            ),
     })
 }
 

@@ -1,0 +1,263 @@
+//! Builds the spec of a service from the arguments of `service create` and `service update`.
+//!
+//! The arguments arrive unparsed, so that syntax errors and failed lookups are reported in one order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::str::FromStr;
+
+use keyhole_domain::{
+    FileMode, GrantId, Labels, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, Target,
+    UpdateConfig, Version, shown_secret_name,
+};
+
+use super::PlanError;
+use super::labels::edit_labels;
+use crate::{
+    Command, Grant, GrantRequest, LookupIntent, Rejection, RunningTasks, ScopedState, Service,
+    ServiceRequest, Template,
+};
+
+/// A grant as the operator wrote it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GrantArgs<'a> {
+    /// The name or id of the secret.
+    pub source: &'a str,
+    /// The key of `field=`. [`Self::resolve`] ignores it, because the field may not exist yet.
+    pub field: Option<&'a str>,
+    /// Defaults to the name of the secret.
+    pub target: Option<&'a str>,
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+    pub pinned: Option<Version>,
+    pub reads: &'a str,
+}
+
+impl GrantArgs<'_> {
+    pub fn resolve(&self, scoped: ScopedState<'_>) -> Result<GrantRequest, PlanError> {
+        let secret = scoped.find_secret(self.source, LookupIntent::Grant)?;
+        let target = self.target.unwrap_or(secret.name.as_str());
+        // To the kernel, `u32::MAX` does not stand for a user or group. For example, `chown` with this
+        // number leaves the owner as it is.
+        if self.uid == u32::MAX || self.gid == u32::MAX {
+            let max = u32::MAX - 1;
+            let message =
+                format!("secret {}: uid and gid are numbers from 0 to {max}", secret.name);
+            return Err(PlanError::invalid(message));
+        }
+        Ok(GrantRequest {
+            secret: secret.id,
+            target: target.parse().map_err(PlanError::invalid)?,
+            uid: self.uid,
+            gid: self.gid,
+            mode: FileMode::new(self.mode).map_err(PlanError::invalid)?,
+            pinned: self.pinned,
+            reads: ReadPattern::from_record(self.reads).map_err(PlanError::invalid)?,
+        })
+    }
+}
+
+/// A whole service as the operator wrote it.
+#[derive(Debug, Clone, Default)]
+pub struct ServiceArgs<'a> {
+    pub name: &'a str,
+    pub labels: BTreeMap<String, String>,
+    pub grants: Vec<GrantArgs<'a>>,
+    pub constraints: &'a [String],
+    pub pods: &'a [String],
+    pub update: UpdateConfig,
+}
+
+impl ServiceArgs<'_> {
+    /// Validates everything but the grants, whose fields may have to be created first.
+    pub fn spec_without_grants(&self, level: u32) -> Result<ServiceRequest, PlanError> {
+        check_on_rotate(&self.labels, level)?;
+        let constraints =
+            self.constraints.iter().map(|text| text.parse().map_err(PlanError::invalid));
+        Ok(ServiceRequest {
+            labels: Labels::new(self.labels.clone()).map_err(PlanError::invalid)?,
+            grants: Vec::new(),
+            constraints: constraints.collect::<Result<_, _>>()?,
+            pods: append_unique(Vec::new(), self.pods)?,
+            update: self.update,
+        })
+    }
+}
+
+/// Changes to a service. Removals are applied before additions.
+#[derive(Debug, Clone, Default)]
+pub struct UpdateArgs<'a> {
+    /// The index at which the caller read the service, for a compare-and-swap.
+    pub expected: Option<u64>,
+    /// Secrets or targets.
+    pub secret_rm: &'a [String],
+    pub secret_add: Vec<GrantArgs<'a>>,
+    pub label_rm: &'a [String],
+    pub label_add: BTreeMap<String, String>,
+    pub constraint_rm: &'a [String],
+    pub constraint_add: &'a [String],
+    pub pods_rm: &'a [String],
+    pub pods_add: &'a [String],
+    pub update: Option<UpdateConfig>,
+    /// Whether running tasks keep their current grants.
+    pub keep_running: bool,
+}
+
+impl UpdateArgs<'_> {
+    /// The command that replaces the spec of `service`.
+    pub fn command(
+        &self,
+        scoped: ScopedState<'_>,
+        service: &Service,
+    ) -> Result<Command, PlanError> {
+        let Service { name, spec, .. } = service;
+        if let Some(expected) = self.expected
+            && expected != service.index
+        {
+            return Err(PlanError::Rejected(Rejection::OutOfSequence {
+                kind: "service",
+                name: name.to_string(),
+                expected,
+                actual: service.index,
+            }));
+        }
+        let (kept, mut revoked) = self.remove_grants(scoped, service)?;
+        let grants = self.add_grants(scoped, &kept)?;
+        // A grant that is removed and added again is not revoked.
+        for retained in service.retained_grants() {
+            if grants.iter().any(|grant| retained.is(grant)) {
+                revoked.remove(&retained.id);
+            }
+        }
+        let running =
+            if self.keep_running { RunningTasks::Keep } else { RunningTasks::Follow { revoked } };
+        let labels = edit_labels(&spec.labels, self.label_rm, &self.label_add)?;
+        let constraints =
+            edit_list(&spec.constraints, self.constraint_rm, self.constraint_add, |missing| {
+                format!("service {name} has no constraint {missing}")
+            })?;
+        let pods = edit_list(&spec.pods, self.pods_rm, self.pods_add, |missing| {
+            format!("service {name} has no --pods {missing}")
+        })?;
+        let update = self.update.unwrap_or(spec.update);
+        let spec = ServiceRequest { labels, grants, constraints, pods, update };
+        Ok(Command::UpdateService { id: service.id, expected: service.index, spec, running })
+    }
+
+    /// Returns the grants that stay in the spec, and the retained grants to revoke.
+    fn remove_grants<'s>(
+        &self,
+        scoped: ScopedState<'_>,
+        service: &'s Service,
+    ) -> Result<(Vec<&'s Grant>, BTreeSet<GrantId>), PlanError> {
+        let mut kept: Vec<&Grant> = service.spec.grants.iter().collect();
+        let mut revoked = BTreeSet::new();
+        for text in self.secret_rm {
+            let removed = matching_grants(scoped, kept.iter().copied(), text);
+            let retained = matching_grants(scoped, service.retained_grants(), text);
+            if removed.is_empty() && retained.is_empty() {
+                // A target is not a valid secret name, but only `NAME=VALUE` looks like a value.
+                let shown = if text.contains('=') {
+                    shown_secret_name(text).to_owned()
+                } else {
+                    format!("{text:?}")
+                };
+                return Err(PlanError::NotFound(format!(
+                    "service {} has no grant with the secret or the target {shown}",
+                    service.name
+                )));
+            }
+            kept.retain(|grant| !removed.contains(&grant.id));
+            revoked.extend(retained);
+        }
+        Ok((kept, revoked))
+    }
+
+    fn add_grants(
+        &self,
+        scoped: ScopedState<'_>,
+        kept: &[&Grant],
+    ) -> Result<Vec<GrantRequest>, PlanError> {
+        let mut grants: Vec<GrantRequest> = kept.iter().copied().map(Grant::request).collect();
+        let by_target: BTreeMap<&Target, usize> =
+            kept.iter().map(|grant| &grant.target).zip(0..).collect();
+        for args in &self.secret_add {
+            let added = args.resolve(scoped)?;
+            match by_target.get(&added.target) {
+                // A grant that differs only in `reads=` replaces the existing one.
+                Some(&index) if kept[index].is(&added) && kept[index].reads != added.reads => {
+                    grants[index] = added;
+                }
+                _ => grants.push(added),
+            }
+        }
+        Ok(grants)
+    }
+}
+
+/// The grants of the secret `text` and of its fields. If there are none, the grants with the target
+/// `text`.
+fn matching_grants<'a>(
+    scoped: ScopedState<'_>,
+    grants: impl Iterator<Item = &'a Grant>,
+    text: &str,
+) -> BTreeSet<GrantId> {
+    let secret: Option<SecretId> =
+        scoped.find_secret(text, LookupIntent::Change).ok().map(|secret| secret.id);
+    let target: Option<Target> = text.parse().ok();
+    let (mut matching, others): (Vec<&Grant>, Vec<&Grant>) = grants.partition(|grant| {
+        let source = scoped.state.template(grant.secret).and_then(Template::source_of_field);
+        secret.is_some_and(|secret| grant.secret == secret || source == Some(secret))
+    });
+    if matching.is_empty() {
+        matching.extend(others.into_iter().filter(|grant| Some(&grant.target) == target.as_ref()));
+    }
+    matching.into_iter().map(|grant| grant.id).collect()
+}
+
+/// `missing` formats the error for removing an entry that does not exist.
+fn edit_list<T: FromStr<Err: Display> + Clone + PartialEq>(
+    before: &[T],
+    removed: &[String],
+    added: &[String],
+    missing: impl Fn(&T) -> String,
+) -> Result<Vec<T>, PlanError> {
+    let mut list = before.to_vec();
+    for text in removed {
+        let unwanted: T = text.parse().map_err(PlanError::invalid)?;
+        if !list.contains(&unwanted) {
+            return Err(PlanError::NotFound(missing(&unwanted)));
+        }
+        list.retain(|kept| *kept != unwanted);
+    }
+    append_unique(list, added)
+}
+
+fn append_unique<T: FromStr<Err: Display> + PartialEq>(
+    mut list: Vec<T>,
+    added: &[String],
+) -> Result<Vec<T>, PlanError> {
+    for text in added {
+        let new = text.parse().map_err(PlanError::invalid)?;
+        // The state rejects a list that is too long, so the quadratic search can stop there.
+        if list.len() > MAX_CONSTRAINTS || !list.contains(&new) {
+            list.push(new);
+        }
+    }
+    Ok(list)
+}
+
+/// Nodes would ignore an invalid value, and no program would be notified.
+pub fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Result<(), PlanError> {
+    match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
+        Some(Err(error)) => Err(PlanError::invalid(format!("label {}: {error}", OnRotate::LABEL))),
+        Some(Ok(OnRotate::Restart)) if level < 2 => {
+            Err(PlanError::Rejected(Rejection::NeedsLevel {
+                what: "--on-rotate restart".to_owned(),
+                level: 2,
+            }))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,68 @@
+//! Warns of constraints that let a service run on every node, or on none.
+
+use keyhole_domain::{Constraint, ServiceName};
+
+use crate::{ServiceRequest, State, UnconstrainedPolicy};
+
+pub fn constraint_warnings(
+    state: &State,
+    name: &ServiceName,
+    spec: &ServiceRequest,
+) -> Vec<String> {
+    let unschedulable = contradictory(name, spec)
+        .or_else(|| wrong_case(state, name, spec))
+        .or_else(|| unmet(state, name, spec));
+    unconstrained(state, name, spec).into_iter().chain(unschedulable).collect()
+}
+
+fn unmet(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    let constraint = state.unmet_constraint(&spec.constraints)?;
+    Some(format!(
+        "no node meets the constraint {constraint}, so service {name} cannot start yet; see 'keyhole node ls'",
+    ))
+}
+
+/// People write two constraints for two machines, but a node has to meet all of them.
+fn contradictory(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    let all = &spec.constraints;
+    let (first, second) = all
+        .iter()
+        .find_map(|first| Some((first, all.iter().find(|other| first.excludes(other))?)))?;
+    Some(format!(
+        "no node meets both {first} and {second}, so service {name} runs nowhere; for either of them, write '{}'",
+        first.or(second)
+    ))
+}
+
+/// Below cluster level 1, host names in constraints are case-sensitive, which people do not expect.
+fn wrong_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    if state.level() >= 1 {
+        return None;
+    }
+    spec.constraints.iter().filter_map(Constraint::hostname).find_map(|wanted| {
+        let node = state
+            .nodes()
+            .values()
+            .find(|node| node.hostname.eq_ignore_ascii_case(wanted) && node.hostname != wanted)?;
+        Some(format!(
+            "the constraint of service {name} names {wanted}, but the node is called {}, and upper and lower case make a \
+             difference until cluster level 1; write {} instead",
+            node.hostname, node.hostname
+        ))
+    })
+}
+
+fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    if !spec.constraints.is_empty() || !spec.pods.is_empty() || spec.grants.is_empty() {
+        return None;
+    }
+    Some(match state.cluster()?.unconstrained {
+        UnconstrainedPolicy::Allow => format!(
+            "service {name} has no constraint: any node of the cluster may run it and read its secrets; \
+             add --constraint to name the nodes",
+        ),
+        UnconstrainedPolicy::Deny => format!(
+            "service {name} has no constraint, so no node may run it (unconstrained=deny); add --constraint",
+        ),
+    })
+}
