@@ -5,6 +5,7 @@
 //! A rule that depends on plaintext takes a callback that says whether two values are equal.
 
 pub mod labels;
+pub mod secret_removal;
 pub mod service_spec;
 pub mod service_warnings;
 

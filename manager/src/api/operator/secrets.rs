@@ -6,6 +6,7 @@
 use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
+use keyhole_state::plan::secret_removal::{explain_rejection, next_previous_spec};
 use keyhole_state::{
     Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret, State,
 };
@@ -15,7 +16,7 @@ use super::expiries::{ExpiringVersion, initial_labels};
 use super::key_pairs::KeyPairs;
 use super::replies::secret_changed;
 use super::values::{SealingKey, open_sent, seal_info};
-use super::{OperatorAction, canaries, results, services, to_status};
+use super::{OperatorAction, canaries, results, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels;
 use crate::labels::expiry::VersionExpiries;
@@ -194,14 +195,41 @@ pub(super) async fn remove(
     request: v1::RemoveSecretRequest,
 ) -> Reply<v1::Removed> {
     let (id, name) = find(manager, by, &request.secret)?;
-    let services = if request.forget_previous {
-        services::forget_previous(manager, by, id).await?
-    } else {
-        Vec::new()
-    };
-    let removed = manager.propose(by, Command::RemoveSecret { id }).await;
-    removed.map_err(|refused| services::in_use(manager, by, id, refused))?;
-    Ok(v1::Removed { id: id.to_string(), name, services, ..v1::Removed::default() })
+    let services =
+        if request.forget_previous { forget_previous(manager, by, id).await? } else { Vec::new() };
+    match manager.propose(by, Command::RemoveSecret { id }).await {
+        Ok(_) => Ok(v1::Removed { id: id.to_string(), name, services, ..v1::Removed::default() }),
+        Err(CommandRefusal::Rejected(rejection)) => Err(to_status(
+            manager.read_scoped(by, |scoped| explain_rejection(scoped, id, rejection)),
+        )),
+        Err(refused) => Err(refused.into()),
+    }
+}
+
+/// Makes the previous specs forget a secret that no present spec grants, so that the secret can be
+/// removed. Returns the names of the services that can no longer be rolled back.
+async fn forget_previous(
+    manager: &Manager,
+    by: &Authorized<act::RemoveSecret>,
+    secret: SecretId,
+) -> Reply<Vec<String>> {
+    let mut names = Vec::new();
+    let mut attempt = 1;
+    while let Some((name, update)) =
+        manager.read_scoped(by, |scoped| next_previous_spec(scoped, secret))
+    {
+        match manager.propose(by, update).await {
+            Ok(_) => names.push(name.to_string()),
+            // Somebody else has changed the service. The secret may have to stay now.
+            Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
+                if attempt < ATTEMPTS =>
+            {
+                attempt += 1;
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+    Ok(names)
 }
 
 pub(super) async fn list(

@@ -4,14 +4,14 @@
 //! another operator changes the service in the meantime, the replicated state refuses the update.
 //! Then the new spec is made again.
 
-use keyhole_domain::{SecretId, ServiceId, ServiceName, Version};
+use keyhole_domain::{ServiceId, ServiceName, Version};
 use keyhole_proto::v1;
 use keyhole_state::plan::PlanError;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
-    Command, Grant, LookupIntent, Rejection, RunningTasks, ScopedState, Service, ServiceRequest,
-    ServiceSpec, State, Task, TaskStanding,
+    Command, Grant, LookupIntent, ScopedState, Service, ServiceRequest, ServiceSpec, State, Task,
+    TaskStanding,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
@@ -21,7 +21,7 @@ use super::{OperatorAction, non_empty, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager, PIECE, entropy};
+use crate::manager::{AppliedCommand, Manager, PIECE, entropy};
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -94,100 +94,6 @@ pub(super) async fn remove(
     let (id, name) = find(manager, by, &request.object)?;
     manager.propose(by, Command::RemoveService { id }).await?;
     Ok(v1::Removed { id: id.to_string(), name, ..v1::Removed::default() })
-}
-
-/// Makes the previous specs forget a secret that no present spec grants, so that the secret can be
-/// removed. Returns the names of the services that can no longer be rolled back.
-///
-/// Each of these services is updated without a change, because its present spec then becomes the
-/// previous one, too. No service is touched if the secret has to stay anyway.
-pub(super) async fn forget_previous(
-    manager: &Manager,
-    by: &Authorized<act::RemoveSecret>,
-    secret: SecretId,
-) -> Reply<Vec<String>> {
-    let mut names = Vec::new();
-    let mut attempt = 1;
-    while let Some((name, update)) = manager.read_scoped(by, |scoped| forgetting(scoped, secret)) {
-        match manager.propose(by, update).await {
-            Ok(_) => names.push(name),
-            // Somebody else has changed the service. The secret may have to stay now.
-            Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
-                if attempt < ATTEMPTS =>
-            {
-                attempt += 1;
-            }
-            Err(refused) => return Err(refused.into()),
-        }
-    }
-    Ok(names)
-}
-
-/// The refusal to remove a secret. It mentions previous specs only if one of them is the reason.
-pub(super) fn in_use(
-    manager: &Manager,
-    by: &Authorized<act::RemoveSecret>,
-    secret: SecretId,
-    refused: CommandRefusal,
-) -> Status {
-    let without_previous = match &refused {
-        CommandRefusal::Rejected(Rejection::InUse { name, services })
-            if manager.view(by, |state| state.users_of(secret).next().is_none()) =>
-        {
-            return Status::failed_precondition(format!(
-                "secret '{name}' is in use by {}, through a grant with field= or a pinned result: remove that grant; a \
-                 previous spec counts until the service is updated again",
-                services.join(", ")
-            ));
-        }
-        CommandRefusal::Rejected(Rejection::InUse { name, services }) => {
-            Rejection::in_use(name, services)
-        }
-        _ => return refused.into(),
-    };
-    let refused = Status::from(refused);
-    let has_it_now = |service: &Service| service.spec.grants.iter().any(|g| g.secret == secret);
-    let retains_it = |service: &&Service| {
-        !has_it_now(service) && service.retained_grants().any(|grant| grant.secret == secret)
-    };
-    let all_now = manager.read_scoped(by, |scoped| scoped.state.users_of(secret).all(has_it_now));
-    let retainer = manager.read_scoped(by, |scoped| {
-        let service = scoped.service(scoped.state.users_of(secret).find(retains_it)?.id)?;
-        Some((service.name.clone(), scoped.secret(secret)?.name.clone()))
-    });
-    if let Some((service, secret)) = retainer {
-        let why = format!(
-            "secret {secret} is in use by containers of {service} that were started with it: wait until they are \
-             replaced, or take it from them with 'keyhole service update {service} --secret-rm {secret}'"
-        );
-        return Status::new(refused.code(), why);
-    }
-    if all_now { Status::new(refused.code(), without_previous) } else { refused }
-}
-
-/// The next service whose previous spec has to forget a secret, and the command for it. `None` if
-/// there is none, or if the secret has to stay. It stays if a task may have it now, if a previous
-/// spec pins one of its versions, or if the operator may not update one of the services.
-fn forgetting(scoped: ScopedState<'_>, secret: SecretId) -> Option<(String, Command)> {
-    let stays = |service: &&Service| {
-        let pins = |grant: &Grant| grant.secret == secret && grant.pinned.is_some();
-        service
-            .live_grants()
-            .any(|grant| grant.secret == secret || scoped.secret(grant.secret).is_none())
-            || service.previous.iter().any(|spec| spec.grants.iter().any(pins))
-            || scoped.service(service.id).is_none()
-    };
-    if scoped.state.users_of(secret).any(|service| stays(&service)) {
-        return None;
-    }
-    let service = scoped.state.users_of(secret).next()?;
-    let command = Command::UpdateService {
-        id: service.id,
-        expected: service.index,
-        spec: service.spec.request(),
-        running: RunningTasks::default(),
-    };
-    Some((service.name.to_string(), command))
 }
 
 pub(super) async fn list(

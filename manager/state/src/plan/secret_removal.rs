@@ -1,0 +1,76 @@
+//! Frees a secret from the previous specs of services, and explains why it cannot be removed.
+
+use keyhole_domain::{SecretId, ServiceName};
+
+use super::PlanError;
+use crate::{Command, Rejection, RunningTasks, ScopedState, Secret, Service};
+
+/// The next service whose previous spec must forget `secret`, and the command for that. The command
+/// is an update without changes, which overwrites the previous spec with the current one.
+///
+/// `None` if there is no such service, or if any service would block the removal anyway.
+pub fn next_previous_spec(
+    scoped: ScopedState<'_>,
+    secret: SecretId,
+) -> Option<(ServiceName, Command)> {
+    if scoped.state.users_of(secret).any(|service| blocks_removal(scoped, service, secret)) {
+        return None;
+    }
+    let service = scoped.state.users_of(secret).next()?;
+    let command = Command::UpdateService {
+        id: service.id,
+        expected: service.index,
+        spec: service.spec.request(),
+        running: RunningTasks::default(),
+    };
+    Some((service.name.clone(), command))
+}
+
+fn blocks_removal(scoped: ScopedState<'_>, service: &Service, secret: SecretId) -> bool {
+    let is_granted = service.live_grants().any(|grant| grant.secret == secret);
+    let is_pinned = service
+        .previous
+        .iter()
+        .flat_map(|spec| &spec.grants)
+        .any(|grant| grant.secret == secret && grant.pinned.is_some());
+    let may_update = scoped.service(service.id).is_some()
+        && service.live_grants().all(|grant| scoped.secret(grant.secret).is_some());
+    is_granted || is_pinned || !may_update
+}
+
+/// Rewords [`Rejection::InUse`], so that it mentions previous specs only if one of them is the cause.
+pub fn explain_rejection(
+    scoped: ScopedState<'_>,
+    secret: SecretId,
+    rejection: Rejection,
+) -> PlanError {
+    let Rejection::InUse { name, services } = &rejection else { return rejection.into() };
+    if scoped.state.users_of(secret).next().is_none() {
+        return PlanError::FailedPrecondition(format!(
+            "secret '{name}' is in use by {}, through a grant with field= or a pinned result: remove that grant; a \
+             previous spec counts until the service is updated again",
+            services.join(", ")
+        ));
+    }
+    let retainer = scoped.state.users_of(secret).find(|service| {
+        !spec_grants(service, secret)
+            && service.retained_grants().any(|grant| grant.secret == secret)
+    });
+    if let Some(retainer) = retainer
+        && let Some(Service { name: service, .. }) = scoped.service(retainer.id)
+        && let Some(Secret { name: secret, .. }) = scoped.secret(secret)
+    {
+        return PlanError::FailedPrecondition(format!(
+            "secret {secret} is in use by containers of {service} that were started with it: wait until they are \
+             replaced, or take it from them with 'keyhole service update {service} --secret-rm {secret}'"
+        ));
+    }
+    if scoped.state.users_of(secret).all(|service| spec_grants(service, secret)) {
+        return PlanError::FailedPrecondition(Rejection::in_use(name, services));
+    }
+    rejection.into()
+}
+
+fn spec_grants(service: &Service, secret: SecretId) -> bool {
+    service.spec.grants.iter().any(|grant| grant.secret == secret)
+}
