@@ -17,6 +17,7 @@ mod projects;
 mod reports;
 pub mod rollout;
 mod routes;
+pub mod service_file;
 
 pub use caller::{Caller, Effect};
 pub use carrier::Carrier;

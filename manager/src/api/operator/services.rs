@@ -162,7 +162,7 @@ fn update_args<'a>(
     }
 }
 
-pub(super) fn grant_args(input: &v1::GrantInput) -> GrantArgs<'_> {
+fn grant_args(input: &v1::GrantInput) -> GrantArgs<'_> {
     GrantArgs {
         source: &input.source,
         field: input.field.as_deref(),

@@ -1,0 +1,183 @@
+//! Compares a service file with the cluster. Differences are described as in the audit log.
+
+use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId, ServiceName};
+use keyhole_state::plan::service_spec::ServiceArgs;
+use keyhole_state::plan::service_warnings::constraint_warnings;
+use keyhole_state::{LookupIntent, ScopedState, Service, ServiceChange, ServiceRequest, State};
+
+use crate::audit::{ChangeKind, service_changes};
+
+#[derive(Debug, Clone, Default)]
+pub struct ServiceFile<'a> {
+    /// The file's name. Each of `services` must have it as its [`SERVICE_FILE_LABEL`].
+    pub owner: Option<&'a str>,
+    pub services: Vec<ServiceArgs<'a>>,
+    /// Whether to remove the services of `owner` that the file no longer lists.
+    pub prune: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct FilePlan {
+    pub changes: Vec<ServiceChange>,
+    /// One for each service of the file, in order, followed by the pruned services.
+    pub diffs: Vec<ServiceDiff>,
+}
+
+#[derive(Debug)]
+pub struct ServiceDiff {
+    pub name: ServiceName,
+    pub kind: DiffKind,
+    pub differences: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiffKind {
+    Created,
+    Updated,
+    Unchanged,
+    Removed,
+}
+
+/// An error, with the indices of the service and the grant that caused it.
+#[derive(Debug)]
+pub struct FileError {
+    pub service: u32,
+    pub grant: Option<u32>,
+    pub message: String,
+}
+
+impl FileError {
+    fn new(service: u32, error: impl ToString) -> Self {
+        Self { service, grant: None, message: error.to_string() }
+    }
+}
+
+impl ServiceFile<'_> {
+    /// `new_id` generates the id of each new service.
+    pub fn plan(
+        &self,
+        scoped: ScopedState<'_>,
+        mut new_id: impl FnMut() -> Result<ServiceId, String>,
+    ) -> Result<FilePlan, FileError> {
+        let mut plan = FilePlan::default();
+        for (index, args) in (0..).zip(&self.services) {
+            let (change, diff) = self.plan_service(scoped, index, args.clone(), &mut new_id)?;
+            if diff.kind != DiffKind::Unchanged {
+                plan.changes.push(change);
+            }
+            plan.diffs.push(diff);
+        }
+        if self.prune {
+            for service in scoped.services().filter(|service| self.is_orphan(service)) {
+                let (change, diff) = plan_removal(scoped.state, service);
+                plan.changes.push(change);
+                plan.diffs.push(diff);
+            }
+        }
+        Ok(plan)
+    }
+
+    fn is_orphan(&self, service: &Service) -> bool {
+        self.owner.is_some()
+            && service.spec.labels.value(SERVICE_FILE_LABEL) == self.owner
+            && self.services.iter().all(|args| args.name != service.name.as_str())
+    }
+
+    fn plan_service(
+        &self,
+        scoped: ScopedState<'_>,
+        index: u32,
+        mut args: ServiceArgs<'_>,
+        new_id: impl FnOnce() -> Result<ServiceId, String>,
+    ) -> Result<(ServiceChange, ServiceDiff), FileError> {
+        let name: ServiceName = args.name.parse().map_err(|error| FileError::new(index, error))?;
+        if !scoped.has_service_named(name.as_str()) {
+            return Err(FileError::new(index, format!("service {name} is not in your scope")));
+        }
+        let existing = scoped
+            .find_service(name.as_str(), LookupIntent::Grant)
+            .ok()
+            .filter(|service| service.name == name);
+        let other_owner = existing
+            .and_then(|service| service.spec.labels.value(SERVICE_FILE_LABEL))
+            .filter(|owner| *owner != self.owner.unwrap_or_default());
+        // An export may contain the services of several files. They keep their owners.
+        if let Some(other) = other_owner {
+            args.labels.insert(SERVICE_FILE_LABEL.to_owned(), other.to_owned());
+        }
+        let (spec, new_fields) = resolve_spec(scoped, index, &args)?;
+        let (id, expected) = match existing {
+            Some(service) => (service.id, service.index),
+            None => (new_id().map_err(|error| FileError::new(index, error))?, 0),
+        };
+        let warnings = constraint_warnings(scoped.state, &name, &spec);
+        let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
+        let mut changes = service_changes(scoped.state, &change);
+        if existing.is_none() {
+            changes.retain(
+                |kind| !matches!(kind, ChangeKind::LabelSet { key } if key == SERVICE_FILE_LABEL),
+            );
+        }
+        let mut differences: Vec<String> = changes.iter().map(ToString::to_string).collect();
+        differences.extend(new_fields);
+        if let Some(other) = other_owner
+            && !differences.is_empty()
+        {
+            let message = format!(
+                "service {name} belongs to the file {other:?}: change it there, or run 'keyhole service update \
+                 --label-rm {SERVICE_FILE_LABEL} {name}'"
+            );
+            return Err(FileError::new(index, message));
+        }
+        let kind = match existing {
+            None => DiffKind::Created,
+            Some(_) if differences.is_empty() => DiffKind::Unchanged,
+            Some(_) => DiffKind::Updated,
+        };
+        let warnings = if differences.is_empty() { Vec::new() } else { warnings };
+        Ok((change, ServiceDiff { name, kind, differences, warnings }))
+    }
+}
+
+/// The spec of a service, and one difference for each granted field that does not exist yet.
+fn resolve_spec(
+    scoped: ScopedState<'_>,
+    index: u32,
+    args: &ServiceArgs<'_>,
+) -> Result<(ServiceRequest, Vec<String>), FileError> {
+    let state = scoped.state;
+    let mut spec =
+        args.spec_without_grants(state.level()).map_err(|error| FileError::new(index, error))?;
+    let mut new_fields = Vec::new();
+    for (grant_index, grant_args) in (0..).zip(&args.grants) {
+        let mut grant = grant_args.resolve(scoped).map_err(|error| FileError {
+            grant: Some(grant_index),
+            ..FileError::new(index, error)
+        })?;
+        if let Some(key) = grant_args.field {
+            let mut templates = state.templates_of(grant.secret);
+            match templates.find(|template| template.field.as_deref() == Some(key)) {
+                Some(field) => grant.secret = field.secret,
+                // The whole secret stands in until the field is created.
+                None => new_fields.push(format!("{} has only the field {key:?}", grant.target)),
+            }
+        }
+        spec.grants.push(grant);
+    }
+    state.check_spec(&spec).map_err(|error| FileError::new(index, error))?;
+    Ok((spec, new_fields))
+}
+
+fn plan_removal(state: &State, service: &Service) -> (ServiceChange, ServiceDiff) {
+    let name = service.name.clone();
+    let mut warnings = Vec::new();
+    if !service.spec.grants.is_empty()
+        && state.tasks_of_service(service.id).any(|task| task.end.is_none())
+    {
+        warnings.push(format!("service {name} has running tasks, which lose their files"));
+    }
+    let change =
+        ServiceChange { id: service.id, name: name.clone(), expected: service.index, spec: None };
+    (change, ServiceDiff { name, kind: DiffKind::Removed, differences: Vec::new(), warnings })
+}
