@@ -4,6 +4,7 @@
 //! [`crate::State::apply`] validates the command again, so they can change without a new cluster level.
 //! A rule that depends on plaintext takes a callback that says whether two values are equal.
 
+pub mod apply;
 pub mod labels;
 pub mod secret_removal;
 pub mod service_spec;

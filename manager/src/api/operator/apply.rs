@@ -8,22 +8,20 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use keyhole_domain::{
-    Labels, Revision, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version,
-};
+use keyhole_domain::{Labels, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version};
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::plan::labels::edit_labels;
-use keyhole_state::{Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret};
+use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, labels_with_import};
+use keyhole_state::{Command, Mismatch, Rejection, RotateItem, Secret};
 use tonic::Status;
 
 use super::expiries::{ExpiringVersion, initial_labels, note_expiries};
 use super::key_pairs::KeyPairs;
-use super::origins::{FileState, OriginHistory, labels_with_import, record_import};
+use super::origins::record_import;
 use super::replies::{ValueWarnings, all_changed};
-use super::values::{EmptyValue, SealingKey, open_sent, seal_info, stored_value};
-use super::{canaries, results, templates, to_status};
+use super::values::{EmptyValue, SealingKey, is_stored_as, open_sent, seal_info};
+use super::{canaries, non_empty, results, templates, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -38,22 +36,6 @@ type Applied = v1::secrets_applied::Item;
 
 /// How many commands wait for the log at the same time. They share its flushes.
 const CONCURRENT_COMMANDS: usize = 256;
-
-/// A secret of the request that exists already.
-struct ExistingSecret {
-    id: SecretId,
-    name: SecretName,
-    /// The revision of the last change. Nodes that have it show the present value.
-    changed: Revision,
-    /// The labels that the secret should have. `None` if it has them.
-    labels: Option<Labels>,
-    current: Version,
-    /// When the current version expires, in nanoseconds since 1970. 0 if this is not known.
-    expires_at: u64,
-    next: Version,
-    /// `None` if the request names no origin.
-    history: Option<OriginHistory>,
-}
 
 /// Why an attempt to apply the request ended.
 enum AttemptError {
@@ -102,7 +84,7 @@ pub(super) async fn apply(
     for item in items {
         let _: SecretName = item.secret.parse().map_err(invalid)?;
         if !names.insert(&item.secret) {
-            return Err(twice(&item.secret));
+            return Err(rejected(&Rejection::Twice { name: item.secret.clone() }));
         }
     }
     let labels = labels::parse(request.labels.clone())?;
@@ -194,7 +176,12 @@ impl ApplyRun<'_> {
     async fn attempt(&mut self) -> Result<(), AttemptError> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::current(manager, by)?;
-        let found = manager.read_scoped(by, |scoped| self.find_existing(scoped))?;
+        let names = self.request.items.iter().map(|item| item.secret.as_str());
+        let found = manager
+            .read_scoped(by, |scoped| {
+                find_existing(scoped, names, &self.request.labels, self.origin(), current_expiry)
+            })
+            .map_err(to_status)?;
         let mut equal = EqualValues::default();
         let changes = self.compare(&key, &found, &mut equal);
         if !equal.versions.is_empty() {
@@ -297,7 +284,7 @@ impl ApplyRun<'_> {
     }
 
     fn origin(&self) -> Option<&str> {
-        Some(self.request.origin.as_str()).filter(|origin| !origin.is_empty())
+        non_empty(&self.request.origin)
     }
 
     /// Creates secrets and sets labels. After a failure, it waits for the commands that are under way, so
@@ -360,55 +347,19 @@ impl ApplyRun<'_> {
         ))
     }
 
-    /// Finds the secrets of the request. `None` stands for a secret that does not exist.
-    fn find_existing(
-        &self,
-        scoped: ScopedState<'_>,
-    ) -> Result<Vec<Option<ExistingSecret>>, Status> {
-        let mut ids = BTreeSet::new();
-        let incarnation = scoped.state.revision().incarnation;
-        let items = self.request.items.iter();
-        let look = |item: &Item| {
-            // The beginning of an id may be the name of a new secret.
-            let Ok(secret) = scoped.find_secret(&item.secret, LookupIntent::Grant) else {
-                return Ok(None);
-            };
-            if ids.insert(secret.id) {
-                self.existing(incarnation, secret).map(Some)
-            } else {
-                Err(twice(secret.name.as_str()))
-            }
-        };
-        items.map(look).collect()
-    }
-
-    fn existing(&self, incarnation: u64, secret: &Secret) -> Result<ExistingSecret, Status> {
-        let labels = edit_labels(&secret.labels, &[], &self.request.labels).map_err(to_status)?;
-        Ok(ExistingSecret {
-            id: secret.id,
-            name: secret.name.clone(),
-            changed: Revision { incarnation, index: secret.index },
-            labels: (labels != secret.labels).then_some(labels),
-            current: secret.current,
-            expires_at: VersionExpiries::from_secret(secret).at(secret.current),
-            next: secret.last.next(),
-            history: self.origin().map(|origin| OriginHistory::of(secret, origin)),
-        })
-    }
-
     /// The commands for the secrets that lack labels, with their places in the request.
     fn label_changes(
         &self,
         found: &[Option<ExistingSecret>],
     ) -> impl Iterator<Item = (usize, Command)> {
-        let open = found.iter().enumerate().filter(|(index, _)| self.done[*index].secret.is_none());
-        open.filter_map(|(index, secret)| {
-            let ExistingSecret { id, changed, labels, .. } = secret.as_ref()?;
-            let id = *id;
-            let expected = changed.index;
-            let labels = labels.clone()?;
-            Some((index, Command::SetSecretLabels { id, expected, labels }))
-        })
+        found.iter().enumerate().filter(|(index, _)| self.done[*index].secret.is_none()).filter_map(
+            |(index, secret)| {
+                let secret = secret.as_ref()?;
+                let labels = secret.new_labels.clone()?;
+                let expected = secret.revision.index;
+                Some((index, Command::SetSecretLabels { id: secret.id, expected, labels }))
+            },
+        )
     }
 
     /// Compares the sent values with the present ones, and finds out what is still to do.
@@ -418,14 +369,13 @@ impl ApplyRun<'_> {
         found: &[Option<ExistingSecret>],
         equal: &mut EqualValues,
     ) -> Result<Changes, Status> {
-        let request = self.request;
-        let info = seal_info(self.manager, self.by);
-        let mut opener = InputOpener::new(&self.manager.input_key, &info);
+        let Self { manager, by, request, .. } = *self;
+        let info = seal_info(manager, by);
+        let mut opener = InputOpener::new(&manager.input_key, &info);
         let mut changes = Changes::default();
-        let mut pairs = KeyPairs::new(self.manager, self.by);
-        for (index, ((item, secret), done)) in
-            request.items.iter().zip(found).zip(&self.done).enumerate()
-        {
+        let mut pairs = KeyPairs::new(manager, by);
+        for (index, (item, secret)) in request.items.iter().zip(found).enumerate() {
+            let is_done = self.done[index].secret.is_some();
             // The values may share one HPKE context. Then each one opens only after the one before it.
             let value = open_sent(
                 &mut opener,
@@ -440,71 +390,49 @@ impl ApplyRun<'_> {
             };
             let expires =
                 changes.warnings.check_expiry(id, &item.secret, &value, request.expires_at);
-            let file = match secret {
-                Some(secret) => self.file_state(secret, &value)?,
-                None => FileState::Changed,
+            let Some(secret) = secret else {
+                pairs.bring(id, &value)?;
+                if !is_done {
+                    changes.new.push((index, self.create_command(key, id, item, value, expires)?));
+                }
+                continue;
             };
-            let is_same =
-                secret.as_ref().is_some_and(|it| file == FileState::Unchanged(it.current));
-            if is_same || file == FileState::Changed {
+            let action = secret.action(|version| {
+                is_stored_as(manager, by, ValueKey { secret: id, version }, &value)
+            })?;
+            if matches!(action, ApplyAction::Rotate | ApplyAction::UpToDate) {
                 pairs.bring(id, &value)?;
             }
-            let history = secret.as_ref().and_then(|secret| secret.history.as_ref());
-            if let (Some(history), FileState::Unchanged(version)) = (history, file)
-                && history.taken != Some(version)
-            {
+            if let Some(version) = secret.unrecorded_import(action) {
                 changes.imports.push((id, version));
             }
-            match secret {
-                _ if done.secret.is_some() => {}
-                None => {
-                    let name = item.secret.parse().map_err(invalid)?;
-                    let value =
-                        key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
-                    let mut labels = initial_labels(&self.labels, expires);
-                    if let Some(origin) = self.origin() {
-                        labels = labels_with_import(&labels, origin, Version::FIRST)?;
-                    }
-                    changes.new.push((index, Command::CreateSecret { id, name, labels, value }));
+            if is_done {
+                continue;
+            }
+            match action {
+                ApplyAction::UpToDate => {
+                    equal.versions.push(Value::plain(id, &secret.name, secret.current));
+                    changes.add_up_to_date(index, secret, expires, request.expires_at != 0, equal);
                 }
-                Some(secret) if !is_same && file != FileState::Changed => {
-                    changes.warnings.forget(id);
-                    if let FileState::Unchanged(version) = file {
-                        equal.versions.push(Value::plain(secret.id, &secret.name, version));
-                        changes.kept.push(index);
-                    } else {
-                        changes.warnings.extend([(id, secret.doubt())]);
-                    }
-                    changes.unchanged.push((index, secret.unchanged()));
-                }
-                Some(secret) if is_same => {
-                    let ExistingSecret { id, current: version, .. } = *secret;
+                ApplyAction::KeepUnedited(version) => {
                     equal.versions.push(Value::plain(id, &secret.name, version));
-                    let mut unchanged = secret.unchanged();
-                    // Without --expires, an earlier --expires stays.
-                    let is_new = |at: &Timestamp| match request.expires_at {
-                        0 => secret.expires_at == 0,
-                        _ => secret.expires_at != at.0,
-                    };
-                    if let Some(at) = expires.filter(is_new) {
-                        equal.expiring.push(ExpiringVersion { id, version, at });
-                        unchanged.expires_at = at.0;
-                        changes.redated.extend((request.expires_at != 0).then_some(index));
-                    }
-                    if unchanged.expires_at != 0 {
-                        changes.warnings.forget(id);
-                    }
-                    changes.unchanged.push((index, unchanged));
+                    changes.warnings.forget(id);
+                    changes.kept.push(index);
+                    changes.unchanged.push((index, unchanged_reply(secret)));
                 }
-                Some(ExistingSecret { id, next, .. }) => {
-                    let id = *id;
-                    let version = *next;
+                ApplyAction::KeepUnknown => {
+                    changes.warnings.forget(id);
+                    changes.warnings.extend([(id, secret.unknown_file_warning())]);
+                    changes.unchanged.push((index, unchanged_reply(secret)));
+                }
+                ApplyAction::Rotate => {
                     // With an origin, `compose up` is about to start the containers.
                     if request.origin.is_empty() {
-                        self.manager.read_scoped(self.by, |scoped| {
+                        manager.read_scoped(by, |scoped| {
                             changes.warnings.warn_of_idle_projects(scoped, id)
                         });
                     }
+                    let version = secret.next;
                     let value = key.seal(ValueKey { secret: id, version }, value)?;
                     changes.expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
                     changes.rotations.push((index, RotateItem { id, version, value }));
@@ -517,45 +445,65 @@ impl ApplyRun<'_> {
         Ok(changes)
     }
 
-    /// Without an origin, each value but the current one counts as changed.
-    fn file_state(
+    fn create_command(
         &self,
+        key: &SealingKey,
+        id: SecretId,
+        item: &Item,
+        value: SecretBytes,
+        expires: Option<Timestamp>,
+    ) -> Result<Command, Status> {
+        let name = item.secret.parse().map_err(invalid)?;
+        let value = key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
+        let mut labels = initial_labels(&self.labels, expires);
+        if let Some(origin) = self.origin() {
+            labels = labels_with_import(&labels, origin, Version::FIRST).map_err(to_status)?;
+        }
+        Ok(Command::CreateSecret { id, name, labels, value })
+    }
+}
+
+impl Changes {
+    /// Adds a secret that already has its value, but may need an expiry date.
+    fn add_up_to_date(
+        &mut self,
+        index: usize,
         secret: &ExistingSecret,
-        value: &SecretBytes,
-    ) -> Result<FileState, Status> {
-        let current = stored_value(self.manager, self.by, secret.id, secret.current)?;
-        match &secret.history {
-            _ if current.is_some_and(|current| current == *value) => {
-                Ok(FileState::Unchanged(secret.current))
+        expires: Option<Timestamp>,
+        is_explicit: bool,
+        equal: &mut EqualValues,
+    ) {
+        let mut reply = unchanged_reply(secret);
+        if let Some(at) = expires
+            && secret.needs_expiry(at, is_explicit)
+        {
+            equal.expiring.push(ExpiringVersion { id: secret.id, version: secret.current, at });
+            reply.expires_at = at.0;
+            if is_explicit {
+                self.redated.push(index);
             }
-            Some(history) => history.compare(self.manager, self.by, secret.id, value),
-            None => Ok(FileState::Changed),
         }
+        if reply.expires_at != 0 {
+            self.warnings.forget(secret.id);
+        }
+        self.unchanged.push((index, reply));
     }
 }
 
-impl ExistingSecret {
-    fn doubt(&self) -> String {
-        format!(
-            "secret {0} keeps its value: it was rotated so often that Keyhole cannot tell whether its file has \
-             changed; to take the file, type 'keyhole secret apply {0} FILE'",
-            self.name
-        )
-    }
-
-    /// The answer if the secret has the wanted value already.
-    fn unchanged(&self) -> v1::SecretChanged {
-        v1::SecretChanged {
-            id: self.id.to_string(),
-            name: self.name.to_string(),
-            version: self.current.get(),
-            revision: Some(revision_out(self.changed)),
-            expires_at: self.expires_at,
-            ..Default::default()
-        }
+fn current_expiry(secret: &Secret) -> Option<Timestamp> {
+    match VersionExpiries::from_secret(secret).at(secret.current) {
+        0 => None,
+        nanos => Some(Timestamp(nanos)),
     }
 }
 
-fn twice(name: &str) -> Status {
-    rejected(&Rejection::Twice { name: name.to_owned() })
+fn unchanged_reply(secret: &ExistingSecret) -> v1::SecretChanged {
+    v1::SecretChanged {
+        id: secret.id.to_string(),
+        name: secret.name.to_string(),
+        version: secret.current.get(),
+        revision: Some(revision_out(secret.revision)),
+        expires_at: secret.expires_at.map_or(0, |at| at.0),
+        ..Default::default()
+    }
 }

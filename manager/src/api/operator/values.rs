@@ -121,3 +121,13 @@ pub(super) fn open_stored<A: OperatorAction>(
     let key = key.map_err(|error| failed(&error))?;
     open_value(&key, &cluster, value_key, sealed).map_err(|error| failed(&error))
 }
+
+/// Whether a stored version equals `value`. A pruned version equals nothing.
+pub(super) fn is_stored_as<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    key: ValueKey,
+    value: &SecretBytes,
+) -> Reply<bool> {
+    Ok(stored_value(manager, by, key.secret, key.version)?.is_some_and(|stored| stored == *value))
+}
