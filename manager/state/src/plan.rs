@@ -6,6 +6,7 @@
 
 pub mod apply;
 pub mod labels;
+pub mod results;
 pub mod secret_removal;
 pub mod service_spec;
 pub mod service_warnings;

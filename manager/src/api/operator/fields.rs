@@ -2,12 +2,12 @@
 
 use keyhole_domain::{SecretId, SecretName, field_template};
 use keyhole_proto::v1;
+use keyhole_state::plan::results::TemplateInput;
 use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret};
 use tonic::Status;
 
-use super::OperatorAction;
-use super::results::{self, TemplateInput};
 use super::templates::{copy_to_locked_memory, new_template};
+use super::{OperatorAction, results};
 use crate::authz::Authorized;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::status::{invalid, rejected};

@@ -9,12 +9,12 @@ use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::labels::edit_labels;
+use keyhole_state::plan::results::{PendingResult, TemplateInput};
 use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, Secret, State};
 use tonic::Status;
 
-use super::results::{self, PendingResult, TemplateInput};
 use super::values::{EmptyValue, SealingKey, open_sent, open_stored, seal_info};
-use super::{OperatorAction, to_status};
+use super::{OperatorAction, results, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
@@ -206,9 +206,10 @@ pub(super) fn new_template<A: OperatorAction>(
     }
     let key = SealingKey::current(manager, by)?;
     let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };
-    let (value, mut warnings) =
-        results::off_runtime(|| pending.render(manager, by, &template, &mut Default::default()))?;
-    let result = pending.seal(&key, value)?;
+    let (value, mut warnings) = results::off_runtime(|| {
+        results::render_one(&pending, manager, by, &template, &mut Default::default())
+    })?;
+    let result = results::seal(&pending, &key, value)?;
     for (line, warning) in template.warnings() {
         warnings.push(format!("template {name}, line {line}: {warning}"));
     }
