@@ -5,8 +5,10 @@
 //! A rule that depends on plaintext takes a callback that says whether two values are equal.
 
 pub mod apply;
+pub mod key_pairs;
 pub mod labels;
 pub mod results;
+pub mod rollback;
 pub mod secret_removal;
 pub mod service_spec;
 pub mod service_warnings;

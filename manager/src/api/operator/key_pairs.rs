@@ -4,8 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_domain::{SecretId, Version};
 use keyhole_secmem::SecretBytes;
+use keyhole_state::plan::key_pairs::{mismatch_record, possible_partners};
 use keyhole_state::{Mismatch, RotateItem, State};
 use tonic::Status;
 
@@ -66,25 +67,8 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         if self.before == self.after && self.known.is_empty() {
             return Ok(BrokenPairs::default());
         }
-        let partners: BTreeSet<SecretId> = self.manager.view(self.by, |state| {
-            let carriers: Vec<SecretId> = self
-                .after
-                .keys()
-                .flat_map(|id| state.carriers_of(*id))
-                .map(|secret| secret.id)
-                .collect();
-            let users = carriers.iter().flat_map(|id| state.users_of(*id));
-            let users: BTreeMap<_, _> = users.map(|user| (user.id, user)).collect();
-            let grants = users.into_values().flat_map(|user| user.live_grants());
-            let all = grants
-                .map(|grant| grant.secret)
-                .chain(carriers)
-                .flat_map(|id| state.ingredients_of(id));
-            // A result follows its inputs, so only they can stay behind.
-            all.map(|secret| secret.id)
-                .filter(|id| !self.after.contains_key(id) && state.template(*id).is_none())
-                .collect()
-        });
+        let changed = self.after.keys().copied().collect();
+        let partners = self.manager.view(self.by, |state| possible_partners(state, &changed));
         for id in partners {
             self.before.insert(id, self.current_keys(id)?);
         }
@@ -104,9 +88,9 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
             let Some(warning) = self.check_pair(certificate, key, force)? else { continue };
             broken.warnings.push(warning);
             if !(force && self.is_dissolved(certificate, key)) {
-                let record =
-                    |state: &State| self.record(state, [certificate, key], &versions, force);
-                broken.mismatches.extend(self.manager.view(self.by, record));
+                broken.mismatches.extend(self.manager.view(self.by, |state| {
+                    mismatch_record(state, &self.known, [certificate, key], &versions, force)
+                }));
             }
         }
         Ok(broken)
@@ -116,30 +100,6 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     fn is_dissolved(&self, certificate: SecretId, key: SecretId) -> bool {
         self.after.get(&certificate).is_some_and(|keys| keys.certified.is_empty())
             || self.after.get(&key).is_some_and(|keys| keys.of_private_key.is_none())
-    }
-
-    fn record(
-        &self,
-        state: &State,
-        pair: [SecretId; 2],
-        versions: &BTreeMap<SecretId, Version>,
-        is_forced: bool,
-    ) -> Option<Mismatch> {
-        if state.level() < 3 {
-            return None;
-        }
-        let [certificate, key] = pair.map(|secret| {
-            Some(ValueKey { secret, version: state.secrets().get(&secret)?.current })
-        });
-        let current = [certificate?, key?];
-        let known = self.known.iter().find(|known| [known.certificate, known.key] == current);
-        let [matching_certificate, matching_key] =
-            known.map_or(current, Mismatch::last_match).map(|value| value.version);
-        let [certificate, key] = current.map(|value| ValueKey {
-            version: *versions.get(&value.secret).unwrap_or(&value.version),
-            ..value
-        });
-        Some(Mismatch { certificate, key, matching_certificate, matching_key, is_forced })
     }
 
     /// The warning, if a pair does not match after the command.

@@ -1,13 +1,10 @@
 //! Makes stored versions current again, and records the verdicts on canary versions.
-//!
-//! Invariant: a request that names its versions changes nothing when it is repeated.
 
 use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_evidence::{KnownTo, known_to};
 use keyhole_proto::v1;
-use keyhole_state::{
-    Command, Outcome, Rejection, RotateItem, ScopedState, SealedValue, Secret, State,
-};
+use keyhole_state::plan::rollback::{RollbackPlan, decided_canary, split_item_warnings};
+use keyhole_state::{Command, Outcome, Rejection, RotateItem, Secret, State};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
@@ -29,11 +26,7 @@ pub(super) async fn rollback_one(
 ) -> Reply<v1::SecretChanged> {
     let (id, _) = find(manager, by, &request.secret)?;
     let requested = Version::new(request.to);
-    let decided = manager.view(by, |state| {
-        let secret = state.secrets().get(&id)?;
-        let tried = secret.trial.as_ref()?.version;
-        requested.is_none_or(|to| to == tried || to == secret.current).then_some(tried)
-    });
+    let decided = manager.view(by, |state| decided_canary(state.secrets().get(&id)?, requested));
     if let Some(version) = Version::new(request.trial).or(decided) {
         return end_trial(manager, by, id, version, requested == Some(version), &request.reason)
             .await;
@@ -71,35 +64,23 @@ async fn roll_back(
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
-        let (targets, items) = manager
-            .view(by, |state| resolve(state, requested))
-            .map_err(|rejection| rejected(&rejection))?;
+        let plan = manager
+            .view(by, |state| RollbackPlan::new(state, requested))
+            .map_err(|e| rejected(&e))?;
         let mut pairs = KeyPairs::new(manager, by);
         let mut warnings = ValueWarnings::default();
-        for &RotateItem { id, version, ref value } in &items {
+        for &RotateItem { id, version, ref value } in &plan.items {
             pairs.bring(id, &open_stored(manager, by, ValueKey { secret: id, version }, value)?)?;
             warnings.extend(manager.view(by, |state| exposure_warnings(state, id, version)));
         }
-        warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &items)));
-        let broken = pairs.check(&items, force)?;
+        warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items)));
+        let broken = pairs.check(&plan.items, force)?;
         warnings.extend(broken.warnings);
         let (results, mut report) =
-            results::render_results(manager, by, &items, EmptyValue::Allowed)?;
-        let depends_on_target =
-            items.is_empty() || !results.is_empty() || !broken.mismatches.is_empty();
-        let command = match targets[..] {
-            // The state machine chooses the version, because a rotation may overtake this command.
-            [ValueKey { secret: id, .. }] if requested == [(id, None)] && !depends_on_target => {
-                Command::RollbackSecret { id, to: None, results }
-            }
-            [ValueKey { secret: id, version }] if manager.view(by, State::level) < 3 => {
-                // This command would render the results again, and their programs would be notified.
-                if items.is_empty() {
-                    return all_changed(manager, by, &unchanged(manager, by, id, version));
-                }
-                Command::RollbackSecret { id, to: Some(version), results }
-            }
-            _ => Command::RollbackSecrets { targets, results, mismatches: broken.mismatches },
+            results::render_results(manager, by, &plan.items, EmptyValue::Allowed)?;
+        let level = manager.view(by, State::level);
+        let Some(command) = plan.command(level, results, broken.mismatches) else {
+            return all_changed(manager, by, &unchanged(manager, by, &plan.targets));
         };
         match manager.propose(by, command).await {
             Ok(applied) => {
@@ -116,51 +97,10 @@ async fn roll_back(
     }
 }
 
-/// The version for each secret, and the values of those that are not current yet.
-fn resolve(
-    state: &State,
-    requested: &[(SecretId, Option<Version>)],
-) -> Result<(Vec<ValueKey>, Vec<RotateItem>), Rejection> {
-    let mut targets = Vec::new();
-    let mut items = Vec::new();
-    for &(id, to) in requested {
-        let secret = state.secrets().get(&id);
-        // During a canary, going back means staying at the current version.
-        let kept = secret.filter(|secret| secret.trial.is_some()).map(|secret| secret.current);
-        let version = state.check_rollback(id, to.or(kept))?;
-        targets.push(ValueKey { secret: id, version });
-        if let Some(secret) = secret
-            && secret.current != version
-            && let Some(stored) = secret.versions.get(version)
-        {
-            items.push(RotateItem { id, version, value: SealedValue::clone(&stored.value) });
-        }
-    }
-    Ok((targets, items))
-}
-
-fn unchanged(manager: &Manager, by: &By, id: SecretId, current: Version) -> AppliedCommand {
-    let outcome = Outcome::Secrets(vec![(id, current)]);
+/// The outcome to report if these versions are already current.
+fn unchanged(manager: &Manager, by: &By, current: &[ValueKey]) -> AppliedCommand {
+    let outcome = Outcome::Secrets(current.iter().map(|key| (key.secret, key.version)).collect());
     AppliedCommand { revision: manager.view(by, State::revision), outcome }
-}
-
-/// A user and its password have to go back together.
-fn split_item_warnings(scoped: ScopedState<'_>, items: &[RotateItem]) -> Vec<(SecretId, String)> {
-    let mut warnings = Vec::new();
-    for secret in items.iter().filter_map(|item| scoped.secret(item.id)) {
-        let mut left = scoped
-            .state
-            .synced_with(secret)
-            .filter(|other| items.iter().all(|item| item.id != other.id));
-        if let Some(other) = left.find_map(|other| scoped.secret(other.id)) {
-            let text = format!(
-                "{} has changed together with {}, which keeps its value; you may have to roll that back too",
-                secret.name, other.name
-            );
-            warnings.push((secret.id, text));
-        }
-    }
-    warnings
 }
 
 fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
@@ -214,7 +154,7 @@ async fn end_trial(
             Err(CommandRefusal::Rejected(Rejection::NoTrial { current, .. }))
                 if has_passed == (current == version) =>
             {
-                unchanged(manager, by, id, current)
+                unchanged(manager, by, &[ValueKey { secret: id, version: current }])
             }
             applied => applied?,
         };

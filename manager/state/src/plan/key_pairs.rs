@@ -1,0 +1,51 @@
+//! The parts of the check of certificates against private keys that need no values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{SecretId, ValueKey, Version};
+
+use crate::{Mismatch, State};
+
+/// The unchanged secrets that may hold the other half of a pair: those that share a service or a
+/// template with a changed secret.
+pub fn possible_partners(state: &State, changed: &BTreeSet<SecretId>) -> BTreeSet<SecretId> {
+    let carriers: Vec<SecretId> =
+        changed.iter().flat_map(|id| state.carriers_of(*id)).map(|secret| secret.id).collect();
+    let users: BTreeMap<_, _> =
+        carriers.iter().flat_map(|id| state.users_of(*id)).map(|user| (user.id, user)).collect();
+    users
+        .into_values()
+        .flat_map(|user| user.live_grants())
+        .map(|grant| grant.secret)
+        .chain(carriers)
+        .flat_map(|id| state.ingredients_of(id))
+        .map(|secret| secret.id)
+        // A result follows its inputs, so only an input can be left behind.
+        .filter(|id| !changed.contains(id) && state.template(*id).is_none())
+        .collect()
+}
+
+/// The record for a certificate and a key that do not match once `versions` are current. A pair that
+/// is already in `known` keeps its last matching versions. `None` below cluster level 3.
+pub fn mismatch_record(
+    state: &State,
+    known: &[Mismatch],
+    pair: [SecretId; 2],
+    versions: &BTreeMap<SecretId, Version>,
+    is_forced: bool,
+) -> Option<Mismatch> {
+    if state.level() < 3 {
+        return None;
+    }
+    let [certificate, key] = pair
+        .map(|secret| Some(ValueKey { secret, version: state.secrets().get(&secret)?.current }));
+    let current = [certificate?, key?];
+    let known = known.iter().find(|known| [known.certificate, known.key] == current);
+    let [matching_certificate, matching_key] =
+        known.map_or(current, Mismatch::last_match).map(|value| value.version);
+    let [certificate, key] = current.map(|value| ValueKey {
+        version: *versions.get(&value.secret).unwrap_or(&value.version),
+        ..value
+    });
+    Some(Mismatch { certificate, key, matching_certificate, matching_key, is_forced })
+}

@@ -1,0 +1,103 @@
+//! Chooses the versions that a rollback restores, and the command that restores them.
+//!
+//! Invariant: a request with explicit versions is idempotent.
+
+use keyhole_domain::{SecretId, ValueKey, Version};
+
+use crate::{
+    Command, Mismatch, Rejection, RenderedResult, RotateItem, ScopedState, SealedValue, Secret,
+    State,
+};
+
+#[derive(Debug)]
+pub struct RollbackPlan {
+    /// The version that each secret will have.
+    pub targets: Vec<ValueKey>,
+    /// The targets that are not current yet, with their values.
+    pub items: Vec<RotateItem>,
+    has_explicit_version: bool,
+}
+
+impl RollbackPlan {
+    /// A secret without a requested version goes back to its previous one.
+    pub fn new(
+        state: &State,
+        requested: &[(SecretId, Option<Version>)],
+    ) -> Result<Self, Rejection> {
+        let mut targets = Vec::new();
+        let mut items = Vec::new();
+        for &(id, to) in requested {
+            let secret = state.secrets().get(&id);
+            // During a canary, going back means staying at the current version.
+            let kept = secret.filter(|secret| secret.trial.is_some()).map(|secret| secret.current);
+            let version = state.check_rollback(id, to.or(kept))?;
+            targets.push(ValueKey { secret: id, version });
+            if let Some(secret) = secret
+                && secret.current != version
+                && let Some(stored) = secret.versions.get(version)
+            {
+                items.push(RotateItem { id, version, value: SealedValue::clone(&stored.value) });
+            }
+        }
+        let has_explicit_version = requested.iter().any(|(_, to)| to.is_some());
+        Ok(Self { targets, items, has_explicit_version })
+    }
+
+    /// `None` if the targets are already current and nothing must be proposed.
+    pub fn command(
+        &self,
+        level: u32,
+        results: Vec<RenderedResult>,
+        mismatches: Vec<Mismatch>,
+    ) -> Option<Command> {
+        let depends_on_target = self.has_explicit_version
+            || self.items.is_empty()
+            || !results.is_empty()
+            || !mismatches.is_empty();
+        match self.targets[..] {
+            // The state machine chooses the version, because a rotation may overtake this command.
+            [ValueKey { secret: id, .. }] if !depends_on_target => {
+                Some(Command::RollbackSecret { id, to: None, results })
+            }
+            // `RollbackSecret` would render the results again, and their programs would be notified.
+            [_] if level < 3 && self.items.is_empty() => None,
+            [ValueKey { secret: id, version }] if level < 3 => {
+                Some(Command::RollbackSecret { id, to: Some(version), results })
+            }
+            _ => Some(Command::RollbackSecrets {
+                targets: self.targets.clone(),
+                results,
+                mismatches,
+            }),
+        }
+    }
+}
+
+/// The canary version that a rollback to `to` passes or fails. `None` for an ordinary rollback.
+pub fn decided_canary(secret: &Secret, to: Option<Version>) -> Option<Version> {
+    let canary = secret.trial.as_ref()?.version;
+    to.is_none_or(|to| to == canary || to == secret.current).then_some(canary)
+}
+
+/// Warns if secrets that were synced together, such as a user and its password, are not rolled back
+/// together.
+pub fn split_item_warnings(
+    scoped: ScopedState<'_>,
+    items: &[RotateItem],
+) -> Vec<(SecretId, String)> {
+    let mut warnings = Vec::new();
+    for secret in items.iter().filter_map(|item| scoped.secret(item.id)) {
+        let mut left = scoped
+            .state
+            .synced_with(secret)
+            .filter(|other| items.iter().all(|item| item.id != other.id));
+        if let Some(other) = left.find_map(|other| scoped.secret(other.id)) {
+            let text = format!(
+                "{} has changed together with {}, which keeps its value; you may have to roll that back too",
+                secret.name, other.name
+            );
+            warnings.push((secret.id, text));
+        }
+    }
+    warnings
+}
