@@ -5,6 +5,7 @@
 //! A rule that depends on plaintext takes a callback that says whether two values are equal.
 
 pub mod apply;
+pub mod canary;
 pub mod key_pairs;
 pub mod labels;
 pub mod results;

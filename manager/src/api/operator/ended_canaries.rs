@@ -2,6 +2,7 @@
 
 use keyhole_domain::ValueKey;
 use keyhole_proto::v1;
+use keyhole_state::plan::canary::abandoned_warning;
 use tonic::Status;
 
 use super::OperatorAction;
@@ -26,19 +27,8 @@ pub(super) async fn with_warnings<A: OperatorAction, R: HasWarnings>(
             .collect()
     });
     let mut reply = change.await?;
-    for ValueKey { secret: id, version } in before {
-        let warning = manager.read_scoped(by, |scoped| {
-            let secret = scoped.state.secrets().get(&id)?;
-            let is_running = secret.trial.as_ref().is_some_and(|trial| trial.version == version);
-            let has_failed = scoped.state.level() >= 3 && secret.versions.get(version)?.has_failed;
-            if is_running || has_failed || secret.current == version {
-                return None;
-            }
-            Some(match scoped.secret(id) {
-                Some(secret) => format!("this ends the trial of {}; its canary version {version} has no verdict, and is not current", secret.name),
-                None => "this ends the trial of a secret outside your scope".to_owned(),
-            })
-        });
+    for canary in before {
+        let warning = manager.read_scoped(by, |scoped| abandoned_warning(scoped, canary));
         if let Some(warnings) = reply.warnings() {
             warnings.extend(warning);
         }

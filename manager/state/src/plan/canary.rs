@@ -1,0 +1,171 @@
+//! Chooses the tasks that get a canary version, and reports what a canary does not cover.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, ReadPattern, SHORT_ID_LEN, SecretId, ServiceName, TaskId, ValueKey};
+
+use super::PlanError;
+use crate::{Canary, Mismatch, ScopedState, State, Task};
+
+/// How many tasks of one service are polled for their reads.
+const MAX_CANDIDATES: usize = 32;
+
+/// The tasks of one service that can get a canary version.
+#[derive(Debug)]
+pub struct Candidates {
+    service: ServiceName,
+    pub tasks: Vec<(TaskId, NodeId)>,
+}
+
+/// How a task uses a secret. The greatest is the best canary. A live reader ranks first, because the
+/// task of a dead container lingers for seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TaskActivity {
+    pub has_readers: bool,
+    pub has_holders: bool,
+    pub has_read: bool,
+}
+
+impl Candidates {
+    /// `activity` returns `None` for a task whose node has not answered.
+    pub fn best(
+        &self,
+        activity: impl Fn(TaskId, NodeId) -> Option<TaskActivity>,
+    ) -> Result<TaskId, PlanError> {
+        let ranked =
+            self.tasks.iter().filter_map(|&(task, node)| Some((activity(task, node)?, task)));
+        let name = &self.service;
+        match ranked.max() {
+            Some((_, task)) => Ok(task),
+            None => Err(refusal(&format!(
+                "no task of {name} is on a connected node of 0.3 or later; see 'keyhole service ps {name}'"
+            ))),
+        }
+    }
+}
+
+/// The candidates of each service that would get a new version of `secrets`.
+pub fn candidates(
+    scoped: ScopedState<'_>,
+    secrets: &BTreeSet<SecretId>,
+) -> Result<Vec<Candidates>, PlanError> {
+    let mut services = BTreeMap::new();
+    for task in scoped.state.followers(secrets) {
+        let Some(service) = scoped.service(task.service) else {
+            return Err(refusal(
+                "a service outside your scope has the secret, and you could not watch it; name tasks with --canary-task",
+            ));
+        };
+        let candidates = services
+            .entry(service.id)
+            .or_insert_with(|| Candidates { service: service.name.clone(), tasks: Vec::new() });
+        let is_new_enough =
+            scoped.state.nodes().get(&task.node).is_some_and(|node| node.level >= 2);
+        if is_new_enough && candidates.tasks.len() < MAX_CANDIDATES {
+            candidates.tasks.push((task.id, task.node));
+        }
+    }
+    if services.is_empty() {
+        return Err(refusal(
+            "no running task would get a changed file; rotate it without --canary",
+        ));
+    }
+    Ok(services.into_values().collect())
+}
+
+/// Resolves the id prefixes of `--canary-task`.
+pub fn find_tasks(
+    scoped: ScopedState<'_>,
+    secrets: &BTreeSet<SecretId>,
+    prefixes: &[String],
+) -> Result<BTreeSet<TaskId>, PlanError> {
+    let mut followers = scoped.state.followers(secrets);
+    followers.retain(|task| scoped.service(task.service).is_some());
+    let mut tasks = BTreeSet::new();
+    for prefix in prefixes {
+        let mut found = followers.iter().filter(|task| task.id.as_str().starts_with(prefix));
+        match (found.next(), found.next()) {
+            (Some(task), None) if prefix.len() >= SHORT_ID_LEN => tasks.insert(task.id),
+            _ => {
+                return Err(PlanError::InvalidArgument(format!(
+                    "no running task {prefix:?} follows the secret: take an id from 'keyhole secret status', with at least {SHORT_ID_LEN} characters"
+                )));
+            }
+        };
+    }
+    Ok(tasks)
+}
+
+pub fn check_mismatches(mismatches: &[Mismatch]) -> Result<(), PlanError> {
+    if mismatches.iter().any(|mismatch| !mismatch.is_forced) {
+        return Err(refusal(
+            "a certificate would not match its key; rotate both with one command, or add --force",
+        ));
+    }
+    Ok(())
+}
+
+fn refusal(reason: &str) -> PlanError {
+    PlanError::FailedPrecondition(format!(
+        "cannot try the new version, so nothing has changed: {reason}"
+    ))
+}
+
+/// The services that will get the canary version of `secret` if it passes, but have no canary task.
+pub fn uncovered_services(
+    scoped: ScopedState<'_>,
+    secret: SecretId,
+    canaries: &[Canary],
+) -> BTreeSet<String> {
+    let state = scoped.state;
+    state
+        .carriers_of(secret)
+        .flat_map(|carrier| state.users_of(carrier.id))
+        .filter(|service| {
+            service
+                .live_grants()
+                .any(|grant| grant.pinned.is_none() && has_canary_version(state, grant.secret))
+        })
+        .filter(|service| scoped.service(service.id).is_some())
+        .filter(|service| canaries.iter().all(|canary| canary.service != service.id))
+        .map(|service| service.name.to_string())
+        .collect()
+}
+
+/// How a task reads the canary version of `secret`, directly or through results. `None` if the task
+/// does not get that version.
+pub fn read_pattern(state: &State, task: &Task, secret: SecretId) -> Option<ReadPattern> {
+    let grants = state.services().get(&task.service)?.grants_of(task.id).iter();
+    grants
+        .filter(|grant| grant.pinned.is_none() && carries_canary(state, grant.secret, secret))
+        .map(|grant| grant.reads)
+        .min()
+}
+
+fn carries_canary(state: &State, carrier: SecretId, secret: SecretId) -> bool {
+    let is_result =
+        state.template(carrier).is_some_and(|template| template.inputs.contains(&secret));
+    carrier == secret || (is_result && has_canary_version(state, carrier))
+}
+
+fn has_canary_version(state: &State, id: SecretId) -> bool {
+    state.secrets().get(&id).is_some_and(|secret| secret.trial.is_some())
+}
+
+/// The warning for a canary version that was abandoned without a verdict.
+pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<String> {
+    let ValueKey { secret: id, version } = canary;
+    let secret = scoped.state.secrets().get(&id)?;
+    let is_running = secret.trial.as_ref().is_some_and(|trial| trial.version == version);
+    let has_failed = scoped.state.level() >= 3 && secret.versions.get(version)?.has_failed;
+    if is_running || has_failed || secret.current == version {
+        return None;
+    }
+    Some(match scoped.secret(id) {
+        Some(secret) => format!(
+            "this ends the trial of {}; its canary version {version} has no verdict, and is not current",
+            secret.name
+        ),
+        None => "this ends the trial of a secret outside your scope".to_owned(),
+    })
+}
