@@ -9,6 +9,7 @@
 pub mod audit;
 mod caller;
 mod carrier;
+mod credential_users;
 mod delivery;
 mod holder;
 mod holders;
@@ -21,6 +22,7 @@ pub mod service_file;
 
 pub use caller::{Caller, Effect};
 pub use carrier::Carrier;
+pub use credential_users::revocation_blockers;
 pub use delivery::{Change, awaited_nodes};
 pub use holder::{HeldVersion, Holder, Reason};
 pub use holders::{holders, is_current_read, reported_holders};

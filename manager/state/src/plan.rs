@@ -10,9 +10,11 @@ pub mod key_pairs;
 pub mod labels;
 pub mod results;
 pub mod rollback;
+pub mod rotator_run;
 pub mod secret_removal;
 pub mod service_spec;
 pub mod service_warnings;
+pub mod store_sync;
 
 use crate::Rejection;
 

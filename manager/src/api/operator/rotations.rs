@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{Revision, SecretId, SecretName, ValueKey, Version};
+use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
+use keyhole_state::plan::rotator_run::{format_run, parse_run};
 use keyhole_state::{
     Command, CredentialLife, LookupIntent, Rejection, Rotation, ScopedState, SourceStep, State,
 };
@@ -17,7 +18,7 @@ use super::credential_users::usage;
 use super::expiries::{ExpiringVersion, note_expiries};
 use super::replies::secret_changed;
 use super::values::{EmptyValue, SealingKey, open_sent, seal_info};
-use super::{OperatorAction, results, rollouts};
+use super::{OperatorAction, results, rollouts, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
@@ -92,7 +93,7 @@ fn info(scoped: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
         restored: rotation.run.incarnation < scoped.state.revision().incarnation,
         problem: rotation.problem.clone(),
         credentials: credentials.collect(),
-        run: run_out(scoped.state, rotation.run),
+        run: format_run(scoped.state, rotation.run),
     }
 }
 
@@ -125,7 +126,7 @@ pub(super) async fn step(
                 let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
                 let known = all.map(|credential| credential.id.clone()).collect();
                 v1::RotateAtSourceReply {
-                    run: run_out(state, applied.revision),
+                    run: format_run(state, applied.revision),
                     keep,
                     known,
                     ..Default::default()
@@ -194,7 +195,7 @@ async fn revoke(
     if !only_ask && reply.needed_by.is_empty() {
         let step = SourceStep::Ending { version, now };
         let applied = manager.propose(by, Command::RotateAtSource { id, step }).await?;
-        reply.run = manager.view(by, |state| run_out(state, applied.revision));
+        reply.run = manager.view(by, |state| format_run(state, applied.revision));
     }
     Ok(reply)
 }
@@ -216,7 +217,7 @@ async fn deliver(
     delivery: &Deliver,
 ) -> Reply<v1::SecretChanged> {
     let id = existing_or_new_id(manager, by, name)?;
-    let run = manager.view(by, |state| run_in(state, &delivery.run))?;
+    let run = manager.view(by, |state| parse_run(state, &delivery.run)).map_err(to_status)?;
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
@@ -263,27 +264,4 @@ async fn deliver(
 
 fn parse_version(version: u64) -> Reply<Version> {
     Version::new(version).ok_or_else(|| invalid("there is no version 0"))
-}
-
-/// The number of a run. Sources compare these texts, so the greater text has to be the newer run.
-///
-/// A new cluster has incarnation 1, but the source may remember runs of an earlier cluster. So the
-/// number begins with the time of the cluster's creation, or with the later time of a restore.
-fn run_out(state: &State, run: Revision) -> String {
-    let history = if run.incarnation == state.revision().incarnation { history(state) } else { 0 };
-    format!("{history:012}-{:020}", run.index)
-}
-
-fn run_in(state: &State, text: &str) -> Reply<Revision> {
-    let parts = text.split_once('-');
-    let parsed = parts.and_then(|(first, index)| Some((first.parse().ok()?, index.parse().ok()?)));
-    let (of, index): (u64, u64) =
-        parsed.ok_or_else(|| invalid(format!("{text:?} is not the number of a run")))?;
-    let incarnation = if of == history(state) { state.revision().incarnation } else { 0 };
-    Ok(Revision { incarnation, index })
-}
-
-fn history(state: &State) -> u64 {
-    let created = state.cluster().map_or(0, |cluster| cluster.created_at.0 / 1_000_000_000);
-    created.max(state.revision().incarnation)
 }

@@ -1,0 +1,30 @@
+//! The ids of a rotator's runs, which act as fencing tokens at the source of a credential.
+//!
+//! Invariant: a newer run has the lexically greater id, because sources compare ids as text.
+
+use keyhole_domain::Revision;
+
+use super::PlanError;
+use crate::State;
+
+pub fn format_run(state: &State, run: Revision) -> String {
+    let era = if run.incarnation == state.revision().incarnation { era(state) } else { 0 };
+    format!("{era:012}-{:020}", run.index)
+}
+
+/// A run of another era gets incarnation 0, so it is older than every current run.
+pub fn parse_run(state: &State, text: &str) -> Result<Revision, PlanError> {
+    let (run_era, index): (u64, u64) = text
+        .split_once('-')
+        .and_then(|(era, index)| Some((era.parse().ok()?, index.parse().ok()?)))
+        .ok_or_else(|| PlanError::invalid(format!("{text:?} is not the number of a run")))?;
+    let incarnation = if run_era == era(state) { state.revision().incarnation } else { 0 };
+    Ok(Revision { incarnation, index })
+}
+
+/// A new cluster has incarnation 1, but the source may remember runs of an earlier cluster. So an id
+/// starts with the time of the cluster's creation, or with the later time of a restore.
+fn era(state: &State) -> u64 {
+    let created = state.cluster().map_or(0, |cluster| cluster.created_at.0 / 1_000_000_000);
+    created.max(state.revision().incarnation)
+}

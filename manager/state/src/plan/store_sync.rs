@@ -1,0 +1,87 @@
+//! Decides which fields of an item in an external store get a new version.
+//!
+//! Invariant: a rollback lasts until a value of the item changes. A new stamp is not enough, because
+//! it also changes with labels, or with other items of the same file.
+
+use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
+
+use super::PlanError;
+use crate::{State, StoreItem};
+
+/// A field whose secret exists.
+#[derive(Debug, Clone, Copy)]
+pub struct KnownField {
+    pub id: SecretId,
+    pub next: Version,
+    current: Version,
+    /// The version that was last synced. `None` if the item did not have the field then.
+    synced: Option<Version>,
+    is_adopted: bool,
+}
+
+/// Looks up the secret of each field. Call this before comparing any value, because it rejects an item
+/// that may not write one of them. `seen` is the index at which the rotator read the item's state.
+pub fn known_fields<'a>(
+    state: &State,
+    item: &StoreItem,
+    names: impl IntoIterator<Item = &'a str>,
+    seen: u64,
+    adopt: bool,
+) -> Result<Vec<Option<KnownField>>, PlanError> {
+    state.check_seen(item, seen)?;
+    if !adopt {
+        state.check_store(item)?;
+    }
+    let mut known = Vec::new();
+    for text in names {
+        let name: SecretName = text.parse().map_err(PlanError::invalid)?;
+        if !text.starts_with(item.section.prefix()) {
+            return Err(PlanError::invalid(format!(
+                "secret {name} does not belong to section {}",
+                item.section
+            )));
+        }
+        let secret = state.secret_id(&name).and_then(|id| state.secrets().get(&id));
+        if let Some(secret) = secret {
+            state.check_field(secret, item, adopt)?;
+        }
+        known.push(secret.map(|secret| KnownField {
+            id: secret.id,
+            current: secret.current,
+            next: secret.last.next(),
+            synced: secret.origin.as_ref().and_then(|origin| origin.taken),
+            is_adopted: secret.origin.is_none(),
+        }));
+    }
+    Ok(known)
+}
+
+impl KnownField {
+    /// Whether the field was edited in the store since the last sync. `equals` says whether its value
+    /// there equals a stored version.
+    pub fn is_edited<E>(
+        &self,
+        equals: impl FnOnce(ValueKey) -> Result<bool, E>,
+    ) -> Result<bool, E> {
+        if self.is_adopted {
+            return Ok(false);
+        }
+        match self.synced {
+            Some(version) => Ok(!equals(ValueKey { secret: self.id, version })?),
+            None => Ok(true),
+        }
+    }
+
+    /// The stored version that stands for the field. `None` if the field needs a new version.
+    pub fn matching_version<E>(
+        &self,
+        is_item_edited: bool,
+        equals: impl FnOnce(ValueKey) -> Result<bool, E>,
+    ) -> Result<Option<Version>, E> {
+        if !is_item_edited && self.synced.is_some() {
+            return Ok(self.synced);
+        }
+        let is_current = equals(ValueKey { secret: self.id, version: self.current })?;
+        Ok(is_current.then_some(self.current))
+    }
+}
