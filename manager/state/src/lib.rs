@@ -39,6 +39,7 @@ mod rollout;
 mod rotation;
 mod row;
 mod scope;
+mod search;
 mod secret;
 mod service;
 mod service_batch;
@@ -82,6 +83,7 @@ pub use rollout::{
 pub use rotation::{Credential, CredentialLife, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};
 pub use scope::{Pattern, Scope, ScopeError, ScopedState};
+pub use search::SearchPage;
 pub use secret::{SealedValue, Secret, SecretVersion};
 pub use service::{Grant, Service, ServiceRequest, ServiceSpec};
 pub use service_batch::ServiceChange;

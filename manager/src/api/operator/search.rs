@@ -2,12 +2,12 @@
 //!
 //! Invariant: only the objects of the page are described, so the first page costs little however many there are.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::Labels;
 use keyhole_proto::v1;
 use keyhole_proto::v1::search_request::Of;
-use keyhole_state::ScopedState;
+use keyhole_state::{Node, ScopedState, SearchPage, Secret, Service, State};
 use tonic::Status;
 
 use super::{nodes, secrets, services};
@@ -19,114 +19,112 @@ use crate::status::invalid;
 
 type By = Authorized<act::Search>;
 
-const MAX_LIMIT: u32 = 1000;
-
 pub(super) async fn search(
     manager: &Manager,
     by: &By,
     request: v1::SearchRequest,
 ) -> Result<v1::SearchResults, Status> {
-    let wanted = request.text.to_lowercase();
-    let has = |text: &str| text.to_lowercase().contains(&wanted);
-    let fits = |name: &str, all: &Labels| {
-        has(name) || labels::visible(all).iter().any(|(key, value)| has(&format!("{key}={value}")))
-    };
+    let needle = request.text.to_lowercase();
     let mut found = v1::SearchResults::default();
     match request.of() {
         Of::Secrets => {
-            let piece = |scoped: ScopedState<'_>, after: &str, most| {
-                let all = scoped.state.secrets_by_name(after).take(PIECE);
-                let all = all.map(|it| {
-                    (
-                        it.name.as_str(),
-                        scoped.secret(it.id).filter(|it| fits(it.name.as_str(), &it.labels)),
-                    )
-                });
-                take(all, most, |secret| {
-                    // An input of a template would look as if nobody needed it.
-                    let users =
-                        scoped.state.carriers_of(secret.id).flat_map(|it| scoped.users_of(it.id));
-                    let services = BTreeSet::from_iter(users).into_iter().collect();
-                    v1::SecretInfo { services, ..secrets::info(scoped, secret) }
+            (found.secrets, found.next) =
+                collect_page(manager, by, &request, |page, scoped, after| {
+                    let batch = scoped.state.secrets_by_name(after).take(PIECE);
+                    page.scan(
+                        batch.map(|secret| {
+                            (secret.name.as_str(), secret_hit(scoped, secret, &needle))
+                        }),
+                    );
                 })
-            };
-            (found.secrets, found.next) = page(manager, by, &request, piece).await;
+                .await;
         }
         Of::Services => {
-            let piece = |scoped: ScopedState<'_>, after: &str, most| {
-                let all = scoped.state.services_by_name(after).take(PIECE);
-                let all = all.map(|it| {
-                    (
-                        it.name.as_str(),
-                        scoped.service(it.id).filter(|it| fits(it.name.as_str(), &it.spec.labels)),
-                    )
-                });
-                take(all, most, |service| services::info(scoped, service))
-            };
-            (found.services, found.next) = page(manager, by, &request, piece).await;
+            (found.services, found.next) =
+                collect_page(manager, by, &request, |page, scoped, after| {
+                    let batch = scoped.state.services_by_name(after).take(PIECE);
+                    page.scan(batch.map(|service| {
+                        (service.name.as_str(), service_hit(scoped, service, &needle))
+                    }));
+                })
+                .await;
         }
         Of::Nodes => {
             let sessions = ClusterSessions::gather_with_away(manager).await;
-            let piece = |scoped: ScopedState<'_>, after: &str, most| {
-                // Two nodes can have the same name.
-                let all = scoped
-                    .state
-                    .nodes()
-                    .values()
-                    .map(|node| (format!("{} {}", node.hostname, node.id), node));
-                let mut all: Vec<_> = all
-                    .filter(|(key, node)| {
-                        key.as_str() > after && fits(&node.hostname, &node.labels)
-                    })
-                    .collect();
-                all.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-                take(all.iter().map(|(key, node)| (key.as_str(), Some(*node))), most, |node| {
-                    nodes::info(&sessions, scoped.state, node)
+            (found.nodes, found.next) =
+                collect_page(manager, by, &request, |page, scoped, after| {
+                    let hits = matching_nodes(scoped.state, after, &needle);
+                    page.scan(hits.iter().map(|(key, node)| {
+                        (key.as_str(), Some(nodes::info(&sessions, scoped.state, node)))
+                    }));
                 })
-            };
-            (found.nodes, found.next) = page(manager, by, &request, piece).await;
+                .await;
         }
         Of::Unspecified => return Err(invalid("the kind of objects is missing")),
     }
     Ok(found)
 }
 
-/// The first hits with their keys, and the last key that was looked at.
-type Piece<R> = (Vec<(String, R)>, Option<String>);
-
-fn take<'a, T, R>(
-    all: impl Iterator<Item = (&'a str, Option<T>)>,
-    most: usize,
-    describe: impl Fn(T) -> R,
-) -> Piece<R> {
-    let mut last = None;
-    let hits = all
-        .inspect(|(key, _)| last = Some(*key))
-        .filter_map(|(key, hit)| Some((key.to_owned(), describe(hit?))));
-    (hits.take(most).collect(), last.map(str::to_owned))
+fn secret_hit(scoped: ScopedState<'_>, secret: &Secret, needle: &str) -> Option<v1::SecretInfo> {
+    if scoped.secret(secret.id).is_none() || !is_match(needle, secret.name.as_str(), &secret.labels)
+    {
+        return None;
+    }
+    // Include the users of results. Otherwise, an input of a template would look unused.
+    let users: BTreeSet<_> = scoped
+        .state
+        .carriers_of(secret.id)
+        .flat_map(|carrier| scoped.users_of(carrier.id))
+        .collect();
+    Some(v1::SecretInfo { services: users.into_iter().collect(), ..secrets::info(scoped, secret) })
 }
 
-/// The hits of one page, and the key after which the next one begins. That is always the key of a hit, because any
-/// other may be outside the caller's scope.
-async fn page<R>(
+fn service_hit(
+    scoped: ScopedState<'_>,
+    service: &Service,
+    needle: &str,
+) -> Option<v1::ServiceInfo> {
+    if scoped.service(service.id).is_none()
+        || !is_match(needle, service.name.as_str(), &service.spec.labels)
+    {
+        return None;
+    }
+    Some(services::info(scoped, service))
+}
+
+/// The keys include the id, because two nodes can have the same name.
+fn matching_nodes<'a>(state: &'a State, after: &str, needle: &str) -> BTreeMap<String, &'a Node> {
+    state
+        .nodes()
+        .values()
+        .map(|node| (format!("{} {}", node.hostname, node.id), node))
+        .filter(|(key, node)| {
+            key.as_str() > after && is_match(needle, &node.hostname, &node.labels)
+        })
+        .collect()
+}
+
+/// `needle` must be in lower case.
+fn is_match(needle: &str, name: &str, labels: &Labels) -> bool {
+    name.to_lowercase().contains(needle)
+        || labels::visible(labels)
+            .iter()
+            .any(|(key, value)| format!("{key}={value}").to_lowercase().contains(needle))
+}
+
+/// Returns the hits of one page, and the cursor field of the reply.
+async fn collect_page<R>(
     manager: &Manager,
     by: &By,
     request: &v1::SearchRequest,
-    piece: impl Fn(ScopedState<'_>, &str, usize) -> Piece<R>,
+    scan_batch: impl Fn(&mut SearchPage<R>, ScopedState<'_>, &str),
 ) -> (Vec<R>, String) {
-    let limit = request.limit.clamp(1, MAX_LIMIT) as usize;
-    let mut hits = Vec::new();
-    let mut after = Some(request.after.clone());
-    while let Some(start) = after.filter(|_| hits.len() <= limit) {
-        let (more, last) =
-            manager.read_scoped(by, |scoped| piece(scoped, &start, limit + 1 - hits.len()));
-        hits.extend(more);
-        after = last;
-        // No command can be applied during a piece.
+    let mut page = SearchPage::new(request.after.clone(), request.limit);
+    while let Some(after) = page.resume_after() {
+        manager.read_scoped(by, |scoped| scan_batch(&mut page, scoped, &after));
+        // No command can be applied during a batch.
         tokio::task::yield_now().await;
     }
-    let has_more = hits.len() > limit;
-    hits.truncate(limit);
-    let next = hits.last().filter(|_| has_more).map(|(key, _)| key.clone()).unwrap_or_default();
-    (hits.into_iter().map(|(_, hit)| hit).collect(), next)
+    let (hits, cursor) = page.finish();
+    (hits, cursor.unwrap_or_default())
 }
