@@ -15,6 +15,8 @@ pub mod secret_removal;
 pub mod service_spec;
 pub mod service_warnings;
 pub mod store_sync;
+#[cfg(test)]
+mod testing;
 
 use crate::Rejection;
 

@@ -74,3 +74,63 @@ pub fn explain_rejection(
 fn spec_grants(service: &Service, secret: SecretId) -> bool {
     service.spec.grants.iter().any(|grant| grant.secret == secret)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::service_spec::{GrantArgs, UpdateArgs};
+    use crate::plan::testing::{TestCluster, grant, scope, version};
+
+    /// The running service `web` has replaced `old_grant` with a grant of `new`.
+    fn after_replacing(
+        old_grant: GrantArgs<'_>,
+        keep_running: bool,
+    ) -> (TestCluster, [SecretId; 2]) {
+        let (mut cluster, ids) = TestCluster::with_secrets(["old", "new"]);
+        let web = cluster.create_service("web", &[old_grant]);
+        cluster.start_task(web, 3);
+        let args = UpdateArgs {
+            secret_rm: &["old".to_owned()],
+            secret_add: vec![grant("new")],
+            keep_running,
+            ..Default::default()
+        };
+        cluster.update(web, args).unwrap();
+        (cluster, ids)
+    }
+
+    fn removal_error(cluster: &mut TestCluster, id: SecretId) -> String {
+        let rejection = cluster.try_apply(Command::RemoveSecret { id }).unwrap_err();
+        explain_rejection(cluster.unscoped(), id, rejection).to_string()
+    }
+
+    #[test]
+    fn forgetting_the_previous_spec_allows_the_removal() {
+        let (mut cluster, [old, new]) = after_replacing(grant("old"), false);
+        assert!(removal_error(&mut cluster, old).contains("previous spec"));
+        assert!(!removal_error(&mut cluster, new).contains("previous spec"));
+        let (_, command) = next_previous_spec(cluster.unscoped(), old).unwrap();
+        cluster.apply(command);
+        assert_eq!(next_previous_spec(cluster.unscoped(), old), None);
+        cluster.apply(Command::RemoveSecret { id: old });
+    }
+
+    #[test]
+    fn a_pin_or_a_retained_grant_keeps_the_previous_spec() {
+        let pinned = GrantArgs { pinned: Some(version(1)), ..grant("old") };
+        let (cluster, [old, _]) = after_replacing(pinned, false);
+        assert_eq!(next_previous_spec(cluster.unscoped(), old), None);
+
+        let (mut cluster, [old, _]) = after_replacing(grant("old"), true);
+        assert_eq!(next_previous_spec(cluster.unscoped(), old), None);
+        assert!(removal_error(&mut cluster, old).contains("containers of web"));
+    }
+
+    #[test]
+    fn the_scope_must_cover_the_service_and_all_its_secrets() {
+        let (cluster, [old, _]) = after_replacing(grant("old"), false);
+        for scope in [scope("*", "api"), scope("old", "*")] {
+            assert_eq!(next_previous_spec(cluster.state.scoped_to(&scope), old), None);
+        }
+    }
+}

@@ -261,3 +261,96 @@ pub fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Result<
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::{TestCluster, grant};
+
+    fn targets(service: &Service) -> Vec<String> {
+        service.spec.grants.iter().map(|grant| grant.target.to_string()).collect()
+    }
+
+    #[test]
+    fn removal_matches_a_secret_and_its_fields_before_a_target() {
+        let (mut cluster, [db, _]) = TestCluster::with_secrets(["db", "tls"]);
+        cluster.create_template("user", &[db], Some("user"));
+        let grants = [
+            GrantArgs { target: Some("whole"), ..grant("db") },
+            grant("user"),
+            GrantArgs { target: Some("db"), ..grant("tls") },
+        ];
+        let web = cluster.create_service("web", &grants);
+        let remove = UpdateArgs { secret_rm: &["db".to_owned()], ..Default::default() };
+        assert_eq!(targets(cluster.update(web, remove.clone()).unwrap()), ["db"]);
+        assert!(targets(cluster.update(web, remove.clone()).unwrap()).is_empty());
+        assert!(matches!(cluster.update(web, remove), Err(PlanError::NotFound(_))));
+    }
+
+    #[test]
+    fn an_error_does_not_echo_what_looks_like_a_value() {
+        let (mut cluster, []) = TestCluster::with_secrets([]);
+        let web = cluster.create_service("web", &[]);
+        let remove = UpdateArgs { secret_rm: &["db=hunter2".to_owned()], ..Default::default() };
+        assert!(!cluster.update(web, remove).unwrap_err().to_string().contains("hunter2"));
+    }
+
+    #[test]
+    fn a_grant_that_differs_only_in_reads_replaces_the_existing_one() {
+        let (mut cluster, _) = TestCluster::with_secrets(["db"]);
+        let web = cluster.create_service("web", &[grant("db")]);
+        let secret_add = vec![GrantArgs { reads: "each-use", ..grant("db") }];
+        let add = UpdateArgs { secret_add, ..Default::default() };
+        let grants = &cluster.update(web, add.clone()).unwrap().spec.grants;
+        assert!(matches!(grants[..], [Grant { reads: ReadPattern::EachUse, .. }]));
+        assert!(matches!(cluster.update(web, add), Err(PlanError::Rejected(_))));
+    }
+
+    #[test]
+    fn a_retained_grant_is_revoked_unless_it_is_added_again() {
+        let (mut cluster, _) = TestCluster::with_secrets(["db"]);
+        let web = cluster.create_service("web", &[grant("db")]);
+        cluster.start_task(web, 3);
+        let remove = UpdateArgs { secret_rm: &["db".to_owned()], ..Default::default() };
+        let service = cluster
+            .update(web, UpdateArgs { keep_running: true, ..remove.clone() })
+            .unwrap()
+            .clone();
+        for (secret_add, expected) in [(vec![], 1), (vec![grant("db")], 0)] {
+            let args = UpdateArgs { secret_add, ..remove.clone() };
+            match args.command(cluster.unscoped(), &service) {
+                Ok(Command::UpdateService {
+                    running: RunningTasks::Follow { revoked }, ..
+                }) => assert_eq!(revoked.len(), expected),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_stale_index_is_rejected() {
+        let (mut cluster, []) = TestCluster::with_secrets([]);
+        let web = cluster.create_service("web", &[]);
+        let args = UpdateArgs { expected: Some(cluster.state.index()), ..Default::default() };
+        cluster.update(web, args.clone()).unwrap();
+        let error = cluster.update(web, args).unwrap_err();
+        assert!(matches!(error, PlanError::Rejected(Rejection::OutOfSequence { .. })));
+    }
+
+    #[test]
+    fn lists_apply_removals_first_and_skip_duplicates() {
+        let added = ["2".to_owned(), "1".to_owned()];
+        assert_eq!(edit_list(&[1, 2], &added[1..], &added, u8::to_string), Ok(vec![2, 1]));
+        assert_eq!(
+            edit_list(&[1], &added, &[], u8::to_string),
+            Err(PlanError::NotFound("2".to_owned()))
+        );
+    }
+
+    #[test]
+    fn restart_on_rotate_needs_level_2() {
+        let labels = [(OnRotate::LABEL.to_owned(), "restart".to_owned())].into();
+        assert!(check_on_rotate(&labels, 1).is_err());
+        assert_eq!(check_on_rotate(&labels, 2), Ok(()));
+    }
+}

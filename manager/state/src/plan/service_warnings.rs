@@ -66,3 +66,27 @@ fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Op
         ),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::{TestCluster, grant};
+
+    fn warnings(constraints: &[&str]) -> String {
+        let (mut cluster, _) = TestCluster::with_secrets(["db"]);
+        let web = cluster.create_service("web", &[grant("db")]);
+        cluster.start_task(web, 3);
+        let service = &cluster.state.services()[&web];
+        let mut spec = service.spec.request();
+        spec.constraints = constraints.iter().map(|text| text.parse().unwrap()).collect();
+        constraint_warnings(&cluster.state, &service.name, &spec).join("\n")
+    }
+
+    #[test]
+    fn missing_unmet_and_contradictory_constraints_are_reported() {
+        assert_eq!(warnings(&["node.hostname==n0"]), "");
+        assert!(warnings(&[]).contains("has no constraint"));
+        assert!(warnings(&["node.hostname==n1"]).contains("cannot start yet"));
+        assert!(warnings(&["node.hostname==n0", "node.hostname==n1"]).contains("runs nowhere"));
+    }
+}
