@@ -150,3 +150,60 @@ pub fn labels_with_import(
     let imports = TakenVersions::of(labels).unwrap_or_default().with(origin, version);
     edit_labels(labels, &[], &[(TakenVersions::LABEL.to_owned(), imports.to_string())].into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+    use crate::plan::testing::{TestCluster, version};
+
+    /// A secret with versions 1 to 3, whose version `imported` came from the origin `host`.
+    fn existing(imported: u64, origin: Option<&str>) -> ExistingSecret {
+        let (mut cluster, [id]) = TestCluster::with_secrets(["db"]);
+        cluster.rotate(id);
+        cluster.rotate(id);
+        let labels = labels_with_import(&Labels::default(), "host", version(imported)).unwrap();
+        cluster.apply(Command::SetSecretLabels { id, expected: cluster.state.index(), labels });
+        let found = find_existing(cluster.unscoped(), ["db"], &BTreeMap::new(), origin, |_| None);
+        found.unwrap().remove(0).unwrap()
+    }
+
+    #[test]
+    fn only_an_edited_file_rotates_its_secret() {
+        for (imported, origin, equal, expected, to_record) in [
+            (1, None, 3, ApplyAction::UpToDate, None),
+            (1, None, 1, ApplyAction::Rotate, None),
+            (1, Some("host"), 1, ApplyAction::KeepUnedited(version(1)), None),
+            (1, Some("host"), 2, ApplyAction::Rotate, None),
+            (1, Some("host"), 3, ApplyAction::UpToDate, Some(3)),
+            (1, Some("new"), 2, ApplyAction::KeepUnedited(version(2)), Some(2)),
+            (1, Some("new"), 4, ApplyAction::Rotate, None),
+            (9, Some("host"), 4, ApplyAction::KeepUnknown, None),
+        ] {
+            let secret = existing(imported, origin);
+            let action = secret.action(|stored| Ok::<_, ()>(stored == version(equal)));
+            assert_eq!(action, Ok(expected), "{imported} {origin:?} {equal}");
+            assert_eq!(secret.unrecorded_import(expected), to_record.map(version));
+        }
+    }
+
+    #[test]
+    fn only_an_explicit_date_replaces_a_recorded_expiry() {
+        let mut secret = existing(1, None);
+        assert!(secret.needs_expiry(Timestamp(5), false));
+        secret.expires_at = Some(Timestamp(5));
+        assert!(!secret.needs_expiry(Timestamp(5), true));
+        assert!(!secret.needs_expiry(Timestamp(6), false));
+        assert!(secret.needs_expiry(Timestamp(6), true));
+    }
+
+    #[test]
+    fn a_whole_id_is_a_duplicate_of_the_name_but_a_prefix_is_a_new_secret() {
+        let (cluster, [id]) = TestCluster::with_secrets(["db"]);
+        let find = |other| {
+            find_existing(cluster.unscoped(), ["db", other], &BTreeMap::new(), None, |_| None)
+        };
+        assert!(matches!(find(id.as_str()), Err(PlanError::Rejected(Rejection::Twice { .. }))));
+        assert!(matches!(find(&id.as_str()[..12]).unwrap()[..], [Some(_), None]));
+    }
+}

@@ -169,3 +169,88 @@ pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<St
         None => "this ends the trial of a secret outside your scope".to_owned(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+    use crate::plan::service_spec::GrantArgs;
+    use crate::plan::testing::{TestCluster, grant, scope, version};
+
+    #[test]
+    fn a_live_reader_on_a_recent_node_is_chosen() {
+        let (mut cluster, [db]) = TestCluster::with_secrets(["db"]);
+        let web = cluster.create_service("web", &[grant("db")]);
+        assert!(candidates(cluster.unscoped(), &[db].into()).is_err());
+        let [_, first, second] = [1, 2, 3].map(|level| cluster.start_task(web, level));
+        let services = candidates(cluster.unscoped(), &[db].into()).unwrap();
+        assert_eq!(services[0].tasks.len(), 2);
+        for reader in [first, second] {
+            let best = services[0].best(|task, _| {
+                Some(TaskActivity {
+                    has_readers: task == reader,
+                    has_holders: task != reader,
+                    has_read: true,
+                })
+            });
+            assert_eq!(best, Ok(reader));
+        }
+        assert!(services[0].best(|_, _| None).is_err());
+    }
+
+    #[test]
+    fn a_task_must_be_in_scope_and_have_a_long_enough_prefix() {
+        let (mut cluster, [db]) = TestCluster::with_secrets(["db"]);
+        let web = cluster.create_service("web", &[grant("db")]);
+        let task = cluster.start_task(web, 3);
+        let scope = scope("*", "api");
+        let find = |scoped, length| {
+            find_tasks(scoped, &[db].into(), &[task.as_str()[..length].to_owned()])
+        };
+        assert_eq!(find(cluster.unscoped(), SHORT_ID_LEN), Ok([task].into()));
+        assert!(find(cluster.unscoped(), SHORT_ID_LEN - 1).is_err());
+        assert!(find(cluster.state.scoped_to(&scope), SHORT_ID_LEN).is_err());
+        assert!(candidates(cluster.state.scoped_to(&scope), &[db].into()).is_err());
+    }
+
+    #[test]
+    fn a_service_with_a_pinned_grant_needs_no_canary() {
+        let (mut cluster, [db]) = TestCluster::with_secrets(["db"]);
+        let web = cluster.create_service("web", &[grant("db")]);
+        cluster.create_service("idle", &[grant("db")]);
+        let pinned = cluster
+            .create_service("pinned", &[GrantArgs { pinned: Some(version(1)), ..grant("db") }]);
+        let tasks = [web, pinned].map(|service| cluster.start_task(service, 3));
+        cluster.start_canary(db, tasks[0]);
+        let state = &cluster.state;
+        let canaries = &state.secrets()[&db].trial.as_ref().unwrap().canaries;
+        assert_eq!(
+            uncovered_services(cluster.unscoped(), db, canaries),
+            ["idle".to_owned()].into()
+        );
+        let patterns = tasks.map(|task| read_pattern(state, &state.tasks()[&task], db));
+        assert_eq!(patterns, [Some(ReadPattern::Once), None]);
+    }
+
+    #[test]
+    fn only_a_canary_without_a_verdict_counts_as_abandoned() {
+        for verdict in [Some(true), Some(false), None] {
+            let (mut cluster, [id]) = TestCluster::with_secrets(["db"]);
+            let web = cluster.create_service("web", &[grant("db")]);
+            let task = cluster.start_task(web, 3);
+            cluster.start_canary(id, task);
+            let canary = ValueKey { secret: id, version: version(2) };
+            assert_eq!(abandoned_warning(cluster.unscoped(), canary), None);
+            match verdict {
+                Some(has_passed) => cluster.apply(Command::EndTrial {
+                    id,
+                    version: canary.version,
+                    has_passed,
+                    reason: "test".to_owned(),
+                }),
+                None => cluster.rotate(id),
+            }
+            assert_eq!(abandoned_warning(cluster.unscoped(), canary).is_some(), verdict.is_none());
+        }
+    }
+}

@@ -49,3 +49,31 @@ pub fn mismatch_record(
     });
     Some(Mismatch { certificate, key, matching_certificate, matching_key, is_forced })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::{TestCluster, grant, version};
+
+    #[test]
+    fn partners_share_a_service_or_a_template() {
+        let (mut cluster, [cert, granted, bundled, _]) =
+            TestCluster::with_secrets(["cert", "granted", "bundled", "unrelated"]);
+        cluster.create_template("bundle", &[cert, bundled], None);
+        cluster.create_service("web", &[grant("bundle"), grant("granted")]);
+        assert_eq!(possible_partners(&cluster.state, &[cert].into()), [granted, bundled].into());
+    }
+
+    #[test]
+    fn a_second_mismatch_keeps_the_last_matching_versions() {
+        let (mut cluster, pair @ [cert, _]) = TestCluster::with_secrets(["cert", "key"]);
+        let first = mismatch_record(&cluster.state, &[], pair, &[(cert, version(2))].into(), false)
+            .unwrap();
+        cluster.rotate(cert);
+        let second =
+            mismatch_record(&cluster.state, &[first], pair, &[(cert, version(3))].into(), false)
+                .unwrap();
+        assert_eq!(second.certificate.version, version(3));
+        assert_eq!(second.matching_certificate, version(1));
+    }
+}

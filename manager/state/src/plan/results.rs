@@ -151,3 +151,45 @@ impl RenderBudget {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::{TestCluster, scope, version};
+
+    #[test]
+    fn a_template_is_rendered_once_from_new_and_current_inputs() {
+        let (mut cluster, [a, b, c]) = TestCluster::with_secrets(["a", "b", "c"]);
+        let result = cluster.create_template("all", &[a, b, c], None);
+        cluster.create_template("unaffected", &[b], None);
+        let changed = [cluster.next_version(a), cluster.next_version(c)];
+        let templates = affected_templates(cluster.unscoped(), &changed);
+        assert_eq!(templates.len(), 1);
+        let pending = &templates[0].pending;
+        assert_eq!(pending.key, ValueKey { secret: result, version: version(2) });
+        let inputs: Vec<_> = pending.inputs.iter().map(|input| input.key.version.get()).collect();
+        assert_eq!(inputs, [2, 1, 2]);
+    }
+
+    #[test]
+    fn errors_blame_the_changed_input_and_hide_names_outside_the_scope() {
+        let (mut cluster, [mine, theirs]) = TestCluster::with_secrets(["mine", "theirs"]);
+        cluster.create_template("config", &[mine, theirs], None);
+        let scope = scope("mine", "*");
+        let templates =
+            affected_templates(cluster.state.scoped_to(&scope), &[cluster.next_version(mine)]);
+        let placeholder = Placeholder { input: 1, functions: Vec::new(), line: 1, is_alone: true };
+        assert_eq!(templates[0].pending.blamed_input(&placeholder), mine);
+        assert_eq!(
+            templates[0].pending.describe(&placeholder, &"is bad"),
+            "a secret outside your scope: a template outside your scope: the value is bad"
+        );
+    }
+
+    #[test]
+    fn the_budget_is_cumulative() {
+        let mut budget = RenderBudget::default();
+        assert_eq!(budget.spend(MAX_RENDER_BYTES), Ok(()));
+        assert!(budget.spend(1).is_err());
+    }
+}

@@ -101,3 +101,46 @@ pub fn split_item_warnings(
     }
     warnings
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::{TestCluster, grant, version};
+
+    #[test]
+    fn the_command_depends_on_the_target_and_the_cluster_level() {
+        let (mut cluster, [id]) = TestCluster::with_secrets(["db"]);
+        cluster.rotate(id);
+        let command = |to: Option<u64>, level, results| {
+            let plan = RollbackPlan::new(&cluster.state, &[(id, to.map(version))]).unwrap();
+            plan.command(level, results, Vec::new())
+        };
+        assert!(matches!(command(None, 3, vec![]), Some(Command::RollbackSecret { to: None, .. })));
+        assert!(matches!(
+            command(Some(1), 2, vec![]),
+            Some(Command::RollbackSecret { to: Some(_), .. })
+        ));
+        assert!(matches!(command(Some(1), 3, vec![]), Some(Command::RollbackSecrets { .. })));
+        assert_eq!(command(Some(2), 2, vec![]), None);
+        let results = vec![RenderedResult::Changed(cluster.next_version(id))];
+        assert!(matches!(command(None, 3, results), Some(Command::RollbackSecrets { .. })));
+    }
+
+    #[test]
+    fn a_rollback_during_a_canary_keeps_the_current_version() {
+        let (mut cluster, [id]) = TestCluster::with_secrets(["db"]);
+        cluster.rotate(id);
+        let web = cluster.create_service("web", &[grant("db")]);
+        let task = cluster.start_task(web, 3);
+        cluster.start_canary(id, task);
+        let plan = RollbackPlan::new(&cluster.state, &[(id, None)]).unwrap();
+        assert_eq!(plan.targets, [ValueKey { secret: id, version: version(2) }]);
+        assert!(plan.items.is_empty());
+
+        let secret = &cluster.state.secrets()[&id];
+        for to in [None, Some(2), Some(3)] {
+            assert_eq!(decided_canary(secret, to.map(version)), Some(version(3)));
+        }
+        assert_eq!(decided_canary(secret, Some(version(1))), None);
+    }
+}

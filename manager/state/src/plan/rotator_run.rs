@@ -28,3 +28,21 @@ fn era(state: &State) -> u64 {
     let created = state.cluster().map_or(0, |cluster| cluster.created_at.0 / 1_000_000_000);
     created.max(state.revision().incarnation)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::TestCluster;
+
+    #[test]
+    fn ids_round_trip_and_sort_by_age() {
+        let (TestCluster { state }, []) = TestCluster::with_secrets([]);
+        let runs =
+            [(0, 99), (1, 9), (1, 10)].map(|(incarnation, index)| Revision { incarnation, index });
+        let ids = runs.map(|run| format_run(&state, run));
+        assert!(ids.is_sorted());
+        assert_eq!(ids[1], "000000001000-00000000000000000009");
+        assert_eq!(ids.map(|id| parse_run(&state, &id).unwrap()), runs);
+        assert!(parse_run(&state, "1000").is_err());
+    }
+}

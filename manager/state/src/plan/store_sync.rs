@@ -85,3 +85,48 @@ impl KnownField {
         Ok(is_current.then_some(self.current))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::testing::{TestCluster, version};
+
+    fn equal_to(number: u64) -> impl FnOnce(ValueKey) -> Result<bool, ()> {
+        move |key| Ok(key.version == version(number))
+    }
+
+    #[test]
+    fn a_rollback_lasts_until_the_item_is_edited() {
+        let field = KnownField {
+            id: SecretId::from_entropy([1; 16]),
+            current: version(1),
+            synced: Some(version(2)),
+            next: version(3),
+            is_adopted: false,
+        };
+        assert_eq!(field.is_edited(equal_to(2)), Ok(false));
+        assert_eq!(field.is_edited(equal_to(1)), Ok(true));
+        assert_eq!(field.matching_version(false, equal_to(2)), Ok(Some(version(2))));
+        assert_eq!(field.matching_version(true, equal_to(2)), Ok(None));
+        assert_eq!(field.matching_version(true, equal_to(1)), Ok(Some(version(1))));
+        assert_eq!(KnownField { synced: None, ..field }.is_edited(equal_to(2)), Ok(true));
+    }
+
+    #[test]
+    fn an_existing_secret_must_be_adopted_and_is_no_edit_of_the_item() {
+        let (TestCluster { state }, _) = TestCluster::with_secrets(["shop.db.user"]);
+        let item = StoreItem {
+            section: "shop.*".parse().unwrap(),
+            store: "vault secret/shop".to_owned(),
+            address: None,
+            name: "db".to_owned(),
+            stamp: "1".to_owned(),
+        };
+        assert!(known_fields(&state, &item, ["other.db.user"], 0, true).is_err());
+        assert!(known_fields(&state, &item, ["shop.db.user"], 0, false).is_err());
+        let field = known_fields(&state, &item, ["shop.db.user"], 0, true).unwrap()[0].unwrap();
+        assert_eq!(field.is_edited(equal_to(2)), Ok(false));
+        assert_eq!(field.matching_version(false, equal_to(1)), Ok(Some(version(1))));
+        assert_eq!(field.matching_version(false, equal_to(2)), Ok(None));
+    }
+}

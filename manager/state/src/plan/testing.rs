@@ -126,4 +126,22 @@ impl TestCluster {
         })));
         id
     }
+
+    pub(super) fn next_version(&self, id: SecretId) -> RotateItem {
+        RotateItem { id, version: self.state.secrets()[&id].last.next(), value: sealed() }
+    }
+
+    pub(super) fn rotate(&mut self, id: SecretId) {
+        let items = vec![self.next_version(id)];
+        self.apply(Command::RotateSecrets { items, results: Vec::new(), mismatches: Vec::new() });
+    }
+
+    pub(super) fn start_canary(&mut self, id: SecretId, task: TaskId) {
+        self.apply(Command::BeginTrial {
+            items: vec![self.next_version(id)],
+            results: Vec::new(),
+            tasks: [task].into(),
+            mismatches: Vec::new(),
+        });
+    }
 }
