@@ -84,3 +84,69 @@ fn describe(scoped: ScopedState<'_>, holders: &[Holder]) -> Vec<String> {
     }
     reasons
 }
+
+#[cfg(test)]
+mod tests {
+    use keyhole_domain::{HoldKind, ServiceId, Timestamp};
+    use keyhole_state::{Command, Scope, ServiceRequest};
+
+    use super::*;
+    use crate::testing::{apply, state_with_secret};
+    use crate::{HeldVersion, Process};
+
+    const CURRENT: Option<Version> = Some(Version::FIRST);
+
+    /// The blockers of `version`, if the service `web` holds the current version for these reasons.
+    fn blockers(scope: &Scope, version: Option<Version>, reasons: &[Reason]) -> Vec<String> {
+        let (mut state, secret) = state_with_secret();
+        let id = ServiceId::from_entropy([1; 16]);
+        let name = "web".parse().unwrap();
+        apply(&mut state, Command::CreateService { id, name, spec: ServiceRequest::default() });
+        let holders = reasons.iter().map(|reason| Holder {
+            service: "web".to_owned(),
+            service_id: Some(id),
+            node: None,
+            task: None,
+            carrier: secret,
+            version: HeldVersion::Exactly(Version::FIRST),
+            reason: reason.clone(),
+        });
+        revocation_blockers(
+            state.scoped_to(scope),
+            &state.secrets()[&secret],
+            version,
+            holders.collect(),
+        )
+    }
+
+    #[test]
+    fn only_holders_of_the_version_block() {
+        assert_eq!(blockers(&Scope::ALL, CURRENT, &[Reason::Pin]), ["service web pins it"]);
+        assert!(blockers(&Scope::ALL, Version::new(2), &[Reason::Pin]).is_empty());
+        assert!(blockers(&Scope::ALL, None, &[Reason::Pin]).is_empty());
+        assert!(blockers(&Scope::ALL, CURRENT, &[Reason::FilePending]).is_empty());
+    }
+
+    #[test]
+    fn a_service_outside_the_scope_blocks_anonymously() {
+        let scope = Scope::new(&[], &["api".to_owned()]).unwrap();
+        assert_eq!(
+            blockers(&scope, CURRENT, &[Reason::Pin]),
+            ["service one outside your scope pins it"]
+        );
+    }
+
+    #[test]
+    fn a_process_counts_once_and_explains_a_copy() {
+        let process = Reason::Process(Process {
+            pid: Some(7),
+            program: "app".to_owned(),
+            version: Ok(Version::FIRST),
+            kind: HoldKind::Read,
+            read_at: Timestamp(1),
+            more: 2,
+        });
+        let reasons = [process.clone(), process, Reason::Copy];
+        assert_eq!(blockers(&Scope::ALL, CURRENT, &reasons), ["3 programs still have it"]);
+    }
+}

@@ -19,6 +19,8 @@ mod reports;
 pub mod rollout;
 mod routes;
 pub mod service_file;
+#[cfg(test)]
+mod testing;
 
 pub use caller::{Caller, Effect};
 pub use carrier::Carrier;

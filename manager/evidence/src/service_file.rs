@@ -181,3 +181,73 @@ fn plan_removal(state: &State, service: &Service) -> (ServiceChange, ServiceDiff
         ServiceChange { id: service.id, name: name.clone(), expected: service.index, spec: None };
     (change, ServiceDiff { name, kind: DiffKind::Removed, differences: Vec::new(), warnings })
 }
+
+#[cfg(test)]
+mod tests {
+    use keyhole_state::plan::service_spec::GrantArgs;
+    use keyhole_state::{Command, Scope};
+
+    use super::DiffKind::{Created, Removed, Unchanged, Updated};
+    use super::*;
+    use crate::testing::{apply, state_with_secret};
+
+    fn file<'a>(owner: &'a str, names: &[&'a str]) -> ServiceFile<'a> {
+        let services = names.iter().map(|name| ServiceArgs {
+            name,
+            labels: [(SERVICE_FILE_LABEL.to_owned(), owner.to_owned())].into(),
+            grants: vec![GrantArgs { source: "db", mode: 0o444, ..Default::default() }],
+            ..Default::default()
+        });
+        ServiceFile { owner: Some(owner), services: services.collect(), prune: false }
+    }
+
+    fn apply_file(state: &mut State, file: &ServiceFile<'_>) -> Result<Vec<DiffKind>, FileError> {
+        let mut seed = u128::from(state.index()) << 64;
+        let FilePlan { changes, diffs } = file.plan(state.scoped_to(&Scope::ALL), || {
+            seed += 1;
+            Ok(ServiceId::from_entropy(seed.to_be_bytes()))
+        })?;
+        assert_eq!(changes.len(), diffs.iter().filter(|diff| diff.kind != Unchanged).count());
+        apply(state, Command::ApplyServices { changes });
+        Ok(diffs.iter().map(|diff| diff.kind).collect())
+    }
+
+    #[test]
+    fn prune_removes_only_the_files_own_services() {
+        let (mut state, _) = state_with_secret();
+        apply_file(&mut state, &file("blog", &["cms"])).unwrap();
+        assert_eq!(apply_file(&mut state, &file("shop", &["web", "api"])).unwrap(), [Created; 2]);
+        let mut shop = file("shop", &["web"]);
+        assert_eq!(apply_file(&mut state, &shop).unwrap(), [Unchanged]);
+        shop.prune = true;
+        assert_eq!(apply_file(&mut state, &shop).unwrap(), [Unchanged, Removed]);
+    }
+
+    #[test]
+    fn another_files_service_may_be_listed_but_not_changed() {
+        let (mut state, _) = state_with_secret();
+        apply_file(&mut state, &file("blog", &["cms"])).unwrap();
+        let mut shop = file("shop", &["cms"]);
+        assert_eq!(apply_file(&mut state, &shop).unwrap(), [Unchanged]);
+        shop.services[0].grants.clear();
+        assert!(apply_file(&mut state, &shop).unwrap_err().message.contains("belongs to the file"));
+    }
+
+    #[test]
+    fn a_field_that_does_not_exist_yet_is_a_difference() {
+        let (mut state, _) = state_with_secret();
+        let mut shop = file("shop", &["web"]);
+        apply_file(&mut state, &shop).unwrap();
+        shop.services[0].grants[0].field = Some("user");
+        assert_eq!(apply_file(&mut state, &shop).unwrap(), [Updated]);
+    }
+
+    #[test]
+    fn an_error_locates_its_service_and_grant() {
+        let (mut state, _) = state_with_secret();
+        let mut shop = file("shop", &["web", "api"]);
+        shop.services[1].grants[0].source = "no_such";
+        let error = apply_file(&mut state, &shop).unwrap_err();
+        assert_eq!((error.service, error.grant), (1, Some(0)));
+    }
+}
