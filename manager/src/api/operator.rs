@@ -241,14 +241,14 @@ macro_rules! operator_api {
                 &self,
                 request: Request<v1::ListRequest>,
             ) -> Result<Response<v1::ProblemList>, Status> {
-                self.status(&request).map(problems::of_locked).map(Response::new)
+                self.status(&request).map(problems::locked_list).map(Response::new)
             }
 
             async fn unlock(
                 &self,
                 request: Request<v1::UnlockRequest>,
             ) -> Result<Response<v1::UnlockReply>, Status> {
-                self.take_key(request).await.map(Response::new)
+                self.unlock_with_request(request).await.map(Response::new)
             }
 
             type WatchDeliveryStream = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
@@ -285,10 +285,10 @@ operator_api! {
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
     rollout_status(RolloutStatusRequest) -> RolloutList: SecretStatus, rollouts::status;
     list_old_versions(ListRequest) -> OldVersionList: ListOldVersions, secret_status::old_versions;
-    ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::ask;
+    ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::request_rotation;
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;
-    follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::follow;
+    follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::sync_step;
     apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, ended_canaries::with_warnings;
     create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, ended_canaries::with_warnings;
     update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, ended_canaries::with_warnings;
@@ -296,13 +296,13 @@ operator_api! {
     remove_service(ObjectRequest) -> Removed: RemoveService, services::remove, ended_canaries::with_warnings;
     list_services(ListRequest) -> ServiceList: ListServices, services::list;
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
-    service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::of_service;
+    service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::list_for_service;
     search(SearchRequest) -> SearchResults: Search, search::search;
     list_nodes(ListRequest) -> NodeList: ListNodes, nodes::list;
     inspect_node(ObjectRequest) -> NodeInfo: InspectNode, nodes::inspect;
     update_node(UpdateNodeRequest) -> NodeInfo: UpdateNode, nodes::update;
     remove_node(RemoveNodeRequest) -> Removed: RemoveNode, nodes::remove;
-    node_tasks(ObjectRequest) -> TaskList: NodeTasks, tasks::of_node;
+    node_tasks(ObjectRequest) -> TaskList: NodeTasks, tasks::list_for_node;
     update_cluster(UpdateClusterRequest) -> ClusterInfo: UpdateCluster, cluster::update;
     find_managers(FindManagersRequest) -> FoundManagers: FindManagers, managers::find_managers;
     promote_manager(ObjectRequest) -> ManagerInfo: PromoteManager, managers::promote;
@@ -321,5 +321,5 @@ operator_api! {
     inspect_operator(ObjectRequest) -> OperatorInfo: InspectOperator, operators::inspect;
     remove_operator(ObjectRequest) -> Removed: RemoveOperator, operators::remove;
     audit_heads(AuditHeadsRequest) -> AuditHeadsReply: AuditHeads, audits::heads;
-    ask_audit(AuditQuestion) -> AuditAnswer: AskAudit, audit_questions::ask;
+    ask_audit(AuditQuestion) -> AuditAnswer: AskAudit, audit_questions::query;
 }

@@ -19,34 +19,34 @@ use crate::manager::Manager;
 use crate::reads::{self, Inquiry};
 use crate::status::{invalid, rejected};
 
-type Caller = Authorized<act::AskAudit>;
+type By = Authorized<act::AskAudit>;
 
 /// The longest name in a question, in bytes.
-const MAX_NAME: usize = 512;
+const MAX_NAME_BYTES: usize = 512;
 
-pub(super) async fn ask(
+pub(super) async fn query(
     manager: &Manager,
-    by: &Caller,
-    mut question: v1::AuditQuestion,
+    by: &By,
+    mut query: v1::AuditQuestion,
 ) -> Result<v1::AuditAnswer, Status> {
-    question.secret_id.clear();
-    let v1::AuditQuestion { secret, service, node, actor, .. } = &question;
-    if [secret, service, node, actor].iter().any(|name| name.len() > MAX_NAME) {
-        return Err(invalid(format!("a name has more than {MAX_NAME} bytes")));
+    query.secret_id.clear();
+    let v1::AuditQuestion { secret, service, node, actor, .. } = &query;
+    if [secret, service, node, actor].iter().any(|name| name.len() > MAX_NAME_BYTES) {
+        return Err(invalid(format!("a name has more than {MAX_NAME_BYTES} bytes")));
     }
     let parties = [service, node, actor].iter().filter(|name| !name.is_empty()).count();
-    match question.kind() {
-        AuditKind::Tail => return history::of_own_files(manager, by, &question, by.scope()).await,
-        AuditKind::Access => return access(manager, by, question).await,
+    match query.kind() {
+        AuditKind::Tail => return history::of_own_files(manager, by, &query, by.scope()).await,
+        AuditKind::Access => return access(manager, by, query).await,
         AuditKind::Exposed if parties != 1 => {
             return Err(invalid("give one of --node, --service and --operator"));
         }
         _ => {}
     }
-    let unknown = manager.read_scoped(by, |scoped| resolve(scoped, &mut question));
-    let mut answer = history::of_cluster(manager, by, &question, by.scope()).await?;
-    // The rows for `unused` are about all secrets.
-    let has_rows = !answer.rows.is_empty() && question.kind() != AuditKind::Unused;
+    let unknown = manager.read_scoped(by, |scoped| resolve_names(scoped, &mut query));
+    let mut answer = history::of_cluster(manager, by, &query, by.scope()).await?;
+    // The rows for `unused_grants` are about all secrets.
+    let has_rows = !answer.rows.is_empty() && query.kind() != AuditKind::Unused;
     if let Some(unknown) = unknown
         && !answer.is_known
         && !has_rows
@@ -58,11 +58,11 @@ pub(super) async fn ask(
             gap.unwrap_or_default()
         )));
     }
-    match question.kind() {
-        AuditKind::Unused => return Ok(unused(manager, by, &question, answer).await),
+    match query.kind() {
+        AuditKind::Unused => return Ok(unused_grants(manager, by, &query, answer).await),
         AuditKind::Exposed => {
             // Managers of 0.3 do not filter these rows.
-            answer.rows.retain(|row| is_wanted(&question.secret, &row.secret));
+            answer.rows.retain(|row| matches_filter(&query.secret, &row.secret));
             still_in_use::complete(manager, by, &mut answer).await?;
         }
         _ => {}
@@ -70,32 +70,33 @@ pub(super) async fn ask(
     Ok(answer)
 }
 
-fn is_wanted(filter: &str, name: &str) -> bool {
+fn matches_filter(filter: &str, name: &str) -> bool {
     filter.is_empty() || filter == name
 }
 
 /// Replaces the ids of secrets and services by their names. Returns the first name that the state does not know.
-fn resolve(scoped: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<String> {
+fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Option<String> {
     let state = scoped.state;
-    let secret = scoped.find_secret(&question.secret, LookupIntent::Grant);
-    let service =
-        scoped.find_service(&question.service, LookupIntent::Grant).map(|it| it.name.to_string());
+    let secret = scoped.find_secret(&query.secret, LookupIntent::Grant);
+    let service = scoped
+        .find_service(&query.service, LookupIntent::Grant)
+        .map(|service| service.name.to_string());
     let is_node = |text: &str| {
-        state.nodes().values().any(|it| names_node(text, it.id.as_str(), &it.hostname))
+        state.nodes().values().any(|node| names_node(text, node.id.as_str(), &node.hostname))
     };
-    let actor = question.actor.as_str();
+    let actor = query.actor.as_str();
     let is_service = scoped.find_service(actor, LookupIntent::Grant).is_ok();
     let is_uid = parse_uid(actor).is_some();
-    let (kind_of_actor, is_actor) = match question.kind() {
+    let (kind_of_actor, is_actor) = match query.kind() {
         AuditKind::Reads => ("service, node or program", is_service || is_node(actor)),
         AuditKind::Unused => ("service", is_service),
         _ => ("operator", state.find_operator(actor).is_ok() || is_node(actor) || is_uid),
     };
     let unknown = [
-        ("secret", question.secret.as_str(), secret.is_ok()),
-        ("service", &question.service, service.is_ok()),
-        ("node", &question.node, is_node(&question.node)),
-        (kind_of_actor, &question.actor, is_actor),
+        ("secret", query.secret.as_str(), secret.is_ok()),
+        ("service", &query.service, service.is_ok()),
+        ("node", &query.node, is_node(&query.node)),
+        (kind_of_actor, &query.actor, is_actor),
     ];
     let unknown = unknown.into_iter().find(|(_, name, is_known)| !name.is_empty() && !is_known);
     let unknown = unknown.map(|(kind, name, _)| match kind {
@@ -103,32 +104,32 @@ fn resolve(scoped: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<
         _ => format!("{kind} {name}"),
     });
     if let Ok(secret) = secret
-        && secret.id.as_str() == question.secret
+        && secret.id.as_str() == query.secret
     {
-        question.secret_id = std::mem::replace(&mut question.secret, secret.name.to_string());
+        query.secret_id = std::mem::replace(&mut query.secret, secret.name.to_string());
     }
-    question.service = service.unwrap_or_else(|_| std::mem::take(&mut question.service));
+    query.service = service.unwrap_or_else(|_| std::mem::take(&mut query.service));
     unknown
 }
 
-/// The grants that are missing among the reads of `read`, and that no process holds.
-async fn unused(
+/// The grants that are missing among the reads of `answer`, and that no process holds.
+async fn unused_grants(
     manager: &Manager,
-    by: &Caller,
-    question: &v1::AuditQuestion,
-    mut read: v1::AuditAnswer,
+    by: &By,
+    query: &v1::AuditQuestion,
+    mut answer: v1::AuditAnswer,
 ) -> v1::AuditAnswer {
-    let used: BTreeSet<_> = read
+    let used: BTreeSet<_> = answer
         .rows
         .drain(..)
         .filter(|row| !row.is_of_earlier_secret)
         .map(|row| (row.service, row.secret))
         .collect();
     let mut unread = BTreeMap::new();
-    let mut questions = BTreeMap::<SecretId, BTreeSet<NodeId>>::new();
+    let mut polls = BTreeMap::<SecretId, BTreeSet<NodeId>>::new();
     manager.read_scoped(by, |scoped| {
         let is_asked =
-            |name: &str| is_wanted(&question.service, name) && is_wanted(&question.actor, name);
+            |name: &str| matches_filter(&query.service, name) && matches_filter(&query.actor, name);
         for service in scoped.services().filter(|it| is_asked(it.name.as_str())) {
             let live = scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none());
             let tasks: BTreeSet<_> = live.map(|task| (task.id.to_string(), task.node)).collect();
@@ -139,19 +140,16 @@ async fn unused(
                     .ingredients_of(secret.id)
                     .filter_map(|input| scoped.secret(input.id));
                 if !used.contains(&names)
-                    && ingredients.any(|it| is_wanted(&question.secret, it.name.as_str()))
+                    && ingredients.any(|it| matches_filter(&query.secret, it.name.as_str()))
                 {
-                    questions
-                        .entry(secret.id)
-                        .or_default()
-                        .extend(tasks.iter().map(|(_, node)| *node));
+                    polls.entry(secret.id).or_default().extend(tasks.iter().map(|(_, node)| *node));
                     unread.insert(names, (secret.id, tasks.clone()));
                 }
             }
         }
     });
-    let form = v1::ReadsQuestion { with_readers: true, ..Default::default() };
-    let answers = reads::gather_each(manager, &form, questions.into_iter().collect()).await;
+    let request = v1::ReadsQuestion { with_readers: true, ..Default::default() };
+    let answers = reads::gather_each(manager, &request, polls.into_iter().collect()).await;
     let answers: BTreeMap<_, _> =
         answers.into_iter().map(|(id, _, answers)| (id, answers)).collect();
     let mut unanswered = 0;
@@ -166,7 +164,7 @@ async fn unused(
         match tasks.iter().map(may_hold).collect::<Option<Vec<bool>>>() {
             None => unanswered += 1,
             Some(held) if held.contains(&true) => {}
-            Some(_) => read.rows.push(v1::AuditRow {
+            Some(_) => answer.rows.push(v1::AuditRow {
                 service,
                 secret,
                 count: tasks.len() as u64,
@@ -175,37 +173,37 @@ async fn unused(
         }
     }
     if unanswered > 0 {
-        read.gaps.push(gap(
+        answer.gaps.push(gap(
             Gap::ALWAYS,
             format!("{unanswered} grant(s) are left out, because their nodes do not answer"),
         ));
     }
-    read
+    answer
 }
 
 /// With a beginning of the period, the answer also has the services that have lost the secret since.
 async fn access(
     manager: &Manager,
-    by: &Caller,
-    mut question: v1::AuditQuestion,
+    by: &By,
+    mut query: v1::AuditQuestion,
 ) -> Result<v1::AuditAnswer, Status> {
-    let actor = std::mem::take(&mut question.actor);
+    let actor = std::mem::take(&mut query.actor);
     let questions = manager.read_scoped(by, |scoped| {
-        let secret = scoped.find_secret(&question.secret, LookupIntent::Show);
+        let secret = scoped.find_secret(&query.secret, LookupIntent::Show);
         secret.map(|secret| questions(scoped.state, secret.id)).unwrap_or_default()
     });
     let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
     let mut rows = manager.read_scoped(by, |scoped| {
         let secret =
-            scoped.find_secret(&question.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
-        question.secret = secret.name.to_string();
-        question.secret_id = secret.id.to_string();
+            scoped.find_secret(&query.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
+        query.secret = secret.name.to_string();
+        query.secret_id = secret.id.to_string();
         let is_machine = scoped.state.nodes().values().any(|it| it.hostname == actor)
             || scoped.state.members().values().any(|it| it.hostname == actor);
         let is_known = is_machine
             || scoped.state.operators().values().any(|it| it.name.as_str() == actor)
             || scoped.services().any(|it| it.name.as_str() == actor);
-        if !actor.is_empty() && !is_known && question.since == 0 {
+        if !actor.is_empty() && !is_known && query.since == 0 {
             return Err(Status::not_found(format!(
                 "no service, node or operator has the name {actor}; check it"
             )));
@@ -215,8 +213,8 @@ async fn access(
         Ok::<Vec<_>, Status>(rows.into_iter().map(history::access_row).collect())
     })?;
     let mut gaps = Vec::new();
-    if question.since != 0 {
-        let lost = history::of_cluster(manager, by, &question, by.scope()).await?;
+    if query.since != 0 {
+        let lost = history::of_cluster(manager, by, &query, by.scope()).await?;
         let subject = |row: &v1::AuditRow| (row.action.clone(), row.actor.clone());
         let mut listed: BTreeSet<_> = rows.iter().map(subject).collect();
         rows.extend(lost.rows.into_iter().filter(|row| listed.insert(subject(row))));
@@ -228,6 +226,6 @@ async fn access(
             "your scope hides the operators, and perhaps services and their nodes",
         ));
     }
-    rows.retain(|row| is_wanted(&actor, &row.actor));
+    rows.retain(|row| matches_filter(&actor, &row.actor));
     Ok(v1::AuditAnswer { rows, gaps, ..Default::default() })
 }

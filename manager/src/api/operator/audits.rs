@@ -16,7 +16,7 @@ pub(super) async fn heads(
 ) -> Result<v1::AuditHeadsReply, Status> {
     let managers = |state: &State| {
         let members = state.members().values();
-        members.map(|member| audit(member, state.audit_heads(member.id))).collect()
+        members.map(|member| manager_audit(member, state.audit_heads(member.id))).collect()
     };
     Ok(v1::AuditHeadsReply { managers: manager.view(by, managers) })
 }
@@ -25,12 +25,12 @@ pub(super) async fn heads(
 pub(super) fn newest(state: &State) -> Vec<v1::ManagerAudit> {
     let newest = |member: &Member| {
         let heads = state.audit_heads(member.id);
-        audit(member, heads.last_chunk::<1>().map_or(&[], |last| last))
+        manager_audit(member, heads.last_chunk::<1>().map_or(&[], |last| last))
     };
     state.members().values().map(newest).collect()
 }
 
-fn audit(member: &Member, heads: &[AuditHead]) -> v1::ManagerAudit {
+fn manager_audit(member: &Member, heads: &[AuditHead]) -> v1::ManagerAudit {
     v1::ManagerAudit {
         member: member.id,
         id: member.node.to_string(),

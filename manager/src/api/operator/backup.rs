@@ -28,30 +28,30 @@ const IN_FLIGHT: usize = 4;
 /// memory, even those that were removed since.
 const READER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The largest number of recipients. Nobody is expected to have more.
-pub(super) const MOST_RECIPIENTS: usize = 64;
+pub(super) const MAX_RECIPIENTS: usize = 64;
 /// How many backups may wait for the client's second request. If there are more, the oldest ones can
 /// no longer count as the last backup.
-const MOST_UNCONFIRMED: usize = 64;
+const MAX_UNCONFIRMED: usize = 64;
 
 pub(super) async fn start(
     manager: Arc<Manager>,
     by: Authorized<act::Backup>,
     request: v1::BackupRequest,
 ) -> Result<ReceiverStream<Result<v1::BackupPart, Status>>, Status> {
-    let (parts, receiver) = mpsc::channel(IN_FLIGHT);
+    let (chunks, receiver) = mpsc::channel(IN_FLIGHT);
     if request.stored != 0 {
-        note_stored(&manager, &by, Timestamp(request.stored)).await?;
+        confirm_stored(&manager, &by, Timestamp(request.stored)).await?;
         return Ok(ReceiverStream::new(receiver));
     }
     let allowed = manager.view(&by, |state| match by.subject().id() {
         Some(id) => state.admit_operator(id, Act::Backup)?.check_recipients(&request.recipients),
         None => Ok(()),
     });
-    if let Err(why) = allowed {
-        manager.audit.refused(by.actor(), act::Backup::NAME, &why.to_string());
-        return Err(rejected(&why));
+    if let Err(rejection) = allowed {
+        manager.audit.refused(by.actor(), act::Backup::NAME, &rejection.to_string());
+        return Err(rejected(&rejection));
     }
-    let to = sealed_to(&manager, &by, &request)?;
+    let to = encryption_target(&manager, &by, &request)?;
     let v1::BackupRequest { recipients, confirms, .. } = request;
     let at = clock::now();
     if confirms {
@@ -72,21 +72,21 @@ pub(super) async fn start(
                 data: Vec::new().into(),
                 unconfirmed: confirms,
             };
-            let mut out = PartWriter::new(parts.clone(), first, READER_TIMEOUT);
+            let mut out = PartWriter::new(chunks.clone(), first, READER_TIMEOUT);
             backup.write(to, &mut out)
         });
         match written {
             Ok(()) if confirms => {
                 let mut unconfirmed = manager.unconfirmed_backups();
                 unconfirmed.insert(at, recipients);
-                if unconfirmed.len() > MOST_UNCONFIRMED {
+                if unconfirmed.len() > MAX_UNCONFIRMED {
                     unconfirmed.pop_first();
                 }
             }
             Ok(()) => {}
             // A client that has disconnected needs no answer.
             Err(error) => {
-                let _ = parts.blocking_send(Err(internal("cannot make the backup", error)));
+                let _ = chunks.blocking_send(Err(internal("cannot make the backup", error)));
             }
         }
     });
@@ -94,7 +94,7 @@ pub(super) async fn start(
 }
 
 /// The client has stored the backup that began at `at`. So this is the cluster's last backup now.
-async fn note_stored(
+async fn confirm_stored(
     manager: &Manager,
     by: &Authorized<act::Backup>,
     at: Timestamp,
@@ -107,7 +107,7 @@ async fn note_stored(
     Ok(())
 }
 
-fn sealed_to(
+fn encryption_target(
     manager: &Manager,
     by: &Authorized<act::Backup>,
     request: &v1::BackupRequest,
@@ -117,8 +117,8 @@ fn sealed_to(
         (Some(_), [_, ..]) => {
             Err(invalid("a backup is encrypted to a passphrase or to recipients, not to both"))
         }
-        (None, all) if all.len() > MOST_RECIPIENTS => {
-            Err(invalid(format!("{} recipients given; the limit is {MOST_RECIPIENTS}", all.len())))
+        (None, all) if all.len() > MAX_RECIPIENTS => {
+            Err(invalid(format!("{} recipients given; the limit is {MAX_RECIPIENTS}", all.len())))
         }
         (None, all) => SealTo::recipients(all).map_err(invalid),
         (Some(input), []) => {

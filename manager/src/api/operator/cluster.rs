@@ -125,13 +125,13 @@ pub(super) async fn rotate_ca(
     by: &Authorized<act::RotateCa>,
     request: v1::RotateCaRequest,
 ) -> Reply<v1::ClusterInfo> {
-    let brought = request.brought.map(|sent| brought_ca(manager, by, sent)).transpose()?;
-    if let Some(why) = would_leave_behind(manager, by).await {
-        return Err(Status::failed_precondition(why));
+    let imported = request.brought.map(|sent| open_imported_ca(manager, by, sent)).transpose()?;
+    if let Some(reason) = would_leave_behind(manager, by).await {
+        return Err(Status::failed_precondition(reason));
     }
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
-            let new = match &brought {
+            let new = match &imported {
                 Some(root) => root.follow(state, cluster, manager.keyring.own()),
                 None => ca::new_ca(state, cluster, manager.keyring.own()),
             };
@@ -149,7 +149,7 @@ pub(super) async fn rotate_ca(
     describe(manager, by).await
 }
 
-fn brought_ca(
+fn open_imported_ca(
     manager: &Manager,
     by: &Authorized<act::RotateCa>,
     sent: v1::BroughtCa,
@@ -178,9 +178,9 @@ pub(super) async fn join_token(
             return Err(invalid("the role of a join token must be worker or manager"));
         }
     };
-    let end = crate::clock::unix_seconds().saturating_add(request.seconds);
-    let end = (request.seconds != 0).then(|| u32::try_from(end)).transpose();
-    let end = end
+    let expiry = crate::clock::unix_seconds().saturating_add(request.seconds);
+    let expiry = (request.seconds != 0).then(|| u32::try_from(expiry)).transpose();
+    let expiry = expiry
         .map_err(|_| invalid("the token would end after the year 2105; give a shorter --expiry"))?;
     for attempt in 1.. {
         if !request.rotate {
@@ -199,17 +199,17 @@ pub(super) async fn join_token(
         }
     }
     let is_lasting =
-        role == TokenRole::Manager && end.is_none() && manager.view(by, State::level) >= 2;
+        role == TokenRole::Manager && expiry.is_none() && manager.view(by, State::level) >= 2;
     if is_lasting || !request.rotate {
         manager.propose(by, Command::ShowToken { role, is_lasting }).await?;
     }
     let token = manager.view_cluster(by, |_, cluster| {
-        ca::current_token(cluster, role, &manager.keyring, end)
+        ca::current_token(cluster, role, &manager.keyring, expiry)
             .map_err(|e| internal("cannot derive the join token", e))
     })?;
     Ok(v1::JoinTokenReply {
         token: token.reveal().to_string(),
         address: manager.own.address.clone(),
-        expires_at: u64::from(end.unwrap_or(0)) * 1_000_000_000,
+        expires_at: u64::from(expiry.unwrap_or(0)) * 1_000_000_000,
     })
 }

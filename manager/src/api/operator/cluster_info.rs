@@ -19,13 +19,13 @@ pub(super) async fn describe<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
 ) -> Result<v1::ClusterInfo, Status> {
-    let known = manager.digest().index;
+    let applied = manager.digest().index;
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    let managers = managers::seen(manager, by, Some(&sessions)).await;
+    let managers = managers::describe_all(manager, by, Some(&sessions)).await;
     let connected = sessions.connected();
     let raft = manager.replica_status(by);
     let differing = sessions.differing(manager, by).await;
-    let lagging = sessions.lagging(manager, by, known).await;
+    let lagging = sessions.lagging(manager, by, applied).await;
     let health = health(&raft, &managers, &sessions, [&differing, &lagging]);
     manager.view_cluster(by, |state, cluster| {
         let connected = u32::try_from(connected).unwrap_or(u32::MAX);
@@ -66,8 +66,10 @@ fn health(
         );
     }
     let health = match votes {
-        Health::Whole => sessions.audits_waiting().next().map(|(member, why)| {
-            format!("manager {member} cannot write its audit: {why}; the new lines wait in memory")
+        Health::Whole => sessions.audits_waiting().next().map(|(member, reason)| {
+            format!(
+                "manager {member} cannot write its audit: {reason}; the new lines wait in memory"
+            )
         }),
         Health::Degraded { missing, spare } => Some(format!(
             "voting managers out of reach: {missing}; the cluster can lose {spare} more"
@@ -83,10 +85,11 @@ fn health(
     let lagging = lagging.iter().map(|member| {
         format!("manager {member} lacks the newest changes; it may still be catching up")
     });
-    let apart = sessions.kubernetes_troubles().map(|(member, why)| {
-        format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {why}")
+    let apart = sessions.kubernetes_troubles().map(|(member, reason)| {
+        format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {reason}")
     });
-    let locked = sessions.unlock_troubles().map(|(member, why)| format!("manager {member} {why}"));
+    let locked =
+        sessions.unlock_troubles().map(|(member, reason)| format!("manager {member} {reason}"));
     // Scripts that restart managers one at a time look only at the health.
     let unsafe_restarts = managers
         .iter()

@@ -38,23 +38,23 @@ pub(super) fn watch(
     by: Authorized<act::WatchDelivery>,
     request: v1::WatchDeliveryRequest,
 ) -> Reply<Progress> {
-    let change = manager.read_scoped(&by, |scoped| change_of(scoped, &request))?;
+    let change = manager.read_scoped(&by, |scoped| awaited_change(scoped, &request))?;
     let revision = revision_in(request.revision);
     let (sender, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
         tokio::select! {
             () = sender.closed() => {}
-            () = follow(&manager, &by, revision, &change, &sender) => {}
+            () = stream_progress(&manager, &by, revision, &change, &sender) => {}
         }
     });
     Ok(ReceiverStream::new(receiver))
 }
 
-fn change_of(scoped: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Reply<Change> {
+fn awaited_change(scoped: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Reply<Change> {
     if !request.secrets.is_empty() {
         let find = |text: &String| match scoped.find_secret(text, LookupIntent::Show) {
             Ok(secret) => Ok(secret.id),
-            Err(why) => Err(rejected(&why)),
+            Err(rejection) => Err(rejected(&rejection)),
         };
         let change = if request.is_resumed { Change::SecretsOrGrants } else { Change::Secrets };
         return request.secrets.iter().map(find).collect::<Reply<_>>().map(change);
@@ -71,78 +71,80 @@ fn change_of(scoped: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Rep
     request.services.iter().map(visible).collect::<Reply<_>>().map(Change::Services)
 }
 
-async fn follow(
+async fn stream_progress(
     manager: &Arc<Manager>,
     by: &Authorized<act::WatchDelivery>,
     revision: Revision,
     change: &Change,
     sender: &mpsc::Sender<Result<v1::DeliveryProgress, Status>>,
 ) {
-    let mut moves = manager.sessions.subscribe();
+    let mut session_changes = manager.sessions.subscribe();
     let look =
         |state: &State| (state.revision(), with_hostnames(state, awaited_nodes(state, change)));
-    let (mut looked, mut without) = manager.view(by, look);
-    let mut count = without.len();
+    let (mut checked_at, mut pending) = manager.view(by, look);
+    let mut total = pending.len();
     let mut remote =
-        RemoteDelivery::watch(manager, revision, without.iter().map(|(node, _)| *node));
-    let patient_until = Instant::now() + RECONNECT_TIMEOUT;
-    let mut next = Instant::now();
-    let mut last = None;
+        RemoteDelivery::watch(manager, revision, pending.iter().map(|(node, _)| *node));
+    let reconnect_deadline = Instant::now() + RECONNECT_TIMEOUT;
+    let mut next_report = Instant::now();
+    let mut last_report = None;
     loop {
-        moves.borrow_and_update();
+        session_changes.borrow_and_update();
         if let Err(removed) = manager.still_operator(by) {
             // If the operator has disconnected, nobody needs this answer.
             let _ = sender.send(Err(rejected(&removed))).await;
             return;
         }
-        let has = |node| manager.sessions.has(node, revision).or_else(|| remote.has(node));
-        without.retain(|(node, _)| has(*node) != Some(true));
-        if !without.is_empty() && manager.view(by, State::revision) != looked {
+        let has_revision = |node| manager.sessions.has(node, revision).or_else(|| remote.has(node));
+        pending.retain(|(node, _)| has_revision(*node) != Some(true));
+        if !pending.is_empty() && manager.view(by, State::revision) != checked_at {
             // Nodes that have lost their last task in the meantime need nothing.
             let (now, awaited) = manager.view(by, look);
-            let delivered = count - without.len();
-            without.retain(|node| awaited.contains(node));
-            looked = now;
-            count = delivered + without.len();
+            let delivered = total - pending.len();
+            pending.retain(|node| awaited.contains(node));
+            checked_at = now;
+            total = delivered + pending.len();
         }
         let names = |connected| {
-            let such = without.iter().filter(|(node, _)| has(*node).is_some() == connected);
+            let such =
+                pending.iter().filter(|(node, _)| has_revision(*node).is_some() == connected);
             such.map(|(_, hostname)| hostname.clone()).collect::<Vec<_>>()
         };
         let progress = v1::DeliveryProgress {
-            nodes: length(count),
-            delivered: length(count - without.len()),
+            nodes: saturating_u32(total),
+            delivered: saturating_u32(total - pending.len()),
             waiting: names(true),
             unreachable: names(false),
         };
         // Other managers may still report nodes that are connected to them. And a node that has just
         // lost its manager soon connects to another one.
-        let patient = !progress.unreachable.is_empty() && Instant::now() < patient_until;
-        let ends = progress.waiting.is_empty() && !remote.is_awaited() && !patient;
-        let mut is_news = last.as_ref() != Some(&progress);
-        if is_news && (ends || Instant::now() >= next) {
+        let awaits_reconnect =
+            !progress.unreachable.is_empty() && Instant::now() < reconnect_deadline;
+        let is_complete = progress.waiting.is_empty() && !remote.is_awaited() && !awaits_reconnect;
+        let mut is_unsent = last_report.as_ref() != Some(&progress);
+        if is_unsent && (is_complete || Instant::now() >= next_report) {
             if sender.send(Ok(progress.clone())).await.is_err() {
                 return;
             }
-            last = Some(progress);
-            next = Instant::now() + REPORT_INTERVAL;
-            is_news = false;
+            last_report = Some(progress);
+            next_report = Instant::now() + REPORT_INTERVAL;
+            is_unsent = false;
         }
-        if ends {
+        if is_complete {
             return;
         }
-        sessions::pause(without.len()).await;
+        sessions::pause(pending.len()).await;
         tokio::select! {
-            moved = moves.changed() => if moved.is_err() { return },
+            changed = session_changes.changed() => if changed.is_err() { return },
             () = remote.moved() => {}
-            () = sleep_until(next), if is_news => {}
-            () = sleep_until(patient_until), if patient => {}
+            () = sleep_until(next_report), if is_unsent => {}
+            () = sleep_until(reconnect_deadline), if awaits_reconnect => {}
         }
     }
 }
 
-fn length(count: usize) -> u32 {
-    u32::try_from(count).unwrap_or(u32::MAX)
+fn saturating_u32(total: usize) -> u32 {
+    u32::try_from(total).unwrap_or(u32::MAX)
 }
 
 fn with_hostnames(state: &State, nodes: BTreeSet<NodeId>) -> BTreeSet<(NodeId, String)> {

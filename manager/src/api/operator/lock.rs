@@ -20,10 +20,11 @@ type Reply<T> = Result<T, Status>;
 pub(super) async fn set_autolock(
     manager: &Manager,
     by: &Authorized<act::UpdateCluster>,
-    on: bool,
+    enable: bool,
 ) -> Reply<()> {
-    let is = manager.view_cluster(by, |_, cluster| Ok(cluster.store_keys.unlock.is_some()))?;
-    match (is, on) {
+    let is_enabled =
+        manager.view_cluster(by, |_, cluster| Ok(cluster.store_keys.unlock.is_some()))?;
+    match (is_enabled, enable) {
         (false, true) => renew(manager, by, RenewalReason::Autolock).await,
         (true, false) => renew(manager, by, RenewalReason::NoAutolock).await,
         (true, true) | (false, false) => Ok(()),
@@ -65,7 +66,7 @@ pub(super) async fn unlock_key(
         manager.propose(by, Command::NoteUnlockKey { number: seen }).await?;
         return Ok(v1::UnlockKeyReply { key: None, number: seen });
     }
-    let to = EdgePublicKey::try_from(reply_key.as_ref()).map_err(invalid)?;
+    let recipient = EdgePublicKey::try_from(reply_key.as_ref()).map_err(invalid)?;
     if rotate {
         renew(manager, by, RenewalReason::UnlockKey).await?;
     }
@@ -79,16 +80,20 @@ pub(super) async fn unlock_key(
     let own = &manager.own;
     let info =
         SealInfo::new(Protocol::ManagerToCli, &own.cluster, own.manager.as_str(), "operator");
-    let sealed = seal_one(&to, &info, &Aad::new().text("unlock key"), &text);
+    let sealed = seal_one(&recipient, &info, &Aad::new().text("unlock key"), &text);
     let sealed = sealed.map_err(|error| failed(&error))?;
     let key = v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() };
     Ok(v1::UnlockKeyReply { key: Some(key), number })
 }
 
-async fn renew<A: Action>(manager: &Manager, by: &Authorized<A>, why: RenewalReason) -> Reply<()> {
+async fn renew<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    reason: RenewalReason,
+) -> Reply<()> {
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
-            let new = new_store_keys(state, cluster, why);
+            let new = new_store_keys(state, cluster, reason);
             new.map_err(|error| internal("cannot request new store keys", error))
         })?;
         match manager.propose(by, Command::RenewStoreKeys(Box::new(new))).await {

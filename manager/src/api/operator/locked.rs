@@ -4,6 +4,7 @@
 //!
 //! Invariant: only one key is tried at a time, and after a wrong key the next attempt has to wait.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::ClusterId;
@@ -11,7 +12,6 @@ use keyhole_proto::v1;
 use keyhole_state::Actor;
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::unlock_key::parse_unlock_key;
-use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use tonic::{Request, Status};
 
@@ -44,7 +44,7 @@ struct UnlockProgress {
     kek: Mutex<Option<Kek>>,
     opened: watch::Sender<bool>,
     /// Why the program of `--unlock-with` has not given the key.
-    trouble: parking_lot::Mutex<Option<String>>,
+    program_error: parking_lot::Mutex<Option<String>>,
 }
 
 /// The answer to each request that a locked manager cannot serve.
@@ -67,7 +67,7 @@ impl LockedApi {
             audit,
             kek: Mutex::default(),
             opened: watch::Sender::new(false),
-            trouble: parking_lot::Mutex::default(),
+            program_error: parking_lot::Mutex::default(),
         })))
     }
 
@@ -83,7 +83,7 @@ impl LockedApi {
     }
 
     pub(super) fn seal_key<T>(&self, request: &Request<T>) -> Reply<v1::SealKey> {
-        admin(request)?;
+        require_admin(request)?;
         Ok(v1::SealKey {
             cluster: self.0.cluster.to_string(),
             manager: self.0.sealed.identity().manager.clone(),
@@ -95,22 +95,23 @@ impl LockedApi {
     }
 
     pub(super) fn status<T>(&self, request: &Request<T>) -> Reply<v1::ClusterInfo> {
-        admin(request)?;
-        let trouble = self.0.trouble.lock().as_ref().map(|why| format!(" ({why})"));
+        require_admin(request)?;
+        let program_error =
+            self.0.program_error.lock().as_ref().map(|reason| format!(" ({reason})"));
         Ok(v1::ClusterInfo {
             id: self.0.cluster.to_string(),
             locked: true,
-            health: locked().message().to_owned() + &trouble.unwrap_or_default(),
+            health: locked().message().to_owned() + &program_error.unwrap_or_default(),
             ..v1::ClusterInfo::default()
         })
     }
 
-    pub(super) async fn take_key(
+    pub(super) async fn unlock_with_request(
         &self,
         request: Request<v1::UnlockRequest>,
     ) -> Reply<v1::UnlockReply> {
-        let by = admin(&request)?;
-        let mut given = self.0.kek.lock().await;
+        let by = require_admin(&request)?;
+        let mut slot = self.0.kek.lock().await;
         if *self.0.opened.borrow() {
             return Ok(v1::UnlockReply {});
         }
@@ -126,32 +127,32 @@ impl LockedApi {
                  this manager was off, it still opens with the previous key",
             ));
         }
-        self.accept(&mut given, kek, &by, None);
+        self.accept(&mut slot, kek, &by, None);
         Ok(v1::UnlockReply {})
     }
 
     /// Takes the key that the program of `--unlock-with` has given. Returns whether it opens the store.
     pub(crate) async fn take_key_of(&self, program: &str, key: keyhole_secmem::Key32) -> bool {
-        let mut given = self.0.kek.lock().await;
+        let mut slot = self.0.kek.lock().await;
         let kek = Kek::from_key(key, UNLOCK_KEY);
-        let fits = self.0.sealed.opens_with(&kek);
-        if fits && !*self.0.opened.borrow() {
+        let is_valid = self.0.sealed.opens_with(&kek);
+        if is_valid && !*self.0.opened.borrow() {
             let by = Actor::Manager(self.0.sealed.identity().member);
-            self.accept(&mut given, kek, &by, Some(program));
+            self.accept(&mut slot, kek, &by, Some(program));
         }
-        fits
+        is_valid
     }
 
     /// Sets what the status says about the program. Returns whether this is new.
-    pub(crate) fn set_trouble(&self, why: String) -> bool {
-        let mut trouble = self.0.trouble.lock();
-        trouble.replace(why) != *trouble
+    pub(crate) fn set_trouble(&self, reason: String) -> bool {
+        let mut program_error = self.0.program_error.lock();
+        program_error.replace(reason) != *program_error
     }
 
-    fn accept(&self, given: &mut Option<Kek>, kek: Kek, by: &Actor, program: Option<&str>) {
+    fn accept(&self, slot: &mut Option<Kek>, kek: Kek, by: &Actor, program: Option<&str>) {
         self.0.audit.unlocked(by, program);
         self.0.audit.tend();
-        *given = Some(kek);
+        *slot = Some(kek);
         self.0.opened.send_replace(true);
     }
 
@@ -176,7 +177,7 @@ impl LockedApi {
 
 /// Returns the caller, if it is a local process of root or of a member of the group `keyhole`. A
 /// locked manager refuses all others.
-fn admin<T>(request: &Request<T>) -> Reply<Actor> {
+fn require_admin<T>(request: &Request<T>) -> Reply<Actor> {
     match Caller::of(request) {
         caller @ Caller::Local(peer) if peer.is_admin() => Ok(caller.actor()),
         _ => Err(Status::permission_denied(

@@ -33,12 +33,12 @@ pub(super) async fn find_managers(
     by: &Authorized<act::FindManagers>,
     _: v1::FindManagersRequest,
 ) -> Reply<v1::FoundManagers> {
-    Ok(v1::FoundManagers { managers: manager.view(by, addresses) })
+    Ok(v1::FoundManagers { managers: manager.view(by, voter_addresses) })
 }
 
 /// The addresses of all managers with a vote. Only these managers have the cluster's keys, which
 /// most requests need.
-pub(super) fn addresses(state: &State) -> Vec<String> {
+pub(super) fn voter_addresses(state: &State) -> Vec<String> {
     let voters = state.members().values().filter(|member| member.voter);
     voters.map(|member| member.address.clone()).collect()
 }
@@ -49,7 +49,7 @@ pub(super) async fn list(
     _: v1::ListRequest,
 ) -> Reply<v1::ManagerList> {
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    Ok(v1::ManagerList { managers: seen(manager, by, Some(&sessions)).await })
+    Ok(v1::ManagerList { managers: describe_all(manager, by, Some(&sessions)).await })
 }
 
 pub(super) async fn promote(
@@ -68,7 +68,7 @@ pub(super) async fn promote(
     // The promoted manager may have to catch up first. Then the answer shows that it does not vote
     // yet.
     manager.wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| raft.voters.contains(&id)).await;
-    one(manager, by, id).await
+    describe_one(manager, by, id).await
 }
 
 pub(super) async fn demote(
@@ -77,11 +77,19 @@ pub(super) async fn demote(
     request: v1::ObjectRequest,
 ) -> Reply<v1::ManagerInfo> {
     let id = find(manager, by, &request.object)?;
-    let voters = spare(manager, by, id).await?;
+    let voters = prepare_vote_removal(manager, by, id).await?;
     manager.propose(by, Command::DemoteMember { id, voters }).await?;
-    let counts = |raft: &RaftStatus| raft.voters.contains(&id);
-    unneeded(manager, by, id, counts, "demoted", "`manager ls` shows it as a learner").await?;
-    one(manager, by, id).await
+    let is_voter = |raft: &RaftStatus| raft.voters.contains(&id);
+    wait_for_vote_removal(
+        manager,
+        by,
+        id,
+        is_voter,
+        "demoted",
+        "`manager ls` shows it as a learner",
+    )
+    .await?;
+    describe_one(manager, by, id).await
 }
 
 pub(super) async fn remove(
@@ -100,12 +108,12 @@ pub(super) async fn remove(
         };
         state.members().get(&id).map(named).unwrap_or_default()
     });
-    let voters = spare(manager, by, id).await?;
+    let voters = prepare_vote_removal(manager, by, id).await?;
     manager.propose(by, Command::RemoveMember { id, voters }).await?;
     // If this manager removes itself, it never learns that the change was committed. So it does not
     // wait for that.
-    let counts = |raft: &RaftStatus| raft.member != id && raft.voters.contains(&id);
-    unneeded(manager, by, id, counts, "removed", "it stops by itself").await?;
+    let is_voter = |raft: &RaftStatus| raft.member != id && raft.voters.contains(&id);
+    wait_for_vote_removal(manager, by, id, is_voter, "removed", "it stops by itself").await?;
     Ok(v1::Removed { id: node, name, ..v1::Removed::default() })
 }
 
@@ -125,7 +133,7 @@ pub(super) async fn transfer_leader(
             manager.hand_over(to).await?
         }
     };
-    one(manager, by, to).await
+    describe_one(manager, by, to).await
 }
 
 fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<u64> {
@@ -139,17 +147,25 @@ fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<u
 ///
 /// A member that has just failed may still look reachable. So only members that have answered since
 /// the beginning of this call count as reachable.
-async fn spare<A: Action>(manager: &Manager, by: &Authorized<A>, id: u64) -> Reply<BTreeSet<u64>> {
-    let asked = Instant::now();
+async fn prepare_vote_removal<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    id: u64,
+) -> Reply<BTreeSet<u64>> {
+    let started = Instant::now();
     loop {
-        let since = asked.elapsed();
+        let elapsed = started.elapsed();
         let (_, progress) = manager.progress().await?;
         let raft = manager.replica_status(by);
         let votes = |id: &u64| raft.members.get(id).is_some_and(|(_, votes)| *votes);
         let voting: BTreeSet<u64> = raft.members.keys().copied().filter(votes).collect();
-        let silent = |id: &u64| progress.get(id).and_then(|other| other.silent).unwrap_or(since);
-        let reached =
-            progress.keys().filter(|id| silent(id) < since).chain(&raft.leader).copied().collect();
+        let silence = |id: &u64| progress.get(id).and_then(|other| other.silent).unwrap_or(elapsed);
+        let reached = progress
+            .keys()
+            .filter(|id| silence(id) < elapsed)
+            .chain(&raft.leader)
+            .copied()
+            .collect();
         let voters = manager
             .view(by, |state| state.quorum_without(id, &voting, &reached).map(|()| state.voters()));
         match voters {
@@ -160,7 +176,7 @@ async fn spare<A: Action>(manager: &Manager, by: &Authorized<A>, id: u64) -> Rep
                 return Ok(voters);
             }
             Err(refused) => {
-                let awaited = |id: &u64| !reached.contains(id) && silent(id) < REACH_TIMEOUT;
+                let awaited = |id: &u64| !reached.contains(id) && silence(id) < REACH_TIMEOUT;
                 if !voting.iter().any(awaited) {
                     return Err(rejected(&refused));
                 }
@@ -173,16 +189,19 @@ async fn spare<A: Action>(manager: &Manager, by: &Authorized<A>, id: u64) -> Rep
 /// Waits until the vote of member `id` no longer counts, and fails if this takes too long. The
 /// operator may switch this manager off as soon as the command returns. If its vote still counted
 /// then, the other managers might have no quorum.
-async fn unneeded<A: Action>(
+async fn wait_for_vote_removal<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     id: u64,
-    counts: impl Fn(&RaftStatus) -> bool,
+    is_voter: impl Fn(&RaftStatus) -> bool,
     done: &str,
     until: &str,
 ) -> Reply<()> {
-    let begins = |raft: &RaftStatus| raft.members.get(&id).is_some_and(|(_, votes)| *votes);
-    if manager.wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| !counts(raft) && !begins(raft)).await {
+    let has_voter_role = |raft: &RaftStatus| raft.members.get(&id).is_some_and(|(_, votes)| *votes);
+    if manager
+        .wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| !is_voter(raft) && !has_voter_role(raft))
+        .await
+    {
         return Ok(());
     }
     Err(Status::deadline_exceeded(format!(
@@ -191,15 +210,19 @@ async fn unneeded<A: Action>(
     )))
 }
 
-async fn one<A: Action>(manager: &Manager, by: &Authorized<A>, id: u64) -> Reply<v1::ManagerInfo> {
-    let seen = seen(manager, by, None).await;
-    let found = seen.into_iter().find(|manager| manager.member == id);
+async fn describe_one<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    id: u64,
+) -> Reply<v1::ManagerInfo> {
+    let managers = describe_all(manager, by, None).await;
+    let found = managers.into_iter().find(|manager| manager.member == id);
     found.ok_or_else(|| Status::not_found(format!("no member has the id {id}")))
 }
 
 /// All managers, as the leader sees them. Without a leader, the answer has what this manager knows.
 /// `sessions` adds what the managers report about themselves.
-pub(super) async fn seen<A: Action>(
+pub(super) async fn describe_all<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     sessions: Option<&ClusterSessions>,
@@ -207,9 +230,10 @@ pub(super) async fn seen<A: Action>(
     let progress = manager.progress().await.ok();
     let raft = manager.replica_status(by);
     let failures = manager.peers().failures();
-    let seen = ManagerFacts { raft, progress, failures, sessions };
-    manager
-        .view(by, |state| state.members().values().map(|member| seen.info(state, member)).collect())
+    let facts = ManagerFacts { raft, progress, failures, sessions };
+    manager.view(by, |state| {
+        state.members().values().map(|member| facts.info(state, member)).collect()
+    })
 }
 
 /// What is known about the managers, apart from the replicated state.
@@ -259,7 +283,7 @@ impl ManagerFacts<'_> {
             store_behind: state.store_is_behind(member.id),
             store_work: sessions(ClusterSessions::store_work),
             version: sessions(|sessions, member| sessions.version(member).unwrap_or_default()),
-            away_since: if reached { 0 } else { self.away_since(member, progress) },
+            away_since: if reached { 0 } else { self.offline_since(member, progress) },
             is_stalled: progress.is_some_and(|progress| progress.stall.is_some()),
             problems: self.problems(member).to_vec(),
             has_unlock_program: self
@@ -273,7 +297,7 @@ impl ManagerFacts<'_> {
     }
 
     /// When a manager stopped answering, in nanoseconds since 1970. 0 if this is not known.
-    fn away_since(&self, member: &Member, progress: Option<&FollowerProgress>) -> u64 {
+    fn offline_since(&self, member: &Member, progress: Option<&FollowerProgress>) -> u64 {
         // A new leader has never had an answer from a manager that was away before.
         let silent = progress.and_then(|progress| progress.silent.or(progress.failing));
         let failing = || Some(self.failures.get(&member.id)?.since.elapsed());

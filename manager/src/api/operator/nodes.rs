@@ -28,12 +28,12 @@ pub(super) async fn list(
     _: v1::ListRequest,
 ) -> Reply<v1::NodeList> {
     let sessions = ClusterSessions::gather_with_away(manager).await;
-    let piece = |scoped: ScopedState<'_>, last: Option<NodeId>| {
+    let batch = |scoped: ScopedState<'_>, last: Option<NodeId>| {
         let start = last.map_or(Bound::Unbounded, Bound::Excluded);
         let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(PIECE);
         nodes.map(|(id, node)| (*id, info(&sessions, scoped.state, node))).collect()
     };
-    Ok(v1::NodeList { nodes: manager.view_all(by, piece).await })
+    Ok(v1::NodeList { nodes: manager.view_all(by, batch).await })
 }
 
 pub(super) async fn inspect(
@@ -54,7 +54,7 @@ pub(super) async fn update(
     request: v1::UpdateNodeRequest,
 ) -> Reply<v1::NodeInfo> {
     let availability = availability(request.availability)?;
-    let touched = !request.label_add.is_empty() || !request.label_rm.is_empty();
+    let edits_labels = !request.label_add.is_empty() || !request.label_rm.is_empty();
     let spared = manager.view(by, |state| {
         let node = state
             .find_node(&request.node, LookupIntent::Change)
@@ -72,7 +72,7 @@ pub(super) async fn update(
             let node = node.map_err(|e| rejected(&e))?;
             let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add)
                 .map_err(to_status)?;
-            let labels = touched.then_some(labels);
+            let labels = edits_labels.then_some(labels);
             let change = NodeChange { labels, expected: node.index, availability };
             Ok((node.id, Command::ChangeNode { id: node.id, change }))
         })

@@ -11,8 +11,8 @@ use keyhole_wire::tls::certificate::{csr_public_key, digest_of};
 use tonic::Status;
 
 use super::OperatorAction;
-use super::backup::MOST_RECIPIENTS;
-use super::managers::addresses;
+use super::backup::MAX_RECIPIENTS;
+use super::managers::voter_addresses;
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::succeeded;
 use crate::backup::SealTo;
@@ -42,12 +42,12 @@ pub(super) async fn create(
         (false, _) => {
             return Err(invalid("only the role backup has recipients; leave out --recipient"));
         }
-        (true, 1..=MOST_RECIPIENTS) if !scope.is_limited() => {
+        (true, 1..=MAX_RECIPIENTS) if !scope.is_limited() => {
             SealTo::recipients(&request.recipients).map_err(invalid)?;
         }
         (true, _) => {
             return Err(invalid(format!(
-                "the role backup needs 1 to {MOST_RECIPIENTS} recipients and no scope; give --recipient age1..."
+                "the role backup needs 1 to {MAX_RECIPIENTS} recipients and no scope; give --recipient age1..."
             )));
         }
     }
@@ -79,7 +79,7 @@ pub(super) async fn create(
     operator.not_after = clock::unix_seconds().saturating_add(request.seconds);
     let id = operator.id;
     manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
-    certificate(manager, by, id, &request.csr)
+    issue_certificate(manager, by, id, &request.csr)
 }
 
 pub(super) async fn renew(
@@ -105,7 +105,7 @@ pub(super) async fn renew(
     // After the renewal, the operator trusts only the current root CA, and may call again at once.
     // So this manager first waits until it has a certificate of that CA itself.
     succeeded(manager, by).await?;
-    certificate(manager, by, id, &request.csr)
+    issue_certificate(manager, by, id, &request.csr)
 }
 
 /// Issues a certificate for an operator. The answer also has everything else that the operator
@@ -113,7 +113,7 @@ pub(super) async fn renew(
 ///
 /// Call this only after the command that creates or renews the operator. If the root CA changes
 /// later, the replicated state then knows that this operator needs another certificate.
-fn certificate<A: OperatorAction>(
+fn issue_certificate<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     id: NodeId,
@@ -130,7 +130,7 @@ fn certificate<A: OperatorAction>(
             cluster: cluster.id.to_string(),
             chain: vec![leaf.into()],
             roots: vec![cluster.ca_certificate.clone().into()],
-            managers: addresses(state),
+            managers: voter_addresses(state),
         })
     })
 }
@@ -140,8 +140,9 @@ pub(super) async fn list(
     by: &Authorized<act::ListOperators>,
     _: v1::ListRequest,
 ) -> Reply<v1::OperatorList> {
-    let operators =
-        manager.view(by, |state| state.operators().values().map(|it| info(state, it)).collect());
+    let operators = manager.view(by, |state| {
+        state.operators().values().map(|operator| info(state, operator)).collect()
+    });
     Ok(v1::OperatorList { operators })
 }
 
@@ -150,8 +151,9 @@ pub(super) async fn inspect(
     by: &Authorized<act::InspectOperator>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::OperatorInfo> {
-    let found =
-        manager.view(by, |state| state.find_operator(&request.object).map(|it| info(state, it)));
+    let found = manager.view(by, |state| {
+        state.find_operator(&request.object).map(|operator| info(state, operator))
+    });
     found.map_err(|e| rejected(&e))
 }
 

@@ -58,7 +58,10 @@ pub(crate) async fn list<A: Action>(
     let mut facts = ProblemFacts {
         now: clock::now(),
         cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
-        nodes: nodes.iter().map(|node| (*node, answer_of(*node, &sessions, &answers))).collect(),
+        nodes: nodes
+            .iter()
+            .map(|node| (*node, classify_answer(*node, &sessions, &answers)))
+            .collect(),
         rotators: sessions
             .rotators()
             .into_iter()
@@ -120,7 +123,7 @@ fn add_sections(
 }
 
 /// The list of a manager that waits for its unlock key.
-pub(super) fn of_locked(cluster: v1::ClusterInfo) -> v1::ProblemList {
+pub(super) fn locked_list(cluster: v1::ClusterInfo) -> v1::ProblemList {
     let locked = Problem::new(ProblemKind::Locked, "", &cluster.health, "keyhole cluster unlock");
     v1::ProblemList {
         problems: vec![problem_out(locked)],
@@ -159,7 +162,7 @@ fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
     Problem::new(kind, &manager.hostname, &problem.text, &problem.command)
 }
 
-fn answer_of(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {
+fn classify_answer(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {
     match answers.of_node(node) {
         Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => NodeAnswer::LostRecords,
         Some(answer) if answer.complete => NodeAnswer::Complete,
@@ -223,10 +226,10 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
         }));
         let unknown = answer.unknown_services.iter().filter_map(|name| name.parse().ok());
         facts.unknown_services.extend(unknown.map(|service| RefusedStart { node, service }));
-        facts.restarts.extend(answer.restarts.iter().map(|it| StoppedRestart {
+        facts.restarts.extend(answer.restarts.iter().map(|restart| StoppedRestart {
             node,
-            service: it.service.clone(),
-            why: it.why.clone(),
+            service: restart.service.clone(),
+            why: restart.why.clone(),
         }));
         for (secret, holder) in reads::reported_holders(state, node, answer) {
             if !Caller::Status.is_blocked_by(&holder.reason) {

@@ -24,8 +24,9 @@ pub(super) async fn status(
     let services = manager.read_scoped(by, |scoped| {
         let mut carriers = BTreeSet::new();
         for text in &request.secrets {
-            let secret =
-                scoped.find_secret(text, LookupIntent::Show).map_err(|why| rejected(&why))?;
+            let secret = scoped
+                .find_secret(text, LookupIntent::Show)
+                .map_err(|rejection| rejected(&rejection))?;
             carriers.extend(scoped.state.carriers_of(secret.id).map(|carrier| carrier.id));
         }
         Ok::<_, Status>(affected_services(scoped.state, &carriers))

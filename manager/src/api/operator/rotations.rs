@@ -27,7 +27,7 @@ use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
-pub(super) async fn ask(
+pub(super) async fn request_rotation(
     manager: &Manager,
     by: &Authorized<act::AskRotation>,
     request: v1::AskRotationRequest,

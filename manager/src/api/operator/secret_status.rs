@@ -24,32 +24,32 @@ use crate::status::rejected;
 use crate::{clock, reads};
 
 /// How long nodes remember the ends of programs.
-const ENDS_KEPT_NANOS: u64 = 600 * 1_000_000_000;
+const EXIT_RETENTION_NANOS: u64 = 600 * 1_000_000_000;
 
 pub(super) async fn secret_status(
     manager: &Manager,
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Result<v1::SecretDelivery, Status> {
-    let (form, questions, is_rotated) = manager.read_scoped(by, |scoped| {
+    let (poll, questions, is_rotated) = manager.read_scoped(by, |scoped| {
         let secret = scoped.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
-        let form = canaries::readers_request(canaries.map(|canary| canary.task));
+        let poll = canaries::readers_request(canaries.map(|canary| canary.task));
         Ok::<_, Status>((
-            form,
+            poll,
             questions(scoped.state, secret.id),
             scoped.state.rotations().contains_key(&secret.id),
         ))
     })?;
     let reports =
         if is_rotated { Some(ClusterSessions::gather_with_away(manager).await) } else { None };
-    let inquiry = Inquiry::make(manager, &form, questions).await;
+    let inquiry = Inquiry::make(manager, &poll, questions).await;
     manager.read_scoped(by, |scoped| {
         let secret = scoped.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let holders = inquiry.holders(scoped.state, secret);
-        let (tasks, hidden) = rows::of_holders(scoped, secret, &inquiry, &holders);
+        let (tasks, hidden) = rows::task_rows(scoped, secret, &inquiry, &holders);
         let mut status = v1::SecretDelivery {
             id: secret.id.to_string(),
             name: secret.name.to_string(),
@@ -67,12 +67,12 @@ pub(super) async fn secret_status(
             let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
             // A later change of another input is not this secret's fault.
             if scoped.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
-                add_ends(&mut status, scoped, carrier, asked, answers);
+                add_exits(&mut status, scoped, carrier, asked, answers);
             }
         }
         // A program with several results of this secret has ended only once.
-        let mut ended = BTreeSet::new();
-        status.ends.retain(|end| ended.insert((end.task.clone(), end.pid, end.started_at)));
+        let mut exited = BTreeSet::new();
+        status.ends.retain(|exit| exited.insert((exit.task.clone(), exit.pid, exit.started_at)));
         status.silent.sort();
         status.silent.dedup();
         Ok(status)
@@ -106,7 +106,7 @@ fn idle_holder(
 }
 
 /// Adds the programs that have ended after the current version of `carrier`.
-fn add_ends(
+fn add_exits(
     status: &mut v1::SecretDelivery,
     scoped: ScopedState<'_>,
     carrier: &Secret,
@@ -114,15 +114,15 @@ fn add_ends(
     answers: &NodeAnswers,
 ) {
     let state = scoped.state;
-    for end in answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer)) {
-        if scoped.find_service(&end.service, LookupIntent::Grant).is_ok() {
+    for exit in answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer)) {
+        if scoped.find_service(&exit.service, LookupIntent::Grant).is_ok() {
             status.ends.push(v1::ProgramEnd {
                 secret: status.id.clone(),
                 version: status.current,
-                ..end
+                ..exit
             });
         } else {
-            status.hidden += u32::from(end.ran_before);
+            status.hidden += u32::from(exit.ran_before);
         }
     }
     let is_silent = |task: &&Task| {
@@ -145,7 +145,7 @@ fn recently_ended<'a>(
     state: &'a State,
     secret: &Secret,
 ) -> impl Iterator<Item = &'a Task> + use<'a> {
-    let since = secret.current_since().0.max(clock::now().0.saturating_sub(ENDS_KEPT_NANOS));
+    let since = secret.current_since().0.max(clock::now().0.saturating_sub(EXIT_RETENTION_NANOS));
     let tasks = state.users_of(secret.id).flat_map(|user| state.ended_tasks(user.id));
     tasks
         .filter(move |task| task.end.as_ref().is_some_and(|end| !end.rejected && end.at.0 >= since))

@@ -24,7 +24,7 @@ const MAX_PROBLEM_CHARS: usize = 1000;
 /// The most warnings and templates that a report keeps.
 const MAX_REPORTED: usize = 5;
 
-pub(super) async fn follow(
+pub(super) async fn sync_step(
     manager: &Manager,
     by: &By,
     request: v1::FollowStoreRequest,
@@ -41,10 +41,10 @@ pub(super) async fn follow(
             let section = authorize_section(by, &section)?;
             reply.known = manager.view(by, |state| known_items(state, &section));
         }
-        Step::Write(only) => {
-            reply = write_items(manager, by, std::slice::from_ref(&only)).await?;
+        Step::Write(write) => {
+            reply = write_items(manager, by, std::slice::from_ref(&write)).await?;
             // A rotator of 0.3 sends no address, and would print the planned versions as written ones.
-            if only.dry_run && only.item.is_some_and(|item| item.address.is_none()) {
+            if write.dry_run && write.item.is_some_and(|item| item.address.is_none()) {
                 reply.changed.clear();
             }
             if let Some(refusal) = reply.refused.pop() {

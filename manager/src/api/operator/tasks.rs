@@ -13,7 +13,7 @@ use crate::status::rejected;
 
 type Reply<T> = Result<T, Status>;
 
-pub(super) async fn of_service(
+pub(super) async fn list_for_service(
     manager: &Manager,
     by: &Authorized<act::ServiceTasks>,
     request: v1::ObjectRequest,
@@ -33,7 +33,7 @@ pub(super) async fn of_service(
     })
 }
 
-pub(super) async fn of_node(
+pub(super) async fn list_for_node(
     manager: &Manager,
     by: &Authorized<act::NodeTasks>,
     request: v1::ObjectRequest,
@@ -53,46 +53,51 @@ pub(super) async fn of_node(
 fn info(sessions: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo {
     let service = state.services().get(&task.service);
     let node = state.nodes().get(&task.node);
-    let (word, reason) = standing(sessions, state, task);
+    let (status, reason) = task_state(sessions, state, task);
     v1::TaskInfo {
         id: task.id.to_string(),
         service_id: task.service.to_string(),
-        service_name: service.map(|s| s.name.to_string()).unwrap_or_default(),
+        service_name: service.map(|service| service.name.to_string()).unwrap_or_default(),
         node_id: task.node.to_string(),
-        node_hostname: node.map(|n| n.hostname.clone()).unwrap_or_default(),
+        node_hostname: node.map(|node| node.hostname.clone()).unwrap_or_default(),
         cgroup: task.cgroup.clone(),
         pod: task.pod.as_ref().map(ToString::to_string).unwrap_or_default(),
         claimed_at: task.claimed_at.0,
-        state: word.to_owned(),
+        state: status.to_owned(),
         reason,
         ended_at: task.end.as_ref().map_or(0, |end| end.at.0),
     }
 }
 
 /// The task's state in the same words as in Docker, with the reason.
-fn standing(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
+fn task_state(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
     match state.standing(task) {
         TaskStanding::Rejected(reason) => ("Rejected", reason),
         TaskStanding::Ended => {
             let reason = task.end.as_ref().map(|end| end.reason.clone());
             ("Complete", reason.unwrap_or_default())
         }
-        TaskStanding::Admitted => admitted(sessions, state, task),
+        TaskStanding::Admitted => admitted_task_state(sessions, state, task),
     }
 }
 
-fn admitted(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
+fn admitted_task_state(
+    sessions: &ClusterSessions,
+    state: &State,
+    task: &Task,
+) -> (&'static str, String) {
     let entitled = state.assigned(task);
-    if let Some(reason) = entitled.as_ref().and_then(|own| own.rejected.clone()) {
+    if let Some(reason) = entitled.as_ref().and_then(|assigned| assigned.rejected.clone()) {
         return ("Rejected", reason);
     }
     let session = sessions.view(task.node);
     if !session.connected {
         return ("Unreachable", "its node is not connected".to_owned());
     }
-    let wanted = entitled.map(|own| own.grants.iter().map(|grant| grant.id).collect::<Vec<_>>());
+    let wanted =
+        entitled.map(|assigned| assigned.grants.iter().map(|grant| grant.id).collect::<Vec<_>>());
     let shown = session.shown.task(task.id);
-    let shown = shown.map(|own| own.into_iter().map(|(id, _)| id).collect());
+    let shown = shown.map(|assigned| assigned.into_iter().map(|(id, _)| id).collect());
     if wanted == shown {
         ("Running", String::new())
     } else {

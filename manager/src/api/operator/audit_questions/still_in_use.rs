@@ -10,7 +10,7 @@ use keyhole_secmem::SecretBytes;
 use keyhole_state::Secret;
 use tonic::Status;
 
-use super::Caller;
+use super::By;
 use crate::api::operator::values::open_stored;
 use crate::manager::Manager;
 use crate::reads::Inquiry;
@@ -22,7 +22,7 @@ const MAX_NOTES: usize = 20;
 
 pub(super) async fn complete(
     manager: &Manager,
-    by: &Caller,
+    by: &By,
     answer: &mut v1::AuditAnswer,
 ) -> Result<(), Status> {
     let mut rows: BTreeMap<SecretId, Vec<&mut v1::AuditRow>> = BTreeMap::new();
@@ -64,7 +64,7 @@ pub(super) async fn complete(
     Ok(())
 }
 
-async fn holders_of(manager: &Manager, by: &Caller, id: SecretId) -> Vec<Holder> {
+async fn holders_of(manager: &Manager, by: &By, id: SecretId) -> Vec<Holder> {
     let questions = manager.view(by, |state| questions(state, id));
     // After a backup, most secrets are on no node.
     let mut inquiry = None;
@@ -81,7 +81,7 @@ async fn holders_of(manager: &Manager, by: &Caller, id: SecretId) -> Vec<Holder>
 /// For each stored version, the first one with the same bytes.
 fn first_versions_of_values(
     manager: &Manager,
-    by: &Caller,
+    by: &By,
     secret: &Secret,
 ) -> Result<BTreeMap<Version, Version>, Status> {
     let mut values: Vec<(Version, SecretBytes)> = Vec::new();

@@ -12,7 +12,7 @@ use crate::reads::{Inquiry, process_out};
 
 /// One service on one node, with one of its tasks and the secret in the task's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place<'a> {
+struct RowKey<'a> {
     node: NodeId,
     service: &'a str,
     task: Option<TaskId>,
@@ -27,17 +27,17 @@ struct Rows<'a> {
 }
 
 /// The entries that the caller may see, and the number of tasks and nodes outside its scope.
-pub(super) fn of_holders<'a>(
+pub(super) fn task_rows<'a>(
     scoped: ScopedState<'a>,
     secret: &'a Secret,
     inquiry: &'a Inquiry,
     holders: &'a [Holder],
 ) -> (Vec<v1::TaskDelivery>, u32) {
-    let mut places: BTreeMap<Place<'_>, Vec<&Holder>> = BTreeMap::new();
+    let mut holders_by_row: BTreeMap<RowKey<'_>, Vec<&Holder>> = BTreeMap::new();
     for holder in holders.iter().filter(|holder| Caller::ReadWait.is_blocked_by(&holder.reason)) {
         let Holder { node: Some(node), task, carrier, service, .. } = holder else { continue };
-        let place = Place { node: *node, service, task: *task, carrier: *carrier };
-        places.entry(place).or_default().push(holder);
+        let key = RowKey { node: *node, service, task: *task, carrier: *carrier };
+        holders_by_row.entry(key).or_default().push(holder);
     }
     let reads = inquiry.answers.iter().map(|(carrier, _, answers)| (*carrier, answers.by_task()));
     let rows = Rows { scoped, secret, inquiry, reads: reads.collect() };
@@ -47,37 +47,38 @@ pub(super) fn of_holders<'a>(
             for task in scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none())
             {
                 let service_name = service.name.as_str();
-                let place = Place {
+                let key = RowKey {
                     node: task.node,
                     service: service_name,
                     task: Some(task.id),
                     carrier: carrier.id,
                 };
-                let files = rows.files(place, service, task, carrier);
+                let files = rows.files(key, service, task, carrier);
                 if !files.is_empty() {
-                    let holders = places.remove(&place).unwrap_or_default();
-                    let judged = files.into_iter().map(|file| rows.judged(file, place, &holders));
-                    all.extend(judged.filter(|row| rows.matters(row, carrier)));
+                    let holders = holders_by_row.remove(&key).unwrap_or_default();
+                    let with_verdict =
+                        files.into_iter().map(|file| rows.with_verdict(file, key, &holders));
+                    all.extend(with_verdict.filter(|row| rows.is_relevant(row, carrier)));
                 }
             }
         }
     }
-    let (of_tasks, of_nodes): (Vec<_>, Vec<_>) =
-        places.into_iter().partition(|(place, _)| place.task.is_some());
-    all.extend(of_tasks.iter().map(|(place, holders)| rows.without_grant(*place, holders)));
+    let (task_holders, node_holders): (Vec<_>, Vec<_>) =
+        holders_by_row.into_iter().partition(|(key, _)| key.task.is_some());
+    all.extend(task_holders.iter().map(|(key, holders)| rows.without_grant(*key, holders)));
     // A node needs an entry of its own only if none of its tasks stands for it.
     let doubtful = all.iter().filter(|row| !row.connected || row.outdated() != v1::Verdict::No);
     let mut listed: BTreeSet<_> =
         doubtful.map(|row| (row.node.clone(), row.service.clone())).collect();
-    for (place, holders) in &of_nodes {
-        if listed.insert((place.node.to_string(), place.service.to_owned())) {
-            all.push(rows.without_grant(*place, holders));
+    for (key, holders) in &node_holders {
+        if listed.insert((key.node.to_string(), key.service.to_owned())) {
+            all.push(rows.without_grant(*key, holders));
         }
     }
-    let (seen, hidden): (Vec<_>, Vec<_>) =
+    let (visible, hidden): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|row| scoped.has_service_named(&row.service));
     let hidden: BTreeSet<_> = hidden.into_iter().map(|row| (row.node, row.task)).collect();
-    (seen, u32::try_from(hidden.len()).unwrap_or(u32::MAX))
+    (visible, u32::try_from(hidden.len()).unwrap_or(u32::MAX))
 }
 
 impl<'a> Rows<'a> {
@@ -85,7 +86,7 @@ impl<'a> Rows<'a> {
     /// of them is pinned.
     fn files(
         &self,
-        place: Place<'_>,
+        key: RowKey<'_>,
         service: &Service,
         task: &Task,
         carrier: &Secret,
@@ -103,56 +104,56 @@ impl<'a> Rows<'a> {
                 if is_admitted { state.version_for(task, carrier, grant).get() } else { 0 };
             versions.entry((version, entitled)).or_insert(&grant.target);
         }
-        let has_read = self.reported(place).is_some_and(|reads| reads.version != 0);
+        let has_read = self.reported(key).is_some_and(|reads| reads.version != 0);
         let on_rotate = service.spec.labels.value(OnRotate::LABEL).unwrap_or_default();
         let file = |((version, entitled), target): (_, &Target)| v1::TaskDelivery {
-            version: self.translated(carrier.id, version),
-            entitled: self.translated(carrier.id, entitled),
+            version: self.secret_version(carrier.id, version),
+            entitled: self.secret_version(carrier.id, entitled),
             is_revoked: has_read && !is_admitted,
             target: target.to_string(),
             on_rotate: on_rotate.to_owned(),
-            ..self.empty(place)
+            ..self.base_row(key)
         };
         versions.into_iter().map(file).collect()
     }
 
     /// The entry for a task that has lost its grant or is not claimed yet, or for a node.
-    fn without_grant(&self, place: Place<'_>, holders: &[&Holder]) -> v1::TaskDelivery {
+    fn without_grant(&self, key: RowKey<'_>, holders: &[&Holder]) -> v1::TaskDelivery {
         let files = holders.iter().filter(|holder| holder.reason == Reason::File);
         let versions = files.filter_map(|holder| holder.version.exact());
         let version = versions.max_by_key(|version| *version != self.secret.current);
         let is_entitled = |holder: &&Holder| {
             holder.service_id.is_some_and(|service| {
-                self.scoped.state.is_entitled(place.node, service, place.carrier)
+                self.scoped.state.is_entitled(key.node, service, key.carrier)
             })
         };
         let row = v1::TaskDelivery {
             version: version.map_or(0, Version::get),
             is_revoked: !holders.iter().any(is_entitled),
-            ..self.empty(place)
+            ..self.base_row(key)
         };
-        self.judged(row, place, holders)
+        self.with_verdict(row, key, holders)
     }
 
-    fn empty(&self, place: Place<'_>) -> v1::TaskDelivery {
+    fn base_row(&self, key: RowKey<'_>) -> v1::TaskDelivery {
         let state = self.scoped.state;
-        let template = match self.scoped.secret(place.carrier) {
-            _ if place.carrier == self.secret.id => String::new(),
+        let template = match self.scoped.secret(key.carrier) {
+            _ if key.carrier == self.secret.id => String::new(),
             Some(result) => result.name.to_string(),
-            None if state.secrets().contains_key(&place.carrier) => "outside your scope".to_owned(),
+            None if state.secrets().contains_key(&key.carrier) => "outside your scope".to_owned(),
             None => "removed".to_owned(),
         };
-        let pod = place.task.and_then(|task| state.tasks().get(&task)?.pod.as_ref());
+        let pod = key.task.and_then(|task| state.tasks().get(&task)?.pod.as_ref());
         v1::TaskDelivery {
-            task: place.task.map(|task| task.to_string()).unwrap_or_default(),
-            service: place.service.to_owned(),
-            node: place.node.to_string(),
+            task: key.task.map(|task| task.to_string()).unwrap_or_default(),
+            service: key.service.to_owned(),
+            node: key.node.to_string(),
             hostname: state
                 .nodes()
-                .get(&place.node)
+                .get(&key.node)
                 .map(|node| node.hostname.clone())
                 .unwrap_or_default(),
-            connected: self.inquiry.sessions.view(place.node).connected,
+            connected: self.inquiry.sessions.view(key.node).connected,
             pod: pod.map(ToString::to_string).unwrap_or_default(),
             template,
             ..v1::TaskDelivery::default()
@@ -160,19 +161,19 @@ impl<'a> Rows<'a> {
     }
 
     /// Adds what the task has read, and whether it uses another version than it shows.
-    fn judged(
+    fn with_verdict(
         &self,
         mut row: v1::TaskDelivery,
-        place: Place<'_>,
+        key: RowKey<'_>,
         holders: &[&Holder],
     ) -> v1::TaskDelivery {
-        let reported = self.reported(place);
+        let reported = self.reported(key);
         let mut doubt = holders.iter().find_map(|holder| doubt(holder, reported));
         let Some(reported) = reported else {
             row.doubt = doubt.unwrap_or_else(|| UNANSWERED.to_owned());
             return row;
         };
-        let mut reads = self.in_versions_of_secret(place, reported);
+        let mut reads = self.translate_reads(key, reported);
         if row.version != 0 && !reads.shown.contains(&row.version) {
             doubt.get_or_insert_with(|| "its files have just changed".to_owned());
         }
@@ -197,21 +198,17 @@ impl<'a> Rows<'a> {
         row
     }
 
-    fn reported(&self, place: Place<'_>) -> Option<&'a v1::SecretReads> {
-        self.reads.get(&place.carrier)?.get(&(place.node, place.task?)).copied()
+    fn reported(&self, key: RowKey<'_>) -> Option<&'a v1::SecretReads> {
+        self.reads.get(&key.carrier)?.get(&(key.node, key.task?)).copied()
     }
 
-    fn in_versions_of_secret(
-        &self,
-        place: Place<'_>,
-        reported: &v1::SecretReads,
-    ) -> v1::SecretReads {
+    fn translate_reads(&self, key: RowKey<'_>, reported: &v1::SecretReads) -> v1::SecretReads {
         let mut reads = reported.clone();
         let readers = reads.readers.iter_mut().map(|reader| &mut reader.version);
         for version in readers.chain(&mut reads.shown).chain([&mut reads.version]) {
-            *version = self.translated(place.carrier, *version);
+            *version = self.secret_version(key.carrier, *version);
         }
-        let task = place.task.and_then(|task| self.scoped.state.tasks().get(&task));
+        let task = key.task.and_then(|task| self.scoped.state.tasks().get(&task));
         let is_new = task.is_some_and(|task| task.claimed_at >= self.secret.current_since());
         if is_new && reads.trial() == v1::Trial::OfOldProcess {
             reads.set_trial(v1::Trial::OfNewProcess);
@@ -220,15 +217,15 @@ impl<'a> Rows<'a> {
     }
 
     /// The version of the secret in a version of a carrier. 0 stands for none, and for an unknown one.
-    fn translated(&self, carrier: SecretId, version: u64) -> u64 {
+    fn secret_version(&self, carrier: SecretId, version: u64) -> u64 {
         let carrier = Carrier::new(self.scoped.state, carrier, self.secret);
         let held = Version::new(version).and_then(|version| carrier.contents(version)?.exact());
         held.map_or(0, Version::get)
     }
 
     /// A template may no longer have the secret as an input.
-    fn matters(&self, row: &v1::TaskDelivery, carrier: &Secret) -> bool {
-        self.translated(carrier.id, carrier.current.get()) != 0
+    fn is_relevant(&self, row: &v1::TaskDelivery, carrier: &Secret) -> bool {
+        self.secret_version(carrier.id, carrier.current.get()) != 0
             || row.version != 0
             || row.outdated() != v1::Verdict::No
     }
@@ -240,7 +237,7 @@ const UNANSWERED: &str = "its node does not tell what was read";
 fn doubt(holder: &Holder, reported: Option<&v1::SecretReads>) -> Option<String> {
     let text = match &holder.reason {
         Reason::Process(process) => {
-            let why = match process.version.err()? {
+            let reason = match process.version.err()? {
                 Doubt::Pruned => "has a version of its file whose inputs are not known",
                 Doubt::Restored => "has read before the restore",
                 Doubt::Unrecorded if process.kind == HoldKind::Open => {
@@ -249,8 +246,8 @@ fn doubt(holder: &Holder, reported: Option<&v1::SecretReads>) -> Option<String> 
                 Doubt::Unrecorded => "is older than its node's record of reads",
             };
             return Some(match process.pid {
-                Some(pid) => format!("{}, pid {pid}, {why}", process.program),
-                None => format!("a process {why}"),
+                Some(pid) => format!("{}, pid {pid}, {reason}", process.program),
+                None => format!("a process {reason}"),
             });
         }
         Reason::File if holder.version == HeldVersion::Any => "its file has an unknown version",
