@@ -31,7 +31,7 @@ use crate::other_managers;
 use crate::seal::stream_info;
 use crate::sessions::Peer;
 use crate::status::{internal, invalid, rejected};
-use stream::{NodeStream, note_level};
+use stream::{NodeStream, record_level};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -43,7 +43,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many messages may wait to be sent to one node.
 const IN_FLIGHT: usize = 2;
 /// The longest text that a node may send about a task, in bytes.
-const MAX_TEXT: usize = 4096;
+const MAX_TEXT_BYTES: usize = 4096;
 
 /// The gRPC service `Dispatch`. Its clones share one manager.
 #[derive(Clone)]
@@ -62,7 +62,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let level = format::level(request.metadata());
         let node = by.subject().id();
         let answers = request.get_ref().answers;
-        let stream = open(&self.0, by, version, level, request.into_inner()).await?;
+        let stream = open_stream(&self.0, by, version, level, request.into_inner()).await?;
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
         if answers {
             self.0.questions.join(node, &sender);
@@ -77,7 +77,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
     ) -> Reply<v1::ClaimTaskReply> {
         // Another manager may have created the service just now, so catch up first.
         let by = self.0.authorize_latest::<act::ClaimTask, _>(&request).await?;
-        note_level(&self.0, &by, by.subject().id(), format::level(request.metadata())).await?;
+        record_level(&self.0, &by, by.subject().id(), format::level(request.metadata())).await?;
         claim(&self.0, &by, request.into_inner()).await.map(Response::new)
     }
 
@@ -87,7 +87,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let command = Command::EndTask {
             id: request.id.parse().map_err(invalid)?,
             node: by.subject().id(),
-            reason: text("reason", request.reason)?,
+            reason: check_text("reason", request.reason)?,
         };
         self.0.propose(&by, command).await?;
         Ok(Response::new(v1::EndTaskReply {}))
@@ -133,15 +133,15 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
 
 /// Opens the stream of assignments to a node. Before the stream begins, the replicated state gets
 /// the node's list of running tasks.
-async fn open(
+async fn open_stream(
     manager: &Arc<Manager>,
     by: Authorized<act::Assignments>,
     version: String,
     level: u32,
     request: v1::AssignmentsRequest,
 ) -> Result<NodeStream, Status> {
-    if let Some(why) = manager.without_nodes() {
-        return Err(why);
+    if let Some(status) = manager.without_nodes() {
+        return Err(status);
     }
     let node = by.subject().id();
     let key = EdgePublicKey::try_from(request.stream_key.as_ref()).map_err(invalid)?;
@@ -152,11 +152,11 @@ async fn open(
     let run = request.run;
     let suspected = request.suspected;
     let run = v1::NodeRun { node: node.to_string(), run, suspected };
-    refuse_copy(manager, &by, run, &live, last).await?;
+    refuse_clone(manager, &by, run, &live, last).await?;
     refuse_old_key(manager, &by)?;
     let ca_number = manager
         .view_cluster(&by, |_, cluster| Ok(ca::number_of(cluster, by.subject().authority())))?;
-    if has_missed_nothing(manager, &by, &live, last).await? {
+    if is_in_sync(manager, &by, &live, last).await? {
         manager.audit.node_returned(node, by.subject().address());
     } else {
         manager
@@ -165,7 +165,7 @@ async fn open(
     }
     // Only now does this manager certainly know of all earlier streams.
     refuse_old_key(manager, &by)?;
-    note_certificate(manager, &by).await?;
+    record_certificate(manager, &by).await?;
     let own = &manager.own;
     let exporter = by.subject().exporter();
     let info = stream_info(&own.cluster, own.manager.as_str(), node.as_str(), exporter);
@@ -178,7 +178,7 @@ async fn open(
 
 /// Whether a node only returns, as all do after a manager's restart, so that the log needs no entry. Then this manager has
 /// all that was committed before, also each revocation and the node's removal.
-async fn has_missed_nothing(
+async fn is_in_sync(
     manager: &Manager,
     by: &Authorized<act::Assignments>,
     live: &[TaskId],
@@ -205,7 +205,7 @@ fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Resul
 }
 
 /// Notes in the replicated state that a node has a new certificate. The one that it got when it joined replaces none.
-async fn note_certificate(
+async fn record_certificate(
     manager: &Manager,
     by: &Authorized<act::Assignments>,
 ) -> Result<(), Status> {
@@ -225,7 +225,7 @@ async fn note_certificate(
 
 /// Refuses a process that has a copy of a node's identity, while the node itself is connected. Such a
 /// process does not run the node's tasks, and would report that they have ended.
-async fn refuse_copy(
+async fn refuse_clone(
     manager: &Manager,
     by: &Authorized<act::Assignments>,
     run: v1::NodeRun,
@@ -286,13 +286,13 @@ async fn claim(
     by: &Authorized<act::ClaimTask>,
     request: v1::ClaimTaskRequest,
 ) -> Result<v1::ClaimTaskReply, Status> {
-    let service = service(manager, by, &request.service)?;
-    let pod = pod_of(manager, by, &request.pod_token).await?;
+    let service = find_service(manager, by, &request.service)?;
+    let pod = verify_pod(manager, by, &request.pod_token).await?;
     let command = Command::ClaimTask {
         id: request.id.parse().map_err(invalid)?,
         service,
         node: by.subject().id(),
-        cgroup: text("cgroup", request.cgroup)?,
+        cgroup: check_text("cgroup", request.cgroup)?,
         pod,
         is_running: request.is_running && manager.view(by, State::level) >= 2,
         succeeds: request.succeeds.parse().ok().filter(|task| {
@@ -301,11 +301,11 @@ async fn claim(
             })
         }),
     };
-    let done = manager.propose(by, command).await?;
-    match done.outcome {
+    let applied = manager.propose(by, command).await?;
+    match applied.outcome {
         Outcome::Claimed { rejected } => Ok(v1::ClaimTaskReply {
             rejected: rejected.unwrap_or_default(),
-            revision: Some(revision_out(done.revision)),
+            revision: Some(revision_out(applied.revision)),
             service_id: service.to_string(),
         }),
         other => Err(internal("a claim had an unexpected outcome", format!("{other:?}"))),
@@ -314,7 +314,7 @@ async fn claim(
 
 /// The pod of a claim, if the claim has a token. A node has the tokens of its own pods, but it must not
 /// use one that it has got elsewhere.
-async fn pod_of(
+async fn verify_pod(
     manager: &Manager,
     by: &Authorized<act::ClaimTask>,
     token: &str,
@@ -331,15 +331,15 @@ async fn pod_of(
     if manager.view(by, is_there) {
         return Ok(Some(pod));
     }
-    let why =
+    let reason =
         format!("pod {pod} runs on {machine_name}, and this node has not joined as that machine");
-    manager.audit.refused(by.actor(), act::ClaimTask::NAME, &why);
-    Err(Status::failed_precondition(why))
+    manager.audit.refused(by.actor(), act::ClaimTask::NAME, &reason);
+    Err(Status::failed_precondition(reason))
 }
 
 /// Finds a service by its name or its whole id. Every failure has the same answer. With different
 /// answers, a node could guess ids character by character.
-fn service(
+fn find_service(
     manager: &Manager,
     by: &Authorized<act::ClaimTask>,
     text: &str,
@@ -352,12 +352,12 @@ fn service(
     })
 }
 
-fn text(field: &str, text: String) -> Result<String, Status> {
-    if text.len() <= MAX_TEXT && !text.contains(char::is_control) {
+fn check_text(field: &str, text: String) -> Result<String, Status> {
+    if text.len() <= MAX_TEXT_BYTES && !text.contains(char::is_control) {
         Ok(text)
     } else {
         Err(invalid(format!(
-            "the {field} is longer than {MAX_TEXT} bytes, or has control characters"
+            "the {field} is longer than {MAX_TEXT_BYTES} bytes, or has control characters"
         )))
     }
 }

@@ -72,10 +72,10 @@ impl v1::ca_server::Ca for CaApi {
             Ok(state.issues_its_own(holder.id, number_of(cluster, by.subject().authority())))
         })?;
         if issues_its_own {
-            let why = "a voting manager issues its own certificates, so it cannot renew one of a replaced root CA; if \
-                       it was promoted while it was off, demote it, and promote it again when it is back";
-            self.0.audit.refused(by.actor(), act::Renew::NAME, why);
-            return Err(Status::permission_denied(why));
+            let reason = "a voting manager issues its own certificates, so it cannot renew one of a replaced root CA; if \
+                          it was promoted while it was off, demote it, and promote it again when it is back";
+            self.0.audit.refused(by.actor(), act::Renew::NAME, reason);
+            return Err(Status::permission_denied(reason));
         }
         let csr = request.into_inner().csr;
         // If a clock was set back, the new certificate begins earlier than the one that the state knows.
@@ -88,7 +88,7 @@ impl v1::ca_server::Ca for CaApi {
                 .propose(&by, Command::NoteNodeCertificate { node: holder.id, not_before })
                 .await?;
         }
-        certificate(&self.0, &by, holder, &csr).map(Response::new)
+        issue_certificate(&self.0, &by, holder, &csr).map(Response::new)
     }
 }
 
@@ -99,14 +99,14 @@ async fn join(
     level: u32,
 ) -> Result<v1::Certificate, Status> {
     // Check the whole request before the replicated state gets an entry for the new machine.
-    hostname(&request.hostname)?;
+    check_hostname(&request.hostname)?;
     csr_public_key(&request.csr).map_err(invalid)?;
     let Admission { role, hostname, machine } = match &manager.kubernetes {
         Some(api) if kubernetes::is_token(&request.token) => {
             admit_pod(manager, by, api, &request).await?
         }
         _ => Admission {
-            role: admit(manager, by, request.token)?,
+            role: check_join_token(manager, by, request.token)?,
             hostname: request.hostname,
             machine: String::new(),
         },
@@ -122,7 +122,7 @@ async fn join(
         )),
         (TokenRole::Worker, true) => {
             let id = add_node(manager, by, &hostname, &machine).await?;
-            certificate(manager, by, CertificateHolder { id, role: Role::Node }, &request.csr)
+            issue_certificate(manager, by, CertificateHolder { id, role: Role::Node }, &request.csr)
         }
         (TokenRole::Manager, false) => {
             let needed = manager.view(by, State::level);
@@ -137,7 +137,7 @@ async fn join(
                 .map_err(|_| invalid("the X25519 key of a joining manager must have 32 bytes"))?;
             let member = add_member(manager, by, &hostname, &request.address, seal_key).await?;
             let holder = CertificateHolder { id: member.node, role: Role::Manager };
-            let issued = certificate(manager, by, holder, &request.csr)?;
+            let issued = issue_certificate(manager, by, holder, &request.csr)?;
             Ok(v1::Certificate { member: member.id, ..issued })
         }
     }
@@ -159,8 +159,8 @@ async fn add_member(
     {
         return Err(invalid("the address of a manager must be HOST:PORT; set it with --advertise"));
     }
-    call_back(address).await?;
-    remove_former(manager, by, address).await?;
+    check_reachable(address).await?;
+    remove_former_member(manager, by, address).await?;
     for _ in 0..ATTEMPTS {
         let node = NodeId::from_entropy(entropy()?);
         let (member, keys) = manager.view_cluster(by, |_, cluster| {
@@ -194,12 +194,12 @@ async fn add_member(
 /// count, and after a second time, the cluster would have no quorum.
 ///
 /// Fails if the manager at this address still answers, because then the address is wrong.
-async fn remove_former(
+async fn remove_former_member(
     manager: &Manager,
     by: &Authorized<act::Join>,
     address: &str,
 ) -> Result<(), Status> {
-    let asked = Instant::now();
+    let started = Instant::now();
     loop {
         let at = |state: &State| {
             state
@@ -209,9 +209,9 @@ async fn remove_former(
                 .map(|member| member.id)
         };
         let Some(id) = manager.view(by, at) else { return Ok(()) };
-        let since = asked.elapsed();
+        let elapsed = started.elapsed();
         let (_, progress) = manager.progress().await?;
-        let silent = progress.get(&id).map(|former| former.silent.unwrap_or(since));
+        let silent = progress.get(&id).map(|former| former.silent.unwrap_or(elapsed));
         match silent {
             Some(silent) if silent >= REACH_TIMEOUT => {
                 tracing::warn!(
@@ -225,7 +225,7 @@ async fn remove_former(
                 manager.propose(by, remove).await?;
                 return Ok(());
             }
-            Some(silent) if silent >= since => tokio::time::sleep(CHECK_INTERVAL).await,
+            Some(silent) if silent >= elapsed => tokio::time::sleep(CHECK_INTERVAL).await,
             // The manager has answered since this call began, or it leads.
             _ => {
                 return Err(Status::failed_precondition(format!(
@@ -239,20 +239,20 @@ async fn remove_former(
 /// Checks that the joining manager can be reached at its address, where it already listens. With a
 /// wrong address, the new manager would get no calls from the other managers. It would not even
 /// learn of its own removal.
-async fn call_back(address: &str) -> Result<(), Status> {
-    let called = tokio::time::timeout(CALLBACK_TIMEOUT, TcpStream::connect(address)).await;
-    let called = called.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    called.map(drop).map_err(|why| {
+async fn check_reachable(address: &str) -> Result<(), Status> {
+    let connected = tokio::time::timeout(CALLBACK_TIMEOUT, TcpStream::connect(address)).await;
+    let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    connected.map(drop).map_err(|error| {
         Status::failed_precondition(format!(
-            "your manager does not answer at {address}: {why}; set --advertise to an address that the \
+            "your manager does not answer at {address}: {error}; set --advertise to an address that the \
              other managers reach"
         ))
     })
 }
 
-fn hostname(text: &str) -> Result<&str, Status> {
-    let fits = !text.is_empty() && text.len() <= 253 && !text.contains(char::is_control);
-    if fits && !text.contains(char::is_whitespace) {
+fn check_hostname(text: &str) -> Result<&str, Status> {
+    let is_valid = !text.is_empty() && text.len() <= 253 && !text.contains(char::is_control);
+    if is_valid && !text.contains(char::is_whitespace) {
         Ok(text)
     } else {
         Err(invalid("the host name must have 1 to 253 characters without white space"))
@@ -275,9 +275,9 @@ async fn admit_pod(
     api: &KubernetesApi,
     request: &v1::JoinRequest,
 ) -> Result<Admission, Status> {
-    let refuse = |why: String| {
-        manager.audit.refused(by.actor(), act::Join::NAME, &why);
-        Status::permission_denied(why)
+    let refuse = |reason: String| {
+        manager.audit.refused(by.actor(), act::Join::NAME, &reason);
+        Status::permission_denied(reason)
     };
     let holder = api.review(&request.token).await.map_err(|error| match error {
         TokenError::Refused(_) => refuse(error.to_string()),
@@ -300,24 +300,28 @@ async fn admit_pod(
 
 /// Checks the join token and returns its role. If the token is wrong, the audit gets a line about
 /// the refusal.
-fn admit(manager: &Manager, by: &Authorized<act::Join>, text: String) -> Result<TokenRole, Status> {
+fn check_join_token(
+    manager: &Manager,
+    by: &Authorized<act::Join>,
+    text: String,
+) -> Result<TokenRole, Status> {
     let text = zeroize::Zeroizing::new(text);
-    let refuse = |why: &str| {
-        manager.audit.refused(by.actor(), act::Join::NAME, why);
-        Err(Status::permission_denied(why))
+    let refuse = |reason: &str| {
+        manager.audit.refused(by.actor(), act::Join::NAME, reason);
+        Err(Status::permission_denied(reason))
     };
     let token = match JoinToken::parse(&text) {
         Ok(token) => token,
         Err(error) => return refuse(&error.to_string()),
     };
-    let (is_ours, plain, ending) = manager.view_cluster(by, |_, cluster| {
-        let ending = token::role_of_ending(cluster, &token, &manager.keyring);
-        Ok((token.pins(&cluster.ca_certificate), token::role_of(cluster, &token), ending))
+    let (is_ours, permanent, expiring) = manager.view_cluster(by, |_, cluster| {
+        let expiring = token::role_of_ending(cluster, &token, &manager.keyring);
+        Ok((token.pins(&cluster.ca_certificate), token::role_of(cluster, &token), expiring))
     })?;
-    if ending.is_some() && u64::from(token.claimed_end()) < clock::unix_seconds() {
+    if expiring.is_some() && u64::from(token.claimed_end()) < clock::unix_seconds() {
         return refuse("the join token has expired; get another with 'keyhole cluster join-token'");
     }
-    match (is_ours, plain.or(ending)) {
+    match (is_ours, permanent.or(expiring)) {
         (true, Some(role)) => Ok(role),
         (true, None) => refuse(
             "the join token is not valid (any more); get the current one with 'keyhole cluster join-token worker' (or \
@@ -345,7 +349,7 @@ async fn add_node(
     }
 }
 
-fn certificate<A: Action>(
+fn issue_certificate<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     holder: CertificateHolder,

@@ -7,10 +7,6 @@
 mod socket;
 mod timing;
 
-use socket::OpenCount;
-pub use socket::{OperatorSocket, SocketError};
-use timing::TimingLayer;
-
 use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::net::SocketAddr;
@@ -39,6 +35,9 @@ use super::operator::{LockedApi, OperatorApi};
 use super::peers::PeerApi;
 use crate::authz::drop_unauthorized_body;
 use crate::raft::MAX_CALL;
+use socket::ConnectionCount;
+pub use socket::{OperatorSocket, SocketError};
+use timing::TimingLayer;
 
 /// The largest request of an operator, in bytes. It has room for sixteen values of the largest
 /// size.
@@ -155,14 +154,14 @@ pub(crate) async fn serve_locked(api: LockedApi, socket: OperatorSocket) -> Resu
     serve_socket(&requests(), OperatorServer::new(api), socket, opened.boxed().shared()).await
 }
 
-/// Answers each request on the operator socket with the error `why`, until `stop` completes.
+/// Answers each request on the operator socket with the error `reason`, until `stop` completes.
 pub(crate) async fn refuse_all(
-    why: String,
+    reason: String,
     socket: OperatorSocket,
     stop: impl Future<Output = ()> + Clone + Send + 'static,
 ) -> Result<(), Error> {
-    let accepted = socket.accepted(OpenCount::default(), stop.clone());
-    let status = Status::unavailable(why);
+    let accepted = socket.accepted(ConnectionCount::default(), stop.clone());
+    let status = Status::unavailable(reason);
     let refuse =
         service_fn(move |_| ready(Ok::<_, Infallible>(status.clone().into_http::<Body>())));
     server(&requests()).serve_with_incoming_shutdown(refuse, Box::pin(accepted), stop).await
@@ -174,14 +173,14 @@ async fn serve_socket<T: Operator>(
     socket: OperatorSocket,
     stop: impl Future<Output = ()> + Clone + Send + 'static,
 ) -> Result<(), Error> {
-    let open = OpenCount::default();
+    let open = ConnectionCount::default();
     let accepted = socket.accepted(open.clone(), stop.clone());
-    let leaving = async move {
+    let shutdown = async move {
         stop.await;
         // The CLI may send several requests on one connection. So give the CLI time to close the
         // connection itself.
-        let _ = tokio::time::timeout(LINGER_TIMEOUT, open.none()).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, open.wait_until_idle()).await;
     };
     let server = server(requests).add_service(service);
-    server.serve_with_incoming_shutdown(Box::pin(accepted), leaving).await
+    server.serve_with_incoming_shutdown(Box::pin(accepted), shutdown).await
 }

@@ -47,8 +47,8 @@ pub(crate) struct LockedReport;
 
 impl DaemonReport for LockedReport {
     fn measure(&self, page: &mut MetricsPage) {
-        is_locked(page, true);
-        count_problems(page, &[(ProblemKind::Locked.word().to_owned(), 1)].into());
+        report_locked(page, true);
+        report_problems(page, &[(ProblemKind::Locked.word().to_owned(), 1)].into());
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -56,7 +56,7 @@ impl DaemonReport for LockedReport {
     }
 }
 
-fn is_locked(page: &mut MetricsPage, locked: bool) {
+fn report_locked(page: &mut MetricsPage, locked: bool) {
     let help = "Whether this manager waits for its unlock key";
     page.gauge("manager_locked", help, locked.into());
 }
@@ -66,9 +66,9 @@ pub(crate) struct RefusingReport(pub(crate) String);
 
 impl DaemonReport for RefusingReport {
     fn measure(&self, page: &mut MetricsPage) {
-        is_locked(page, false);
-        has_leader(page, false);
-        count_problems(page, &nothing_known());
+        report_locked(page, false);
+        report_has_leader(page, false);
+        report_problems(page, &unknown_problems());
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -81,26 +81,26 @@ pub(crate) struct ServingReport {
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
     requests: RequestDurations,
-    problems: Arc<Mutex<KnownProblems>>,
+    problems: Arc<Mutex<ProblemCache>>,
 }
 
 /// The number of problems of each kind that has any.
 type ProblemCounts = BTreeMap<String, u32>;
 
 #[derive(Default)]
-struct KnownProblems {
+struct ProblemCache {
     /// The last list, and when it was begun.
     last: Option<(Instant, ProblemCounts)>,
     sections: Vec<keyhole_proto::v1::SectionReport>,
-    is_asking: bool,
+    is_refreshing: bool,
     not_before: Option<Instant>,
 }
 
-fn nothing_known() -> ProblemCounts {
+fn unknown_problems() -> ProblemCounts {
     [(ProblemKind::NotKnown.word().to_owned(), 1)].into()
 }
 
-fn count_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
+fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
     let kinds = ProblemKind::ALL.iter().filter(|kind| **kind != ProblemKind::NotShown);
     let count =
         |kind: &ProblemKind| (kind.word(), f64::from(*counts.get(kind.word()).unwrap_or(&0)));
@@ -108,20 +108,20 @@ fn count_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
     page.gauges("problems", help, "kind", kinds.map(count));
 }
 
-fn lock(problems: &Mutex<KnownProblems>) -> MutexGuard<'_, KnownProblems> {
+fn lock(problems: &Mutex<ProblemCache>) -> MutexGuard<'_, ProblemCache> {
     problems.lock()
 }
 
 /// Makes the list for the next scrape.
-async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>>) {
-    let began = Instant::now();
+async fn refresh_problems(manager: Arc<Manager>, cache: Arc<Mutex<ProblemCache>>) {
+    let started = Instant::now();
     let by = Authorized::of_member(manager.own.member);
     let is_current = manager.catch_up_briefly().await;
     let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true };
     let list = problems::list(&manager, &by, viewer, is_current).await;
     let sections = list.as_ref().map(|list| list.sections.clone()).unwrap_or_default();
     let counts = list.map_or_else(
-        |_| nothing_known(),
+        |_| unknown_problems(),
         |list| {
             let mut counts = ProblemCounts::new();
             list.problems.into_iter().for_each(|it| *counts.entry(it.kind).or_default() += 1);
@@ -129,9 +129,9 @@ async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>
         },
     );
     let not_before =
-        Some(began + (began.elapsed() * PROBLEMS_PAUSE_FACTOR).min(PROBLEM_LIST_TIMEOUT / 10));
-    *lock(&known) =
-        KnownProblems { last: Some((began, counts)), sections, is_asking: false, not_before };
+        Some(started + (started.elapsed() * PROBLEMS_PAUSE_FACTOR).min(PROBLEM_LIST_TIMEOUT / 10));
+    *lock(&cache) =
+        ProblemCache { last: Some((started, counts)), sections, is_refreshing: false, not_before };
 }
 
 impl ServingReport {
@@ -141,18 +141,18 @@ impl ServingReport {
     }
 
     fn problems(&self) -> ProblemCounts {
-        let mut known = lock(&self.problems);
-        if !known.is_asking && known.not_before.is_none_or(|at| at <= Instant::now()) {
-            known.is_asking = true;
-            tokio::spawn(ask_for_problems(self.manager.clone(), self.problems.clone()));
+        let mut cache = lock(&self.problems);
+        if !cache.is_refreshing && cache.not_before.is_none_or(|at| at <= Instant::now()) {
+            cache.is_refreshing = true;
+            tokio::spawn(refresh_problems(self.manager.clone(), self.problems.clone()));
         }
-        let recent = known.last.as_ref().filter(|(at, _)| at.elapsed() < PROBLEM_LIST_TIMEOUT);
-        recent.map_or_else(nothing_known, |(_, counts)| counts.clone())
+        let recent = cache.last.as_ref().filter(|(at, _)| at.elapsed() < PROBLEM_LIST_TIMEOUT);
+        recent.map_or_else(unknown_problems, |(_, counts)| counts.clone())
     }
 
     async fn check(&self) -> Result<(), String> {
-        if let Some(why) = self.manager.without_keys() {
-            return Err(why.message().to_owned());
+        if let Some(status) = self.manager.without_keys() {
+            return Err(status.message().to_owned());
         }
         let confirmed = timeout(CONFIRM_TIMEOUT, self.manager.catch_up(&self.by)).await;
         confirmed.unwrap_or_else(|_elapsed| {
@@ -165,14 +165,14 @@ impl DaemonReport for ServingReport {
     fn measure(&self, page: &mut MetricsPage) {
         let manager = &self.manager;
         let by = &self.by;
-        is_locked(page, false);
+        report_locked(page, false);
         let status = manager.replica_status(by);
-        raft(page, &status, manager.is_cut_off());
+        report_raft(page, &status, manager.is_cut_off());
         if status.is_leader || status.leader.is_none() || manager.is_cut_off() {
-            count_problems(page, &self.problems());
+            report_problems(page, &self.problems());
             let sections = lock(&self.problems).sections.clone();
-            let last = sections.iter().map(|it| {
-                (it.section.clone(), Duration::from_nanos(it.last_success).as_secs_f64())
+            let last = sections.iter().map(|report| {
+                (report.section.clone(), Duration::from_nanos(report.last_success).as_secs_f64())
             });
             let help = "When a rotator has last gone through the whole external store of a section; 0: not known";
             page.gauges("sync_last_success_timestamp_seconds", help, "section", last);
@@ -192,7 +192,7 @@ impl DaemonReport for ServingReport {
         page.gauge("state_digest_mismatch", help, manager.differing.load(Relaxed) as f64);
         let joined = manager.view(by, |state| {
             if let Some(known) = state.cluster() {
-                cluster(page, state, known);
+                report_cluster(page, state, known);
             }
             state.nodes().len()
         });
@@ -203,9 +203,9 @@ impl DaemonReport for ServingReport {
         let ca = manager.view(by, |state| Some(ca::expires_at(&state.cluster()?.ca_certificate)));
         let own = manager.tls.identity().map(|own| own.subject().not_after);
         let known = [("ca", ca), ("manager", own)].into_iter();
-        let ends = known.filter_map(|(kind, end)| Some((kind, end? as f64)));
+        let expiries = known.filter_map(|(kind, expiry)| Some((kind, expiry? as f64)));
         let help = "When certificates expire, in seconds since 1970";
-        page.gauges("certificate_expiry_timestamp_seconds", help, "kind", ends);
+        page.gauges("certificate_expiry_timestamp_seconds", help, "kind", expiries);
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -213,17 +213,17 @@ impl DaemonReport for ServingReport {
     }
 }
 
-fn has_leader(page: &mut MetricsPage, led: bool) {
-    page.gauge("manager_has_leader", "Whether this manager knows a leader", led.into());
+fn report_has_leader(page: &mut MetricsPage, has_leader: bool) {
+    page.gauge("manager_has_leader", "Whether this manager knows a leader", has_leader.into());
 }
 
-fn raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
+fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
     // A manager that is cut off still names the last leader.
-    let led = raft.leader.is_some() && !cut_off;
-    has_leader(page, led);
-    let spare = match led {
+    let has_leader = raft.leader.is_some() && !cut_off;
+    report_has_leader(page, has_leader);
+    let spare = match has_leader {
         true if !raft.is_leader => None,
-        true => Some(spare(raft)),
+        true => Some(failure_tolerance(raft)),
         false => Some(-1.0),
     };
     if let Some(spare) = spare {
@@ -251,7 +251,7 @@ fn raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
 }
 
 /// How many more voters may become unreachable until a majority is missing.
-fn spare(raft: &RaftStatus) -> f64 {
+fn failure_tolerance(raft: &RaftStatus) -> f64 {
     let reached = |id: &&u64| {
         **id == raft.member || raft.others.get(*id).is_some_and(FollowerProgress::is_reached)
     };
@@ -259,7 +259,7 @@ fn spare(raft: &RaftStatus) -> f64 {
     raft.voters.iter().filter(reached).count() as f64 - needed as f64
 }
 
-fn cluster(page: &mut MetricsPage, state: &State, cluster: &Cluster) {
+fn report_cluster(page: &mut MetricsPage, state: &State, cluster: &Cluster) {
     let used = state.value_bytes() as f64 / cluster.quota_bytes as f64;
     page.gauge("secret_quota_used_ratio", "Used part of the quota for secret values", used);
     let at = cluster.last_backup_at.unwrap_or_default().0 as f64 / 1e9;

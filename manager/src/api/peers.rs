@@ -6,6 +6,16 @@
 //!
 //! Invariant: only managers that were admitted to this cluster and not removed may call this
 //! service.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keyhole_proto::v1;
+use keyhole_state::{Envelope, Scope, State};
+use parking_lot::Mutex;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
 use crate::authz::{Action, Authorized, act};
 use crate::codec::decode_envelope;
 use crate::history;
@@ -14,18 +24,11 @@ use crate::other_managers;
 use crate::raft::{FollowerProgress, LogCommand, Stall};
 use crate::reads;
 use crate::status::invalid;
-use keyhole_proto::v1;
-use keyhole_state::{Envelope, Scope, State};
-use parking_lot::Mutex;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
 
 type Reply<T> = Result<Response<T>, Status>;
 
 /// The shortest time between two questions whether a manager was promoted.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The gRPC service `Peer`. Its clones share one manager.
 #[derive(Clone)]
@@ -34,7 +37,7 @@ pub(crate) struct PeerApi(Arc<Manager>, Arc<Mutex<Promotions>>);
 /// What the voters have said about managers without a vote in this manager's state.
 #[derive(Default)]
 struct Promotions {
-    asked_at: Option<Instant>,
+    polled_at: Option<Instant>,
     /// The voters of a later state, with the index of that state.
     later: (u64, Vec<u64>),
 }
@@ -58,16 +61,17 @@ impl PeerApi {
         {
             return Ok(());
         }
-        let why = format!("manager {member} was demoted, so it can neither lead nor ask for votes");
-        if promotions.asked_at.is_none_or(|at| at.elapsed() >= ASK_INTERVAL) {
-            promotions.asked_at = Some(Instant::now());
-            self.0.audit.refused(by.actor(), act::Raft::NAME, &why);
-            tokio::spawn(self.clone().ask_voters(by));
+        let reason =
+            format!("manager {member} was demoted, so it can neither lead nor ask for votes");
+        if promotions.polled_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+            promotions.polled_at = Some(Instant::now());
+            self.0.audit.refused(by.actor(), act::Raft::NAME, &reason);
+            tokio::spawn(self.clone().poll_voters(by));
         }
-        Err(Status::permission_denied(why))
+        Err(Status::permission_denied(reason))
     }
 
-    async fn ask_voters(self, by: Authorized<act::Raft>) {
+    async fn poll_voters(self, by: Authorized<act::Raft>) {
         let mut replies = other_managers::ask_all(&self.0, v1::SessionsRequest::default()).await;
         let voters = self.0.view(&by, State::voters);
         replies.retain(|(member, _)| voters.contains(member));

@@ -21,10 +21,10 @@ use crate::seal::{Keyring, open_value, stream_aad};
 use crate::status::internal;
 
 /// When a message has at least this many bytes, the next message begins.
-const PART_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The data for the messages of one change.
-pub(super) struct PartSources {
+pub(super) struct AssignmentChange {
     pub(super) assignment: Arc<Assignment>,
     pub(super) delta: AssignmentDelta,
     cluster: Cluster,
@@ -35,7 +35,7 @@ pub(super) struct PartSources {
     pub(super) ca: Vec<u8>,
 }
 
-impl PartSources {
+impl AssignmentChange {
     /// Finds what has changed since `before`, the assignment that was sent last. Without `before`,
     /// the whole assignment counts as changed.
     pub(super) fn read(
@@ -46,10 +46,10 @@ impl PartSources {
     ) -> Self {
         let assignment = state.assignment(node);
         let delta = AssignmentDelta::between(before, &assignment);
-        let kept = |key: &ValueKey| state.secrets().get(&key.secret)?.versions.get(key.version);
-        let value = |key: ValueKey| Some((key, kept(&key)?.value.clone()));
+        let stored = |key: &ValueKey| state.secrets().get(&key.secret)?.versions.get(key.version);
+        let value = |key: ValueKey| Some((key, stored(&key)?.value.clone()));
         let sent = before.map_or(0, |before| before.revision.index);
-        let is_newer = |key: &ValueKey| kept(key).is_some_and(|kept| kept.index > sent);
+        let is_newer = |key: &ValueKey| stored(key).is_some_and(|stored| stored.index > sent);
         let members = state.members().values();
         Self {
             values: delta.values(before, is_newer).into_iter().filter_map(value).collect(),
@@ -84,20 +84,20 @@ fn revoked_since(
 }
 
 /// Makes the messages of one change, one after the other.
-pub(super) struct AssignmentParts {
-    sources: PartSources,
+pub(super) struct AssignmentChunks {
+    change: AssignmentChange,
     tasks: VecDeque<v1::AssignedTaskRecord>,
     grants: VecDeque<v1::ChangedGrantsRecord>,
     enc: Vec<u8>,
     done: bool,
 }
 
-impl AssignmentParts {
-    pub(super) fn new(sources: PartSources, enc: Vec<u8>) -> Self {
+impl AssignmentChunks {
+    pub(super) fn new(change: AssignmentChange, enc: Vec<u8>) -> Self {
         Self {
-            tasks: sources.delta.tasks.iter().map(task_record).collect(),
-            grants: sources.delta.grants.iter().map(changed_out).collect(),
-            sources,
+            tasks: change.delta.tasks.iter().map(task_record).collect(),
+            grants: change.delta.grants.iter().map(changed_grants_record).collect(),
+            change,
             enc,
             done: false,
         }
@@ -112,8 +112,8 @@ impl AssignmentParts {
         if self.done {
             return Ok(None);
         }
-        let PartSources { delta, managers, ca, .. } = &mut self.sources;
-        let mut part = v1::AssignmentPart {
+        let AssignmentChange { delta, managers, ca, .. } = &mut self.change;
+        let mut chunk = v1::AssignmentPart {
             applies_to: delta.applies_to.map(revision_out),
             results_in: Some(revision_out(delta.results_in)),
             enc: std::mem::take(&mut self.enc).into(),
@@ -126,48 +126,48 @@ impl AssignmentParts {
             ..v1::AssignmentPart::default()
         };
         let mut bytes = 0;
-        while bytes < PART_BYTES
-            && let Some(revoked) = self.sources.revoked.pop_front()
+        while bytes < CHUNK_BYTES
+            && let Some(revoked) = self.change.revoked.pop_front()
         {
             bytes += prost::Message::encoded_len(&revoked);
-            part.revoked.push(revoked);
+            chunk.revoked.push(revoked);
         }
-        while bytes < PART_BYTES
+        while bytes < CHUNK_BYTES
             && let Some(task) = self.tasks.pop_front()
         {
             bytes += prost::Message::encoded_len(&task);
-            part.tasks.push(task);
+            chunk.tasks.push(task);
         }
-        while bytes < PART_BYTES
+        while bytes < CHUNK_BYTES
             && let Some(grants) = self.grants.pop_front()
         {
             bytes += prost::Message::encoded_len(&grants);
-            part.changed_grants.push(grants);
+            chunk.changed_grants.push(grants);
         }
-        while bytes < PART_BYTES
-            && let Some((key, value)) = self.sources.values.pop_front()
+        while bytes < CHUNK_BYTES
+            && let Some((key, value)) = self.change.values.pop_front()
         {
-            let record = self.seal_again(keyring, sealer, key, &value)?;
+            let record = self.reseal(keyring, sealer, key, &value)?;
             bytes += record.ciphertext.len();
-            part.values.push(record);
+            chunk.values.push(record);
         }
-        part.more = !self.sources.revoked.is_empty()
+        chunk.more = !self.change.revoked.is_empty()
             || !self.tasks.is_empty()
             || !self.grants.is_empty()
-            || !self.sources.values.is_empty();
-        self.done = !part.more;
-        Ok(Some(part))
+            || !self.change.values.is_empty();
+        self.done = !chunk.more;
+        Ok(Some(chunk))
     }
 
     /// Opens a stored value, and seals it to the key of the node's stream.
-    fn seal_again(
+    fn reseal(
         &self,
         keyring: &Keyring,
         sealer: &mut StreamSealer,
         key: ValueKey,
         value: &SealedValue,
     ) -> Result<v1::ValueRecord, Status> {
-        let PartSources { cluster, assignment, .. } = &self.sources;
+        let AssignmentChange { cluster, assignment, .. } = &self.change;
         let failed = |error: &dyn std::fmt::Display| internal("cannot hand out a value", error);
         let value_key = keyring.key(cluster, value.epoch).map_err(|e| failed(&e))?;
         let opened = open_value(&value_key, &cluster.id, key, value).map_err(|e| failed(&e))?;
@@ -177,7 +177,7 @@ impl AssignmentParts {
     }
 }
 
-fn changed_out((task, grants): &(TaskId, Vec<AssignedGrant>)) -> v1::ChangedGrantsRecord {
+fn changed_grants_record((task, grants): &(TaskId, Vec<AssignedGrant>)) -> v1::ChangedGrantsRecord {
     let grants = grants.iter().map(grant_record).collect();
     v1::ChangedGrantsRecord { task: task.to_string(), grants }
 }

@@ -16,7 +16,7 @@ use crate::status::{internal, invalid};
 /// The most reads in one report.
 const MAX_READS: usize = 1_000;
 /// The most characters of a name. Valid ones are shorter.
-const MAX_NAME: usize = 300;
+const MAX_NAME_CHARS: usize = 300;
 
 /// Returns whether the audit has taken the reads.
 pub(super) async fn write(
@@ -34,7 +34,7 @@ pub(super) async fn write(
     let node = by.subject().id();
     let at = clock::now().0;
     let line = |state: &State, read: v1::ReportedRead| {
-        let name = |text: &str| text.chars().take(MAX_NAME).collect::<String>();
+        let name = |text: &str| text.chars().take(MAX_NAME_CHARS).collect::<String>();
         let service = state.find_service(&read.service, LookupIntent::Grant);
         // Nodes before 0.4 send only the name.
         let named = || state.secret_id(&read.secret.parse().ok()?);

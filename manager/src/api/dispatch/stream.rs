@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::part::{AssignmentParts, PartSources};
+use super::part::{AssignmentChange, AssignmentChunks};
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
@@ -47,14 +47,14 @@ pub(super) struct NodeStream {
 /// Why a stream ends.
 enum StreamEnd {
     /// The node has disconnected.
-    Left,
+    Disconnected,
     /// The manager ends the stream and sends the node this status.
-    Told(Status),
+    Closed(Status),
 }
 
 impl From<Status> for StreamEnd {
     fn from(status: Status) -> Self {
-        Self::Told(status)
+        Self::Closed(status)
     }
 }
 
@@ -75,13 +75,13 @@ impl NodeStream {
     /// or when this manager can no longer serve nodes.
     pub(super) async fn run(mut self, sender: Sender) {
         let ended = tokio::select! {
-            () = sender.closed() => StreamEnd::Left,
-            end = self.follow(&sender) => end,
+            () = sender.closed() => StreamEnd::Disconnected,
+            end = self.send_until_closed(&sender) => end,
         };
         let node = self.by.subject().id();
         match ended {
-            StreamEnd::Left => tracing::debug!(%node, "a node's stream ended"),
-            StreamEnd::Told(status) => {
+            StreamEnd::Disconnected => tracing::debug!(%node, "a node's stream ended"),
+            StreamEnd::Closed(status) => {
                 tracing::info!(%node, reason = status.message(), "ended a node's stream");
                 // If the node has disconnected by now, nobody needs this status.
                 let _ = sender.send(Err(status)).await;
@@ -89,9 +89,9 @@ impl NodeStream {
         }
     }
 
-    async fn follow(&mut self, sender: &Sender) -> StreamEnd {
-        let left = self.by.subject().not_after().saturating_sub(clock::unix_seconds()) + 1;
-        let expiry = sleep(Duration::from_secs(left));
+    async fn send_until_closed(&mut self, sender: &Sender) -> StreamEnd {
+        let seconds_left = self.by.subject().not_after().saturating_sub(clock::unix_seconds()) + 1;
+        let expiry = sleep(Duration::from_secs(seconds_left));
         tokio::pin!(expiry);
         loop {
             if let Err(end) = self.send_changes(sender).await {
@@ -100,7 +100,7 @@ impl NodeStream {
             let next = Instant::now() + COALESCE_INTERVAL;
             tokio::select! {
                 () = self.ticket.woken() => sleep_until(next).await,
-                () = &mut expiry => return StreamEnd::Told(Status::unauthenticated(
+                () = &mut expiry => return StreamEnd::Closed(Status::unauthenticated(
                     "the certificate of this connection has expired; connect again with the renewed one",
                 )),
             }
@@ -112,56 +112,56 @@ impl NodeStream {
     async fn send_changes(&mut self, sender: &Sender) -> Result<(), StreamEnd> {
         let node = self.by.subject().id();
         if !self.manager.still_member(node) {
-            let why = format!("node {node} was removed from this cluster; join it again");
-            return Err(StreamEnd::Told(Status::permission_denied(why)));
+            let reason = format!("node {node} was removed from this cluster; join it again");
+            return Err(StreamEnd::Closed(Status::permission_denied(reason)));
         }
-        if let Some(why) = self.manager.without_nodes() {
-            return Err(StreamEnd::Told(why));
+        if let Some(status) = self.manager.without_nodes() {
+            return Err(StreamEnd::Closed(status));
         }
         let Some(wanted) = self.ticket.begin() else {
-            let why = "another stream of this node has replaced this stream";
-            return Err(StreamEnd::Told(Status::aborted(why)));
+            let reason = "another stream of this node has replaced this stream";
+            return Err(StreamEnd::Closed(Status::aborted(reason)));
         };
-        note_level(&self.manager, &self.by, node, self.level).await?;
+        record_level(&self.manager, &self.by, node, self.level).await?;
         let before = self.sent.as_deref();
-        let mut sources = self.manager.view_cluster(&self.by, |state, cluster| {
-            let mut sources = PartSources::read(state, cluster, node, before);
+        let mut change = self.manager.view_cluster(&self.by, |state, cluster| {
+            let mut change = AssignmentChange::read(state, cluster, node, before);
             if self.ca.replace(cluster.ca_number) != Some(cluster.ca_number) {
-                sources.ca = key_id(&cluster.ca_certificate);
+                change.ca = key_id(&cluster.ca_certificate);
             }
-            Ok(sources)
+            Ok(change)
         })?;
-        let revision = sources.assignment.revision;
-        if sources.managers == self.managers {
-            sources.managers.clear();
+        let revision = change.assignment.revision;
+        if change.managers == self.managers {
+            change.managers.clear();
         } else {
-            self.managers.clone_from(&sources.managers);
+            self.managers.clone_from(&change.managers);
         }
-        if sources.delta.is_empty()
-            && sources.revoked.is_empty()
-            && sources.managers.is_empty()
-            && sources.ca.is_empty()
+        if change.delta.is_empty()
+            && change.revoked.is_empty()
+            && change.managers.is_empty()
+            && change.ca.is_empty()
         {
             self.ticket.finish(wanted, revision, None);
             return Ok(());
         }
-        let assignment = sources.assignment.clone();
-        self.send(sender, sources).await?;
+        let assignment = change.assignment.clone();
+        self.send(sender, change).await?;
         self.sent = Some(assignment.clone());
         self.ticket.finish(wanted, revision, Some(assignment));
         Ok(())
     }
 
-    async fn send(&mut self, sender: &Sender, sources: PartSources) -> Result<(), StreamEnd> {
-        let mut parts = AssignmentParts::new(sources, std::mem::take(&mut self.enc));
-        while let Some(mut part) = parts.next(&self.manager.keyring, &mut self.sealer)? {
-            if !part.enc.is_empty() {
+    async fn send(&mut self, sender: &Sender, change: AssignmentChange) -> Result<(), StreamEnd> {
+        let mut chunks = AssignmentChunks::new(change, std::mem::take(&mut self.enc));
+        while let Some(mut chunk) = chunks.next(&self.manager.keyring, &mut self.sealer)? {
+            if !chunk.enc.is_empty() {
                 let name = |state: &State| {
                     Some(state.nodes().get(&self.by.subject().id())?.hostname.clone())
                 };
-                part.hostname = self.manager.view(&self.by, name).unwrap_or_default();
+                chunk.hostname = self.manager.view(&self.by, name).unwrap_or_default();
             }
-            sender.send(Ok(part)).await.map_err(|_| StreamEnd::Left)?;
+            sender.send(Ok(chunk)).await.map_err(|_| StreamEnd::Disconnected)?;
         }
         Ok(())
     }
@@ -169,7 +169,7 @@ impl NodeStream {
 
 /// Notes in the replicated state which cluster level a node knows, if this is new. Call this before
 /// the state decides which files the node gets.
-pub(super) async fn note_level<A: Action>(
+pub(super) async fn record_level<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     node: NodeId,

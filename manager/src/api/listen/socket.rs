@@ -58,8 +58,8 @@ impl OperatorSocket {
             move |source| SocketError::Io { doing, path: path.display().to_string(), source }
         };
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            let made = DirBuilder::new().recursive(true).mode(0o755).create(folder);
-            made.map_err(failed("make the folder of"))?;
+            let created = DirBuilder::new().recursive(true).mode(0o755).create(folder);
+            created.map_err(failed("make the folder of"))?;
         }
         remove_stale(path)?;
         let socket = UnixSocket::new_stream().map_err(failed("make"))?;
@@ -76,7 +76,7 @@ impl OperatorSocket {
     /// its end would stop the server too early.
     pub(super) fn accepted(
         self,
-        open: OpenCount,
+        open: ConnectionCount,
         closing: impl Future<Output = ()> + Send + 'static,
     ) -> impl Stream<Item = io::Result<LocalConn>> + Send {
         let accepted = futures::stream::unfold((self, open), |(socket, open)| async move {
@@ -97,26 +97,26 @@ impl OperatorSocket {
 
 /// Counts the open connections.
 #[derive(Debug, Clone, Default)]
-pub(super) struct OpenCount(Arc<watch::Sender<usize>>);
+pub(super) struct ConnectionCount(Arc<watch::Sender<usize>>);
 
-impl OpenCount {
+impl ConnectionCount {
     /// Waits until no connection is open.
-    pub(super) async fn none(&self) {
+    pub(super) async fn wait_until_idle(&self) {
         // `wait_for` fails only if the sender was dropped, but `self` has the sender.
         let _ = self.0.subscribe().wait_for(|open| *open == 0).await;
     }
 
-    fn one(&self) -> OpenOne {
+    fn track(&self) -> ConnectionGuard {
         self.0.send_modify(|open| *open += 1);
-        OpenOne(self.clone())
+        ConnectionGuard(self.clone())
     }
 }
 
 /// Counts one connection as open until this value is dropped.
 #[derive(Debug)]
-struct OpenOne(OpenCount);
+struct ConnectionGuard(ConnectionCount);
 
-impl Drop for OpenOne {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|open| *open = open.saturating_sub(1));
     }
@@ -167,11 +167,11 @@ fn remove_stale(path: &Path) -> Result<(), SocketError> {
 pub(super) struct LocalConn {
     stream: UnixStream,
     peer: LocalPeer,
-    _open: OpenOne,
+    _open: ConnectionGuard,
 }
 
 impl LocalConn {
-    fn new(stream: UnixStream, open: &OpenCount) -> io::Result<Self> {
+    fn new(stream: UnixStream, open: &ConnectionCount) -> io::Result<Self> {
         let credentials = stream.peer_cred()?;
         let pid = credentials.pid().and_then(|pid| pid.try_into().ok()).unwrap_or(0);
         // A process that no login has started has the number -1.
@@ -188,7 +188,7 @@ impl LocalConn {
             is_in_group: credentials.uid() != 0
                 && is_in_operator_group(stream.as_fd(), credentials.gid()),
         };
-        Ok(Self { stream, peer, _open: open.one() })
+        Ok(Self { stream, peer, _open: open.track() })
     }
 }
 

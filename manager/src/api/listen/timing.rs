@@ -49,16 +49,17 @@ where
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         let method = method(request.uri().path());
-        let begun = Instant::now();
-        let answer = self.inner.call(request);
+        let started = Instant::now();
+        let response = self.inner.call(request);
         let requests = self.requests.clone();
         let timed = async move {
-            let answer = answer.await?;
+            let response = response.await?;
             // Only the answer to a failed request has its code here.
-            let code = Status::from_header_map(answer.headers()).map_or(Code::Ok, |it| it.code());
+            let code = Status::from_header_map(response.headers())
+                .map_or(Code::Ok, |status| status.code());
             let labels = [("method", method), ("code", code_name(code))];
-            requests.get_or_create(&labels).observe(begun.elapsed().as_secs_f64());
-            Ok(answer)
+            requests.get_or_create(&labels).observe(started.elapsed().as_secs_f64());
+            Ok(response)
         };
         timed.boxed()
     }
