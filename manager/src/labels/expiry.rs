@@ -17,12 +17,14 @@ use crate::certificates::of_certificates;
 /// One second in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
 
-/// When a value expires: at the time that the operator typed, or else when its certificates say so.
-/// `explicit` is 0 if there is none.
+/// When a value expires. `explicit` is the protobuf field for `--expires`, which overrides the dates of
+/// certificates unless it is 0.
 pub(crate) fn value_expiry(value: &[u8], explicit: u64) -> Option<Timestamp> {
+    if explicit == 0 {
+        return of_certificates(value);
+    }
     // The label has no fractions of a second.
-    let explicit = (explicit != 0).then_some(Timestamp(explicit / SECOND * SECOND));
-    explicit.or_else(|| of_certificates(value))
+    Some(Timestamp(explicit / SECOND * SECOND))
 }
 
 /// When the versions of one secret expire. Versions without a time are left out.
@@ -37,12 +39,11 @@ impl VersionExpiries {
         all
     }
 
-    /// When a version expires, in nanoseconds since 1970. 0 if this is not known.
+    /// When a version expires, in nanoseconds since 1970. 0 if this is unknown.
     pub(crate) fn at(&self, version: Version) -> u64 {
         self.0.get(&version).map_or(0, |at| at.0)
     }
 
-    /// All versions that have a time.
     pub(crate) fn all(self) -> impl Iterator<Item = (Version, Timestamp)> {
         self.0.into_iter()
     }
@@ -50,10 +51,10 @@ impl VersionExpiries {
     /// The labels with these times and the time of one more version.
     pub(crate) fn with(mut self, version: Version, at: Timestamp, labels: &Labels) -> Labels {
         self.0.insert(version, at);
-        let time = |at: &Timestamp| {
-            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0))
-        };
-        let times = self.0.iter().map(|(version, at)| format!("{version}={}", time(at)));
+        let times = self.0.iter().map(|(version, at)| {
+            let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(at.0));
+            format!("{version}={date}")
+        });
         let label = [(EXPIRY_LABEL.to_owned(), times.collect::<Vec<_>>().join(" "))].into();
         // The operator's labels take precedence over this one.
         edit_labels(labels, &[], &label).unwrap_or_else(|_| labels.clone())
@@ -62,16 +63,21 @@ impl VersionExpiries {
 
 /// Reads the label. `None` if there is none, or if an operator used its key for something else.
 fn parse_label(labels: &Labels) -> Option<VersionExpiries> {
-    let pair = |text: &str| {
-        let (version, at) = text.split_once('=')?;
-        let at = humantime::parse_rfc3339(at).ok()?.duration_since(UNIX_EPOCH).ok()?;
-        let at = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
-        Some((Version::new(version.parse().ok()?)?, Timestamp(at)))
-    };
-    labels.value(EXPIRY_LABEL)?.split(' ').map(pair).collect::<Option<_>>().map(VersionExpiries)
+    labels
+        .value(EXPIRY_LABEL)?
+        .split(' ')
+        .map(parse_entry)
+        .collect::<Option<_>>()
+        .map(VersionExpiries)
 }
 
-/// The labels that operators gave a secret.
+fn parse_entry(text: &str) -> Option<(Version, Timestamp)> {
+    let (version, at) = text.split_once('=')?;
+    let at = humantime::parse_rfc3339(at).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    let at = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
+    Some((Version::new(version.parse().ok()?)?, Timestamp(at)))
+}
+
 pub(crate) fn without_expiry(labels: &Labels) -> BTreeMap<String, String> {
     let mut map = super::to_map(labels);
     if parse_label(labels).is_some() {

@@ -1,9 +1,8 @@
-//! Gives secrets the values and labels that they should have: creates them, rotates them, or leaves
-//! them as they are.
+//! Implements `secret apply`, which creates or rotates a secret unless it already has the value.
 //!
-//! Invariants: everything is checked before anything is changed, and an error after that says what was
-//! done. If a sent value is equal to the present one, the answer tells the caller so. This
-//! confirms a guess, so the audit has a line about it before the caller gets any answer.
+//! Invariants: everything is validated before anything is changed, and a later error says what was
+//! done. The reply reveals whether a sent value equals the stored one. That confirms a guess, so it
+//! is written to the audit log before the caller gets any reply.
 
 use std::collections::BTreeSet;
 
@@ -34,14 +33,11 @@ type By = Authorized<act::ApplySecrets>;
 type Item = v1::rotate_secrets_request::Item;
 type Applied = v1::secrets_applied::Item;
 
-/// How many commands wait for the log at the same time. They share its flushes.
+/// How many proposals are in flight at once. They share the flushes of the Raft log.
 const CONCURRENT_COMMANDS: usize = 256;
 
-/// Why an attempt to apply the request ended.
 enum AttemptError {
-    /// The replicated state refused a command.
     Refused(CommandRefusal),
-    /// The request cannot be done.
     Failed(Status),
 }
 
@@ -58,7 +54,7 @@ impl From<Status> for AttemptError {
 }
 
 impl AttemptError {
-    /// Whether somebody else changed the secrets or the value key after this attempt had looked.
+    /// Whether a concurrent command changed the secrets or the value key after this attempt read them.
     fn was_overtaken(&self) -> bool {
         let Self::Refused(CommandRefusal::Rejected(reason)) = self else { return false };
         results::was_overtaken(reason)
@@ -92,8 +88,8 @@ pub(super) async fn apply(
         return Err(invalid("an origin has at most 255 printable ASCII characters, and no space"));
     }
     let empty = EmptyValue::policy(manager, by, request.allow_empty);
-    // Open all values before the first one is compared. Otherwise, a broken value could end the
-    // request after a comparison, and the time until then would confirm a guess without a record.
+    // Open all values before comparing any. Otherwise, a corrupt value could abort the request after a
+    // comparison, and the timing would confirm a guess without an audit event.
     let info = seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     for item in items {
@@ -128,21 +124,18 @@ pub(super) async fn apply(
     }
 }
 
-/// The work on one request.
 struct ApplyRun<'a> {
     manager: &'a Manager,
     by: &'a By,
     request: &'a v1::ApplySecretsRequest,
-    /// The labels of the request.
     labels: Labels,
     empty: EmptyValue,
-    /// The answer. As soon as the value of an item is as wanted, the item has its `secret`, and later
-    /// attempts leave it alone.
+    /// The reply. An item gets its `secret` once its value is in place, and later attempts skip it.
     done: Vec<Applied>,
     warnings: ValueWarnings,
 }
 
-/// What is still to do after the comparison, with the places in the request.
+/// The outcome of comparing the values. Each `usize` is the index of an item in the request.
 #[derive(Default)]
 struct Changes {
     rotations: Vec<(usize, RotateItem)>,
@@ -152,27 +145,26 @@ struct Changes {
     new: Vec<(usize, Command)>,
     /// The secrets that have their values already.
     unchanged: Vec<(usize, v1::SecretChanged)>,
-    /// Those of them for which the operator has typed another date.
+    /// The unchanged secrets that get another `--expires`.
     redated: Vec<usize>,
-    /// Those of them that have another value than their file, which has not changed.
+    /// The unchanged secrets that differ from their unedited file.
     kept: Vec<usize>,
-    /// The versions with the values of the files, where the secret does not know this yet.
+    /// The versions to record as imported from the origin.
     imports: Vec<(SecretId, Version)>,
     warnings: ValueWarnings,
 }
 
-/// The items of the request whose values are equal to the present ones.
+/// The items of the request whose values equal stored ones.
 #[derive(Default)]
 struct EqualValues {
-    /// Their versions, for the audit.
+    /// Their versions, for the audit log.
     versions: Vec<Value>,
-    /// Those whose expiry is not noted yet.
+    /// The versions whose expiry is not recorded yet.
     expiring: Vec<ExpiringVersion>,
 }
 
 impl ApplyRun<'_> {
-    /// Does what is still missing. Fails if somebody else is faster; then the next attempt looks at
-    /// the secrets again.
+    /// Applies the items that are not done yet.
     async fn attempt(&mut self) -> Result<(), AttemptError> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::current(manager, by)?;
@@ -187,46 +179,29 @@ impl ApplyRun<'_> {
         if !equal.versions.is_empty() {
             manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &equal.versions);
         }
-        let Changes {
-            rotations,
-            mismatches,
-            expiring,
-            new,
-            unchanged,
-            redated,
-            kept,
-            mut imports,
-            warnings,
-        } = changes?;
-        let (rotated, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
-        let mut planned: Vec<_> = rotated
-            .iter()
-            .zip(&items)
-            .map(|(index, item)| (*index, item.id, item.version))
-            .collect();
-        for (index, command) in &new {
-            if let Command::CreateSecret { id, .. } = command {
-                planned.push((*index, *id, Version::FIRST));
-            }
-        }
-        imports.extend(items.iter().map(|item| (item.id, item.version)));
+        let mut changes = changes?;
+        let planned = changes.planned_versions();
+        let (rotated, items): (Vec<usize>, Vec<RotateItem>) = changes.rotations.into_iter().unzip();
+        changes.imports.extend(items.iter().map(|item| (item.id, item.version)));
         let (indices, mut commands): (Vec<usize>, Vec<Command>) =
-            self.label_changes(&found).chain(new).unzip();
+            self.label_changes(&found).chain(changes.new).unzip();
         let (results, mut report) = results::render_results(manager, by, &items, self.empty)?;
-        commands.extend((!items.is_empty()).then_some(Command::RotateSecrets {
-            items,
-            results,
-            mismatches,
-        }));
+        if !items.is_empty() {
+            commands.push(Command::RotateSecrets {
+                items,
+                results,
+                mismatches: changes.mismatches,
+            });
+        }
         let mut commands = manager.check_together(by, commands)?;
         let mut rotation = commands.split_off(indices.len()).pop();
 
-        self.warnings = warnings;
+        self.warnings = changes.warnings;
         if self.request.dry_run {
-            for index in indices.into_iter().chain(redated) {
+            for index in indices.into_iter().chain(changes.redated) {
                 self.done[index].labelled = found[index].is_some();
             }
-            for (index, secret) in unchanged {
+            for (index, secret) in changes.unchanged {
                 self.done[index].secret = Some(secret);
             }
             self.preview(planned, report);
@@ -240,31 +215,34 @@ impl ApplyRun<'_> {
         }
         self.propose_all(indices, commands).await?;
         note_expiries(manager, by, equal.expiring).await;
-        for index in redated {
+        for index in changes.redated {
             self.done[index].labelled = true;
         }
-        for index in kept {
+        for index in changes.kept {
             self.done[index].kept = true;
         }
-        for (index, secret) in unchanged {
+        for (index, secret) in changes.unchanged {
             self.done[index].secret = Some(secret);
         }
         if let Some(rotation) = rotation {
             let done = manager.propose(by, rotation).await?;
-            note_expiries(manager, by, expiring).await;
+            note_expiries(manager, by, changes.expiring).await;
             for (index, secret) in rotated.into_iter().zip(all_changed(manager, by, &done)?) {
                 self.done[index].secret = Some(report.add_to(secret));
                 self.done[index].rotated = true;
             }
         }
         if let Some(origin) = self.origin() {
-            let note = |(id, version)| record_import(manager, by, origin, id, version);
-            join_all(imports.into_iter().map(note)).await.into_iter().collect::<Result<(), _>>()?;
+            let records = changes
+                .imports
+                .into_iter()
+                .map(|(id, version)| record_import(manager, by, origin, id, version));
+            join_all(records).await.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(())
     }
 
-    /// Answers a dry run with the versions that would be created, by their places in the request.
+    /// Fills the reply to a dry run with the versions that would be created.
     fn preview(
         &mut self,
         planned: Vec<(usize, SecretId, Version)>,
@@ -287,8 +265,8 @@ impl ApplyRun<'_> {
         non_empty(&self.request.origin)
     }
 
-    /// Creates secrets and sets labels. After a failure, it waits for the commands that are under way, so
-    /// that the answer knows of them.
+    /// Creates secrets and sets labels. After a failure, it still awaits the proposals in flight, so that
+    /// the error can report them.
     async fn propose_all(
         &mut self,
         indices: Vec<usize>,
@@ -297,14 +275,12 @@ impl ApplyRun<'_> {
         let Self { manager, by, .. } = *self;
         let mut rest = indices.into_iter().zip(commands).peekable();
         while rest.peek().is_some() {
-            let propose = async |(index, command)| {
+            let batch = rest.by_ref().take(CONCURRENT_COMMANDS).map(async |(index, command)| {
                 let creates = matches!(command, Command::CreateSecret { .. });
                 (index, creates, manager.propose(by, command).await)
-            };
+            });
             let mut failure = None;
-            for (index, creates, outcome) in
-                join_all(rest.by_ref().take(CONCURRENT_COMMANDS).map(propose)).await
-            {
+            for (index, creates, outcome) in join_all(batch).await {
                 let item: &mut Applied = &mut self.done[index];
                 match outcome {
                     Ok(done) if creates => {
@@ -312,12 +288,14 @@ impl ApplyRun<'_> {
                         item.created = true;
                     }
                     Ok(_) => item.labelled = true,
-                    // That a command may have been done matters more than a refusal.
+                    // An unknown outcome matters more than a rejection.
                     Err(unknown @ CommandRefusal::Unavailable(_)) => failure = Some(unknown),
                     Err(refused) => failure = failure.or(Some(refused)),
                 }
             }
-            failure.map_or(Ok(()), Err)?;
+            if let Some(failure) = failure {
+                return Err(failure.into());
+            }
         }
         Ok(())
     }
@@ -329,12 +307,15 @@ impl ApplyRun<'_> {
         v1::SecretsApplied { items: self.done }
     }
 
-    /// Adds to an error what was done before it. That happens only if the managers fail, or somebody else
-    /// uses up the quota at the same moment.
+    /// Adds the secrets that were already changed to an error. A request fails partway only if the
+    /// managers fail, or if a concurrent request exhausts the quota.
     fn report_partial_failure(&self, error: Status) -> Status {
-        let is_changed =
-            |(_, item): &(&Item, &Applied)| item.created || item.rotated || item.labelled;
-        let mut changed = self.request.items.iter().zip(&self.done).filter(is_changed);
+        let mut changed = self
+            .request
+            .items
+            .iter()
+            .zip(&self.done)
+            .filter(|(_, done)| done.created || done.rotated || done.labelled);
         let Some((first, _)) = changed.next() else { return error };
         let more = match changed.count() {
             0 => String::new(),
@@ -347,7 +328,7 @@ impl ApplyRun<'_> {
         ))
     }
 
-    /// The commands for the secrets that lack labels, with their places in the request.
+    /// The commands that add missing labels, each with the index of its item.
     fn label_changes(
         &self,
         found: &[Option<ExistingSecret>],
@@ -362,7 +343,8 @@ impl ApplyRun<'_> {
         )
     }
 
-    /// Compares the sent values with the present ones, and finds out what is still to do.
+    /// Compares the sent values with the stored ones. `equal` is filled even if this fails, because each
+    /// match must be audited.
     fn compare(
         &self,
         key: &SealingKey,
@@ -464,6 +446,17 @@ impl ApplyRun<'_> {
 }
 
 impl Changes {
+    fn planned_versions(&self) -> Vec<(usize, SecretId, Version)> {
+        let mut planned: Vec<_> =
+            self.rotations.iter().map(|(index, item)| (*index, item.id, item.version)).collect();
+        for (index, command) in &self.new {
+            if let Command::CreateSecret { id, .. } = command {
+                planned.push((*index, *id, Version::FIRST));
+            }
+        }
+        planned
+    }
+
     /// Adds a secret that already has its value, but may need an expiry date.
     fn add_up_to_date(
         &mut self,

@@ -1,4 +1,4 @@
-//! Warns the caller of a request that has ended a canary as a side effect.
+//! Warns the caller if a request abandons a canary as a side effect.
 
 use keyhole_domain::ValueKey;
 use keyhole_proto::v1;
@@ -9,7 +9,6 @@ use super::OperatorAction;
 use crate::authz::Authorized;
 use crate::manager::Manager;
 
-/// A reply with a place for warnings.
 pub(super) trait HasWarnings {
     fn warnings(&mut self) -> Option<&mut Vec<String>>;
 }

@@ -9,7 +9,7 @@ use crate::authz::{Action, Authorized};
 use crate::labels::expiry::VersionExpiries;
 use crate::manager::Manager;
 
-/// The labels of a new secret whose value expires at this time.
+/// The labels of a new secret, including the expiry of its first version.
 pub(super) fn initial_labels(labels: &Labels, expires: Option<Timestamp>) -> Labels {
     match expires {
         Some(at) => VersionExpiries::default().with(Version::FIRST, at, labels),
@@ -17,33 +17,40 @@ pub(super) fn initial_labels(labels: &Labels, expires: Option<Timestamp>) -> Lab
     }
 }
 
-/// A version that expires at a known time.
 pub(super) struct ExpiringVersion {
     pub(super) id: SecretId,
     pub(super) version: Version,
     pub(super) at: Timestamp,
 }
 
-/// Notes when these versions expire. The versions exist already, so the request does not fail if this
-/// does not work. The answer then lacks the time.
+/// The versions already exist, so a failure is only logged. The reply then has no expiry date.
 pub(super) async fn note_expiries<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    all: Vec<ExpiringVersion>,
+    versions: Vec<ExpiringVersion>,
 ) {
-    let note = async |ExpiringVersion { id, version, at }| {
-        let change = || {
-            manager.view(by, |state| {
-                let gone = || Status::not_found(format!("secret {id} not found"));
-                let secret = state.secrets().get(&id).ok_or_else(gone)?;
-                let labels = VersionExpiries::from_secret(secret).with(version, at, &secret.labels);
-                Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
-            })
-        };
-        if let Err(status) = manager.propose_from_state(by, change).await {
-            let why = status.message();
-            tracing::warn!(why, "cannot note when version {version} of secret {id} expires");
-        }
-    };
-    join_all(all.into_iter().map(note)).await;
+    join_all(versions.into_iter().map(|version| record_expiry(manager, by, version))).await;
+}
+
+async fn record_expiry<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    expiring: ExpiringVersion,
+) {
+    let ExpiringVersion { id, version, at } = expiring;
+    let proposal = manager.propose_from_state(by, || {
+        manager.view(by, |state| {
+            let Some(secret) = state.secrets().get(&id) else {
+                return Err(Status::not_found(format!("secret {id} not found")));
+            };
+            let labels = VersionExpiries::from_secret(secret).with(version, at, &secret.labels);
+            Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
+        })
+    });
+    if let Err(status) = proposal.await {
+        tracing::warn!(
+            why = status.message(),
+            "cannot note when version {version} of secret {id} expires"
+        );
+    }
 }

@@ -1,4 +1,4 @@
-//! Creates the templates that stand behind grants with `field=`.
+//! Creates the templates that implement grants with `field=`.
 
 use keyhole_domain::{SecretId, SecretName, field_template};
 use keyhole_proto::v1;
@@ -14,7 +14,7 @@ use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
-/// The secret that has one field of another.
+/// The secret that holds one field of another secret.
 pub(super) enum FieldPlan {
     Exists(SecretId),
     New { template: Box<NewTemplate>, warnings: Vec<String> },
@@ -27,8 +27,8 @@ struct CreatedFields {
     warnings: Vec<String>,
 }
 
-/// Runs `change` after each grant with `field=` has got its result as its source. If that fails, the new results
-/// are removed again. Otherwise, the warnings about them are returned too.
+/// Points each grant with `field=` at the secret for that field, creating it if necessary, and runs
+/// `change`. Also returns the warnings about new fields. On failure, the new fields are removed.
 pub(super) async fn with_fields<A: OperatorAction, T>(
     manager: &Manager,
     by: &Authorized<A>,
@@ -45,11 +45,11 @@ pub(super) async fn with_fields<A: OperatorAction, T>(
             }
         }
         change(grants).await
-    };
-    let outcome = outcome.await;
+    }
+    .await;
     if outcome.is_err() {
         for id in created.ids {
-            // It stays if a service has it after all.
+            // This fails if a service was granted the field after all.
             let _in_use = manager.propose(by, Command::RemoveSecret { id }).await;
         }
     }
@@ -125,17 +125,13 @@ pub(super) fn plan_field<A: OperatorAction>(
     Ok(FieldPlan::New { template: Box::new(template), warnings })
 }
 
-/// `SOURCE.field.KEY`. If that is no name or is taken, a random word stands for the key.
+/// `SOURCE.field.KEY`. If that name is invalid or in use, a random suffix replaces the key.
 fn field_name(scoped: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
-    let plain = format!("{}.field.{key}", source.name).parse().ok();
-    match plain.filter(|name| scoped.state.secret_id(name).is_none()) {
-        Some(name) => Ok(name),
-        None => format!(
-            "{:.45}.field.{:.12}",
-            source.name.as_str(),
-            SecretId::from_entropy(entropy()?).as_str()
-        )
-        .parse()
-        .map_err(invalid),
+    if let Ok(name) = format!("{}.field.{key}", source.name).parse()
+        && scoped.state.secret_id(&name).is_none()
+    {
+        return Ok(name);
     }
+    let suffix = SecretId::from_entropy(entropy()?);
+    format!("{:.45}.field.{:.12}", source.name.as_str(), suffix.as_str()).parse().map_err(invalid)
 }

@@ -1,6 +1,6 @@
-//! Notices when a change separates a certificate from its private key.
+//! Detects changes after which a certificate no longer matches its private key.
 //!
-//! Invariant: only a pair that has matched can be broken. So secrets that are no pair never get in the way.
+//! Invariant: only a pair that once matched can break, so unrelated secrets never block a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +23,9 @@ const MIN_KEY_BYTES: u64 = 48;
 pub(super) struct KeyPairs<'a, A: OperatorAction> {
     manager: &'a Manager,
     by: &'a Authorized<A>,
-    /// What each has now.
+    /// The keys in the current versions.
     before: BTreeMap<SecretId, PublicKeys>,
-    /// What each gets.
+    /// The keys in the new versions.
     after: BTreeMap<SecretId, PublicKeys>,
     /// The pairs that are broken already.
     known: Vec<Mismatch>,
@@ -46,7 +46,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         Self { manager, by, before: BTreeMap::new(), after: BTreeMap::new(), known }
     }
 
-    /// Notes that the command gives this value to a secret, also if the secret has it already.
+    /// Records that the command sets a secret to `value`. Call this for unchanged values too.
     pub(super) fn bring(&mut self, id: SecretId, value: &SecretBytes) -> Result<(), Status> {
         let before = self.current_keys(id)?;
         if before != PublicKeys::default() || self.known.iter().any(|pair| pair.involves(id)) {
@@ -56,7 +56,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         Ok(())
     }
 
-    /// `items` are the versions that the command makes current. It is an error if the command itself brings a
+    /// `items` are the versions that the command makes current. It is an error if the command itself contains a
     /// certificate and a key that do not match, unless `force` is set.
     pub(super) fn check<'i>(
         mut self,
@@ -72,19 +72,9 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         for id in partners {
             self.before.insert(id, self.current_keys(id)?);
         }
-        let mut keys: BTreeMap<&Vec<u8>, Vec<SecretId>> = BTreeMap::new();
-        for (id, before) in &self.before {
-            before.of_private_key.iter().for_each(|key| keys.entry(key).or_default().push(*id));
-        }
-        let mut pairs: BTreeSet<_> =
-            self.known.iter().map(|pair| (pair.certificate.secret, pair.key.secret)).collect();
-        for (certificate, before) in &self.before {
-            let matching = before.certified.iter().filter_map(|key| keys.get(key)).flatten();
-            pairs.extend(matching.map(|key| (*certificate, *key)));
-        }
         let versions = items.into_iter().map(|item| (item.id, item.version)).collect();
         let mut broken = BrokenPairs::default();
-        for (certificate, key) in pairs {
+        for (certificate, key) in self.pairs() {
             let Some(warning) = self.check_pair(certificate, key, force)? else { continue };
             broken.warnings.push(warning);
             if !(force && self.is_dissolved(certificate, key)) {
@@ -96,7 +86,24 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         Ok(broken)
     }
 
-    /// Whether one half becomes something else. With `--force`, the two secrets are then no pair any more.
+    /// The certificates and keys that match before the command, or are already known to be broken.
+    fn pairs(&self) -> BTreeSet<(SecretId, SecretId)> {
+        let mut keys: BTreeMap<&Vec<u8>, Vec<SecretId>> = BTreeMap::new();
+        for (id, before) in &self.before {
+            if let Some(key) = &before.of_private_key {
+                keys.entry(key).or_default().push(*id);
+            }
+        }
+        let mut pairs: BTreeSet<_> =
+            self.known.iter().map(|pair| (pair.certificate.secret, pair.key.secret)).collect();
+        for (certificate, before) in &self.before {
+            let matching = before.certified.iter().filter_map(|key| keys.get(key)).flatten();
+            pairs.extend(matching.map(|key| (*certificate, *key)));
+        }
+        pairs
+    }
+
+    /// Whether one half stops being a certificate or a key. With `--force`, the pair is then forgotten.
     fn is_dissolved(&self, certificate: SecretId, key: SecretId) -> bool {
         self.after.get(&certificate).is_some_and(|keys| keys.certified.is_empty())
             || self.after.get(&key).is_some_and(|keys| keys.of_private_key.is_none())
@@ -148,7 +155,6 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         Ok(Some((changed, warning)))
     }
 
-    /// The keys in a secret's current version.
     fn current_keys(&self, id: SecretId) -> Result<PublicKeys, Status> {
         let version: Option<Version> = self.manager.view(self.by, |state| {
             let secret = state.secrets().get(&id)?;

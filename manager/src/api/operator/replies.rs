@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{SecretId, Timestamp, Version};
+use keyhole_domain::{SecretId, Timestamp};
 use keyhole_evidence::idle_project_warnings;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Outcome, ScopedState, State};
+use keyhole_state::{Outcome, ScopedState};
 use tonic::Status;
 
 use crate::authz::{Action, Authorized};
@@ -18,13 +18,13 @@ use crate::status::internal;
 
 type Reply<T> = Result<T, Status>;
 
-/// What an operator should know about new values, by the ids of their secrets.
+/// Warnings about new values, by secret id.
 #[derive(Debug, Default)]
 pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
 
 impl ValueWarnings {
-    /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `explicit` is
-    /// what the operator said, or 0.
+    /// Returns when a value expires, and warns if it seems to contain an unreadable certificate.
+    /// `explicit` is the protobuf field for `--expires`.
     pub(super) fn check_expiry(
         &mut self,
         id: SecretId,
@@ -63,7 +63,7 @@ impl ValueWarnings {
     }
 }
 
-/// The answer to a change of one secret.
+/// The reply to a change of one secret.
 pub(super) fn secret_changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
@@ -73,7 +73,7 @@ pub(super) fn secret_changed<A: Action>(
     changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", applied.outcome)))
 }
 
-/// The answer to a change of several secrets. It has the versions that this change made, even if
+/// The reply to a change of several secrets. It has the versions that this change created, even if
 /// there are newer versions by now.
 pub(super) fn all_changed<A: Action>(
     manager: &Manager,
@@ -83,19 +83,21 @@ pub(super) fn all_changed<A: Action>(
     let Outcome::Secrets(versions) = &applied.outcome else {
         return Err(internal("a change returned no versions", format!("{:?}", applied.outcome)));
     };
-    let changed = |state: &State, id: &SecretId, version: &Version| {
-        let secret = state.secrets().get(id);
-        v1::SecretChanged {
-            id: id.to_string(),
-            name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
-            version: version.get(),
-            revision: Some(revision_out(applied.revision)),
-            expires_at: secret
-                .map_or(0, |secret| VersionExpiries::from_secret(secret).at(*version)),
-            ..Default::default()
-        }
-    };
-    let all =
-        |state: &State| versions.iter().map(|(id, version)| changed(state, id, version)).collect();
-    Ok(manager.view(by, all))
+    Ok(manager.view(by, |state| {
+        versions
+            .iter()
+            .map(|(id, version)| {
+                let secret = state.secrets().get(id);
+                v1::SecretChanged {
+                    id: id.to_string(),
+                    name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
+                    version: version.get(),
+                    revision: Some(revision_out(applied.revision)),
+                    expires_at: secret
+                        .map_or(0, |secret| VersionExpiries::from_secret(secret).at(*version)),
+                    ..Default::default()
+                }
+            })
+            .collect()
+    }))
 }

@@ -138,7 +138,7 @@ fn blocked(pending: &PendingResult, placeholder: &Placeholder, fault: &dyn Displ
     }
 }
 
-/// What the caller is told of the results of a command.
+/// The new versions of results and the warnings about them, for the reply.
 #[derive(Debug, Default)]
 pub(super) struct ResultReport {
     /// By the first changed input of each result.
@@ -197,9 +197,8 @@ fn render_all<A: OperatorAction>(
             ValueKey { version: Version::TEMPLATE, ..pending.key },
             &text,
         )?;
-        let template = ParsedTemplate::parse(text.as_slice());
-        let template =
-            template.map_err(|error| internal("cannot read a stored template", error))?;
+        let template = ParsedTemplate::parse(text.as_slice())
+            .map_err(|error| internal("cannot read a stored template", error))?;
         let (value, warnings) = render_one(&pending, manager, by, &template, budget)?;
         let current = open_stored(manager, by, current.key, &current.value)?;
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
@@ -230,7 +229,7 @@ fn render_all<A: OperatorAction>(
     Ok((results, report))
 }
 
-/// Whether a command was made from a state that another one has changed since, so that it has to be made again.
+/// Whether a command lost a race with another one, and must be built again from the new state.
 pub(super) fn was_overtaken(refusal: &Rejection) -> bool {
     matches!(
         refusal,
@@ -238,8 +237,8 @@ pub(super) fn was_overtaken(refusal: &Rejection) -> bool {
     )
 }
 
-/// Lets commands that were overtaken take turns. Otherwise, of many rotations of the inputs of one template, only
-/// one would succeed in each round.
+/// Serialises retries. Otherwise, only one of many concurrent rotations of a template's inputs would
+/// succeed in each round.
 pub(super) async fn turn(manager: &Manager, attempt: usize) -> Option<MutexGuard<'_, ()>> {
     if attempt > 1 { Some(manager.repetitions.lock().await) } else { None }
 }

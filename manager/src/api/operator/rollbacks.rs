@@ -4,7 +4,7 @@ use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_evidence::{KnownTo, known_to};
 use keyhole_proto::v1;
 use keyhole_state::plan::rollback::{RollbackPlan, decided_canary, split_item_warnings};
-use keyhole_state::{Command, Outcome, Rejection, RotateItem, Secret, State};
+use keyhole_state::{Command, Outcome, Rejection, RotateItem, State};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
@@ -105,7 +105,8 @@ fn unchanged(manager: &Manager, by: &By, current: &[ValueKey]) -> AppliedCommand
 
 fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
     let Some(secret) = state.secrets().get(&id) else { return Vec::new() };
-    let warning = |known| {
+    let mut warnings = Vec::new();
+    for known in known_to(state, secret, version) {
         let (who, option) = match known {
             KnownTo::RemovedOperator(name) => (
                 format!("was written by the removed operator {name}"),
@@ -116,14 +117,12 @@ fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(Secr
             }
         };
         let name = &secret.name;
-        (
-            id,
-            format!(
-                "version {version} of {name} {who}; if it may be in other hands, rotate it, and see 'keyhole audit exposed {option}'"
-            ),
-        )
-    };
-    known_to(state, secret, version).into_iter().map(warning).collect()
+        let warning = format!(
+            "version {version} of {name} {who}; if it may be in other hands, rotate it, and see 'keyhole audit exposed {option}'"
+        );
+        warnings.push((id, warning));
+    }
+    warnings
 }
 
 async fn end_trial(
@@ -138,13 +137,15 @@ async fn end_trial(
     let reason = if reason.is_empty() { "decided by hand" } else { reason };
     let reason = reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();
     let others = manager.read_scoped(by, |scoped| {
-        let others = scoped.state.tried_with(id).into_iter().filter(|other| *other != id);
-        let version = |secret: &Secret| if has_passed { secret.last } else { secret.current }.get();
-        others
-            .filter_map(|id| scoped.secret(id))
-            .map(|secret| v1::ResultVersion {
-                name: secret.name.to_string(),
-                version: version(secret),
+        scoped
+            .state
+            .tried_with(id)
+            .into_iter()
+            .filter(|other| *other != id)
+            .filter_map(|other| scoped.secret(other))
+            .map(|secret| {
+                let version = if has_passed { secret.last } else { secret.current };
+                v1::ResultVersion { name: secret.name.to_string(), version: version.get() }
             })
             .collect()
     });

@@ -1,7 +1,7 @@
-//! Credentials that a rotator makes and ends at their source, such as a database.
+//! Credentials that a rotator creates and revokes at their source, such as a database.
 //!
-//! Invariant: a credential ends only if no living process has its version, unless an operator wants
-//! that. The managers decide this, because a rotator may not see all tasks.
+//! Invariant: a credential is revoked only if no running process has its version, unless an operator
+//! forces it. The managers decide this, because a rotator may not see all tasks.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
 use keyhole_state::plan::rotator_run::{format_run, parse_run};
 use keyhole_state::{
-    Command, CredentialLife, LookupIntent, Rejection, Rotation, ScopedState, SourceStep, State,
+    Command, Credential, CredentialLife, LookupIntent, Rotation, ScopedState, Secret, SourceStep,
+    State,
 };
 use tonic::Status;
 
@@ -21,7 +22,7 @@ use super::values::{EmptyValue, SealingKey, open_sent, seal_info};
 use super::{OperatorAction, results, rollouts, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
@@ -33,10 +34,12 @@ pub(super) async fn request_rotation(
     request: v1::AskRotationRequest,
 ) -> Reply<v1::RotationList> {
     let ids: BTreeSet<SecretId> = manager.read_scoped(by, |scoped| {
-        let find =
-            |text: &String| scoped.find_secret(text, LookupIntent::Change).map(|secret| secret.id);
-        let found: Result<_, Rejection> = request.secrets.iter().map(find).collect();
-        found.map_err(|reason| rejected(&reason))
+        request
+            .secrets
+            .iter()
+            .map(|text| scoped.find_secret(text, LookupIntent::Change).map(|secret| secret.id))
+            .collect::<Result<_, _>>()
+            .map_err(|e| rejected(&e))
     })?;
     let all = ids.iter().copied().collect();
     manager.propose(by, Command::AskRotation { ids: all, now: request.now }).await?;
@@ -55,8 +58,11 @@ pub(super) async fn list(
 
 fn visible_rotations<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
     manager.read_scoped(by, |scoped| {
-        let visible = |rotation: &&Rotation| by.scope().has_secret(&rotation.name);
-        let rotations = scoped.state.rotations().values().filter(visible);
+        let rotations = scoped
+            .state
+            .rotations()
+            .values()
+            .filter(|rotation| by.scope().has_secret(&rotation.name));
         v1::RotationList { rotations: rotations.map(|rotation| info(scoped, rotation)).collect() }
     })
 }
@@ -64,25 +70,10 @@ fn visible_rotations<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -
 fn info(scoped: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
     let secret = scoped.state.secrets().get(&rotation.secret);
     let newest = secret.and_then(|secret| secret.versions.get(secret.last));
-    let index = |version: &Version| Some(secret?.versions.get(*version)?.index);
-    let made_after = |version: &Version| {
-        let earlier =
-            rotation.credentials.range(..version).next_back().and_then(|(it, _)| index(it));
-        earlier.filter(|earlier| Some(*earlier) < index(version))
-    };
-    let credentials = rotation.credentials.iter().map(|(version, credential)| v1::CredentialInfo {
-        version: version.get(),
-        id: credential.id.clone(),
-        ending: matches!(credential.life, CredentialLife::Ending { .. }),
-        now: matches!(credential.life, CredentialLife::Ending { now: true }),
-        ended_at: match credential.life {
-            CredentialLife::Ended(at) => at.0,
-            CredentialLife::Living | CredentialLife::Ending { .. } => 0,
-        },
-        made_after: credential.run.or(made_after(version)).unwrap_or(0),
-        made_before: index(version).unwrap_or(0),
-        warnings: credential.warnings.clone(),
-    });
+    let credentials = rotation
+        .credentials
+        .iter()
+        .map(|(version, credential)| credential_info(rotation, secret, *version, credential));
     v1::RotationInfo {
         secret: rotation.secret.to_string(),
         name: rotation.name.to_string(),
@@ -97,6 +88,35 @@ fn info(scoped: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
     }
 }
 
+fn credential_info(
+    rotation: &Rotation,
+    secret: Option<&Secret>,
+    version: Version,
+    credential: &Credential,
+) -> v1::CredentialInfo {
+    let log_index = |version| Some(secret?.versions.get(version)?.index);
+    let index = log_index(version);
+    let previous_index = rotation
+        .credentials
+        .range(..version)
+        .next_back()
+        .and_then(|(previous, _)| log_index(*previous))
+        .filter(|previous| Some(*previous) < index);
+    v1::CredentialInfo {
+        version: version.get(),
+        id: credential.id.clone(),
+        ending: matches!(credential.life, CredentialLife::Ending { .. }),
+        now: matches!(credential.life, CredentialLife::Ending { now: true }),
+        ended_at: match credential.life {
+            CredentialLife::Ended(at) => at.0,
+            CredentialLife::Living | CredentialLife::Ending { .. } => 0,
+        },
+        made_after: credential.run.or(previous_index).unwrap_or(0),
+        made_before: index.unwrap_or(0),
+        warnings: credential.warnings.clone(),
+    }
+}
+
 pub(super) async fn step(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,
@@ -106,33 +126,8 @@ pub(super) async fn step(
     if !by.scope().has_secret(&name) {
         return Err(Status::permission_denied(format!("secret {name} is not in your scope")));
     }
-    let propose_step = async |step| {
-        let id = existing_or_new_id(manager, by, &name)?;
-        manager.propose(by, Command::RotateAtSource { id, step }).await.map_err(Status::from)
-    };
     match request.step.ok_or_else(|| invalid("the step is missing"))? {
-        Step::Begin(Begin { adopt }) => {
-            if !adopt && manager.view(by, |state| state.is_foreign_to_rotators(&name)) {
-                return Err(Status::failed_precondition(format!(
-                    "secret {name} exists, and no rotator has made it: choose another name, or let the rotator \
-                     replace its value with 'keyhole rotator check --adopt {name}'"
-                )));
-            }
-            let applied = propose_step(SourceStep::Begin { name: name.clone() }).await?;
-            Ok(manager.view(by, |state| {
-                let rotation = state.secret_id(&name).and_then(|id| state.rotations().get(&id));
-                let living = rotation.into_iter().flat_map(Rotation::living);
-                let keep = living.map(|(_, credential)| credential.id.clone()).collect();
-                let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
-                let known = all.map(|credential| credential.id.clone()).collect();
-                v1::RotateAtSourceReply {
-                    run: format_run(state, applied.revision),
-                    keep,
-                    known,
-                    ..Default::default()
-                }
-            }))
-        }
+        Step::Begin(Begin { adopt }) => begin_run(manager, by, &name, adopt).await,
         Step::Deliver(credential) => {
             let changed = Some(deliver(manager, by, &name, &credential).await?);
             Ok(v1::RotateAtSourceReply { changed, ..Default::default() })
@@ -143,13 +138,12 @@ pub(super) async fn step(
         Step::Ended(Ended { version, evidence, mut warnings }) => {
             let version = parse_version(version)?;
             if !warnings.is_empty() && manager.view(by, State::level) < 2 {
-                // An operator who waits sees it there, until the rotator takes it back.
-                propose_step(SourceStep::Failed {
-                    problem: std::mem::take(&mut warnings).join("; "),
-                })
-                .await?;
+                // A waiting operator sees the problem until the rotator clears it.
+                let problem = std::mem::take(&mut warnings).join("; ");
+                propose_step(manager, by, &name, SourceStep::Failed { problem }).await?;
             }
-            propose_step(SourceStep::Ended { version, evidence, warnings }).await?;
+            propose_step(manager, by, &name, SourceStep::Ended { version, evidence, warnings })
+                .await?;
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Watch(watch) => {
@@ -161,10 +155,48 @@ pub(super) async fn step(
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Failed(problem) => {
-            propose_step(SourceStep::Failed { problem }).await?;
+            propose_step(manager, by, &name, SourceStep::Failed { problem }).await?;
             Ok(v1::RotateAtSourceReply::default())
         }
     }
+}
+
+async fn propose_step(
+    manager: &Manager,
+    by: &Authorized<act::RotateAtSource>,
+    name: &SecretName,
+    step: SourceStep,
+) -> Reply<AppliedCommand> {
+    let id = existing_or_new_id(manager, by, name)?;
+    Ok(manager.propose(by, Command::RotateAtSource { id, step }).await?)
+}
+
+async fn begin_run(
+    manager: &Manager,
+    by: &Authorized<act::RotateAtSource>,
+    name: &SecretName,
+    adopt: bool,
+) -> Reply<v1::RotateAtSourceReply> {
+    if !adopt && manager.view(by, |state| state.is_foreign_to_rotators(name)) {
+        return Err(Status::failed_precondition(format!(
+            "secret {name} exists, and no rotator has made it: choose another name, or let the rotator \
+             replace its value with 'keyhole rotator check --adopt {name}'"
+        )));
+    }
+    let applied = propose_step(manager, by, name, SourceStep::Begin { name: name.clone() }).await?;
+    Ok(manager.view(by, |state| {
+        let rotation = state.secret_id(name).and_then(|id| state.rotations().get(&id));
+        let living = rotation.into_iter().flat_map(Rotation::living);
+        let keep = living.map(|(_, credential)| credential.id.clone()).collect();
+        let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
+        let known = all.map(|credential| credential.id.clone()).collect();
+        v1::RotateAtSourceReply {
+            run: format_run(state, applied.revision),
+            keep,
+            known,
+            ..Default::default()
+        }
+    }))
 }
 
 /// Decides whether a credential may be revoked.
@@ -200,14 +232,15 @@ async fn revoke(
     Ok(reply)
 }
 
-/// The id of the secret with this name, or a new id if the secret does not exist yet.
 fn existing_or_new_id<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     name: &SecretName,
 ) -> Reply<SecretId> {
-    let known = manager.view(by, |state| state.secret_id(name));
-    known.map_or_else(|| Ok(SecretId::from_entropy(entropy()?)), Ok)
+    match manager.view(by, |state| state.secret_id(name)) {
+        Some(id) => Ok(id),
+        None => Ok(SecretId::from_entropy(entropy()?)),
+    }
 }
 
 async fn deliver(

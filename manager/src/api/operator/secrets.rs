@@ -3,6 +3,8 @@
 //! Invariant: operators send a value sealed to this process, and never get it back. The value is in
 //! plaintext only in locked memory, until it is sealed for the Raft log.
 
+use std::collections::BTreeSet;
+
 use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
@@ -131,21 +133,24 @@ fn seal_rotation(
 ) -> Reply<SealedRotation> {
     let items = &request.items;
     let key = SealingKey::current(manager, by)?;
-    let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |scoped| {
-        let place = |item: &v1::rotate_secrets_request::Item| {
-            let secret = scoped.find_secret(&item.secret, LookupIntent::Change)?;
-            Ok((secret.id, secret.last.next()))
-        };
-        let places: Result<_, Rejection> = items.iter().map(place).collect();
-        places.map_err(|reason| rejected(&reason))
-    })?;
+    let next: Result<Vec<(SecretId, Version)>, Rejection> = manager.read_scoped(by, |scoped| {
+        items
+            .iter()
+            .map(|item| {
+                let secret = scoped.find_secret(&item.secret, LookupIntent::Change)?;
+                Ok((secret.id, secret.last.next()))
+            })
+            .collect()
+    });
+    let next = next.map_err(|e| rejected(&e))?;
     let info = seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let mut expiring = Vec::new();
     let mut warnings = ValueWarnings::default();
     let mut pairs = KeyPairs::new(manager, by);
     let empty = EmptyValue::policy(manager, by, request.allow_empty);
-    let sealed = items.iter().zip(next).map(|(item, (id, version))| {
+    let mut sealed = Vec::new();
+    for (item, (id, version)) in items.iter().zip(next) {
         let value =
             open_sent(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
         let expires = warnings.check_expiry(id, &item.secret, &value, request.expires_at);
@@ -153,12 +158,11 @@ fn seal_rotation(
         manager.read_scoped(by, |scoped| warnings.warn_of_idle_projects(scoped, id));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
-        Ok(RotateItem { id, version, value })
-    });
-    let items = sealed.collect::<Reply<Vec<_>>>()?;
-    let broken = pairs.check(&items, request.force)?;
+        sealed.push(RotateItem { id, version, value });
+    }
+    let broken = pairs.check(&sealed, request.force)?;
     warnings.extend(broken.warnings);
-    Ok(SealedRotation { items, mismatches: broken.mismatches, expiring, warnings })
+    Ok(SealedRotation { items: sealed, mismatches: broken.mismatches, expiring, warnings })
 }
 
 pub(super) async fn update(
@@ -173,19 +177,18 @@ pub(super) async fn update(
             return secret_changed(manager, by, &applied);
         }
     }
-    let change = || {
-        manager.read_scoped(by, |scoped| {
-            let secret = scoped
-                .find_secret(&request.secret, LookupIntent::Change)
-                .map_err(|e| rejected(&e))?;
-            let labels = edit_labels(&secret.labels, &request.label_rm, &request.label_add)
-                .map_err(to_status)?;
-            let id = secret.id;
-            let expected = secret.index;
-            Ok((id, Command::SetSecretLabels { id, expected, labels }))
+    let (_, applied) = manager
+        .propose_from_state(by, || {
+            manager.read_scoped(by, |scoped| {
+                let secret = scoped
+                    .find_secret(&request.secret, LookupIntent::Change)
+                    .map_err(|e| rejected(&e))?;
+                let labels = edit_labels(&secret.labels, &request.label_rm, &request.label_add)
+                    .map_err(to_status)?;
+                Ok(((), Command::SetSecretLabels { id: secret.id, expected: secret.index, labels }))
+            })
         })
-    };
-    let (_, applied) = manager.propose_from_state(by, change).await?;
+        .await?;
     secret_changed(manager, by, &applied)
 }
 
@@ -237,11 +240,13 @@ pub(super) async fn list(
     by: &Authorized<act::ListSecrets>,
     _: v1::ListRequest,
 ) -> Reply<v1::SecretList> {
-    let batch = |scoped: ScopedState<'_>, last| {
-        let secrets = scoped.secrets_after(last).take(PIECE);
-        secrets.map(|secret| (secret.id, info(scoped, secret))).collect()
-    };
-    Ok(v1::SecretList { secrets: manager.view_all(by, batch).await })
+    let secrets = manager
+        .view_all(by, |scoped, last| {
+            let batch = scoped.secrets_after(last).take(PIECE);
+            batch.map(|secret| (secret.id, info(scoped, secret))).collect()
+        })
+        .await;
+    Ok(v1::SecretList { secrets })
 }
 
 pub(super) async fn inspect(
@@ -270,18 +275,14 @@ pub(super) fn find<A: OperatorAction>(
 pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = scoped.state.pinned_versions(secret.id);
     let expiries = VersionExpiries::from_secret(secret);
-    let input = |input: &ValueKey| {
-        Some(v1::ResultVersion {
-            name: scoped.secret(input.secret)?.name.to_string(),
-            version: input.version.get(),
-        })
-    };
-    let templates =
-        scoped.state.templates_of(secret.id).filter_map(|template| scoped.secret(template.secret));
-    let templates: std::collections::BTreeSet<String> =
-        templates.map(|result| result.name.to_string()).collect();
+    let templates: BTreeSet<String> = scoped
+        .state
+        .templates_of(secret.id)
+        .filter_map(|template| scoped.secret(template.secret))
+        .map(|result| result.name.to_string())
+        .collect();
     let versions = secret.versions.iter().map(|(version, stored)| v1::VersionInfo {
-        inputs: stored.inputs.iter().filter_map(input).collect(),
+        inputs: stored.inputs.iter().filter_map(|input| input_version(scoped, input)).collect(),
         version: version.get(),
         created_at: stored.created_at.0,
         author: stored.author.to_string(),
@@ -310,4 +311,11 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         templates: templates.into_iter().collect(),
         origin: secret.origin.as_ref().map(|origin| origin.item.to_string()).unwrap_or_default(),
     }
+}
+
+fn input_version(scoped: ScopedState<'_>, input: &ValueKey) -> Option<v1::ResultVersion> {
+    Some(v1::ResultVersion {
+        name: scoped.secret(input.secret)?.name.to_string(),
+        version: input.version.get(),
+    })
 }

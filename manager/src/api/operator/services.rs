@@ -1,8 +1,7 @@
 //! Creates, changes, shows and removes services.
 //!
-//! Invariant: an update is a complete new spec, made from the present spec of the service. If
-//! another operator changes the service in the meantime, the replicated state refuses the update.
-//! Then the new spec is made again.
+//! Invariant: an update is a complete new spec, derived from the current one. If another operator
+//! changes the service meanwhile, the replicated state rejects the update, and it is derived again.
 
 use keyhole_domain::{ServiceId, ServiceName, Version};
 use keyhole_proto::v1;
@@ -10,7 +9,7 @@ use keyhole_state::plan::PlanError;
 use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, check_on_rotate};
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
-    Command, Grant, LookupIntent, ScopedState, Service, ServiceRequest, ServiceSpec, State, Task,
+    Command, Grant, LookupIntent, ScopedState, Service, ServiceRequest, ServiceSpec, State,
     TaskStanding,
 };
 use keyhole_wire::records::{update_config, update_config_record};
@@ -101,11 +100,13 @@ pub(super) async fn list(
     by: &Authorized<act::ListServices>,
     _: v1::ListRequest,
 ) -> Reply<v1::ServiceList> {
-    let batch = |scoped: ScopedState<'_>, last| {
-        let services = scoped.services_after(last).take(PIECE);
-        services.map(|service| (service.id, info(scoped, service))).collect()
-    };
-    Ok(v1::ServiceList { services: manager.view_all(by, batch).await })
+    let services = manager
+        .view_all(by, |scoped, last| {
+            let batch = scoped.services_after(last).take(PIECE);
+            batch.map(|service| (service.id, info(scoped, service))).collect()
+        })
+        .await;
+    Ok(v1::ServiceList { services })
 }
 
 pub(super) async fn inspect(
@@ -181,28 +182,29 @@ fn service_changed<A: Action>(
     applied: &AppliedCommand,
     id: ServiceId,
 ) -> Reply<v1::ServiceChanged> {
-    let (name, warnings) = manager.view(by, |state| {
-        let service = state.services().get(&id);
-        let warnings = service
-            .map(|service| constraint_warnings(state, &service.name, &service.spec.request()))
-            .unwrap_or_default();
-        (service.map(|s| s.name.to_string()), warnings)
-    });
-    Ok(v1::ServiceChanged {
+    let mut reply = v1::ServiceChanged {
         id: id.to_string(),
-        name: name.unwrap_or_default(),
         revision: Some(revision_out(applied.revision)),
-        warnings,
-    })
+        ..Default::default()
+    };
+    manager.view(by, |state| {
+        if let Some(service) = state.services().get(&id) {
+            reply.name = service.name.to_string();
+            reply.warnings = constraint_warnings(state, &service.name, &service.spec.request());
+        }
+    });
+    Ok(reply)
 }
 
 pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
     let state = scoped.state;
-    let admitted = |task: &&Task| state.standing(task) == TaskStanding::Admitted;
-    let running = state.tasks_of_service(service.id).filter(admitted).count();
+    let running = state
+        .tasks_of_service(service.id)
+        .filter(|task| state.standing(task) == TaskStanding::Admitted)
+        .count();
     let retained = service.retained.iter().map(|retained| v1::RetainedInfo {
         tasks: retained.tasks.iter().map(ToString::to_string).collect(),
-        grants: grant_infos(scoped, &retained.grants),
+        grants: retained.grants.iter().map(|grant| grant_info(scoped, grant)).collect(),
     });
     v1::ServiceInfo {
         id: service.id.to_string(),
@@ -223,30 +225,29 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
 
 /// A secret outside the caller's scope is shown without id and name. The path of its file is still
 /// shown, because that path belongs to the service.
-fn grant_infos(scoped: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
-    let visible = |grant: &Grant| scoped.secret(grant.secret);
-    let template = |grant: &Grant| visible(grant).and(scoped.state.template(grant.secret));
-    let source = |grant: &Grant| scoped.secret(template(grant)?.source_of_field()?);
-    let grants = grants.iter().map(|grant| v1::GrantInfo {
-        field: template(grant).and_then(|template| template.field.clone()),
-        field_source: source(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
+fn grant_info(scoped: ScopedState<'_>, grant: &Grant) -> v1::GrantInfo {
+    let visible = scoped.secret(grant.secret);
+    let template = visible.and_then(|secret| scoped.state.template(secret.id));
+    let source = template.and_then(|template| scoped.secret(template.source_of_field()?));
+    v1::GrantInfo {
+        field: template.and_then(|template| template.field.clone()),
+        field_source: source.map(|secret| secret.name.to_string()).unwrap_or_default(),
         id: grant.id.0,
-        secret_id: visible(grant).map(|secret| secret.id.to_string()).unwrap_or_default(),
-        secret_name: visible(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
+        secret_id: visible.map(|secret| secret.id.to_string()).unwrap_or_default(),
+        secret_name: visible.map(|secret| secret.name.to_string()).unwrap_or_default(),
         target: grant.target.to_string(),
         uid: grant.uid,
         gid: grant.gid,
         mode: grant.mode.bits().into(),
         pinned: grant.pinned.map_or(0, Version::get),
         reads: grant.reads.record(),
-    });
-    grants.collect()
+    }
 }
 
 fn spec_info(scoped: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
     v1::SpecInfo {
         labels: labels::to_map(&spec.labels),
-        grants: grant_infos(scoped, &spec.grants),
+        grants: spec.grants.iter().map(|grant| grant_info(scoped, grant)).collect(),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         pods: spec.pods.iter().map(ToString::to_string).collect(),
         update: update_config_record(spec.update),

@@ -1,4 +1,4 @@
-//! What a rotator needs to follow an external store. The rules are in `keyhole_state`, and no manager calls a store.
+//! Serves a rotator that syncs from an external store. No manager calls the store itself.
 
 mod compare;
 mod write;
@@ -19,7 +19,7 @@ use crate::status::{invalid, rejected};
 type By = Authorized<act::FollowStore>;
 type Reply<T> = Result<T, Status>;
 
-/// Of a rotator's report, only so many characters are kept.
+/// Each text in a rotator's report is truncated to this length.
 const MAX_PROBLEM_CHARS: usize = 1000;
 /// The most warnings and templates that a report keeps.
 const MAX_REPORTED: usize = 5;
@@ -53,18 +53,22 @@ pub(super) async fn sync_step(
         }
         Step::WriteAll(all) => reply = write_items(manager, by, &all.items).await?,
         Step::Report(mut report) => {
-            report.warnings.truncate(MAX_REPORTED);
-            report.templates.truncate(MAX_REPORTED);
-            let lists = report.warnings.iter_mut().chain(&mut report.templates);
-            for text in lists.chain([&mut report.problem, &mut report.store]) {
-                let shortened: String = text.chars().take(MAX_PROBLEM_CHARS).collect();
-                *text = shortened.replace(char::is_control, " ");
-            }
-            report.last_success = report.last_success.min(crate::clock::now().0);
+            sanitize(&mut report);
             manager.rotators.note_section(authorize_section(by, &report.section)?, report);
         }
     }
     Ok(reply)
+}
+
+fn sanitize(report: &mut v1::SectionReport) {
+    report.warnings.truncate(MAX_REPORTED);
+    report.templates.truncate(MAX_REPORTED);
+    let lists = report.warnings.iter_mut().chain(&mut report.templates);
+    for text in lists.chain([&mut report.problem, &mut report.store]) {
+        let shortened: String = text.chars().take(MAX_PROBLEM_CHARS).collect();
+        *text = shortened.replace(char::is_control, " ");
+    }
+    report.last_success = report.last_success.min(crate::clock::now().0);
 }
 
 fn authorize_section(by: &By, text: &str) -> Reply<SectionName> {
@@ -91,7 +95,9 @@ fn known_items(state: &State, section: &SectionName) -> Vec<v1::KnownItem> {
             ..Default::default()
         });
         item.secrets += 1;
-        item.gone.extend(origin.taken.is_none().then(|| secret.name.to_string()));
+        if origin.taken.is_none() {
+            item.gone.push(secret.name.to_string());
+        }
     }
     items.into_values().collect()
 }

@@ -1,6 +1,6 @@
 //! Writes the templates of `secret apply --template`.
 //!
-//! Invariant: all templates of a request are filled and checked before the first one is written.
+//! Invariant: all templates of a request are rendered and checked before the first one is written.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,9 @@ use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::labels::edit_labels;
 use keyhole_state::plan::results::{PendingResult, TemplateInput};
-use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, Secret, State};
+use keyhole_state::{
+    Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret, State, Template,
+};
 use tonic::Status;
 
 use super::values::{EmptyValue, SealingKey, open_sent, open_stored, seal_info};
@@ -24,7 +26,7 @@ use crate::status::{internal, invalid, rejected};
 type Reply<T> = Result<T, Status>;
 type AppliedItem = v1::secrets_applied::Item;
 
-/// Gives the secrets of the request their templates. Its names have been checked.
+/// The caller has already validated the names in the request.
 pub(super) async fn apply(
     manager: &Manager,
     by: &Authorized<act::ApplySecrets>,
@@ -34,8 +36,9 @@ pub(super) async fn apply(
         return Err(invalid("a template has no --expires: give it to its inputs"));
     }
     let mut done: BTreeMap<usize, AppliedItem> = BTreeMap::new();
-    let mut attempt = 1;
+    let mut attempt = 0;
     'attempts: loop {
+        attempt += 1;
         let _turn = results::turn(manager, attempt).await;
         let info = seal_info(manager, by);
         let mut opener = InputOpener::new(&manager.input_key, &info);
@@ -55,24 +58,14 @@ pub(super) async fn apply(
             }
         }
         let (replies, commands): (Vec<_>, Vec<_>) = pending.into_iter().unzip();
-        let mut is_overtaken = |refused: &CommandRefusal| {
-            let CommandRefusal::Rejected(rejection) = refused else { return false };
-            attempt += 1;
-            attempt <= ATTEMPTS
-                && (results::was_overtaken(rejection)
-                    || matches!(
-                        rejection,
-                        Rejection::OutOfSequence { .. } | Rejection::Exists { .. }
-                    ))
-        };
         let commands = match manager.check_together(by, commands) {
-            Err(refused) if is_overtaken(&refused) => continue,
+            Err(refused) if should_retry(&refused, attempt) => continue,
             checked => checked?,
         };
         for ((index, mut reply), command) in replies.into_iter().zip(commands) {
             if !request.dry_run {
                 let written = match manager.propose(by, command).await {
-                    Err(refused) if is_overtaken(&refused) => continue 'attempts,
+                    Err(refused) if should_retry(&refused, attempt) => continue 'attempts,
                     written => {
                         written.map_err(|refused| report_partial_failure(refused.into(), &done))?
                     }
@@ -86,6 +79,13 @@ pub(super) async fn apply(
     }
 }
 
+fn should_retry(refused: &CommandRefusal, attempt: usize) -> bool {
+    let CommandRefusal::Rejected(rejection) = refused else { return false };
+    attempt < ATTEMPTS
+        && (results::was_overtaken(rejection)
+            || matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))
+}
+
 fn report_partial_failure(error: Status, done: &BTreeMap<usize, AppliedItem>) -> Status {
     if !done.values().any(|item| item.created || item.rotated || item.labelled) {
         return error;
@@ -96,7 +96,7 @@ fn report_partial_failure(error: Status, done: &BTreeMap<usize, AppliedItem>) ->
     ))
 }
 
-/// The answer for one template, and the command that makes it true. `None` if all is as wanted.
+/// The reply for one template, and the command to propose unless the template is up to date.
 fn plan_template(
     manager: &Manager,
     by: &Authorized<act::ApplySecrets>,
@@ -109,39 +109,18 @@ fn plan_template(
     let (existing, stored, inputs, incarnation) = manager.read_scoped(by, |scoped| {
         let existing = scoped.find_secret(name, LookupIntent::Grant).ok().cloned();
         let stored = existing.as_ref().and_then(|secret| scoped.state.template(secret.id)).cloned();
-        let input = |named: &SecretName| {
-            let named =
-                request.input_names.get(named.as_str()).map_or(named.as_str(), String::as_str);
-            let found = scoped
-                .find_secret(named, LookupIntent::Grant)
-                .ok()
-                .and_then(|secret| TemplateInput::current(scoped, secret));
-            found.ok_or_else(|| {
-                Status::not_found(format!(
-                    "template {name}: secret {named} not found: create it first"
-                ))
-            })
-        };
-        let inputs: Vec<_> = template.inputs.iter().map(input).collect::<Reply<_>>()?;
+        let inputs = find_inputs(scoped, name, &template, &request.input_names)?;
         Ok::<_, Status>((existing, stored, inputs, scoped.state.revision().incarnation))
     })?;
-    let labels = edit_labels(
-        &existing.as_ref().map(|secret| secret.labels.clone()).unwrap_or_default(),
-        &[],
-        &request.labels,
-    )
+    let labels = match &existing {
+        Some(secret) => edit_labels(&secret.labels, &[], &request.labels),
+        None => edit_labels(&Labels::default(), &[], &request.labels),
+    }
     .map_err(to_status)?;
     let names = inputs.iter().filter_map(|input| input.name.clone()).collect();
     let mut reply = AppliedItem { inputs: names, ..AppliedItem::default() };
-    let stored = stored
-        .filter(|template| template.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret)));
-    if let Some((secret, stored)) = existing.as_ref().zip(stored)
-        && open_stored(
-            manager,
-            by,
-            ValueKey { secret: secret.id, version: Version::TEMPLATE },
-            &stored.text,
-        )? == text
+    if let (Some(secret), Some(stored)) = (&existing, &stored)
+        && is_unchanged(manager, by, stored, &inputs, &text)?
     {
         // This confirms a guess of the text.
         manager.audit.same_values(
@@ -162,9 +141,10 @@ fn plan_template(
         });
         return Ok((reply, relabel));
     }
-    let name = existing
-        .as_ref()
-        .map_or_else(|| name.parse().map_err(invalid), |secret| Ok(secret.name.clone()))?;
+    let name = match &existing {
+        Some(secret) => secret.name.clone(),
+        None => name.parse().map_err(invalid)?,
+    };
     let (new, warnings) = new_template(manager, by, name, existing.as_ref(), inputs, &text, None)?;
     reply.secret = Some(v1::SecretChanged {
         warnings,
@@ -173,6 +153,39 @@ fn plan_template(
     reply.created = existing.is_none();
     reply.rotated = existing.is_some();
     Ok((reply, Some(Command::WriteTemplate(Box::new(NewTemplate { labels, ..new })))))
+}
+
+/// `aliases` maps names in the template's text to the names of secrets.
+fn find_inputs(
+    scoped: ScopedState<'_>,
+    name: &str,
+    template: &ParsedTemplate<'_>,
+    aliases: &BTreeMap<String, String>,
+) -> Reply<Vec<TemplateInput>> {
+    let mut inputs = Vec::new();
+    for input in &template.inputs {
+        let input = aliases.get(input.as_str()).map_or(input.as_str(), String::as_str);
+        let secret = scoped.find_secret(input, LookupIntent::Grant).ok();
+        let Some(current) = secret.and_then(|secret| TemplateInput::current(scoped, secret)) else {
+            return Err(Status::not_found(format!(
+                "template {name}: secret {input} not found: create it first"
+            )));
+        };
+        inputs.push(current);
+    }
+    Ok(inputs)
+}
+
+fn is_unchanged(
+    manager: &Manager,
+    by: &Authorized<act::ApplySecrets>,
+    stored: &Template,
+    inputs: &[TemplateInput],
+    text: &SecretBytes,
+) -> Reply<bool> {
+    let has_same_inputs = stored.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret));
+    let key = ValueKey { secret: stored.secret, version: Version::TEMPLATE };
+    Ok(has_same_inputs && open_stored(manager, by, key, &stored.text)? == *text)
 }
 
 fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChanged {
@@ -184,7 +197,7 @@ fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChang
     }
 }
 
-/// Fills and seals a template. The warnings come with it.
+/// Renders and seals a template. Also returns the warnings about it.
 pub(super) fn new_template<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,

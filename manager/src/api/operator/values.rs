@@ -35,7 +35,6 @@ impl SealingKey {
         })
     }
 
-    /// Seals a value for the Raft log.
     pub(super) fn seal(&self, value_key: ValueKey, value: SecretBytes) -> Reply<SealedValue> {
         seal_value(&self.key, self.epoch, &self.cluster, value_key, value)
             .map_err(|error| internal("cannot seal the value", error))
@@ -67,7 +66,7 @@ pub(super) fn open_sent(
     }
 }
 
-/// What becomes of an empty value in a request.
+/// Whether a request may contain an empty value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EmptyValue {
     Refused,
@@ -82,15 +81,17 @@ impl EmptyValue {
         by: &Authorized<A>,
         allow_empty: bool,
     ) -> Self {
-        match allow_empty.then(|| manager.view(by, State::level)) {
-            None => Self::Refused,
-            Some(..2) => Self::NeedsLevel,
-            Some(_) => Self::Allowed,
+        if !allow_empty {
+            Self::Refused
+        } else if manager.view(by, State::level) < 2 {
+            Self::NeedsLevel
+        } else {
+            Self::Allowed
         }
     }
 }
 
-/// What the values of this caller's request are bound to.
+/// The HPKE info that binds sent values to this manager and to the caller's connection.
 pub(super) fn seal_info<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
     input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
 }
