@@ -1,12 +1,12 @@
-//! Answers the questions of `keyhole audit` and of `secret access`.
+//! Answers the queries of `keyhole audit` and `secret access`.
 //!
-//! Invariant: a name that neither the state nor the audit knows is an error, and never an empty answer.
+//! Invariant: a name that is in neither the state nor the audit log is an error, never an empty answer.
 
 mod still_in_use;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, SecretId};
+use keyhole_domain::{NodeId, SecretId, TaskId};
 use keyhole_evidence::audit::{Gap, access_today, names_node, parse_uid};
 use keyhole_evidence::questions;
 use keyhole_proto::v1::{self, AuditKind};
@@ -21,7 +21,6 @@ use crate::status::{invalid, rejected};
 
 type By = Authorized<act::AskAudit>;
 
-/// The longest name in a question, in bytes.
 const MAX_NAME_BYTES: usize = 512;
 
 pub(super) async fn query(
@@ -74,7 +73,7 @@ fn matches_filter(filter: &str, name: &str) -> bool {
     filter.is_empty() || filter == name
 }
 
-/// Replaces the ids of secrets and services by their names. Returns the first name that the state does not know.
+/// Replaces the ids of secrets and services with their names. Returns the first unknown name.
 fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Option<String> {
     let state = scoped.state;
     let secret = scoped.find_secret(&query.secret, LookupIntent::Grant);
@@ -92,27 +91,30 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
         AuditKind::Unused => ("service", is_service),
         _ => ("operator", state.find_operator(actor).is_ok() || is_node(actor) || is_uid),
     };
-    let unknown = [
+    let names = [
         ("secret", query.secret.as_str(), secret.is_ok()),
         ("service", &query.service, service.is_ok()),
         ("node", &query.node, is_node(&query.node)),
         (kind_of_actor, &query.actor, is_actor),
     ];
-    let unknown = unknown.into_iter().find(|(_, name, is_known)| !name.is_empty() && !is_known);
-    let unknown = unknown.map(|(kind, name, _)| match kind {
-        "secret" => format!("secret {}", keyhole_domain::shown_secret_name(name)),
-        _ => format!("{kind} {name}"),
-    });
+    let unknown = names.into_iter().find(|(_, name, is_known)| !name.is_empty() && !is_known).map(
+        |(kind, name, _)| match kind {
+            "secret" => format!("secret {}", keyhole_domain::shown_secret_name(name)),
+            _ => format!("{kind} {name}"),
+        },
+    );
     if let Ok(secret) = secret
         && secret.id.as_str() == query.secret
     {
         query.secret_id = std::mem::replace(&mut query.secret, secret.name.to_string());
     }
-    query.service = service.unwrap_or_else(|_| std::mem::take(&mut query.service));
+    if let Ok(name) = service {
+        query.service = name;
+    }
     unknown
 }
 
-/// The grants that are missing among the reads of `answer`, and that no process holds.
+/// Replaces the reads in `answer` with the grants that were not read, and that no process holds.
 async fn unused_grants(
     manager: &Manager,
     by: &By,
@@ -125,43 +127,22 @@ async fn unused_grants(
         .filter(|row| !row.is_of_earlier_secret)
         .map(|row| (row.service, row.secret))
         .collect();
-    let mut unread = BTreeMap::new();
+    let unread = manager.read_scoped(by, |scoped| unread_grants(scoped, query, &used));
     let mut polls = BTreeMap::<SecretId, BTreeSet<NodeId>>::new();
-    manager.read_scoped(by, |scoped| {
-        let is_asked =
-            |name: &str| matches_filter(&query.service, name) && matches_filter(&query.actor, name);
-        for service in scoped.services().filter(|it| is_asked(it.name.as_str())) {
-            let live = scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none());
-            let tasks: BTreeSet<_> = live.map(|task| (task.id.to_string(), task.node)).collect();
-            for secret in service.live_grants().filter_map(|grant| scoped.secret(grant.secret)) {
-                let names = (service.name.to_string(), secret.name.to_string());
-                let mut ingredients = scoped
-                    .state
-                    .ingredients_of(secret.id)
-                    .filter_map(|input| scoped.secret(input.id));
-                if !used.contains(&names)
-                    && ingredients.any(|it| matches_filter(&query.secret, it.name.as_str()))
-                {
-                    polls.entry(secret.id).or_default().extend(tasks.iter().map(|(_, node)| *node));
-                    unread.insert(names, (secret.id, tasks.clone()));
-                }
-            }
-        }
-    });
+    for grant in unread.values() {
+        polls.entry(grant.secret).or_default().extend(grant.tasks.iter().map(|(_, node)| *node));
+    }
     let request = v1::ReadsQuestion { with_readers: true, ..Default::default() };
     let answers = reads::gather_each(manager, &request, polls.into_iter().collect()).await;
     let answers: BTreeMap<_, _> =
         answers.into_iter().map(|(id, _, answers)| (id, answers)).collect();
     let mut unanswered = 0;
-    for ((service, secret), (id, tasks)) in unread {
-        let may_hold = |(task, node): &(String, NodeId)| {
-            let answer = answers.get(&id)?.of_node(*node).filter(|answer| answer.complete)?;
-            let mut reads = answer.reads.iter().filter(|reads| reads.task == *task);
-            Some(reads.any(|reads| {
-                !reads.readers.is_empty() || !reads.holders.is_empty() || !reads.checked
-            }))
-        };
-        match tasks.iter().map(may_hold).collect::<Option<Vec<bool>>>() {
+    for ((service, secret), UnreadGrant { secret: id, tasks }) in unread {
+        let held: Option<Vec<bool>> = tasks
+            .iter()
+            .map(|(task, node)| may_hold(answers.get(&id)?.of_node(*node)?, *task))
+            .collect();
+        match held {
             None => unanswered += 1,
             Some(held) if held.contains(&true) => {}
             Some(_) => answer.rows.push(v1::AuditRow {
@@ -181,7 +162,52 @@ async fn unused_grants(
     answer
 }
 
-/// With a beginning of the period, the answer also has the services that have lost the secret since.
+struct UnreadGrant {
+    secret: SecretId,
+    /// The running tasks of the service.
+    tasks: Vec<(TaskId, NodeId)>,
+}
+
+/// The grants that match the query and are not in `used`, by the names of service and secret.
+fn unread_grants(
+    scoped: ScopedState<'_>,
+    query: &v1::AuditQuestion,
+    used: &BTreeSet<(String, String)>,
+) -> BTreeMap<(String, String), UnreadGrant> {
+    let mut unread = BTreeMap::new();
+    for service in scoped.services() {
+        let name = service.name.as_str();
+        if !matches_filter(&query.service, name) || !matches_filter(&query.actor, name) {
+            continue;
+        }
+        let live = scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none());
+        let tasks: Vec<_> = live.map(|task| (task.id, task.node)).collect();
+        for secret in service.live_grants().filter_map(|grant| scoped.secret(grant.secret)) {
+            let names = (service.name.to_string(), secret.name.to_string());
+            let mut ingredients =
+                scoped.state.ingredients_of(secret.id).filter_map(|input| scoped.secret(input.id));
+            if !used.contains(&names)
+                && ingredients.any(|input| matches_filter(&query.secret, input.name.as_str()))
+            {
+                unread.insert(names, UnreadGrant { secret: secret.id, tasks: tasks.clone() });
+            }
+        }
+    }
+    unread
+}
+
+/// Whether a process of `task` may hold the secret. `None` if the node's answer is incomplete.
+fn may_hold(answer: &v1::ReadsAnswer, task: TaskId) -> Option<bool> {
+    if !answer.complete {
+        return None;
+    }
+    let mut reads = answer.reads.iter().filter(|reads| reads.task == task.as_str());
+    Some(
+        reads.any(|reads| !reads.readers.is_empty() || !reads.holders.is_empty() || !reads.checked),
+    )
+}
+
+/// With `--since`, the answer also lists the services that have lost the secret since then.
 async fn access(
     manager: &Manager,
     by: &By,
@@ -195,15 +221,10 @@ async fn access(
     let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
     let mut rows = manager.read_scoped(by, |scoped| {
         let secret =
-            scoped.find_secret(&query.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
+            scoped.find_secret(&query.secret, LookupIntent::Show).map_err(|e| rejected(&e))?;
         query.secret = secret.name.to_string();
         query.secret_id = secret.id.to_string();
-        let is_machine = scoped.state.nodes().values().any(|it| it.hostname == actor)
-            || scoped.state.members().values().any(|it| it.hostname == actor);
-        let is_known = is_machine
-            || scoped.state.operators().values().any(|it| it.name.as_str() == actor)
-            || scoped.services().any(|it| it.name.as_str() == actor);
-        if !actor.is_empty() && !is_known && query.since == 0 {
+        if !actor.is_empty() && !is_known_actor(scoped, &actor) && query.since == 0 {
             return Err(Status::not_found(format!(
                 "no service, node or operator has the name {actor}; check it"
             )));
@@ -228,4 +249,12 @@ async fn access(
     }
     rows.retain(|row| matches_filter(&actor, &row.actor));
     Ok(v1::AuditAnswer { rows, gaps, ..Default::default() })
+}
+
+fn is_known_actor(scoped: ScopedState<'_>, name: &str) -> bool {
+    let state = scoped.state;
+    state.nodes().values().any(|node| node.hostname == name)
+        || state.members().values().any(|member| member.hostname == name)
+        || state.operators().values().any(|operator| operator.name.as_str() == name)
+        || scoped.services().any(|service| service.name.as_str() == name)
 }

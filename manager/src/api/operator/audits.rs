@@ -1,5 +1,4 @@
-//! Shows what the managers have reported about their audits. Every few seconds, a manager reports
-//! which line is the last in its audit.
+//! Shows the heads of the managers' audit logs. Each manager reports its last event every few seconds.
 
 use keyhole_proto::v1;
 use keyhole_state::{AuditHead, Member, State};
@@ -14,20 +13,23 @@ pub(super) async fn heads(
     by: &Authorized<act::AuditHeads>,
     _: v1::AuditHeadsRequest,
 ) -> Result<v1::AuditHeadsReply, Status> {
-    let managers = |state: &State| {
+    let managers = manager.view(by, |state| {
         let members = state.members().values();
         members.map(|member| manager_audit(member, state.audit_heads(member.id))).collect()
-    };
-    Ok(v1::AuditHeadsReply { managers: manager.view(by, managers) })
+    });
+    Ok(v1::AuditHeadsReply { managers })
 }
 
 /// The newest report of each manager.
 pub(super) fn newest(state: &State) -> Vec<v1::ManagerAudit> {
-    let newest = |member: &Member| {
-        let heads = state.audit_heads(member.id);
-        manager_audit(member, heads.last_chunk::<1>().map_or(&[], |last| last))
-    };
-    state.members().values().map(newest).collect()
+    state
+        .members()
+        .values()
+        .map(|member| {
+            let heads = state.audit_heads(member.id);
+            manager_audit(member, heads.last_chunk::<1>().map_or(&[], |last| last))
+        })
+        .collect()
 }
 
 fn manager_audit(member: &Member, heads: &[AuditHead]) -> v1::ManagerAudit {

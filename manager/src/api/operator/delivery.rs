@@ -1,7 +1,7 @@
 //! Shows how many nodes have received a change.
 //!
-//! Invariant: nobody waits for more than a moment for a node that is not connected. Instead, the answer
-//! names this node.
+//! Invariant: the stream waits only briefly for a disconnected node, and then reports it as
+//! unreachable.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,8 +31,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 type Reply<T> = Result<T, Status>;
 type Progress = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
 
-/// Tells the operator how far a change has been delivered, and again after each step. The stream
-/// ends when every connected node has the change.
+/// Streams the delivery progress of a change, until every connected node has it.
 pub(super) fn watch(
     manager: Arc<Manager>,
     by: Authorized<act::WatchDelivery>,
@@ -52,23 +51,28 @@ pub(super) fn watch(
 
 fn awaited_change(scoped: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Reply<Change> {
     if !request.secrets.is_empty() {
-        let find = |text: &String| match scoped.find_secret(text, LookupIntent::Show) {
-            Ok(secret) => Ok(secret.id),
-            Err(rejection) => Err(rejected(&rejection)),
-        };
-        let change = if request.is_resumed { Change::SecretsOrGrants } else { Change::Secrets };
-        return request.secrets.iter().map(find).collect::<Reply<_>>().map(change);
+        let ids = request
+            .secrets
+            .iter()
+            .map(|text| scoped.find_secret(text, LookupIntent::Show).map(|secret| secret.id))
+            .collect::<Result<_, _>>()
+            .map_err(|e| rejected(&e))?;
+        return Ok(if request.is_resumed {
+            Change::SecretsOrGrants(ids)
+        } else {
+            Change::Secrets(ids)
+        });
     }
     if request.services.is_empty() {
         return Ok(Change::Unknown);
     }
-    let visible = |text: &String| {
+    let names = request.services.iter().map(|text| {
         if !scoped.has_service_named(text) {
             return Err(Status::not_found(format!("service {text:.80} not found")));
         }
         text.parse().map_err(invalid)
-    };
-    request.services.iter().map(visible).collect::<Reply<_>>().map(Change::Services)
+    });
+    Ok(Change::Services(names.collect::<Reply<_>>()?))
 }
 
 async fn stream_progress(
@@ -79,9 +83,7 @@ async fn stream_progress(
     sender: &mpsc::Sender<Result<v1::DeliveryProgress, Status>>,
 ) {
     let mut session_changes = manager.sessions.subscribe();
-    let look =
-        |state: &State| (state.revision(), with_hostnames(state, awaited_nodes(state, change)));
-    let (mut checked_at, mut pending) = manager.view(by, look);
+    let (mut checked_at, mut pending) = manager.view(by, |state| pending_nodes(state, change));
     let mut total = pending.len();
     let mut remote =
         RemoteDelivery::watch(manager, revision, pending.iter().map(|(node, _)| *node));
@@ -99,16 +101,18 @@ async fn stream_progress(
         pending.retain(|(node, _)| has_revision(*node) != Some(true));
         if !pending.is_empty() && manager.view(by, State::revision) != checked_at {
             // Nodes that have lost their last task in the meantime need nothing.
-            let (now, awaited) = manager.view(by, look);
+            let (now, awaited) = manager.view(by, |state| pending_nodes(state, change));
             let delivered = total - pending.len();
             pending.retain(|node| awaited.contains(node));
             checked_at = now;
             total = delivered + pending.len();
         }
         let names = |connected| {
-            let such =
-                pending.iter().filter(|(node, _)| has_revision(*node).is_some() == connected);
-            such.map(|(_, hostname)| hostname.clone()).collect::<Vec<_>>()
+            pending
+                .iter()
+                .filter(|(node, _)| has_revision(*node).is_some() == connected)
+                .map(|(_, hostname)| hostname.clone())
+                .collect()
         };
         let progress = v1::DeliveryProgress {
             nodes: saturating_u32(total),
@@ -147,8 +151,10 @@ fn saturating_u32(total: usize) -> u32 {
     u32::try_from(total).unwrap_or(u32::MAX)
 }
 
-fn with_hostnames(state: &State, nodes: BTreeSet<NodeId>) -> BTreeSet<(NodeId, String)> {
-    let named =
-        nodes.into_iter().filter_map(|id| Some((id, state.nodes().get(&id)?.hostname.clone())));
-    named.collect()
+/// The revision of `state`, and the nodes that need `change`, with their host names.
+fn pending_nodes(state: &State, change: &Change) -> (Revision, BTreeSet<(NodeId, String)>) {
+    let nodes = awaited_nodes(state, change)
+        .into_iter()
+        .filter_map(|id| Some((id, state.nodes().get(&id)?.hostname.clone())));
+    (state.revision(), nodes.collect())
 }

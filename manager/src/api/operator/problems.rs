@@ -10,7 +10,7 @@ use keyhole_state::problems::{
     ProblemKind, ProgramEnd, RefusedStart, RotatorFacts, SOON, SectionFacts, StoppedRestart,
     TaskWithoutFiles, problems,
 };
-use keyhole_state::{LookupIntent, Scope, State};
+use keyhole_state::{LookupIntent, Scope, Secret, State};
 use tonic::Status;
 
 use super::cluster_info::{self, can_change};
@@ -24,7 +24,7 @@ use crate::other_managers::ClusterSessions;
 use crate::questions::NodeAnswers;
 use crate::reads;
 
-/// What a list is made for.
+/// What the reader of a list may see.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProblemViewer<'a> {
     pub(crate) scope: &'a Scope,
@@ -106,20 +106,25 @@ fn add_sections(
     });
     facts.sections.retain(|name, _| scope.has_section(name));
     for name in facts.sections.keys() {
-        let silent = || v1::SectionReport { section: name.to_string(), ..Default::default() };
-        reports.entry(name.clone()).or_insert_with(silent);
+        reports.entry(name.clone()).or_insert_with(|| v1::SectionReport {
+            section: name.to_string(),
+            ..Default::default()
+        });
     }
-    let facts_of = |report: &v1::SectionReport| SectionFacts {
+    facts.sections =
+        reports.iter().map(|(name, report)| (name.clone(), section_facts(report))).collect();
+    reports.into_values().collect()
+}
+
+fn section_facts(report: &v1::SectionReport) -> SectionFacts {
+    SectionFacts {
         is_followed: report.is_followed,
         every: report.every_seconds.saturating_mul(1_000_000_000),
         last_success: Timestamp(report.last_success),
         problem: report.problem.clone(),
         templates: report.templates.iter().filter_map(|id| id.parse().ok()).collect(),
         warnings: report.warnings.clone(),
-    };
-    facts.sections =
-        reports.iter().map(|(name, report)| (name.clone(), facts_of(report))).collect();
-    reports.into_values().collect()
+    }
 }
 
 /// The list of a manager that waits for its unlock key.
@@ -133,15 +138,6 @@ pub(super) fn locked_list(cluster: v1::ClusterInfo) -> v1::ProblemList {
 }
 
 fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
-    let manager = |manager: &v1::ManagerInfo| ManagerFacts {
-        member: manager.member,
-        hostname: manager.hostname.clone(),
-        away: (!manager.reached).then_some(Absence { since: Timestamp(manager.away_since) }),
-        store_work: manager.store_work.clone(),
-        problems: manager.problems.iter().map(|problem| reported_by(manager, problem)).collect(),
-        is_stalled: manager.is_stalled,
-        has_unlock_program: manager.has_unlock_program,
-    };
     let health = match cluster.health.as_str() {
         "ok" if !is_current => "no leader has confirmed that this manager has the newest changes",
         health => health,
@@ -149,16 +145,31 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
     ClusterFacts {
         health: health.to_owned(),
         can_change: is_current && can_change(cluster),
-        managers: cluster.managers.iter().map(manager).collect(),
+        managers: cluster.managers.iter().map(manager_facts).collect(),
         ca_ends: Timestamp(cluster.ca_expires_at),
         certificate_ends: Timestamp(cluster.certificate_expires_at),
     }
 }
 
+fn manager_facts(manager: &v1::ManagerInfo) -> ManagerFacts {
+    ManagerFacts {
+        member: manager.member,
+        hostname: manager.hostname.clone(),
+        away: (!manager.reached).then_some(Absence { since: Timestamp(manager.away_since) }),
+        store_work: manager.store_work.clone(),
+        problems: manager.problems.iter().map(|problem| reported_by(manager, problem)).collect(),
+        is_stalled: manager.is_stalled,
+        has_unlock_program: manager.has_unlock_program,
+    }
+}
+
 fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
     // A newer manager may know more kinds.
-    let kind = ProblemKind::ALL.iter().find(|kind| kind.word() == problem.kind);
-    let kind = kind.copied().unwrap_or(ProblemKind::Cluster);
+    let kind = ProblemKind::ALL
+        .iter()
+        .copied()
+        .find(|kind| kind.word() == problem.kind)
+        .unwrap_or(ProblemKind::Cluster);
     Problem::new(kind, &manager.hostname, &problem.text, &problem.command)
 }
 
@@ -176,37 +187,29 @@ fn classify_answer(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswe
     }
 }
 
-/// Looks at all secrets in short pieces, because no command can be applied meanwhile.
+/// Scans all secrets in short batches, because no command can be applied during a batch.
 async fn add_secrets<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     scope: &Scope,
     facts: &mut ProblemFacts,
 ) {
-    let soon = facts.now.0.saturating_add(SOON);
     let mut unused = Vec::new();
     let mut last: Option<SecretId> = None;
     loop {
         last = manager.view(by, |state| {
             let scoped = state.scoped_to(scope);
-            let piece = scoped.secrets_after(last).take(PIECE).inspect(|secret| {
-                let ending =
-                    VersionExpiries::from_secret(secret).all().filter(|(_, at)| at.0 <= soon);
-                let key = |version| ValueKey { secret: secret.id, version };
-                facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
-                if let Some(origin) = &secret.origin {
-                    facts.sections.entry(origin.item.section.clone()).or_default();
-                    if let Some(taken) = origin.taken.filter(|taken| *taken != secret.current) {
-                        facts.behind_store.push((secret.name.clone(), taken));
-                    }
-                }
+            let mut last_of_batch = None;
+            for secret in scoped.secrets_after(last).take(PIECE) {
+                add_secret(secret, facts);
                 if scoped.users_of(secret.id).is_empty()
                     && state.templates_of(secret.id).next().is_none()
                 {
                     unused.push((secret.updated_at, secret.name.to_string()));
                 }
-            });
-            piece.last().map(|secret| secret.id)
+                last_of_batch = Some(secret.id);
+            }
+            last_of_batch
         });
         if last.is_none() {
             break;
@@ -215,6 +218,21 @@ async fn add_secrets<A: Action>(
     }
     unused.sort();
     facts.unused = unused.into_iter().map(|(_, name)| name).collect();
+}
+
+fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
+    let soon = facts.now.0.saturating_add(SOON);
+    for (version, at) in VersionExpiries::from_secret(secret).all() {
+        if at.0 <= soon {
+            facts.expiries.push((ValueKey { secret: secret.id, version }, at));
+        }
+    }
+    if let Some(origin) = &secret.origin {
+        facts.sections.entry(origin.item.section.clone()).or_default();
+        if let Some(taken) = origin.taken.filter(|taken| *taken != secret.current) {
+            facts.behind_store.push((secret.name.clone(), taken));
+        }
+    }
 }
 
 fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
@@ -246,25 +264,26 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
                 None => facts.doubtful_uses.push(DoubtfulUse { secret: secret.id, service, node }),
             }
         }
-        let end = |end: v1::ProgramEnd| {
-            Some(ProgramEnd {
-                service: state.find_service(&end.service, LookupIntent::Grant).ok()?.id,
-                secret: state.cause_of(end.secret.parse().ok()?),
-                has_failed: match end.status {
-                    Some(0) => Verdict::No,
-                    Some(_) => Verdict::Yes,
-                    None => Verdict::NotKnown,
-                },
-                ran_before: end.ran_before,
-                is_restart: end.restart,
-            })
-        };
         facts.ends.extend(
             reads::current_ends(state, node, answer)
-                .filter(|end| !end.is_in_rollout)
-                .filter_map(end),
+                .filter(|exit| !exit.is_in_rollout)
+                .filter_map(|exit| exit_facts(state, &exit)),
         );
     }
+}
+
+fn exit_facts(state: &State, exit: &v1::ProgramEnd) -> Option<ProgramEnd> {
+    Some(ProgramEnd {
+        service: state.find_service(&exit.service, LookupIntent::Grant).ok()?.id,
+        secret: state.cause_of(exit.secret.parse().ok()?),
+        has_failed: match exit.status {
+            Some(0) => Verdict::No,
+            Some(_) => Verdict::Yes,
+            None => Verdict::NotKnown,
+        },
+        ran_before: exit.ran_before,
+        is_restart: exit.restart,
+    })
 }
 
 fn rotator_facts(report: &v1::WatchedSecret) -> RotatorFacts {

@@ -1,4 +1,5 @@
-//! Shows the health of services after a change. It asks afresh, because the leader's record may be seconds old.
+//! Shows the health of services after a change. It polls the nodes, because the leader's record may be
+//! seconds old.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

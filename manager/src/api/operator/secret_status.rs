@@ -23,7 +23,7 @@ use crate::reads::Inquiry;
 use crate::status::rejected;
 use crate::{clock, reads};
 
-/// How long nodes remember the ends of programs.
+/// How long nodes remember the exits of programs.
 const EXIT_RETENTION_NANOS: u64 = 600 * 1_000_000_000;
 
 pub(super) async fn secret_status(
@@ -32,8 +32,8 @@ pub(super) async fn secret_status(
     request: v1::ObjectRequest,
 ) -> Result<v1::SecretDelivery, Status> {
     let (poll, questions, is_rotated) = manager.read_scoped(by, |scoped| {
-        let secret = scoped.find_secret(&request.object, LookupIntent::Show);
-        let secret = secret.map_err(|e| rejected(&e))?;
+        let secret =
+            scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
         let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
         let poll = canaries::readers_request(canaries.map(|canary| canary.task));
         Ok::<_, Status>((
@@ -46,8 +46,8 @@ pub(super) async fn secret_status(
         if is_rotated { Some(ClusterSessions::gather_with_away(manager).await) } else { None };
     let inquiry = Inquiry::make(manager, &poll, questions).await;
     manager.read_scoped(by, |scoped| {
-        let secret = scoped.find_secret(&request.object, LookupIntent::Show);
-        let secret = secret.map_err(|e| rejected(&e))?;
+        let secret =
+            scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
         let holders = inquiry.holders(scoped.state, secret);
         let (tasks, hidden) = rows::task_rows(scoped, secret, &inquiry, &holders);
         let mut status = v1::SecretDelivery {
@@ -70,7 +70,7 @@ pub(super) async fn secret_status(
                 add_exits(&mut status, scoped, carrier, asked, answers);
             }
         }
-        // A program with several results of this secret has ended only once.
+        // A program with several results of this secret has exited only once.
         let mut exited = BTreeSet::new();
         status.ends.retain(|exit| exited.insert((exit.task.clone(), exit.pid, exit.started_at)));
         status.silent.sort();
@@ -105,7 +105,8 @@ fn idle_holder(
     })
 }
 
-/// Adds the programs that have ended after the current version of `carrier`.
+/// Adds the programs that exited after the current version of `carrier` arrived, and the nodes that
+/// cannot report such exits.
 fn add_exits(
     status: &mut v1::SecretDelivery,
     scoped: ScopedState<'_>,
@@ -125,22 +126,21 @@ fn add_exits(
             status.hidden += u32::from(exit.ran_before);
         }
     }
-    let is_silent = |task: &&Task| {
-        task.claimed_at < carrier.current_since()
+    for task in recently_ended(state, carrier) {
+        let is_silent = task.claimed_at < carrier.current_since()
             && asked.contains(&task.node)
             && answers.of_node(task.node).is_none_or(|answer| {
                 let ends_lost_at = answer.lost.map_or(0, |lost| lost.ends_at);
                 !answer.complete || ends_lost_at > carrier.current_since().0
-            })
-    };
-    let silent = recently_ended(state, carrier).filter(is_silent);
-    status
-        .silent
-        .extend(silent.filter_map(|task| Some(state.nodes().get(&task.node)?.hostname.clone())));
+            });
+        if is_silent && let Some(node) = state.nodes().get(&task.node) {
+            status.silent.push(node.hostname.clone());
+        }
+    }
 }
 
-/// The tasks with this secret that have ended since its current version came, as long as their nodes
-/// remember how.
+/// The tasks with this secret that stopped after its current version arrived, and whose exits the nodes
+/// still remember.
 fn recently_ended<'a>(
     state: &'a State,
     secret: &Secret,
@@ -160,24 +160,30 @@ pub(super) async fn old_versions(
     let nodes = manager.view(by, |state| state.nodes().keys().copied().collect());
     let answers = reads::gather(manager, v1::ReadsQuestion::default(), &nodes).await;
     manager.read_scoped(by, |scoped| {
-        let old = |(secret, holder): (&Secret, Holder)| {
-            if scoped.secret(secret.id).is_none() || !Caller::Status.is_blocked_by(&holder.reason) {
-                return None;
-            }
-            Some(v1::OldVersion {
-                secret: secret.name.to_string(),
-                service: scoped.service(holder.service_id?)?.name.to_string(),
-                hostname: scoped.state.nodes().get(&holder.node?)?.hostname.clone(),
-                version: holder.version.exact().filter(|held| *held != secret.current)?.get(),
-                current: secret.current.get(),
-                since: secret.current_since().0,
-            })
-        };
         let holders = answers
             .all()
             .flat_map(|(node, answer)| reads::reported_holders(scoped.state, node, answer));
-        let mut versions: Vec<_> = holders.filter_map(old).collect();
+        let mut versions: Vec<_> =
+            holders.filter_map(|(secret, holder)| old_version(scoped, secret, &holder)).collect();
         versions.dedup();
         Ok(v1::OldVersionList { versions })
+    })
+}
+
+fn old_version(
+    scoped: ScopedState<'_>,
+    secret: &Secret,
+    holder: &Holder,
+) -> Option<v1::OldVersion> {
+    if scoped.secret(secret.id).is_none() || !Caller::Status.is_blocked_by(&holder.reason) {
+        return None;
+    }
+    Some(v1::OldVersion {
+        secret: secret.name.to_string(),
+        service: scoped.service(holder.service_id?)?.name.to_string(),
+        hostname: scoped.state.nodes().get(&holder.node?)?.hostname.clone(),
+        version: holder.version.exact().filter(|held| *held != secret.current)?.get(),
+        current: secret.current.get(),
+        since: secret.current_since().0,
     })
 }

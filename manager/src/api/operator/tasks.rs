@@ -44,8 +44,8 @@ pub(super) async fn list_for_node(
     })?;
     let sessions = ClusterSessions::gather(manager, [node].into()).await;
     Ok(manager.read_scoped(by, |scoped| {
-        let tasks = scoped.state.tasks_of_node(node);
-        let tasks = tasks.filter(|task| scoped.service(task.service).is_some());
+        let tasks =
+            scoped.state.tasks_of_node(node).filter(|task| scoped.service(task.service).is_some());
         v1::TaskList { tasks: tasks.map(|task| info(&sessions, scoped.state, task)).collect() }
     }))
 }
@@ -69,7 +69,7 @@ fn info(sessions: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo 
     }
 }
 
-/// The task's state in the same words as in Docker, with the reason.
+/// The task's state in Docker's terms, with the reason.
 fn task_state(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
     match state.standing(task) {
         TaskStanding::Rejected(reason) => ("Rejected", reason),
@@ -96,8 +96,8 @@ fn admitted_task_state(
     }
     let wanted =
         entitled.map(|assigned| assigned.grants.iter().map(|grant| grant.id).collect::<Vec<_>>());
-    let shown = session.shown.task(task.id);
-    let shown = shown.map(|assigned| assigned.into_iter().map(|(id, _)| id).collect());
+    let shown =
+        session.shown.task(task.id).map(|grants| grants.into_iter().map(|(id, _)| id).collect());
     if wanted == shown {
         ("Running", String::new())
     } else {

@@ -1,4 +1,4 @@
-//! Completes the column STILL IN USE of `audit exposed` with what only the nodes and the values can tell.
+//! Completes the STILL IN USE column of `audit exposed` by polling nodes and comparing values.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::reads::Inquiry;
 
 /// How many secrets the nodes are asked about at the same time.
 const CONCURRENT_SECRETS: usize = 8;
-/// So many secrets get a note with the reason.
+/// The most secrets that get a note with the reason.
 const MAX_NOTES: usize = 20;
 
 pub(super) async fn complete(

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, Target, TaskId, Verdict, Version};
+use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, TaskId, Verdict, Version};
 use keyhole_evidence::{Caller, Carrier, Doubt, HeldVersion, Holder, Reason};
 use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskStanding};
@@ -41,28 +41,7 @@ pub(super) fn task_rows<'a>(
     }
     let reads = inquiry.answers.iter().map(|(carrier, _, answers)| (*carrier, answers.by_task()));
     let rows = Rows { scoped, secret, inquiry, reads: reads.collect() };
-    let mut all = Vec::new();
-    for carrier in scoped.state.carriers_of(secret.id) {
-        for service in scoped.state.users_of(carrier.id) {
-            for task in scoped.state.tasks_of_service(service.id).filter(|task| task.end.is_none())
-            {
-                let service_name = service.name.as_str();
-                let key = RowKey {
-                    node: task.node,
-                    service: service_name,
-                    task: Some(task.id),
-                    carrier: carrier.id,
-                };
-                let files = rows.files(key, service, task, carrier);
-                if !files.is_empty() {
-                    let holders = holders_by_row.remove(&key).unwrap_or_default();
-                    let with_verdict =
-                        files.into_iter().map(|file| rows.with_verdict(file, key, &holders));
-                    all.extend(with_verdict.filter(|row| rows.is_relevant(row, carrier)));
-                }
-            }
-        }
-    }
+    let mut all = rows.granted(&mut holders_by_row);
     let (task_holders, node_holders): (Vec<_>, Vec<_>) =
         holders_by_row.into_iter().partition(|(key, _)| key.task.is_some());
     all.extend(task_holders.iter().map(|(key, holders)| rows.without_grant(*key, holders)));
@@ -82,6 +61,39 @@ pub(super) fn task_rows<'a>(
 }
 
 impl<'a> Rows<'a> {
+    /// The entries of running tasks that have a grant. Removes their holders from `holders_by_row`.
+    fn granted(
+        &self,
+        holders_by_row: &mut BTreeMap<RowKey<'a>, Vec<&Holder>>,
+    ) -> Vec<v1::TaskDelivery> {
+        let state = self.scoped.state;
+        let mut rows = Vec::new();
+        for carrier in state.carriers_of(self.secret.id) {
+            for service in state.users_of(carrier.id) {
+                for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
+                    let key = RowKey {
+                        node: task.node,
+                        service: service.name.as_str(),
+                        task: Some(task.id),
+                        carrier: carrier.id,
+                    };
+                    let files = self.files(key, service, task, carrier);
+                    if files.is_empty() {
+                        continue;
+                    }
+                    let holders = holders_by_row.remove(&key).unwrap_or_default();
+                    for file in files {
+                        let row = self.with_verdict(file, key, &holders);
+                        if self.is_relevant(&row, carrier) {
+                            rows.push(row);
+                        }
+                    }
+                }
+            }
+        }
+        rows
+    }
+
     /// One entry for each version that the task's grants of the carrier give. Several grants differ if one
     /// of them is pinned.
     fn files(
@@ -106,30 +118,33 @@ impl<'a> Rows<'a> {
         }
         let has_read = self.reported(key).is_some_and(|reads| reads.version != 0);
         let on_rotate = service.spec.labels.value(OnRotate::LABEL).unwrap_or_default();
-        let file = |((version, entitled), target): (_, &Target)| v1::TaskDelivery {
-            version: self.secret_version(carrier.id, version),
-            entitled: self.secret_version(carrier.id, entitled),
-            is_revoked: has_read && !is_admitted,
-            target: target.to_string(),
-            on_rotate: on_rotate.to_owned(),
-            ..self.base_row(key)
-        };
-        versions.into_iter().map(file).collect()
+        versions
+            .into_iter()
+            .map(|((version, entitled), target)| v1::TaskDelivery {
+                version: self.secret_version(carrier.id, version),
+                entitled: self.secret_version(carrier.id, entitled),
+                is_revoked: has_read && !is_admitted,
+                target: target.to_string(),
+                on_rotate: on_rotate.to_owned(),
+                ..self.base_row(key)
+            })
+            .collect()
     }
 
     /// The entry for a task that has lost its grant or is not claimed yet, or for a node.
     fn without_grant(&self, key: RowKey<'_>, holders: &[&Holder]) -> v1::TaskDelivery {
-        let files = holders.iter().filter(|holder| holder.reason == Reason::File);
-        let versions = files.filter_map(|holder| holder.version.exact());
-        let version = versions.max_by_key(|version| *version != self.secret.current);
-        let is_entitled = |holder: &&Holder| {
-            holder.service_id.is_some_and(|service| {
-                self.scoped.state.is_entitled(key.node, service, key.carrier)
-            })
-        };
+        let version = holders
+            .iter()
+            .filter(|holder| holder.reason == Reason::File)
+            .filter_map(|holder| holder.version.exact())
+            .max_by_key(|version| *version != self.secret.current);
+        let is_entitled = holders
+            .iter()
+            .filter_map(|holder| holder.service_id)
+            .any(|service| self.scoped.state.is_entitled(key.node, service, key.carrier));
         let row = v1::TaskDelivery {
             version: version.map_or(0, Version::get),
-            is_revoked: !holders.iter().any(is_entitled),
+            is_revoked: !is_entitled,
             ..self.base_row(key)
         };
         self.with_verdict(row, key, holders)
@@ -160,7 +175,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Adds what the task has read, and whether it uses another version than it shows.
+    /// Adds what the task has read, and whether it uses another version than its file has.
     fn with_verdict(
         &self,
         mut row: v1::TaskDelivery,
@@ -177,7 +192,7 @@ impl<'a> Rows<'a> {
         if row.version != 0 && !reads.shown.contains(&row.version) {
             doubt.get_or_insert_with(|| "its files have just changed".to_owned());
         }
-        // In a task without files, the current version is no old one.
+        // In a task without files, the current version does not count as outdated.
         let wanted = Version::new(row.version).unwrap_or(self.secret.current);
         let others = holders.iter().filter(|holder| holder.version != HeldVersion::Exactly(wanted));
         reads.holders = others
