@@ -108,8 +108,8 @@ fn non_empty(text: &str) -> Option<&str> {
     if text.is_empty() { None } else { Some(text) }
 }
 
-/// Writes a refusal to the audit if an operator with a limited scope gets the answer "not found".
-/// The object may exist, but outside the operator's scope.
+/// Audits "not found" as a refusal if the caller's scope is limited, because the object may exist
+/// outside that scope.
 fn audit_scoped_not_found<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,

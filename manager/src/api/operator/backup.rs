@@ -1,7 +1,6 @@
-//! Sends a backup to an operator. The backup is one file in the encrypted format `age`, and is sent
-//! in parts.
+//! Streams a backup to an operator in chunks. The backup is one file, encrypted with `age`.
 //!
-//! Invariant: the audit has a line about a backup before its first byte is sent. A backup counts as
+//! Invariant: the audit log records a backup before its first byte is sent. A backup counts as
 //! the cluster's last backup only when the client has stored it, unless the client is of an older
 //! version. Keys leave this process only encrypted with `age`.
 
@@ -22,9 +21,9 @@ use crate::manager::Manager;
 use crate::seal::{InputFor, input_aad, input_info, open_input};
 use crate::status::{internal, invalid, rejected};
 
-/// How many parts may wait to be sent to the operator.
+/// How many chunks may wait to be sent to the operator.
 const IN_FLIGHT: usize = 4;
-/// If the client reads nothing for this long, the backup is given up. Until then, its rows stay in
+/// If the client reads nothing for this long, the backup is aborted. Until then, its rows stay in
 /// memory, even those that were removed since.
 const READER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The largest number of recipients. Nobody is expected to have more.
@@ -61,11 +60,12 @@ pub(super) async fn start(
         manager.propose_of(&by, at, command).await?;
     }
     // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
-    let to = tokio::task::spawn_blocking(move || to.encryptor()).await;
-    let to = to.map_err(|error| internal("cannot make the backup", error))?;
+    let encryptor = tokio::task::spawn_blocking(move || to.encryptor())
+        .await
+        .map_err(|error| internal("cannot make the backup", error))?;
     let rows = manager.rows(&by).await?;
     tokio::task::spawn_blocking(move || {
-        let written = to.and_then(|to| {
+        let written = encryptor.and_then(|encryptor| {
             let backup = PendingBackup::of(rows, manager.keyring.own(), at)?;
             let first = v1::BackupPart {
                 header: Some(backup.header().clone()),
@@ -73,7 +73,7 @@ pub(super) async fn start(
                 unconfirmed: confirms,
             };
             let mut out = PartWriter::new(chunks.clone(), first, READER_TIMEOUT);
-            backup.write(to, &mut out)
+            backup.write(encryptor, &mut out)
         });
         match written {
             Ok(()) if confirms => {
@@ -99,8 +99,7 @@ async fn confirm_stored(
     by: &Authorized<act::Backup>,
     at: Timestamp,
 ) -> Result<(), Status> {
-    let recipients = manager.unconfirmed_backups().remove(&at);
-    let recipients = recipients.ok_or_else(|| {
+    let recipients = manager.unconfirmed_backups().remove(&at).ok_or_else(|| {
         Status::failed_precondition("this manager has restarted since it made the backup")
     })?;
     manager.propose_of(by, at, Command::NoteBackup { recipients }).await?;

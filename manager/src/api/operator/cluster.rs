@@ -64,7 +64,7 @@ pub(super) async fn update(
     describe(manager, by).await
 }
 
-/// Raises the cluster level if every manager knows this level. Managers without a vote count too.
+/// Raises the cluster level if every manager supports it, including learners.
 async fn raise_level(
     manager: &Manager,
     by: &Authorized<act::UpdateCluster>,
@@ -73,17 +73,11 @@ async fn raise_level(
     manager.catch_up(by).await.map_err(Status::unavailable)?;
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
     let (members, missing) = manager.view(by, |state| {
-        let missing = |member: &Member| {
-            let name = format!("{} ({})", member.hostname, member.address);
-            match (sessions.level(member.id), sessions.version(member.id)) {
-                (Some(known), _) if known >= level => None,
-                (Some(known), Some(version)) => {
-                    Some(format!("{name} runs keyhole {version}, which knows levels up to {known}"))
-                }
-                _ => Some(format!("{name} does not answer")),
-            }
-        };
-        let missing: Vec<String> = state.members().values().filter_map(missing).collect();
+        let missing: Vec<String> = state
+            .members()
+            .values()
+            .filter_map(|member| level_blocker(&sessions, member, level))
+            .collect();
         (state.members().keys().copied().collect(), missing)
     });
     if !missing.is_empty() {
@@ -97,7 +91,19 @@ async fn raise_level(
     Ok(())
 }
 
-/// Makes a new value key, the key that protects the values of all secrets. In the background, the
+/// Why `member` keeps the cluster from reaching `level`.
+fn level_blocker(sessions: &ClusterSessions, member: &Member, level: u32) -> Option<String> {
+    let name = format!("{} ({})", member.hostname, member.address);
+    match (sessions.level(member.id), sessions.version(member.id)) {
+        (Some(known), _) if known >= level => None,
+        (Some(known), Some(version)) => {
+            Some(format!("{name} runs keyhole {version}, which knows levels up to {known}"))
+        }
+        _ => Some(format!("{name} does not answer")),
+    }
+}
+
+/// Generates a new value key, the key that protects the values of all secrets. In the background, the
 /// leader then seals all values again under the new key.
 pub(super) async fn rotate_keys(
     manager: &Manager,
@@ -178,25 +184,9 @@ pub(super) async fn join_token(
             return Err(invalid("the role of a join token must be worker or manager"));
         }
     };
-    let expiry = crate::clock::unix_seconds().saturating_add(request.seconds);
-    let expiry = (request.seconds != 0).then(|| u32::try_from(expiry)).transpose();
-    let expiry = expiry
-        .map_err(|_| invalid("the token would end after the year 2105; give a shorter --expiry"))?;
-    for attempt in 1.. {
-        if !request.rotate {
-            break;
-        }
-        let token = manager.view_cluster(by, |_, cluster| {
-            let (epoch, key) = manager.value_key(cluster)?;
-            let token = ca::new_token(&cluster.ca_certificate, role, epoch, key);
-            token.map_err(|e| internal("cannot make a join token", e))
-        })?;
-        match manager.propose(by, Command::RotateToken { role, token }).await {
-            Ok(_) => break,
-            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. })) if attempt < ATTEMPTS => {
-            }
-            Err(refused) => return Err(refused.into()),
-        }
+    let expiry = token_expiry(request.seconds)?;
+    if request.rotate {
+        rotate_token(manager, by, role).await?;
     }
     let is_lasting =
         role == TokenRole::Manager && expiry.is_none() && manager.view(by, State::level) >= 2;
@@ -212,4 +202,35 @@ pub(super) async fn join_token(
         address: manager.own.address.clone(),
         expires_at: u64::from(expiry.unwrap_or(0)) * 1_000_000_000,
     })
+}
+
+/// When a token expires, in seconds since 1970. A lifetime of 0 means never.
+fn token_expiry(lifetime_seconds: u64) -> Reply<Option<u32>> {
+    if lifetime_seconds == 0 {
+        return Ok(None);
+    }
+    u32::try_from(crate::clock::unix_seconds().saturating_add(lifetime_seconds))
+        .map(Some)
+        .map_err(|_| invalid("the token would end after the year 2105; give a shorter --expiry"))
+}
+
+async fn rotate_token(
+    manager: &Manager,
+    by: &Authorized<act::JoinToken>,
+    role: TokenRole,
+) -> Reply<()> {
+    for attempt in 1.. {
+        let token = manager.view_cluster(by, |_, cluster| {
+            let (epoch, key) = manager.value_key(cluster)?;
+            let token = ca::new_token(&cluster.ca_certificate, role, epoch, key);
+            token.map_err(|e| internal("cannot make a join token", e))
+        })?;
+        match manager.propose(by, Command::RotateToken { role, token }).await {
+            Ok(_) => break,
+            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. })) if attempt < ATTEMPTS => {
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+    Ok(())
 }

@@ -26,7 +26,7 @@ pub(super) async fn describe<A: Action>(
     let raft = manager.replica_status(by);
     let differing = sessions.differing(manager, by).await;
     let lagging = sessions.lagging(manager, by, applied).await;
-    let health = health(&raft, &managers, &sessions, [&differing, &lagging]);
+    let health = health(&raft, &managers, &sessions, &differing, &lagging);
     manager.view_cluster(by, |state, cluster| {
         let connected = u32::try_from(connected).unwrap_or(u32::MAX);
         Ok(v1::ClusterInfo { managers, connected, health, ..info(manager, state, cluster, &raft) })
@@ -42,17 +42,17 @@ pub fn can_change(cluster: &v1::ClusterInfo) -> bool {
     reached > voters.count() / 2 && managers.iter().any(|manager| manager.leader)
 }
 
-/// The cluster's health in words; "ok" if there is no problem.
+/// A summary of the cluster's problems, or "ok".
 fn health(
     raft: &RaftStatus,
     managers: &[v1::ManagerInfo],
     sessions: &ClusterSessions,
-    [differing, lagging]: [&[u64]; 2],
+    differing: &[u64],
+    lagging: &[u64],
 ) -> String {
-    let of = |is: fn(&v1::ManagerInfo) -> bool| -> BTreeSet<u64> {
-        managers.iter().filter(|manager| is(manager)).map(|manager| manager.member).collect()
-    };
-    let votes = Health::of(&of(|manager| manager.voter), &of(|manager| manager.reached));
+    let voters = managers.iter().filter(|manager| manager.voter).map(|manager| manager.member);
+    let reached = managers.iter().filter(|manager| manager.reached).map(|manager| manager.member);
+    let votes = Health::of(&voters.collect(), &reached.collect());
     let has_lost_quorum = raft.leader.is_some() && matches!(votes, Health::NoQuorum { .. });
     if !has_lost_quorum && !managers.iter().any(|manager| manager.leader) {
         return "no manager leads: nothing can be changed; running tasks keep their secrets"
@@ -79,31 +79,43 @@ fn health(
              tasks keep their secrets"
         )),
     };
-    let slow = managers.iter().map(|manager| (manager.member, sessions.slow_disk(manager.member)));
-    let slow = slow.filter(|(_, slow)| !slow.is_empty());
-    let slow = slow.map(|(member, slow)| format!("the disk of manager {member} is slow: {slow}"));
-    let lagging = lagging.iter().map(|member| {
-        format!("manager {member} lacks the newest changes; it may still be catching up")
-    });
-    let apart = sessions.kubernetes_troubles().map(|(member, reason)| {
-        format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {reason}")
-    });
-    let locked =
-        sessions.unlock_troubles().map(|(member, reason)| format!("manager {member} {reason}"));
-    // Scripts that restart managers one at a time look only at the health.
-    let unsafe_restarts = managers
-        .iter()
-        .filter(|manager| manager.problems.iter().any(|problem| problem.exit_code > 0))
-        .map(|manager| format!("manager {} must not be restarted yet", manager.member));
-    let problems: Vec<String> = health
-        .into_iter()
-        .chain(slow)
-        .chain(lagging)
-        .chain(apart)
-        .chain(locked)
-        .chain(unsafe_restarts)
-        .collect();
+    let problems: Vec<String> =
+        health.into_iter().chain(manager_problems(managers, sessions, lagging)).collect();
     if problems.is_empty() { "ok".to_owned() } else { problems.join("; ") }
+}
+
+fn manager_problems(
+    managers: &[v1::ManagerInfo],
+    sessions: &ClusterSessions,
+    lagging: &[u64],
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    for v1::ManagerInfo { member, .. } in managers {
+        let slow = sessions.slow_disk(*member);
+        if !slow.is_empty() {
+            problems.push(format!("the disk of manager {member} is slow: {slow}"));
+        }
+    }
+    for member in lagging {
+        problems.push(format!(
+            "manager {member} lacks the newest changes; it may still be catching up"
+        ));
+    }
+    for (member, reason) in sessions.kubernetes_troubles() {
+        problems.push(format!(
+            "new pods and machines may fail, because manager {member} is out of step with Kubernetes: {reason}"
+        ));
+    }
+    for (member, reason) in sessions.unlock_troubles() {
+        problems.push(format!("manager {member} {reason}"));
+    }
+    // Scripts that restart managers one at a time look only at the health.
+    for manager in managers {
+        if manager.problems.iter().any(|problem| problem.exit_code > 0) {
+            problems.push(format!("manager {} must not be restarted yet", manager.member));
+        }
+    }
+    problems
 }
 
 fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) -> v1::ClusterInfo {

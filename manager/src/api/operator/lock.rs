@@ -1,6 +1,5 @@
-//! Handles the requests of operators about the keys of the managers' stores. With autolock, a
-//! manager needs the unlock key at each start. Shredding makes deleted values unreadable on the
-//! disks of all managers.
+//! Manages the keys of the managers' databases. With autolock, a manager needs the unlock key at each
+//! start. Shredding makes deleted values unreadable on the disks of all managers.
 
 use keyhole_proto::v1;
 use keyhole_state::{Command, Rejection, RenewalReason};
@@ -52,7 +51,7 @@ pub(super) async fn shred(
 }
 
 /// Returns the unlock key, sealed for the process that asks. With `rotate`, a new unlock key is
-/// made first. In a second call (`seen`), the CLI confirms that it has received the key.
+/// generated first. In a second call (`seen`), the CLI confirms that it has received the key.
 ///
 /// No store is written under a new unlock key before this confirmation. The reason is that the
 /// first answer may be lost. Then nobody would have the key that opens such a store.
@@ -80,8 +79,8 @@ pub(super) async fn unlock_key(
     let own = &manager.own;
     let info =
         SealInfo::new(Protocol::ManagerToCli, &own.cluster, own.manager.as_str(), "operator");
-    let sealed = seal_one(&recipient, &info, &Aad::new().text("unlock key"), &text);
-    let sealed = sealed.map_err(|error| failed(&error))?;
+    let sealed = seal_one(&recipient, &info, &Aad::new().text("unlock key"), &text)
+        .map_err(|error| failed(&error))?;
     let key = v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() };
     Ok(v1::UnlockKeyReply { key: Some(key), number })
 }
@@ -93,8 +92,8 @@ async fn renew<A: Action>(
 ) -> Reply<()> {
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
-            let new = new_store_keys(state, cluster, reason);
-            new.map_err(|error| internal("cannot request new store keys", error))
+            new_store_keys(state, cluster, reason)
+                .map_err(|error| internal("cannot request new store keys", error))
         })?;
         match manager.propose(by, Command::RenewStoreKeys(Box::new(new))).await {
             Ok(_) => break,

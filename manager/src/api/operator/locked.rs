@@ -1,6 +1,5 @@
-//! The answers of a locked manager. It says that it is locked, and it takes the unlock key. Until
-//! it is unlocked, it has a closed store and no certificate, and listens only on its operator
-//! socket.
+//! The API of a locked manager, which reports its status and accepts the unlock key. Until then, its
+//! database is closed, it has no certificate, and it listens only on the operator socket.
 //!
 //! Invariant: only one key is tried at a time, and after a wrong key the next attempt has to wait.
 
@@ -55,10 +54,9 @@ pub(crate) fn locked() -> Status {
 }
 
 impl LockedApi {
-    /// `audit` gets a line at once for each key that is tried on the store.
+    /// Each unlock attempt is flushed to `audit` at once.
     pub(crate) fn new(sealed: SealedStore, audit: Arc<AuditLog>) -> Result<Self, String> {
-        let cluster = sealed.identity().cluster.parse();
-        let cluster: ClusterId = cluster.map_err(|e: keyhole_domain::IdError| e.to_string())?;
+        let cluster = sealed.identity().cluster.parse::<ClusterId>().map_err(|e| e.to_string())?;
         let input = EdgeKeyPair::generate().map_err(|e| e.to_string())?;
         Ok(Self(Arc::new(UnlockProgress {
             sealed,
@@ -131,7 +129,7 @@ impl LockedApi {
         Ok(v1::UnlockReply {})
     }
 
-    /// Takes the key that the program of `--unlock-with` has given. Returns whether it opens the store.
+    /// Tries the key from the `--unlock-with` program. Returns whether it opens the database.
     pub(crate) async fn take_key_of(&self, program: &str, key: keyhole_secmem::Key32) -> bool {
         let mut slot = self.0.kek.lock().await;
         let kek = Kek::from_key(key, UNLOCK_KEY);
@@ -143,7 +141,7 @@ impl LockedApi {
         is_valid
     }
 
-    /// Sets what the status says about the program. Returns whether this is new.
+    /// Sets the program's error for the status. Returns whether it has changed.
     pub(crate) fn set_trouble(&self, reason: String) -> bool {
         let mut program_error = self.0.program_error.lock();
         program_error.replace(reason) != *program_error

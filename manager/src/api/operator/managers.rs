@@ -59,10 +59,10 @@ pub(super) async fn promote(
 ) -> Reply<v1::ManagerInfo> {
     let id = find(manager, by, &request.object)?;
     let keys = manager.view_cluster(by, |state, cluster| {
-        let none = || rejected(&Rejection::NoMember { id });
-        let member = state.members().get(&id).ok_or_else(none)?;
-        let keys = seal_keys_for(cluster, manager.keyring.own(), member);
-        keys.map_err(|e| internal("cannot seal the cluster's keys", e))
+        let member =
+            state.members().get(&id).ok_or_else(|| rejected(&Rejection::NoMember { id }))?;
+        seal_keys_for(cluster, manager.keyring.own(), member)
+            .map_err(|e| internal("cannot seal the cluster's keys", e))
     })?;
     manager.propose(by, Command::PromoteMember { id, keys }).await?;
     // The promoted manager may have to catch up first. Then the answer shows that it does not vote
@@ -99,14 +99,11 @@ pub(super) async fn remove(
 ) -> Reply<v1::Removed> {
     let id = find(manager, by, &request.object)?;
     let (node, name) = manager.view(by, |state| {
-        let named = |member: &Member| {
-            // Several managers may have the same host name. So the answer names the manager by its
-            // host name only if the operator did the same. Otherwise, the answer has the address.
-            let name =
-                if request.object == member.hostname { &member.hostname } else { &member.address };
-            (member.node.to_string(), name.clone())
-        };
-        state.members().get(&id).map(named).unwrap_or_default()
+        let Some(member) = state.members().get(&id) else { return Default::default() };
+        // Host names may be ambiguous, so the reply uses one only if the request did.
+        let name =
+            if request.object == member.hostname { &member.hostname } else { &member.address };
+        (member.node.to_string(), name.clone())
     });
     let voters = prepare_vote_removal(manager, by, id).await?;
     manager.propose(by, Command::RemoveMember { id, voters }).await?;
@@ -157,8 +154,8 @@ async fn prepare_vote_removal<A: Action>(
         let elapsed = started.elapsed();
         let (_, progress) = manager.progress().await?;
         let raft = manager.replica_status(by);
-        let votes = |id: &u64| raft.members.get(id).is_some_and(|(_, votes)| *votes);
-        let voting: BTreeSet<u64> = raft.members.keys().copied().filter(votes).collect();
+        let voting: BTreeSet<u64> =
+            raft.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
         let silence = |id: &u64| progress.get(id).and_then(|other| other.silent).unwrap_or(elapsed);
         let reached = progress
             .keys()
@@ -176,8 +173,9 @@ async fn prepare_vote_removal<A: Action>(
                 return Ok(voters);
             }
             Err(refused) => {
-                let awaited = |id: &u64| !reached.contains(id) && silence(id) < REACH_TIMEOUT;
-                if !voting.iter().any(awaited) {
+                let may_still_answer =
+                    voting.iter().any(|id| !reached.contains(id) && silence(id) < REACH_TIMEOUT);
+                if !may_still_answer {
                     return Err(rejected(&refused));
                 }
             }
@@ -197,11 +195,10 @@ async fn wait_for_vote_removal<A: Action>(
     done: &str,
     until: &str,
 ) -> Reply<()> {
-    let has_voter_role = |raft: &RaftStatus| raft.members.get(&id).is_some_and(|(_, votes)| *votes);
-    if manager
-        .wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| !is_voter(raft) && !has_voter_role(raft))
-        .await
-    {
+    let removed = manager.wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| {
+        !is_voter(raft) && !raft.members.get(&id).is_some_and(|(_, votes)| *votes)
+    });
+    if removed.await {
         return Ok(());
     }
     Err(Status::deadline_exceeded(format!(
@@ -239,7 +236,7 @@ pub(super) async fn describe_all<A: Action>(
 /// What is known about the managers, apart from the replicated state.
 struct ManagerFacts<'a> {
     raft: RaftStatus,
-    /// The leader's last log entry, and how far the others follow. `None` without a leader.
+    /// The leader's last log index, and the progress of its followers. `None` without a leader.
     progress: Option<(u64, BTreeMap<u64, FollowerProgress>)>,
     /// Which managers this manager does not reach.
     failures: BTreeMap<u64, PeerFailure>,
@@ -249,11 +246,11 @@ struct ManagerFacts<'a> {
 impl ManagerFacts<'_> {
     fn info(&self, state: &State, member: &Member) -> v1::ManagerInfo {
         let store = state.store_written(member.id);
-        // Without the leader's word, a manager is reached if it has answered this one.
-        let answers = self
-            .sessions
-            .filter(|_| self.progress.is_none())
-            .map(|it| it.version(member.id).is_some());
+        // Without a report from the leader, a manager is reachable if it has answered this one.
+        let answers = match (&self.progress, self.sessions) {
+            (None, Some(sessions)) => Some(sessions.version(member.id).is_some()),
+            _ => None,
+        };
         let leader = self.raft.leader == Some(member.id) && answers != Some(false);
         let progress = self.progress.as_ref().and_then(|(_, others)| others.get(&member.id));
         let last = self.progress.as_ref().map_or(self.raft.last_log, |(last, _)| *last);
@@ -263,9 +260,8 @@ impl ManagerFacts<'_> {
         };
         let reached =
             leader || answers == Some(true) || progress.is_some_and(FollowerProgress::is_reached);
-        let sessions = |what: fn(&ClusterSessions, u64) -> &str| {
-            self.sessions.map_or("", |sessions| what(sessions, member.id)).to_owned()
-        };
+        let store_work = self.sessions.map(|sessions| sessions.store_work(member.id));
+        let version = self.sessions.and_then(|sessions| sessions.version(member.id));
         v1::ManagerInfo {
             member: member.id,
             id: member.node.to_string(),
@@ -281,9 +277,13 @@ impl ManagerFacts<'_> {
             store_locked: store.under.locked,
             store_written_at: store.at.0,
             store_behind: state.store_is_behind(member.id),
-            store_work: sessions(ClusterSessions::store_work),
-            version: sessions(|sessions, member| sessions.version(member).unwrap_or_default()),
-            away_since: if reached { 0 } else { self.offline_since(member, progress) },
+            store_work: store_work.unwrap_or_default().to_owned(),
+            version: version.unwrap_or_default().to_owned(),
+            away_since: if reached {
+                0
+            } else {
+                self.offline_for(member, progress).map_or(0, clock::began)
+            },
             is_stalled: progress.is_some_and(|progress| progress.stall.is_some()),
             problems: self.problems(member).to_vec(),
             has_unlock_program: self
@@ -296,12 +296,15 @@ impl ManagerFacts<'_> {
         self.sessions.map_or(&[], |sessions| sessions.problems(member.id))
     }
 
-    /// When a manager stopped answering, in nanoseconds since 1970. 0 if this is not known.
-    fn offline_since(&self, member: &Member, progress: Option<&FollowerProgress>) -> u64 {
-        // A new leader has never had an answer from a manager that was away before.
-        let silent = progress.and_then(|progress| progress.silent.or(progress.failing));
-        let failing = || Some(self.failures.get(&member.id)?.since.elapsed());
-        silent.or_else(failing).map_or(0, clock::began)
+    fn offline_for(
+        &self,
+        member: &Member,
+        progress: Option<&FollowerProgress>,
+    ) -> Option<Duration> {
+        // A new leader has never had an answer from a manager that was already offline.
+        progress
+            .and_then(|progress| progress.silent.or(progress.failing))
+            .or_else(|| Some(self.failures.get(&member.id)?.since.elapsed()))
     }
 
     /// What is wrong with a manager. Empty if nothing is.

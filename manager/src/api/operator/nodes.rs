@@ -8,7 +8,7 @@ use std::ops::Bound;
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::plan::labels::edit_labels;
-use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, ScopedState, State};
+use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, State};
 use tonic::Status;
 
 use super::to_status;
@@ -28,12 +28,14 @@ pub(super) async fn list(
     _: v1::ListRequest,
 ) -> Reply<v1::NodeList> {
     let sessions = ClusterSessions::gather_with_away(manager).await;
-    let batch = |scoped: ScopedState<'_>, last: Option<NodeId>| {
-        let start = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(PIECE);
-        nodes.map(|(id, node)| (*id, info(&sessions, scoped.state, node))).collect()
-    };
-    Ok(v1::NodeList { nodes: manager.view_all(by, batch).await })
+    let nodes = manager
+        .view_all(by, |scoped, last: Option<NodeId>| {
+            let start = last.map_or(Bound::Unbounded, Bound::Excluded);
+            let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(PIECE);
+            nodes.map(|(id, node)| (*id, info(&sessions, scoped.state, node))).collect()
+        })
+        .await;
+    Ok(v1::NodeList { nodes })
 }
 
 pub(super) async fn inspect(
@@ -55,34 +57,38 @@ pub(super) async fn update(
 ) -> Reply<v1::NodeInfo> {
     let availability = availability(request.availability)?;
     let edits_labels = !request.label_add.is_empty() || !request.label_rm.is_empty();
-    let spared = manager.view(by, |state| {
-        let node = state
-            .find_node(&request.node, LookupIntent::Change)
-            .ok()
-            .filter(|_| request.spare_tasks)?;
-        let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add).ok()?;
-        u32::try_from(state.tasks_losing_files(node, &labels)).ok()
-    });
-    if let Some(spared_tasks @ 1..) = spared {
+    if request.spare_tasks
+        && let Some(spared_tasks @ 1..) =
+            manager.view(by, |state| tasks_losing_files(state, &request))
+    {
         return Ok(v1::NodeInfo { spared_tasks, ..v1::NodeInfo::default() });
     }
-    let change = || {
-        manager.view(by, |state| {
-            let node = state.find_node(&request.node, LookupIntent::Change);
-            let node = node.map_err(|e| rejected(&e))?;
-            let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add)
-                .map_err(to_status)?;
-            let labels = edits_labels.then_some(labels);
-            let change = NodeChange { labels, expected: node.index, availability };
-            Ok((node.id, Command::ChangeNode { id: node.id, change }))
+    let (id, _) = manager
+        .propose_from_state(by, || {
+            manager.view(by, |state| {
+                let node = state
+                    .find_node(&request.node, LookupIntent::Change)
+                    .map_err(|e| rejected(&e))?;
+                let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add)
+                    .map_err(to_status)?;
+                let labels = edits_labels.then_some(labels);
+                let change = NodeChange { labels, expected: node.index, availability };
+                Ok((node.id, Command::ChangeNode { id: node.id, change }))
+            })
         })
-    };
-    let (id, _) = manager.propose_from_state(by, change).await?;
+        .await?;
     let sessions = ClusterSessions::gather_with_away(manager).await;
     manager.view(by, |state| match state.nodes().get(&id) {
         Some(node) => Ok(info(&sessions, state, node)),
         None => Err(Status::not_found(format!("node {id} not found"))),
     })
+}
+
+/// `None` if the request is invalid. The update itself then reports the error.
+fn tasks_losing_files(state: &State, request: &v1::UpdateNodeRequest) -> Option<u32> {
+    let node = state.find_node(&request.node, LookupIntent::Change).ok()?;
+    let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add).ok()?;
+    u32::try_from(state.tasks_losing_files(node, &labels)).ok()
 }
 
 fn availability(number: i32) -> Reply<Option<Availability>> {
@@ -110,7 +116,7 @@ pub(super) async fn remove(
             "node {hostname} is connected; stop it first, or use --force"
         )));
     }
-    // A node reports its reads before the ends of its tasks. With tasks, it may hold reads that will never come.
+    // A node reports a task's reads before its exit, so a node with tasks may have unreported reads.
     let has_tasks =
         manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
     let is_forced = request.force && manager.view(by, State::level) >= 3;

@@ -37,20 +37,7 @@ pub(super) async fn create(
         invalid("the role of an operator must be admin, writer, auditor, rotator or backup")
     })?;
     let scope = Scope::new(&request.secrets, &request.services).map_err(invalid)?;
-    match (role == keyhole_state::Role::Backup, request.recipients.len()) {
-        (false, 0) => {}
-        (false, _) => {
-            return Err(invalid("only the role backup has recipients; leave out --recipient"));
-        }
-        (true, 1..=MAX_RECIPIENTS) if !scope.is_limited() => {
-            SealTo::recipients(&request.recipients).map_err(invalid)?;
-        }
-        (true, _) => {
-            return Err(invalid(format!(
-                "the role backup needs 1 to {MAX_RECIPIENTS} recipients and no scope; give --recipient age1..."
-            )));
-        }
-    }
+    check_recipients(role, &scope, &request.recipients)?;
     let mut operator = Operator {
         id: NodeId::from_entropy(entropy()?),
         name,
@@ -82,6 +69,19 @@ pub(super) async fn create(
     issue_certificate(manager, by, id, &request.csr)
 }
 
+fn check_recipients(role: keyhole_state::Role, scope: &Scope, recipients: &[String]) -> Reply<()> {
+    match (role == keyhole_state::Role::Backup, recipients.len()) {
+        (false, 0) => Ok(()),
+        (false, _) => Err(invalid("only the role backup has recipients; leave out --recipient")),
+        (true, 1..=MAX_RECIPIENTS) if !scope.is_limited() => {
+            SealTo::recipients(recipients).map(drop).map_err(invalid)
+        }
+        (true, _) => Err(invalid(format!(
+            "the role backup needs 1 to {MAX_RECIPIENTS} recipients and no scope; give --recipient age1..."
+        ))),
+    }
+}
+
 pub(super) async fn renew(
     manager: &Manager,
     by: &Authorized<act::RenewOperator>,
@@ -92,8 +92,9 @@ pub(super) async fn renew(
             "on a manager's own socket there is no operator's certificate to renew; use a context",
         )
     })?;
-    let operator = manager.view(by, |state| state.operators().get(&id).cloned());
-    let operator = operator.ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
+    let operator = manager
+        .view(by, |state| state.operators().get(&id).cloned())
+        .ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
     let public_key = csr_public_key(&request.csr).map_err(invalid)?;
     if digest_of(&public_key) != operator.public_key {
         return Err(invalid("the request is for another key than the operator's"));
@@ -121,10 +122,12 @@ fn issue_certificate<A: OperatorAction>(
 ) -> Reply<v1::OperatorCertificate> {
     let holder = CertificateHolder { id, role: Role::Operator };
     manager.view_cluster(by, |state, cluster| {
-        let operator = state.operators().get(&id);
-        let operator = operator.ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
-        let leaf = issue_until(cluster, manager.keyring.own(), holder, csr, operator.not_after);
-        let leaf = leaf.map_err(|error| internal("cannot issue a certificate", error))?;
+        let operator = state
+            .operators()
+            .get(&id)
+            .ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
+        let leaf = issue_until(cluster, manager.keyring.own(), holder, csr, operator.not_after)
+            .map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(v1::OperatorCertificate {
             operator: Some(info(state, operator)),
             cluster: cluster.id.to_string(),
