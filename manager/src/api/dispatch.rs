@@ -1,8 +1,8 @@
 //! The gRPC service `Dispatch`, which nodes call. It sends each node its assignment, which is the
-//! node's tasks and their secrets. It also takes the node's reports.
+//! node's tasks and their secrets. It also receives the node's reports.
 //!
 //! Invariant: the TLS certificate says which node is calling. A node gets only its own assignment.
-//! Each value is sealed to the key that the node made for its stream.
+//! Each value is sealed to the key that the node generated for its stream.
 
 mod part;
 mod reads;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use keyhole_domain::{Pod, Revision, ServiceId, TaskId};
 use keyhole_proto::v1;
-use keyhole_state::{Command, LookupIntent, Node, Outcome, Rejection, State};
+use keyhole_state::{Command, LookupIntent, Outcome, Rejection, State};
 use keyhole_wire::format;
 use keyhole_wire::seal::{EdgePublicKey, StreamSealer};
 use keyhole_wire::tls::certificate::BACKDATE_INTERVAL;
@@ -103,15 +103,18 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         }
         let node = by.subject().id();
         if let Some(last) = request.audit_head {
-            let hash = last.hash.as_ref().try_into();
-            let hash = hash.map_err(|_| invalid("the hash of the audit is not 32 bytes"))?;
+            let hash = last
+                .hash
+                .as_ref()
+                .try_into()
+                .map_err(|_| invalid("the hash of the audit is not 32 bytes"))?;
             self.0.audit.node_reported(node, &ChainHead { seq: last.seq, hash });
         }
         self.0.sessions.reported(node, revision);
-        let confirms = |state: &State| {
+        let confirms = self.0.view(&by, |state| {
             state.nodes().get(&node).is_some_and(|node| node.confirms_revocation(revision))
-        };
-        if self.0.view(&by, confirms) {
+        });
+        if confirms {
             self.0.propose(&by, Command::ConfirmRevocations { node, revision }).await?;
         }
         let has_reads = reads::write(&self.0, &by, request.reads, request.lost_reads).await?;
@@ -145,13 +148,12 @@ async fn open_stream(
     }
     let node = by.subject().id();
     let key = EdgePublicKey::try_from(request.stream_key.as_ref()).map_err(invalid)?;
-    let live: Result<Vec<TaskId>, _> = request.live.iter().map(|id| id.parse()).collect();
-    let live = live.map_err(invalid)?;
+    let live: Vec<TaskId> =
+        request.live.iter().map(|id| id.parse()).collect::<Result<_, _>>().map_err(invalid)?;
     let last = revision_in(request.last);
     catch_up(manager, &by, last).await?;
-    let run = request.run;
-    let suspected = request.suspected;
-    let run = v1::NodeRun { node: node.to_string(), run, suspected };
+    let run =
+        v1::NodeRun { node: node.to_string(), run: request.run, suspected: request.suspected };
     refuse_clone(manager, &by, run, &live, last).await?;
     refuse_old_key(manager, &by)?;
     let ca_number = manager
@@ -176,8 +178,9 @@ async fn open_stream(
     Ok(NodeStream::new(manager.clone(), by, level, ticket, sealer, enc))
 }
 
-/// Whether a node only returns, as all do after a manager's restart, so that the log needs no entry. Then this manager has
-/// all that was committed before, also each revocation and the node's removal.
+/// Whether a node reconnects with unchanged tasks, as all do after a manager restarts. That needs no
+/// log entry. If true, this manager has applied all earlier commits, including any revocation or the
+/// node's removal.
 async fn is_in_sync(
     manager: &Manager,
     by: &Authorized<act::Assignments>,
@@ -194,17 +197,17 @@ async fn is_in_sync(
 
 fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Result<(), Status> {
     let caller = by.subject();
-    let is_old = |state: &State| {
+    let is_old = manager.view(by, |state| {
         state.nodes().get(&caller.id()).is_some_and(|node| node.has_replaced(caller.not_before()))
-    };
-    if manager.view(by, is_old) {
+    });
+    if is_old {
         manager.audit.refused(by.actor(), act::Assignments::NAME, OLD_IDENTITY);
         return Err(Status::unauthenticated(OLD_IDENTITY));
     }
     Ok(())
 }
 
-/// Notes in the replicated state that a node has a new certificate. The one that it got when it joined replaces none.
+/// Records that a node has renewed its certificate. The certificate from its join replaces nothing.
 async fn record_certificate(
     manager: &Manager,
     by: &Authorized<act::Assignments>,
@@ -212,12 +215,12 @@ async fn record_certificate(
     let node = by.subject().id();
     let not_before = by.subject().not_before();
     let issued = Duration::from_secs(not_before) + BACKDATE_INTERVAL;
-    let is_new = |known: &Node| {
+    let is_renewed = manager.view(by, |state| {
+        let Some(known) = state.nodes().get(&node) else { return false };
         let is_first = issued <= Duration::from_nanos(known.joined_at.0) + JOIN_TIMEOUT;
-        known.certified_since < not_before && !is_first
-    };
-    if manager.view(by, |state| state.level() >= 2 && state.nodes().get(&node).is_some_and(is_new))
-    {
+        state.level() >= 2 && known.certified_since < not_before && !is_first
+    });
+    if is_renewed {
         manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
     }
     Ok(())
@@ -236,8 +239,11 @@ async fn refuse_clone(
     let mut other = manager.sessions.other_run(node, run.run, run.suspected);
     // Other managers may take a second to answer. So ask them only if this process may be a copy: if
     // it was just started, or does not run all tasks of the node.
-    let misses_tasks = || manager.view(by, |state| state.misses_tasks(node, live));
-    if other.is_none() && (last == Revision::default() || run.suspected || misses_tasks()) {
+    let may_be_clone = other.is_none()
+        && (last == Revision::default()
+            || run.suspected
+            || manager.view(by, |state| state.misses_tasks(node, live)));
+    if may_be_clone {
         other = other_managers::other_run(manager, run.clone()).await;
     }
     if other.is_none() && run.suspected && !manager.sessions.knows_who_left() {
@@ -295,11 +301,11 @@ async fn claim(
         cgroup: check_text("cgroup", request.cgroup)?,
         pod,
         is_running: request.is_running && manager.view(by, State::level) >= 2,
-        succeeds: request.succeeds.parse().ok().filter(|task| {
-            manager.view(by, |state| {
-                state.trials().flat_map(|(_, it)| &it.canaries).any(|it| it.task == *task)
-            })
-        }),
+        succeeds: request
+            .succeeds
+            .parse()
+            .ok()
+            .filter(|task| manager.view(by, |state| is_canary_task(state, *task))),
     };
     let applied = manager.propose(by, command).await?;
     match applied.outcome {
@@ -310,6 +316,10 @@ async fn claim(
         }),
         other => Err(internal("a claim had an unexpected outcome", format!("{other:?}"))),
     }
+}
+
+fn is_canary_task(state: &State, task: TaskId) -> bool {
+    state.trials().flat_map(|(_, version)| &version.canaries).any(|canary| canary.task == task)
 }
 
 /// The pod of a claim, if the claim has a token. A node has the tokens of its own pods, but it must not
@@ -325,10 +335,10 @@ async fn verify_pod(
     let outside = "the managers do not run in Kubernetes, so they cannot check a pod";
     let api = manager.kubernetes.as_ref().ok_or_else(|| Status::failed_precondition(outside))?;
     let TokenHolder { pod, machine_name, machine_uid } = api.review(token).await?;
-    let is_there = |state: &State| {
+    let is_own_pod = manager.view(by, |state| {
         state.nodes().get(&by.subject().id()).is_some_and(|node| node.machine == machine_uid)
-    };
-    if manager.view(by, is_there) {
+    });
+    if is_own_pod {
         return Ok(Some(pod));
     }
     let reason =

@@ -64,7 +64,7 @@ impl v1::ca_server::Ca for CaApi {
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
         let mut by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
         if by.subject().role() == Role::Node && self.0.view(&by, State::level) >= 2 {
-            // A manager that is behind would take an old key for the present one.
+            // A lagging manager would mistake a replaced key for the current one.
             by = self.0.authorize_latest(&request).await?;
         }
         let holder = CertificateHolder { id: by.subject().id(), role: by.subject().role() };
@@ -80,10 +80,10 @@ impl v1::ca_server::Ca for CaApi {
         let csr = request.into_inner().csr;
         // If a clock was set back, the new certificate begins earlier than the one that the state knows.
         let not_before = clock::unix_seconds().saturating_sub(BACKDATE_INTERVAL.as_secs());
-        let is_earlier = |state: &State| {
+        let is_earlier = self.0.view(&by, |state| {
             state.nodes().get(&holder.id).is_some_and(|node| node.has_replaced(not_before))
-        };
-        if self.0.view(&by, is_earlier) {
+        });
+        if is_earlier {
             self.0
                 .propose(&by, Command::NoteNodeCertificate { node: holder.id, not_before })
                 .await?;
@@ -108,7 +108,7 @@ async fn join(
         _ => Admission {
             role: check_join_token(manager, by, request.token)?,
             hostname: request.hostname,
-            machine: String::new(),
+            machine: None,
         },
     };
     // Only a joining manager sends a seal key. If a manager sends a worker token, refuse the
@@ -121,7 +121,7 @@ async fn join(
             "the token is for managers; get a token for nodes with 'keyhole cluster join-token worker'",
         )),
         (TokenRole::Worker, true) => {
-            let id = add_node(manager, by, &hostname, &machine).await?;
+            let id = add_node(manager, by, &hostname, machine.as_deref()).await?;
             issue_certificate(manager, by, CertificateHolder { id, role: Role::Node }, &request.csr)
         }
         (TokenRole::Manager, false) => {
@@ -152,11 +152,7 @@ async fn add_member(
     address: &str,
     seal_key: [u8; 32],
 ) -> Result<Member, Status> {
-    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-    if port.and_then(|(_, port)| port.parse::<u16>().ok()).is_none_or(|port| port == 0)
-        || address.len() > 300
-        || address.contains(|c: char| c.is_whitespace() || c.is_control())
-    {
+    if !is_host_and_port(address) {
         return Err(invalid("the address of a manager must be HOST:PORT; set it with --advertise"));
     }
     check_reachable(address).await?;
@@ -172,8 +168,8 @@ async fn add_member(
                 seal_key,
                 voter: true,
             };
-            let keys = seal_keys_for(cluster, manager.keyring.own(), &member);
-            let keys = keys.map_err(|e| internal("cannot seal the cluster's keys", e))?;
+            let keys = seal_keys_for(cluster, manager.keyring.own(), &member)
+                .map_err(|e| internal("cannot seal the cluster's keys", e))?;
             Ok((member, keys))
         })?;
         match manager.propose(by, Command::AddMember { member: member.clone(), keys }).await {
@@ -189,6 +185,14 @@ async fn add_member(
     Err(Status::aborted("too many managers join at the same time; try again"))
 }
 
+fn is_host_and_port(address: &str) -> bool {
+    let Some((host, port)) = address.rsplit_once(':') else { return false };
+    !host.is_empty()
+        && port.parse::<u16>().is_ok_and(|port| port != 0)
+        && address.len() <= 300
+        && !address.contains(|c: char| c.is_whitespace() || c.is_control())
+}
+
 /// If a manager comes back with an empty data folder, it joins as a new manager, and its former
 /// identity never answers again. This removes the former identity. Otherwise, its vote would still
 /// count, and after a second time, the cluster would have no quorum.
@@ -201,14 +205,14 @@ async fn remove_former_member(
 ) -> Result<(), Status> {
     let started = Instant::now();
     loop {
-        let at = |state: &State| {
+        let former = manager.view(by, |state| {
             state
                 .members()
                 .values()
                 .find(|member| member.address == address)
                 .map(|member| member.id)
-        };
-        let Some(id) = manager.view(by, at) else { return Ok(()) };
+        });
+        let Some(id) = former else { return Ok(()) };
         let elapsed = started.elapsed();
         let (_, progress) = manager.progress().await?;
         let silent = progress.get(&id).map(|former| former.silent.unwrap_or(elapsed));
@@ -240,8 +244,9 @@ async fn remove_former_member(
 /// wrong address, the new manager would get no calls from the other managers. It would not even
 /// learn of its own removal.
 async fn check_reachable(address: &str) -> Result<(), Status> {
-    let connected = tokio::time::timeout(CALLBACK_TIMEOUT, TcpStream::connect(address)).await;
-    let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let connected = tokio::time::timeout(CALLBACK_TIMEOUT, TcpStream::connect(address))
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     connected.map(drop).map_err(|error| {
         Status::failed_precondition(format!(
             "your manager does not answer at {address}: {error}; set --advertise to an address that the \
@@ -250,21 +255,22 @@ async fn check_reachable(address: &str) -> Result<(), Status> {
     })
 }
 
-fn check_hostname(text: &str) -> Result<&str, Status> {
-    let is_valid = !text.is_empty() && text.len() <= 253 && !text.contains(char::is_control);
-    if is_valid && !text.contains(char::is_whitespace) {
-        Ok(text)
+fn check_hostname(text: &str) -> Result<(), Status> {
+    if (1..=253).contains(&text.len())
+        && !text.contains(|c: char| c.is_whitespace() || c.is_control())
+    {
+        Ok(())
     } else {
         Err(invalid("the host name must have 1 to 253 characters without white space"))
     }
 }
 
-/// As whom a token lets its holder join.
+/// The identity that a token grants to its holder.
 struct Admission {
     role: TokenRole,
     hostname: String,
-    /// The uid of the machine in Kubernetes, or empty.
-    machine: String,
+    /// The uid of the machine in Kubernetes.
+    machine: Option<String>,
 }
 
 /// Checks the token of a service account. The name comes from the token, so that a node cannot get the
@@ -285,10 +291,10 @@ async fn admit_pod(
     })?;
     match (api.role_of(&holder.pod), request.seal_key.is_empty()) {
         (Some(role @ TokenRole::Worker), true) => {
-            Ok(Admission { role, hostname: holder.machine_name, machine: holder.machine_uid })
+            Ok(Admission { role, hostname: holder.machine_name, machine: Some(holder.machine_uid) })
         }
         (Some(role @ TokenRole::Manager), false) => {
-            Ok(Admission { role, hostname: holder.pod.name, machine: String::new() })
+            Ok(Admission { role, hostname: holder.pod.name, machine: None })
         }
         (_, is_node) => Err(refuse(format!(
             "the service account {} may not join as a {}",
@@ -298,8 +304,7 @@ async fn admit_pod(
     }
 }
 
-/// Checks the join token and returns its role. If the token is wrong, the audit gets a line about
-/// the refusal.
+/// Returns the role of a join token. A refusal is written to the audit log.
 fn check_join_token(
     manager: &Manager,
     by: &Authorized<act::Join>,
@@ -335,12 +340,12 @@ async fn add_node(
     manager: &Manager,
     by: &Authorized<act::Join>,
     hostname: &str,
-    machine: &str,
+    machine: Option<&str>,
 ) -> Result<NodeId, Status> {
     loop {
         let id = NodeId::from_entropy(entropy()?);
         let hostname = hostname.to_owned();
-        let machine = machine.to_owned();
+        let machine = machine.unwrap_or_default().to_owned();
         match manager.propose(by, Command::JoinNode { id, hostname, machine }).await {
             Ok(_) => return Ok(id),
             Err(CommandRefusal::Rejected(Rejection::IdTaken { .. })) => {}

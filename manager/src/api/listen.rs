@@ -1,4 +1,4 @@
-//! The places where a manager listens. The TLS port is for nodes, other managers and remote
+//! The listeners of a manager. The TLS port is for nodes, other managers and remote
 //! operators. The unix socket is for operators on the same machine.
 //!
 //! Invariant: the caller's identity comes from the kernel or from TLS. Every request has this
@@ -69,7 +69,7 @@ fn hint(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// Binds the TLS port. A starting manager does this before it opens or makes its store. So if the
+/// Binds the TLS port. A starting manager does this before it opens or creates its store. So if the
 /// port is in use, the store is not touched.
 pub async fn bind_port(address: &str) -> Result<(TcpListener, SocketAddr), PortError> {
     let failed = |source| PortError { address: address.to_owned(), source };
@@ -150,7 +150,7 @@ pub(crate) async fn serve_locked(api: LockedApi, socket: OperatorSocket) -> Resu
         let api = api.clone();
         async move { api.opened().await }
     };
-    // The pages of a locked manager do not show these requests.
+    // The metrics of a locked manager do not include these requests.
     serve_socket(&requests(), OperatorServer::new(api), socket, opened.boxed().shared()).await
 }
 

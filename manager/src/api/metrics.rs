@@ -1,8 +1,8 @@
 //! What a manager reports for metrics and health checks.
 //!
-//! Invariant: all values come from memory, so the problems are those that the previous scrape has asked for.
-//! Their number does not depend on the number of secrets, and
-//! only on the leader on the number of managers.
+//! Invariant: all values come from memory, so a scrape reports the problems that the previous scrape
+//! collected. The number of series is independent of the number of secrets. It grows with the number
+//! of managers only on the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Cluster, Scope, State};
 use keyhole_wire::metrics::{DaemonReport, Family, Histogram, MetricsPage, seconds};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::operator::locked;
@@ -28,16 +28,15 @@ use crate::raft::{FollowerProgress, RaftStatus};
 /// one second for the whole answer.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// After this time, a list of problems says nothing any more.
+/// After this time, a list of problems is stale.
 const PROBLEM_LIST_TIMEOUT: Duration = Duration::from_secs(300);
-/// A list asks all nodes. So the next one waits this many times as long as the last one took.
+/// A list polls all nodes. So the next one waits this many times as long as the last one took.
 const PROBLEMS_PAUSE_FACTOR: u32 = 20;
 
 /// How long gRPC requests have taken, by method and code.
 pub(crate) type RequestDurations =
     Family<[(&'static str, &'static str); 2], Histogram, fn() -> Histogram>;
 
-/// No requests yet.
 pub(crate) fn requests() -> RequestDurations {
     Family::new_with_constructor(seconds)
 }
@@ -101,36 +100,33 @@ fn unknown_problems() -> ProblemCounts {
 }
 
 fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
-    let kinds = ProblemKind::ALL.iter().filter(|kind| **kind != ProblemKind::NotShown);
-    let count =
-        |kind: &ProblemKind| (kind.word(), f64::from(*counts.get(kind.word()).unwrap_or(&0)));
+    let series = ProblemKind::ALL
+        .iter()
+        .filter(|kind| **kind != ProblemKind::NotShown)
+        .map(|kind| (kind.word(), f64::from(*counts.get(kind.word()).unwrap_or(&0))));
     let help = "The lines of `keyhole status`, by their kind. Managers that follow a leader do not report it";
-    page.gauges("problems", help, "kind", kinds.map(count));
+    page.gauges("problems", help, "kind", series);
 }
 
-fn lock(problems: &Mutex<ProblemCache>) -> MutexGuard<'_, ProblemCache> {
-    problems.lock()
-}
-
-/// Makes the list for the next scrape.
+/// Collects the list for the next scrape.
 async fn refresh_problems(manager: Arc<Manager>, cache: Arc<Mutex<ProblemCache>>) {
     let started = Instant::now();
     let by = Authorized::of_member(manager.own.member);
     let is_current = manager.catch_up_briefly().await;
     let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true };
-    let list = problems::list(&manager, &by, viewer, is_current).await;
-    let sections = list.as_ref().map(|list| list.sections.clone()).unwrap_or_default();
-    let counts = list.map_or_else(
-        |_| unknown_problems(),
-        |list| {
+    let (counts, sections) = match problems::list(&manager, &by, viewer, is_current).await {
+        Ok(list) => {
             let mut counts = ProblemCounts::new();
-            list.problems.into_iter().for_each(|it| *counts.entry(it.kind).or_default() += 1);
-            counts
-        },
-    );
+            for problem in list.problems {
+                *counts.entry(problem.kind).or_default() += 1;
+            }
+            (counts, list.sections)
+        }
+        Err(_) => (unknown_problems(), Vec::new()),
+    };
     let not_before =
         Some(started + (started.elapsed() * PROBLEMS_PAUSE_FACTOR).min(PROBLEM_LIST_TIMEOUT / 10));
-    *lock(&cache) =
+    *cache.lock() =
         ProblemCache { last: Some((started, counts)), sections, is_refreshing: false, not_before };
 }
 
@@ -141,7 +137,7 @@ impl ServingReport {
     }
 
     fn problems(&self) -> ProblemCounts {
-        let mut cache = lock(&self.problems);
+        let mut cache = self.problems.lock();
         if !cache.is_refreshing && cache.not_before.is_none_or(|at| at <= Instant::now()) {
             cache.is_refreshing = true;
             tokio::spawn(refresh_problems(self.manager.clone(), self.problems.clone()));
@@ -170,7 +166,7 @@ impl DaemonReport for ServingReport {
         report_raft(page, &status, manager.is_cut_off());
         if status.is_leader || status.leader.is_none() || manager.is_cut_off() {
             report_problems(page, &self.problems());
-            let sections = lock(&self.problems).sections.clone();
+            let sections = self.problems.lock().sections.clone();
             let last = sections.iter().map(|report| {
                 (report.section.clone(), Duration::from_nanos(report.last_success).as_secs_f64())
             });
@@ -218,17 +214,13 @@ fn report_has_leader(page: &mut MetricsPage, has_leader: bool) {
 }
 
 fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
-    // A manager that is cut off still names the last leader.
+    // A manager that is cut off still reports the last leader.
     let has_leader = raft.leader.is_some() && !cut_off;
     report_has_leader(page, has_leader);
-    let spare = match has_leader {
-        true if !raft.is_leader => None,
-        true => Some(failure_tolerance(raft)),
-        false => Some(-1.0),
-    };
-    if let Some(spare) = spare {
+    if !has_leader || raft.is_leader {
+        let tolerance = if has_leader { failure_tolerance(raft) } else { -1.0 };
         let help = "How many more voting managers the cluster can lose; negative without a quorum";
-        page.gauge("cluster_failure_tolerance", help, spare);
+        page.gauge("cluster_failure_tolerance", help, tolerance);
     }
     let others = |value: fn(&RaftStatus, &FollowerProgress) -> f64| {
         let others = raft.others.iter();

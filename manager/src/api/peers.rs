@@ -1,6 +1,6 @@
 //! The gRPC service `Peer`, which other managers call.
 //!
-//! A manager that was away does not know who has joined meanwhile. So Raft's calls need only a
+//! A manager that was offline does not know who has joined meanwhile. So Raft's calls need only a
 //! certificate of this cluster whose holder was not removed or demoted. For all other calls, the caller also has
 //! to be a member in this manager's state.
 //!
@@ -21,62 +21,67 @@ use crate::codec::decode_envelope;
 use crate::history;
 use crate::manager::Manager;
 use crate::other_managers;
-use crate::raft::{FollowerProgress, LogCommand, Stall};
+use crate::raft::{LogCommand, Stall};
 use crate::reads;
 use crate::status::invalid;
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// The shortest time between two questions whether a manager was promoted.
+/// The shortest time between two polls of the voters about promotions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The gRPC service `Peer`. Its clones share one manager.
 #[derive(Clone)]
-pub(crate) struct PeerApi(Arc<Manager>, Arc<Mutex<Promotions>>);
+pub(crate) struct PeerApi {
+    manager: Arc<Manager>,
+    promotions: Arc<Mutex<Promotions>>,
+}
 
-/// What the voters have said about managers without a vote in this manager's state.
+/// The voters' view of the membership, which reveals promotions that this manager has missed.
 #[derive(Default)]
 struct Promotions {
     polled_at: Option<Instant>,
-    /// The voters of a later state, with the index of that state.
-    later: (u64, Vec<u64>),
+    /// The index of the newest state that a voter has reported.
+    index: u64,
+    /// The voters in that state.
+    voters: Vec<u64>,
 }
 
 impl PeerApi {
     pub(crate) fn new(manager: Arc<Manager>) -> Self {
-        Self(manager, Arc::default())
+        Self { manager, promotions: Arc::default() }
     }
 
-    /// Raft would follow any caller with a higher term. A demoted manager may lead or vote until Raft's membership has
-    /// changed, too. And if this manager has missed its promotion, only the word of a voter helps.
+    /// Raft would follow any caller with a higher term. A demoted manager may still lead or vote until
+    /// Raft's membership has changed. If this manager has missed a later promotion, only a voter can
+    /// confirm it.
     fn refuse_demoted(&self, by: Authorized<act::Raft>) -> Result<(), Status> {
         let Some(member) = by.subject().demoted() else { return Ok(()) };
-        let status = self.0.replica_status(&by);
-        let mut promotions = self.1.lock();
-        let (index, voters) = &promotions.later;
+        let status = self.manager.replica_status(&by);
+        let mut promotions = self.promotions.lock();
+        let is_promoted = promotions.index > status.applied && promotions.voters.contains(&member);
         let still_votes = status.members.get(&member).is_some_and(|(_, votes)| *votes);
-        if still_votes
-            || status.voters.contains(&member)
-            || *index > status.applied && voters.contains(&member)
-        {
+        if still_votes || status.voters.contains(&member) || is_promoted {
             return Ok(());
         }
         let reason =
             format!("manager {member} was demoted, so it can neither lead nor ask for votes");
         if promotions.polled_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             promotions.polled_at = Some(Instant::now());
-            self.0.audit.refused(by.actor(), act::Raft::NAME, &reason);
+            self.manager.audit.refused(by.actor(), act::Raft::NAME, &reason);
             tokio::spawn(self.clone().poll_voters(by));
         }
         Err(Status::permission_denied(reason))
     }
 
     async fn poll_voters(self, by: Authorized<act::Raft>) {
-        let mut replies = other_managers::ask_all(&self.0, v1::SessionsRequest::default()).await;
-        let voters = self.0.view(&by, State::voters);
+        let mut replies =
+            other_managers::ask_all(&self.manager, v1::SessionsRequest::default()).await;
+        let voters = self.manager.view(&by, State::voters);
         replies.retain(|(member, _)| voters.contains(member));
         let newest = replies.into_iter().map(|(_, reply)| (reply.state_index, reply.voters)).max();
-        self.1.lock().later = newest.unwrap_or_default();
+        let mut promotions = self.promotions.lock();
+        (promotions.index, promotions.voters) = newest.unwrap_or_default();
     }
 }
 
@@ -85,57 +90,57 @@ impl v1::peer_server::Peer for PeerApi {
     type WatchSessionsStream = ReceiverStream<Result<v1::WatchSessionsReply, Status>>;
 
     async fn append(&self, request: Request<v1::AppendRequest>) -> Reply<v1::AppendReply> {
-        self.refuse_demoted(self.0.authorize(&request)?)?;
-        self.0.peer_calls().append(request.into_inner()).await.map(Response::new)
+        self.refuse_demoted(self.manager.authorize(&request)?)?;
+        self.manager.peer_calls().append(request.into_inner()).await.map(Response::new)
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {
-        self.refuse_demoted(self.0.authorize(&request)?)?;
-        self.0.peer_calls().vote(request.into_inner()).await.map(Response::new)
+        self.refuse_demoted(self.manager.authorize(&request)?)?;
+        self.manager.peer_calls().vote(request.into_inner()).await.map(Response::new)
     }
 
     async fn pre_vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {
-        self.refuse_demoted(self.0.authorize(&request)?)?;
-        self.0.peer_calls().pre_vote(request.into_inner()).await.map(Response::new)
+        self.refuse_demoted(self.manager.authorize(&request)?)?;
+        self.manager.peer_calls().pre_vote(request.into_inner()).await.map(Response::new)
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
     ) -> Reply<v1::SnapshotReply> {
-        self.refuse_demoted(self.0.authorize(&request)?)?;
-        self.0.peer_calls().install_snapshot(request.into_inner()).await.map(Response::new)
+        self.refuse_demoted(self.manager.authorize(&request)?)?;
+        self.manager.peer_calls().install_snapshot(request.into_inner()).await.map(Response::new)
     }
 
     async fn transfer_leader(
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Reply<v1::TransferLeaderReply> {
-        self.refuse_demoted(self.0.authorize(&request)?)?;
-        self.0.peer_calls().transfer_leader(request.into_inner()).await.map(Response::new)
+        self.refuse_demoted(self.manager.authorize(&request)?)?;
+        self.manager.peer_calls().transfer_leader(request.into_inner()).await.map(Response::new)
     }
 
     async fn propose(&self, request: Request<v1::ProposeRequest>) -> Reply<v1::ProposeReply> {
-        let by = self.0.authorize::<act::Forward, _>(&request)?;
+        let by = self.manager.authorize::<act::Forward, _>(&request)?;
         let v1::ProposeRequest { envelope, proposal, term } = request.into_inner();
         let envelope = envelope.ok_or_else(|| invalid("the request has no command"))?;
         let from = by.subject().member();
         // The certificate says which manager forwards the command, so ignore what the request says
         // about this.
         let envelope = Envelope { via: from, ..decode_envelope(envelope).map_err(invalid)? };
-        let admit = || self.0.view(&by, |state| state.admit_forwarded(from, &envelope));
+        let admit = || self.manager.view(&by, |state| state.admit_forwarded(from, &envelope));
         if admit().is_err() {
             // This manager may be a new leader that has not applied all earlier commands yet. Then
             // the refusal may be wrong. So wait until these commands are applied, and check again.
-            self.0.read_index(&by).await?;
+            self.manager.read_index(&by).await?;
         }
         if let Err(reason) = admit() {
             let refused = reason.to_string();
-            self.0.audit.refused_forwarded(&envelope, act::Forward::NAME, &refused);
+            self.manager.audit.refused_forwarded(&envelope, act::Forward::NAME, &refused);
             return Ok(Response::new(v1::ProposeReply { index: 0, refused }));
         }
         let command = LogCommand { envelope: Arc::new(envelope), proposal };
-        let index = self.0.propose_forwarded(&by, command, term).await?;
+        let index = self.manager.propose_forwarded(&by, command, term).await?;
         Ok(Response::new(v1::ProposeReply { index, refused: String::new() }))
     }
 
@@ -143,64 +148,70 @@ impl v1::peer_server::Peer for PeerApi {
         &self,
         request: Request<v1::ReadIndexRequest>,
     ) -> Reply<v1::ReadIndexReply> {
-        let by = self.0.authorize::<act::Forward, _>(&request)?;
-        let index = self.0.read_index(&by).await?;
+        let by = self.manager.authorize::<act::Forward, _>(&request)?;
+        let index = self.manager.read_index(&by).await?;
         Ok(Response::new(v1::ReadIndexReply { index }))
     }
 
     async fn progress(&self, request: Request<v1::ProgressRequest>) -> Reply<v1::ProgressReply> {
-        let by = self.0.authorize::<act::Forward, _>(&request)?;
-        let status = self.0.replica_status(&by);
+        let by = self.manager.authorize::<act::Forward, _>(&request)?;
+        let status = self.manager.replica_status(&by);
         if !status.is_leader {
             return Err(Status::failed_precondition("this manager does not lead"));
         }
-        let progress = |(member, progress): (u64, FollowerProgress)| v1::MemberProgress {
-            member,
-            matched: progress.matched,
-            silent_millis: progress.silent.map(|silent| silent.as_millis() as u64),
-            went_back: progress.went_back,
-            takes_no_entries: progress.stall == Some(Stall::TakesNoEntries),
-            cannot_call_leader: progress.stall == Some(Stall::CannotCallLeader),
-            failure: progress.failure,
-            failing_millis: progress.failing.map(|failing| failing.as_millis() as u64),
-        };
-        let members = status.others.into_iter().map(progress).collect();
+        let members = status
+            .others
+            .into_iter()
+            .map(|(member, progress)| v1::MemberProgress {
+                member,
+                matched: progress.matched,
+                silent_millis: progress.silent.map(|silent| silent.as_millis() as u64),
+                went_back: progress.went_back,
+                takes_no_entries: progress.stall == Some(Stall::TakesNoEntries),
+                cannot_call_leader: progress.stall == Some(Stall::CannotCallLeader),
+                failure: progress.failure,
+                failing_millis: progress.failing.map(|failing| failing.as_millis() as u64),
+            })
+            .collect();
         Ok(Response::new(v1::ProgressReply { last_log: status.last_log, members }))
     }
 
     async fn hand_over(&self, request: Request<v1::HandOverRequest>) -> Reply<v1::HandOverReply> {
-        self.0.authorize::<act::Forward, _>(&request)?;
-        let to = self.0.hand_over_here(request.into_inner().to).await;
-        let to = to.map_err(Status::failed_precondition)?;
+        self.manager.authorize::<act::Forward, _>(&request)?;
+        let to = self
+            .manager
+            .hand_over_here(request.into_inner().to)
+            .await
+            .map_err(Status::failed_precondition)?;
         Ok(Response::new(v1::HandOverReply { to }))
     }
 
     async fn sessions(&self, request: Request<v1::SessionsRequest>) -> Reply<v1::SessionsReply> {
-        self.0.authorize::<act::Forward, _>(&request)?;
+        self.manager.authorize::<act::Forward, _>(&request)?;
         let request = request.get_ref();
         Ok(Response::new(match &request.reads {
-            Some(question) => reads::tell(&self.0, question, &request.shown_on).await,
-            None => other_managers::tell(&self.0, request),
+            Some(question) => reads::tell(&self.manager, question, &request.shown_on).await,
+            None => other_managers::tell(&self.manager, request),
         }))
     }
 
     async fn ask_audit(&self, request: Request<v1::ScopedAuditQuestion>) -> Reply<v1::AuditAnswer> {
-        let by = self.0.authorize_latest::<act::Forward, _>(&request).await?;
-        if !self.0.voters().contains(&by.subject().member()) {
+        let by = self.manager.authorize_latest::<act::Forward, _>(&request).await?;
+        if !self.manager.voters().contains(&by.subject().member()) {
             return Err(Status::permission_denied("a manager without a vote serves no operators"));
         }
         let v1::ScopedAuditQuestion { question, secrets, services } = request.into_inner();
         let scope = Scope::new(&secrets, &services).map_err(invalid)?;
         let question = question.ok_or_else(|| invalid("the request has no question"))?;
-        history::of_own_files(&self.0, &by, &question, &scope).await.map(Response::new)
+        history::of_own_files(&self.manager, &by, &question, &scope).await.map(Response::new)
     }
 
     async fn watch_sessions(
         &self,
         request: Request<v1::WatchSessionsRequest>,
     ) -> Reply<Self::WatchSessionsStream> {
-        self.0.authorize::<act::Forward, _>(&request)?;
-        let sessions = self.0.sessions.clone();
+        self.manager.authorize::<act::Forward, _>(&request)?;
+        let sessions = self.manager.sessions.clone();
         Ok(Response::new(other_managers::tell_progress(sessions, request.get_ref())))
     }
 }

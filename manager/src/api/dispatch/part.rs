@@ -1,5 +1,5 @@
-//! Turns a change of a node's assignment into messages of about 1 MiB. While a message is made,
-//! each value in it is opened, and sealed again for the node.
+//! Splits a change of a node's assignment into chunks of about 1 MiB. Each value is opened and sealed
+//! for the node while its chunk is built.
 //!
 //! Invariant: at any moment, at most one value of a stream is in plaintext, and only in locked
 //! memory.
@@ -20,10 +20,9 @@ use crate::codec::revision_out;
 use crate::seal::{Keyring, open_value, stream_aad};
 use crate::status::internal;
 
-/// When a message has at least this many bytes, the next message begins.
+/// A chunk is complete once it has at least this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The data for the messages of one change.
 pub(super) struct AssignmentChange {
     pub(super) assignment: Arc<Assignment>,
     pub(super) delta: AssignmentDelta,
@@ -31,8 +30,8 @@ pub(super) struct AssignmentChange {
     values: VecDeque<(ValueKey, Arc<SealedValue>)>,
     pub(super) revoked: VecDeque<v1::assignment_part::Revoked>,
     pub(super) managers: Vec<String>,
-    /// The id of the root CA's key. Empty if the node knows this id already.
-    pub(super) ca: Vec<u8>,
+    /// The id of the root CA's key, unless the node already has it.
+    pub(super) ca: Option<Vec<u8>>,
 }
 
 impl AssignmentChange {
@@ -47,15 +46,18 @@ impl AssignmentChange {
         let assignment = state.assignment(node);
         let delta = AssignmentDelta::between(before, &assignment);
         let stored = |key: &ValueKey| state.secrets().get(&key.secret)?.versions.get(key.version);
-        let value = |key: ValueKey| Some((key, stored(&key)?.value.clone()));
         let sent = before.map_or(0, |before| before.revision.index);
-        let is_newer = |key: &ValueKey| stored(key).is_some_and(|stored| stored.index > sent);
+        let needed =
+            delta.values(before, |key| stored(key).is_some_and(|version| version.index > sent));
         let members = state.members().values();
         Self {
-            values: delta.values(before, is_newer).into_iter().filter_map(value).collect(),
+            values: needed
+                .into_iter()
+                .filter_map(|key| Some((key, stored(&key)?.value.clone())))
+                .collect(),
             revoked: revoked_since(state, node, before.map(|before| before.revision)),
             managers: members.map(|member| member.address.clone()).collect(),
-            ca: Vec::new(),
+            ca: None,
             cluster: cluster.clone(),
             assignment: Arc::new(assignment),
             delta,
@@ -63,7 +65,7 @@ impl AssignmentChange {
     }
 }
 
-/// The unconfirmed revocations that this stream has not had yet.
+/// The unconfirmed revocations that this stream has not sent yet.
 fn revoked_since(
     state: &State,
     node: NodeId,
@@ -83,7 +85,6 @@ fn revoked_since(
     revoked.collect()
 }
 
-/// Makes the messages of one change, one after the other.
 pub(super) struct AssignmentChunks {
     change: AssignmentChange,
     tasks: VecDeque<v1::AssignedTaskRecord>,
@@ -103,7 +104,6 @@ impl AssignmentChunks {
         }
     }
 
-    /// The next message; `None` after the last one.
     pub(super) fn next(
         &mut self,
         keyring: &Keyring,
@@ -118,7 +118,7 @@ impl AssignmentChunks {
             results_in: Some(revision_out(delta.results_in)),
             enc: std::mem::take(&mut self.enc).into(),
             managers: std::mem::take(managers),
-            ca: std::mem::take(ca).into(),
+            ca: ca.take().unwrap_or_default().into(),
             removed_tasks: std::mem::take(&mut delta.removed)
                 .iter()
                 .map(TaskId::to_string)

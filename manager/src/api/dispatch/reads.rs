@@ -1,8 +1,9 @@
-//! Writes the reads that a node reports into the audit.
+//! Writes the reads that a node reports to the audit log.
 //!
-//! Invariant: the node's id and name come from its certificate. All else is the node's word, of limited length.
+//! Invariant: the node's id and name come from its certificate. All other data is unverified, and
+//! limited in length.
 
-use keyhole_domain::Version;
+use keyhole_domain::{NodeId, Version};
 use keyhole_evidence::audit::{Read, SecretRef, Value};
 use keyhole_proto::v1;
 use keyhole_state::{LookupIntent, State};
@@ -18,7 +19,7 @@ const MAX_READS: usize = 1_000;
 /// The most characters of a name. Valid ones are shorter.
 const MAX_NAME_CHARS: usize = 300;
 
-/// Returns whether the audit has taken the reads.
+/// Returns whether the audit log has accepted the reads.
 pub(super) async fn write(
     manager: &Manager,
     by: &Authorized<act::Report>,
@@ -33,36 +34,38 @@ pub(super) async fn write(
     }
     let node = by.subject().id();
     let at = clock::now().0;
-    let line = |state: &State, read: v1::ReportedRead| {
-        let name = |text: &str| text.chars().take(MAX_NAME_CHARS).collect::<String>();
-        let service = state.find_service(&read.service, LookupIntent::Grant);
-        // Nodes before 0.4 send only the name.
-        let named = || state.secret_id(&read.secret.parse().ok()?);
-        let id = read.secret_id.parse().ok().or_else(named);
-        let secret = id.and_then(|id| SecretRef::of(state, id));
-        let value = id.zip(Version::new(read.version));
-        let value = value.and_then(|(id, version)| Value::stored(state, id, version));
-        Read {
-            at,
-            // A clock that is ahead must not move a read into the future.
-            first: read.at.min(at),
-            node: node.to_string(),
-            hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
-            service: name(service.map_or(read.service.as_str(), |it| it.name.as_str())),
-            secret: name(secret.as_ref().map_or(&read.secret, |known| &known.name)),
-            version: read.version,
-            program: name(&read.program),
-            outcome: if read.is_refused { "refused" } else { "allowed" }.to_owned(),
-            count: read.count,
-            inputs: value.map(|value| value.inputs).unwrap_or_default(),
-            secret_id: id.map(|id| id.to_string()),
-            removed: secret.is_none(),
-            field_of: secret.and_then(|secret| secret.field_of),
-        }
-    };
-    let lines: Vec<_> =
-        manager.view(by, |state| reads.into_iter().map(|it| line(state, it)).collect());
+    let events: Vec<_> = manager
+        .view(by, |state| reads.iter().map(|read| audit_event(state, node, at, read)).collect());
     let audit = manager.audit.clone();
-    let written = tokio::task::spawn_blocking(move || audit.reads_reported(node, &lines, lost));
+    let written = tokio::task::spawn_blocking(move || audit.reads_reported(node, &events, lost));
     written.await.map_err(|error| internal("cannot write the reads", error))
+}
+
+fn audit_event(state: &State, node: NodeId, at: u64, read: &v1::ReportedRead) -> Read {
+    let service = state.find_service(&read.service, LookupIntent::Grant);
+    // Nodes before 0.4 send only the name.
+    let id = read.secret_id.parse().ok().or_else(|| state.secret_id(&read.secret.parse().ok()?));
+    let secret = id.and_then(|id| SecretRef::of(state, id));
+    let value = id.and_then(|id| Value::stored(state, id, Version::new(read.version)?));
+    Read {
+        at,
+        // A clock that is ahead must not move a read into the future.
+        first: read.at.min(at),
+        node: node.to_string(),
+        hostname: state.nodes().get(&node).map(|node| node.hostname.clone()).unwrap_or_default(),
+        service: truncate(service.map_or(read.service.as_str(), |service| service.name.as_str())),
+        secret: truncate(secret.as_ref().map_or(&read.secret, |known| &known.name)),
+        version: read.version,
+        program: truncate(&read.program),
+        outcome: if read.is_refused { "refused" } else { "allowed" }.to_owned(),
+        count: read.count,
+        inputs: value.map(|value| value.inputs).unwrap_or_default(),
+        secret_id: id.map(|id| id.to_string()),
+        removed: secret.is_none(),
+        field_of: secret.and_then(|secret| secret.field_of),
+    }
+}
+
+fn truncate(name: &str) -> String {
+    name.chars().take(MAX_NAME_CHARS).collect()
 }

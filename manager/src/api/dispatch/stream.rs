@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_domain::{Assignment, NodeId};
 use keyhole_proto::v1;
-use keyhole_state::{Command, State};
+use keyhole_state::Command;
 use keyhole_wire::seal::StreamSealer;
 use keyhole_wire::tls::key_id;
 use tokio::sync::mpsc;
@@ -44,11 +44,9 @@ pub(super) struct NodeStream {
     ca: Option<u32>,
 }
 
-/// Why a stream ends.
 enum StreamEnd {
-    /// The node has disconnected.
     Disconnected,
-    /// The manager ends the stream and sends the node this status.
+    /// The manager closes the stream and sends the node this status.
     Closed(Status),
 }
 
@@ -127,7 +125,7 @@ impl NodeStream {
         let mut change = self.manager.view_cluster(&self.by, |state, cluster| {
             let mut change = AssignmentChange::read(state, cluster, node, before);
             if self.ca.replace(cluster.ca_number) != Some(cluster.ca_number) {
-                change.ca = key_id(&cluster.ca_certificate);
+                change.ca = Some(key_id(&cluster.ca_certificate)).filter(|id| !id.is_empty());
             }
             Ok(change)
         })?;
@@ -140,7 +138,7 @@ impl NodeStream {
         if change.delta.is_empty()
             && change.revoked.is_empty()
             && change.managers.is_empty()
-            && change.ca.is_empty()
+            && change.ca.is_none()
         {
             self.ticket.finish(wanted, revision, None);
             return Ok(());
@@ -156,10 +154,11 @@ impl NodeStream {
         let mut chunks = AssignmentChunks::new(change, std::mem::take(&mut self.enc));
         while let Some(mut chunk) = chunks.next(&self.manager.keyring, &mut self.sealer)? {
             if !chunk.enc.is_empty() {
-                let name = |state: &State| {
-                    Some(state.nodes().get(&self.by.subject().id())?.hostname.clone())
-                };
-                chunk.hostname = self.manager.view(&self.by, name).unwrap_or_default();
+                let node = self.by.subject().id();
+                chunk.hostname = self
+                    .manager
+                    .view(&self.by, |state| Some(state.nodes().get(&node)?.hostname.clone()))
+                    .unwrap_or_default();
             }
             sender.send(Ok(chunk)).await.map_err(|_| StreamEnd::Disconnected)?;
         }
@@ -167,7 +166,7 @@ impl NodeStream {
     }
 }
 
-/// Notes in the replicated state which cluster level a node knows, if this is new. Call this before
+/// Records the cluster level that a node supports, if it has changed. Call this before
 /// the state decides which files the node gets.
 pub(super) async fn record_level<A: Action>(
     manager: &Manager,

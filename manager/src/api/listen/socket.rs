@@ -48,7 +48,7 @@ pub struct OperatorSocket {
 }
 
 impl OperatorSocket {
-    /// Makes the socket with mode 0660. If this machine has the group `keyhole`, the socket belongs
+    /// Creates the socket with mode 0660. If this machine has the group `keyhole`, the socket belongs
     /// to that group. If a killed manager has left a socket at this path, the new socket replaces
     /// it.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
@@ -95,12 +95,10 @@ impl OperatorSocket {
     }
 }
 
-/// Counts the open connections.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ConnectionCount(Arc<watch::Sender<usize>>);
 
 impl ConnectionCount {
-    /// Waits until no connection is open.
     pub(super) async fn wait_until_idle(&self) {
         // `wait_for` fails only if the sender was dropped, but `self` has the sender.
         let _ = self.0.subscribe().wait_for(|open| *open == 0).await;
@@ -134,7 +132,7 @@ impl Drop for OperatorSocket {
 fn restrict(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o660))?;
     match operator_group() {
-        // Then it has the group from its folder, and the sandbox forbids this call.
+        // The socket has inherited the group from its directory, and the sandbox forbids `chown`.
         Some(gid) if fs::metadata(path)?.gid() == gid => Ok(()),
         Some(gid) => chown(path, None, Some(gid)),
         None => {
@@ -174,7 +172,7 @@ impl LocalConn {
     fn new(stream: UnixStream, open: &ConnectionCount) -> io::Result<Self> {
         let credentials = stream.peer_cred()?;
         let pid = credentials.pid().and_then(|pid| pid.try_into().ok()).unwrap_or(0);
-        // A process that no login has started has the number -1.
+        // Outside a login session, the login uid is -1.
         let login = fs::read_to_string(format!("/proc/{pid}/loginuid")).unwrap_or_default();
         let peer = LocalPeer {
             login_uid: login
@@ -184,7 +182,7 @@ impl LocalConn {
             uid: credentials.uid(),
             gid: credentials.gid(),
             pid,
-            // Root needs no group, and so does not depend on a directory service that may be away.
+            // Root needs no group, and so does not depend on a directory service that may be offline.
             is_in_group: credentials.uid() != 0
                 && is_in_operator_group(stream.as_fd(), credentials.gid()),
         };

@@ -1,6 +1,6 @@
 //! Measures how long gRPC requests take.
 //!
-//! Invariant: callers cannot make new label values. A path that no service has counts as `other`.
+//! Invariant: callers cannot create new label values. A path that no service has counts as `other`.
 
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -27,7 +27,6 @@ impl<S> Layer<S> for TimingLayer {
     }
 }
 
-/// A service with measured requests.
 #[derive(Clone)]
 pub(super) struct TimedService<S> {
     inner: S,
@@ -54,7 +53,7 @@ where
         let requests = self.requests.clone();
         let timed = async move {
             let response = response.await?;
-            // Only the answer to a failed request has its code here.
+            // Only the response to a failed request has its code in the headers.
             let code = Status::from_header_map(response.headers())
                 .map_or(Code::Ok, |status| status.code());
             let labels = [("method", method), ("code", code_name(code))];
