@@ -27,41 +27,48 @@ async fn request(
 }
 
 /// What was done to each secret, with its version.
-fn told(applied: Result<tonic::Response<v1::SecretsApplied>, Status>) -> Vec<(&'static str, u64)> {
-    let one = |item: v1::secrets_applied::Item| {
-        let what = match (item.created, item.rotated, item.labelled) {
-            (true, false, false) => "created",
-            (false, true, _) => "rotated",
-            (false, false, true) => "labelled",
-            (false, false, false) => "same",
-            other => panic!("{other:?}"),
-        };
-        (what, item.secret.unwrap().version)
-    };
-    applied.unwrap().into_inner().items.into_iter().map(one).collect()
+fn outcomes(
+    applied: Result<tonic::Response<v1::SecretsApplied>, Status>,
+) -> Vec<(&'static str, u64)> {
+    applied
+        .unwrap()
+        .into_inner()
+        .items
+        .into_iter()
+        .map(|item| {
+            let what = match (item.created, item.rotated, item.labelled) {
+                (true, false, false) => "created",
+                (false, true, _) => "rotated",
+                (false, false, true) => "labelled",
+                (false, false, false) => "same",
+                other => panic!("{other:?}"),
+            };
+            (what, item.secret.unwrap().version)
+        })
+        .collect()
 }
 
 async fn apply(operator: &mut Operator, values: &[(&str, &[u8])]) -> Vec<(&'static str, u64)> {
     let request = request(operator, None, values).await;
-    told(operator.apply_secrets(request).await)
+    outcomes(operator.apply_secrets(request).await)
 }
 
 /// The objects of the audit lines about equal values.
-fn confirmed(manager: &TestManager) -> Vec<String> {
+fn audited_matches(manager: &TestManager) -> Vec<String> {
     let lines = manager.audit_lines();
     let same = lines.iter().filter_map(|line| line.get("same_values"));
     same.map(|same| format!("{} {}", same["action"], same["objects"])).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn apply_creates_rotates_or_leaves_a_secret_and_the_audit_has_every_match() {
+async fn apply_is_idempotent_and_audits_every_equal_value() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     assert_eq!(apply(&mut operator, &[("a", b"one")]).await, [("created", 1)]);
-    assert!(confirmed(&manager).is_empty());
+    assert!(audited_matches(&manager).is_empty());
     assert_eq!(apply(&mut operator, &[("a", b"one")]).await, [("same", 1)]);
     let line = r#""secret.apply" ["a v1"]"#;
-    assert_eq!(confirmed(&manager), [line]);
+    assert_eq!(audited_matches(&manager), [line]);
     let three: [(&str, &[u8]); 3] = [("b", b"two"), ("a", b"two"), ("c", b"two")];
     let done = apply(&mut operator, &three).await;
     assert_eq!(
@@ -74,7 +81,7 @@ async fn apply_creates_rotates_or_leaves_a_secret_and_the_audit_has_every_match(
         apply(&mut operator, &[("a", b"one"), ("b", b"two")]).await,
         [("rotated", 3), ("same", 1)]
     );
-    assert_eq!(confirmed(&manager), [line, r#""secret.apply" ["b v1"]"#]);
+    assert_eq!(audited_matches(&manager), [line, r#""secret.apply" ["b v1"]"#]);
     let back = v1::RollbackSecretRequest {
         secret: "a".into(),
         to: 2,
@@ -101,7 +108,7 @@ async fn labels_are_added_and_the_others_stay() {
     let mut with = async |value: &[u8], pairs| {
         let request = request(&mut operator, None, &[("a", value)]).await;
         let request = v1::ApplySecretsRequest { labels: labels(pairs), ..request };
-        let done = told(operator.apply_secrets(request).await);
+        let done = outcomes(operator.apply_secrets(request).await);
         (done, operator.inspect_secret(object("a")).await.unwrap().into_inner().labels)
     };
     let first = [("env", "prod"), ("of", "web")];
@@ -110,11 +117,11 @@ async fn labels_are_added_and_the_others_stay() {
     let second = [("env", "test"), ("of", "web")];
     assert_eq!(with(b"one", &second[..1]).await, (vec![("labelled", 1)], labels(&second)));
     assert_eq!(with(b"two", &first).await, (vec![("rotated", 2)], labels(&first)));
-    assert_eq!(confirmed(&manager).len(), 2, "also the one with other labels");
+    assert_eq!(audited_matches(&manager).len(), 2, "also the one with other labels");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn equal_calls_at_once_make_one_version() {
+async fn concurrent_identical_requests_create_one_version() {
     let manager = TestManager::init().await;
     let operator = manager.operator().await;
     for (value, first) in [(b"one", "created"), (b"two", "rotated")] {
@@ -124,18 +131,22 @@ async fn equal_calls_at_once_make_one_version() {
                 tokio::spawn(async move { apply(&mut operator, &[("a", value)]).await[0].0 })
             })
             .collect();
-        let mut told = Vec::new();
-        for one in racing {
-            told.push(one.await.unwrap());
+        let mut outcomes = Vec::new();
+        for handle in racing {
+            outcomes.push(handle.await.unwrap());
         }
-        assert_eq!(told.iter().filter(|told| **told == first).count(), 1, "{told:?}");
-        assert_eq!(told.iter().filter(|told| **told == "same").count(), 7, "{told:?}");
+        assert_eq!(outcomes.iter().filter(|outcome| **outcome == first).count(), 1, "{outcomes:?}");
+        assert_eq!(
+            outcomes.iter().filter(|outcome| **outcome == "same").count(),
+            7,
+            "{outcomes:?}"
+        );
     }
 }
 
 /// Without the rights, nobody finds out whether a secret exists or has a value.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_without_the_rights_learns_nothing() {
+async fn an_unauthorized_caller_learns_nothing() {
     let manager = TestManager::init().await;
     let mut root = manager.operator().await;
     create(&mut root, "db_1", b"one").await.unwrap();
@@ -151,8 +162,8 @@ async fn a_caller_without_the_rights_learns_nothing() {
     answers.dedup();
     assert_eq!(answers, ["secret NAME is not in the scope of operator ann"]);
     let request = request(&mut ann, Some(&exporter), &[("web-a", b"one")]).await;
-    assert_eq!(told(ann.apply_secrets(request).await), [("created", 1)]);
-    assert!(confirmed(&manager).is_empty());
+    assert_eq!(outcomes(ann.apply_secrets(request).await), [("created", 1)]);
+    assert!(audited_matches(&manager).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,9 +186,9 @@ async fn a_request_that_fails_compares_nothing_or_leaves_a_record() {
     refused(none, Code::InvalidArgument, "no secret");
     let odd = v1::ApplySecretsRequest { labels: labels(&[("a b", "")]), ..good.clone() };
     refused(operator.apply_secrets(odd).await, Code::InvalidArgument, "a b");
-    assert!(confirmed(&manager).is_empty());
+    assert!(audited_matches(&manager).is_empty());
     let quota = v1::UpdateClusterRequest { quota_bytes: Some(4), ..Default::default() };
     operator.update_cluster(quota).await.unwrap();
     refused(operator.apply_secrets(good).await, Code::ResourceExhausted, "quota");
-    assert_eq!(confirmed(&manager), [r#""secret.apply" ["a v1"]"#]);
+    assert_eq!(audited_matches(&manager), [r#""secret.apply" ["a v1"]"#]);
 }

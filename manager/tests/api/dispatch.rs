@@ -32,14 +32,14 @@ async fn a_node_gets_its_tasks_values_and_a_rotation_within_a_second() {
     let grant = |received: &Received| received.tasks[&task(1)].grants[0].id;
     assert_eq!(grant(&first), grant(&second), "a rotation is no new grant");
     rotate(&mut operator, "other", b"still not").await.unwrap();
-    stream.silent().await;
+    stream.assert_silent().await;
     operator.remove_service(object("web")).await.unwrap();
     let last = stream.next().await.unwrap();
     assert!(last.tasks.is_empty() && last.values.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotation_among_many_moves_one_secret_and_a_new_stream_all() {
+async fn a_rotation_sends_a_delta_and_a_new_stream_sends_everything() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     let names: Vec<String> = (0..100).map(|n| format!("s{n}")).collect();
@@ -98,7 +98,7 @@ async fn a_node_that_constraints_do_not_admit_gets_nothing_and_the_task_says_why
     stream.next().await.unwrap();
     let claim = alpha.claim(&manager, 1, "web").await.unwrap();
     assert!(claim.rejected.contains("node.hostname==beta"), "{}", claim.rejected);
-    stream.silent().await;
+    stream.assert_silent().await;
     let mut admitted = beta.open(&manager, &[]).await;
     admitted.next().await.unwrap();
     assert_eq!(beta.claim(&manager, 2, "web").await.unwrap().rejected, "");
@@ -123,7 +123,7 @@ async fn a_node_that_constraints_do_not_admit_gets_nothing_and_the_task_says_why
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_assignments_come_in_parts() {
+async fn large_assignments_are_chunked() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     let names: Vec<String> = (0..6).map(|n| format!("s{n}")).collect();
@@ -136,14 +136,14 @@ async fn large_assignments_come_in_parts() {
     node.claim(&manager, 1, "web").await.unwrap();
     let mut stream = node.open(&manager, &[task(1)]).await;
     let received = stream.next().await.unwrap();
-    assert!(received.parts >= 2, "{}", received.parts);
+    assert!(received.chunks >= 2, "{}", received.chunks);
     for (n, name) in names.iter().enumerate() {
         assert!(received.file(&task(1), name).unwrap() == vec![n as u8; 512_000]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_see_how_far_a_change_came() {
+async fn operators_see_delivery_progress() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
@@ -182,9 +182,9 @@ async fn operators_see_how_far_a_change_came() {
     assert_eq!(shown(delivery, 2), (0, 2, false));
     let second = stream.next().await.unwrap();
     stream.report(second.revision).await;
-    let done = soon("delivery", progress.message()).await.unwrap().unwrap();
+    let done = with_timeout("delivery", progress.message()).await.unwrap().unwrap();
     assert_eq!((done.delivered, done.waiting.len()), (1, 0));
-    assert!(soon("the end", progress.message()).await.unwrap().is_none());
+    assert!(with_timeout("the end", progress.message()).await.unwrap().is_none());
     let delivery = operator.secret_status(object("db")).await.unwrap().into_inner();
     assert_eq!(shown(delivery, 1), (2, 2, true));
     let node = operator.inspect_node(object("alpha")).await.unwrap().into_inner();
@@ -199,7 +199,7 @@ async fn operators_see_how_far_a_change_came() {
         ..Default::default()
     };
     let mut progress = operator.watch_delivery(watch).await.unwrap().into_inner();
-    soon("delivery", async {
+    with_timeout("delivery", async {
         while let Some(now) = progress.message().await.unwrap() {
             if now.waiting.is_empty() {
                 assert_eq!(now.delivered, 1);
@@ -210,7 +210,7 @@ async fn operators_see_how_far_a_change_came() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_node_says_it_still_has_is_all_that_it_has() {
+async fn reconnecting_drops_the_tasks_that_a_node_no_longer_lists() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
@@ -229,20 +229,20 @@ async fn what_a_node_says_it_still_has_is_all_that_it_has() {
     let mut second = node.open_after(&manager, &[task(2)], seen).await.unwrap();
     let received = second.next().await.unwrap();
     assert_eq!(received.tasks.keys().collect::<Vec<_>>(), [&task(2), &task(3)]);
-    refused(last_of(&mut first).await, Code::Aborted, "another stream");
+    refused(final_status(&mut first).await, Code::Aborted, "another stream");
     rotate(&mut operator, "db", b"two").await.unwrap();
     assert_eq!(second.next().await.unwrap().file(&task(2), "db"), Some(&b"two"[..]));
 }
 
 /// Reads a stream to its end, and returns the status that ended the stream.
-async fn last_of(stream: &mut NodeStream) -> Result<(), tonic::Status> {
+async fn final_status(stream: &mut NodeStream) -> Result<(), tonic::Status> {
     loop {
         stream.next().await?;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_history_is_never_shown_and_a_future_one_not_believed() {
+async fn revisions_ahead_of_the_manager_are_refused() {
     let manager = TestManager::init().await;
     let node = manager.join("alpha").await;
     let last = |incarnation, index| Some(v1::RevisionRef { incarnation, index });

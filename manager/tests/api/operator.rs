@@ -14,11 +14,11 @@ use tonic::Code;
 async fn a_secret_lives_through_create_rotate_rollback_and_rm_and_a_restart() {
     let mut manager = TestManager::init().await;
     let mut operator = manager.operator().await;
-    let made = create(&mut operator, "db", b"one").await.unwrap();
-    assert_eq!((made.id.len(), made.name.as_str(), made.version), (25, "db", 1));
+    let created = create(&mut operator, "db", b"one").await.unwrap();
+    assert_eq!((created.id.len(), created.name.as_str(), created.version), (25, "db", 1));
     let changed = rotate(&mut operator, "db", b"two!").await.unwrap();
-    assert_eq!((changed.id.as_str(), changed.version), (made.id.as_str(), 2));
-    assert!(changed.revision.unwrap().index > made.revision.unwrap().index);
+    assert_eq!((changed.id.as_str(), changed.version), (created.id.as_str(), 2));
+    assert!(changed.revision.unwrap().index > created.revision.unwrap().index);
     manager.restart().await;
     let mut operator = manager.operator().await;
     let info = operator.inspect_secret(object("db")).await.unwrap().into_inner();
@@ -27,21 +27,21 @@ async fn a_secret_lives_through_create_rotate_rollback_and_rm_and_a_restart() {
     assert_eq!(sizes, [3, 4]);
     let back = v1::RollbackSecretRequest {
         force: false,
-        secret: made.id[..12].to_owned(),
+        secret: created.id[..12].to_owned(),
         to: 0,
         reason: String::new(),
         trial: 0,
     };
     assert_eq!(operator.rollback_secret(back).await.unwrap().into_inner().version, 1);
     assert_eq!(rotate(&mut operator, "db", b"three").await.unwrap().version, 3);
-    let removed = operator.remove_secret(unused("db")).await.unwrap().into_inner();
-    assert_eq!((removed.id, removed.name.as_str()), (made.id, "db"));
+    let removed = operator.remove_secret(remove_request("db")).await.unwrap().into_inner();
+    assert_eq!((removed.id, removed.name.as_str()), (created.id, "db"));
     let all = operator.list_secrets(v1::ListRequest {}).await.unwrap().into_inner();
     assert!(all.secrets.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn values_are_taken_from_1_to_512000_bytes_and_only_as_they_were_sealed() {
+async fn values_must_have_1_to_512000_bytes_and_be_sealed_for_the_request() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     create(&mut operator, "max", &vec![7; 512_000]).await.unwrap();
@@ -85,7 +85,7 @@ async fn every_kind_of_refusal_has_its_code() {
     };
     refused(operator.rollback_secret(back).await, Code::NotFound, "no version 9");
     service(&mut operator, "web", &["db"], &[]).await;
-    let used = operator.remove_secret(unused("db")).await;
+    let used = operator.remove_secret(remove_request("db")).await;
     refused(used, Code::FailedPrecondition, "web");
     let conflict = v1::CreateServiceRequest {
         name: "twice".into(),
@@ -118,8 +118,8 @@ async fn racing_rotations_all_get_a_version_of_their_own() {
     });
     let racing: Vec<_> = racing.collect();
     let mut versions = Vec::new();
-    for one in racing {
-        versions.push(one.await.unwrap());
+    for handle in racing {
+        versions.push(handle.await.unwrap());
     }
     versions.sort_unstable();
     assert_eq!(versions, [2, 3, 4, 5, 6, 7]);
@@ -189,14 +189,14 @@ async fn several_values_come_in_one_hpke_context_and_in_their_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_update_removes_first_then_adds_and_names_what_is_not_there() {
+async fn a_service_update_removes_before_adding_and_reports_missing_entries() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     for name in ["a", "b", "c"] {
         create(&mut operator, name, b"x").await.unwrap();
     }
-    let made = service(&mut operator, "web", &["a", "b"], &[]).await;
-    assert!(made.warnings[0].contains("no constraint"), "{:?}", made.warnings);
+    let created = service(&mut operator, "web", &["a", "b"], &[]).await;
+    assert!(created.warnings[0].contains("no constraint"), "{:?}", created.warnings);
     let before = operator.inspect_service(object("web")).await.unwrap().into_inner();
     let update = v1::UpdateServiceRequest {
         service: "web".into(),
@@ -243,12 +243,12 @@ async fn a_service_update_removes_first_then_adds_and_names_what_is_not_there() 
         };
         tokio::spawn(async move { operator.update_service(update).await.map(|_| ()) })
     });
-    for one in racing.collect::<Vec<_>>() {
-        one.await.unwrap().unwrap();
+    for handle in racing.collect::<Vec<_>>() {
+        handle.await.unwrap().unwrap();
     }
     let labelled = operator.inspect_service(object("web")).await.unwrap().into_inner();
     assert_eq!(labelled.spec.unwrap().labels.len(), 6);
-    assert_eq!(operator.remove_service(object("web")).await.unwrap().into_inner().id, made.id);
+    assert_eq!(operator.remove_service(object("web")).await.unwrap().into_inner().id, created.id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -282,7 +282,7 @@ async fn labels_of_secrets_and_nodes_change_and_availability_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_says_how_it_is() {
+async fn cluster_status_reports_counts_managers_and_expiry_dates() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"12345").await.unwrap();
@@ -302,7 +302,7 @@ async fn each_change_has_one_audit_line_also_after_a_restart() {
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"hunter2-canary").await.unwrap();
     let _ = create(&mut operator, "db", b"hunter2-canary").await;
-    operator.remove_secret(unused("db")).await.unwrap();
+    operator.remove_secret(remove_request("db")).await.unwrap();
     let short = |lines: &[serde_json::Value]| -> Vec<String> {
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
         lines.iter().map(|l| format!("{} {}", text(&l["action"]), text(&l["outcome"]))).collect()
@@ -327,10 +327,10 @@ async fn each_change_has_one_audit_line_also_after_a_restart() {
 }
 
 /// An attacker who can write to the audit file adds a line with the highest possible index. This
-/// line claims that the audit has all changes up to this index. New changes must still get their
+/// line claims that the audit log has all changes up to this index. New changes must still get their
 /// lines.
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_have_lines_also_after_one_was_forged_while_the_manager_was_stopped() {
+async fn a_forged_audit_index_does_not_suppress_later_events() {
     let mut manager = TestManager::init().await;
     manager.stop().await;
     let file = manager.path("data/audit/audit-000001.jsonl");
@@ -352,7 +352,7 @@ async fn changes_have_lines_also_after_one_was_forged_while_the_manager_was_stop
 /// The text of an error is sent in an HTTP header. If the text is too long, the connection breaks.
 /// So the error must not name all services.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_with_hundreds_of_services_is_refused_in_words() {
+async fn the_in_use_error_truncates_a_long_list_of_services() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
@@ -360,7 +360,7 @@ async fn a_secret_with_hundreds_of_services_is_refused_in_words() {
     for number in 0..400 {
         service(&mut operator, &format!("{long}-{number:03}"), &["db"], &[]).await;
     }
-    let status = operator.remove_secret(unused("db")).await.unwrap_err();
+    let status = operator.remove_secret(remove_request("db")).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition, "{status:?}");
     let shown = status.message().matches(&long).count();
     let more = format!(" and {} more; remove it from them first", 400 - shown);

@@ -53,7 +53,7 @@ fn table() -> String {
 }
 
 #[test]
-fn the_document_has_every_request_and_what_each_role_may() {
+fn the_documented_role_table_is_current() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/AUDIT-FORMAT.md");
     let text = std::fs::read_to_string(path).unwrap();
     let begin = "<!-- roles: begin -->\n";
@@ -71,13 +71,14 @@ fn the_document_has_every_request_and_what_each_role_may() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_role_may_call_what_the_table_says_and_nothing_else() {
     let manager = TestManager::init().await;
-    for (role, word) in ROLES {
+    for (role, wire_role) in ROLES {
         for names in [&[][..], &["web*"]] {
             let limited = !names.is_empty();
             if limited && role == Role::Backup {
                 continue;
             }
-            let operator = manager.create_operator(&format!("{role}-{limited}"), word, names).await;
+            let operator =
+                manager.create_operator(&format!("{role}-{limited}"), wire_role, names).await;
             let answers = every_operator_rpc(channel(&manager, &operator.live).await).await;
             let mut checked = std::collections::BTreeSet::new();
             for (method, answer) in answers {
@@ -102,11 +103,11 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
 async fn names(operator: &mut Operator) -> (Vec<String>, Vec<String>) {
     let secrets = operator.list_secrets(v1::ListRequest {}).await.unwrap().into_inner().secrets;
     let services = operator.list_services(v1::ListRequest {}).await.unwrap().into_inner().services;
-    let mut one: Vec<_> = secrets.into_iter().map(|secret| secret.name).collect();
-    let mut two: Vec<_> = services.into_iter().map(|service| service.name).collect();
-    one.sort();
-    two.sort();
-    (one, two)
+    let mut secret_names: Vec<_> = secrets.into_iter().map(|secret| secret.name).collect();
+    let mut service_names: Vec<_> = services.into_iter().map(|service| service.name).collect();
+    secret_names.sort();
+    service_names.sort();
+    (secret_names, service_names)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,8 +122,8 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
     service(&mut root, "web", &["web-a", "db_1"], &[]).await;
     service(&mut root, "api_1", &["web-a", "db_1"], &[]).await;
     let node = manager.join("alpha").await;
-    for (n, of) in [(1, "web"), (2, "api_1")] {
-        node.claim(&manager, n, of).await.unwrap();
+    for (n, service_name) in [(1, "web"), (2, "api_1")] {
+        node.claim(&manager, n, service_name).await.unwrap();
     }
     let writer = manager.create_operator("ann", OperatorRole::Writer, &["web*"]).await;
     let (mut ann, exporter) = writer.connect(&manager).await;
@@ -142,7 +143,7 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
         let nothing = format!("{text} not found");
         refused(ann.inspect_secret(object(text)).await, Code::NotFound, &nothing);
         refused(ann.secret_status(object(text)).await, Code::NotFound, &nothing);
-        refused(ann.remove_secret(unused(text)).await, Code::NotFound, &nothing);
+        refused(ann.remove_secret(remove_request(text)).await, Code::NotFound, &nothing);
         refused(ann.inspect_service(object(text)).await, Code::NotFound, &nothing);
         refused(ann.service_tasks(object(text)).await, Code::NotFound, &nothing);
         refused(ann.rollback_service(object(text)).await, Code::NotFound, &nothing);
@@ -190,11 +191,14 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
     assert_eq!(last["refused"]["actor"]["id"], writer.id.as_str(), "{last}");
     assert_eq!(last["refused"]["action"], "secret.create");
     assert!(lines.iter().any(|line| line["actor"]["id"] == writer.id.as_str()), "who did it");
-    let looked = |line: &serde_json::Value| {
+    let is_hidden_removal = |line: &serde_json::Value| {
         line["refused"]["action"] == "secret.rm"
             && line["refused"]["why"] == "secret db_1 not found"
     };
-    assert!(lines.iter().any(looked), "what is hidden from the operator is in the audit");
+    assert!(
+        lines.iter().any(is_hidden_removal),
+        "what is hidden from the operator is in the audit"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,11 +217,14 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
     let revision = rotate(&mut root, "db", b"two").await.unwrap().revision;
     let request = v1::WatchDeliveryRequest { revision, secrets: vec![], ..Default::default() };
     let mut watch = ann.watch_delivery(request).await.unwrap().into_inner();
-    assert_eq!(soon("progress", watch.message()).await.unwrap().unwrap().waiting, ["alpha"]);
+    assert_eq!(
+        with_timeout("progress", watch.message()).await.unwrap().unwrap().waiting,
+        ["alpha"]
+    );
 
     root.remove_operator(object("ann")).await.unwrap();
     refused(ann.list_nodes(v1::ListRequest {}).await, Code::PermissionDenied, "not known");
-    let ended = soon("the end", async {
+    let ended = with_timeout("the end", async {
         loop {
             match watch.message().await {
                 Ok(Some(_)) => {}
@@ -226,7 +233,7 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
         }
     });
     refused(ended.await, Code::PermissionDenied, "not known to this cluster (any more)");
-    soon("closing", async {
+    with_timeout("closing", async {
         while idle.list_nodes(v1::ListRequest {}).await.unwrap_err().code()
             == Code::PermissionDenied
         {
@@ -243,12 +250,12 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_ended_opens_nothing_also_on_a_connection_that_is_open() {
+async fn an_expired_certificate_is_refused_even_on_an_open_connection() {
     let manager = TestManager::init().await;
     let operator = manager.create_operator_for("ann", OperatorRole::Admin, &[], 10).await;
     let (mut ann, _) = operator.connect(&manager).await;
     ann.list_nodes(v1::ListRequest {}).await.unwrap();
-    let expired = soon("the end", async {
+    let expired = with_timeout("the end", async {
         loop {
             match ann.list_nodes(v1::ListRequest {}).await {
                 Ok(_) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
@@ -256,12 +263,12 @@ async fn a_certificate_that_ended_opens_nothing_also_on_a_connection_that_is_ope
             }
         }
     });
-    let mend = "ask an administrator to remove this operator and create it again";
-    refused(expired.await, Code::Unauthenticated, mend);
+    let advice = "ask an administrator to remove this operator and create it again";
+    refused(expired.await, Code::Unauthenticated, advice);
     let (mut ann, _) = operator.connect(&manager).await;
     let csr = csr_of(&operator.key).unwrap().into();
     let renewed = ann.renew_operator(v1::RenewOperatorRequest { csr }).await;
-    refused(renewed, Code::Unauthenticated, mend);
+    refused(renewed, Code::Unauthenticated, advice);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,7 @@ fn root() -> CertificateParams {
     params
 }
 
-async fn bring(
+async fn import_ca(
     operator: &mut Operator,
     certificate: &[u8],
     key: &str,
@@ -41,7 +41,7 @@ async fn bring(
 /// Checks promise G26 in docs/GUARANTEES.md. Several root CAs are imported, and each replaces the
 /// one before it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_root_with_each_kind_of_key_is_taken_and_signs_for_newcomers() {
+async fn a_root_ca_of_each_key_type_is_imported_and_signs_for_new_nodes() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     let first = manager.join("first").await;
@@ -55,7 +55,7 @@ async fn a_root_with_each_kind_of_key_is_taken_and_signs_for_newcomers() {
     for (before, kind) in (0..).zip(kinds) {
         let key = KeyPair::generate_for(kind).unwrap();
         let certificate = root().self_signed(&key).unwrap();
-        let now = bring(&mut operator, certificate.der(), &key.serialize_pem()).await.unwrap();
+        let now = import_ca(&mut operator, certificate.der(), &key.serialize_pem()).await.unwrap();
         assert_eq!((now.ca_number, &now.ca_certificate[..]), (before + 1, &certificate.der()[..]));
         // The new node trusts only the new root CA, because its join token names that CA. The first
         // node trusts only the first root CA, and accepts the manager by its cross certificates.
@@ -72,42 +72,42 @@ async fn a_root_with_each_kind_of_key_is_taken_and_signs_for_newcomers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_root_that_peers_would_not_believe_is_refused_with_the_reason() {
+async fn a_root_ca_that_peers_would_not_trust_is_refused_with_the_reason() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     let key = KeyPair::generate().unwrap();
     let pem = key.serialize_pem();
-    let mut refuse = async |change: &dyn Fn(&mut CertificateParams), why: &str| {
+    let mut refuse = async |change: &dyn Fn(&mut CertificateParams), reason: &str| {
         let mut params = root();
         change(&mut params);
         let certificate = params.self_signed(&key).unwrap();
-        let answer = bring(&mut operator, certificate.der(), &pem).await;
-        refused(answer, Code::InvalidArgument, why);
+        let answer = import_ca(&mut operator, certificate.der(), &pem).await;
+        refused(answer, Code::InvalidArgument, reason);
     };
-    refuse(&|it| it.is_ca = IsCa::ExplicitNoCa, "CA:TRUE").await;
-    refuse(&|it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), "pathlen:0").await;
-    refuse(&|it| it.key_usages = vec![KeyUsagePurpose::CrlSign], "keyCertSign").await;
+    refuse(&|params| params.is_ca = IsCa::ExplicitNoCa, "CA:TRUE").await;
+    refuse(&|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), "pathlen:0").await;
+    refuse(&|params| params.key_usages = vec![KeyUsagePurpose::CrlSign], "keyCertSign").await;
     let none = KeyIdMethod::PreSpecified(Vec::new());
-    refuse(&|it| it.key_identifier_method = none.clone(), "subjectKeyIdentifier").await;
+    refuse(&|params| params.key_identifier_method = none.clone(), "subjectKeyIdentifier").await;
     let again = DnType::CustomDnType(vec![2, 5, 4, 3]);
-    refuse(&|it| it.distinguished_name.push(again.clone(), "x"), "each once at most").await;
-    refuse(&|it| it.not_before += DAY, "not valid yet").await;
+    refuse(&|params| params.distinguished_name.push(again.clone(), "x"), "each once at most").await;
+    refuse(&|params| params.not_before += DAY, "not valid yet").await;
     // The previous root CA stays trusted for 30 days. The new root CA has to be valid for this
     // time, and for one more lifetime of a certificate. Here this lifetime is an hour.
     refuse(
-        &|it| it.not_after -= DAY * 70 + DAY / 24,
+        &|params| params.not_after -= DAY * 70 + DAY / 24,
         "it is valid for 29 more days, but 31 are needed",
     )
     .await;
-    refuse(&|it| it.not_after -= DAY * 101, "it is valid for 0 more days").await;
+    refuse(&|params| params.not_after -= DAY * 101, "it is valid for 0 more days").await;
     let elsewhere = GeneralSubtree::DnsName("example.org".to_owned());
     let constraints =
         NameConstraints { permitted_subtrees: vec![elsewhere], excluded_subtrees: Vec::new() };
-    refuse(&|it| it.name_constraints = Some(constraints.clone()), "nameConstraints").await;
+    refuse(&|params| params.name_constraints = Some(constraints.clone()), "nameConstraints").await;
     let mut unknown = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 1, 1], vec![5, 0]);
     unknown.set_criticality(true);
     refuse(
-        &|it| it.custom_extensions = vec![unknown.clone()],
+        &|params| params.custom_extensions = vec![unknown.clone()],
         "critical extension 1.3.6.1.4.1.1.1",
     )
     .await;
@@ -119,7 +119,7 @@ async fn status(operator: &mut Operator) -> v1::ClusterInfo {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_is_no_roots_own_or_known_already_is_refused() {
+async fn a_malformed_mismatched_or_already_trusted_ca_key_is_refused() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     let key = KeyPair::generate().unwrap();
@@ -127,10 +127,10 @@ async fn a_key_that_is_no_roots_own_or_known_already_is_refused() {
     let certificate = root().self_signed(&key).unwrap();
     let bad = Code::InvalidArgument;
     let pem = key.serialize_pem();
-    let refused_key = async |operator: &mut Operator, key: &str, why: &str| {
-        let answer = bring(operator, certificate.der(), key).await;
+    let refused_key = async |operator: &mut Operator, key: &str, reason: &str| {
+        let answer = import_ca(operator, certificate.der(), key).await;
         assert!(!format!("{answer:?}").contains(&pem[40..60]), "nothing of a key");
-        refused(answer, bad, why);
+        refused(answer, bad, reason);
     };
     let pkcs8 = "openssl pkcs8 -topk8 -nodes";
     refused_key(&mut operator, "rubbish", pkcs8).await;
@@ -143,13 +143,13 @@ async fn a_key_that_is_no_roots_own_or_known_already_is_refused() {
 
     let above = root();
     let below = root().signed_by(&key, &Issuer::from_params(&above, &other)).unwrap();
-    refused(bring(&mut operator, below.der(), &pem).await, bad, "not signed by its own key");
-    refused(bring(&mut operator, b"rubbish", &pem).await, bad, "not an X.509 certificate");
-    refused(bring(&mut operator, &[], &pem).await, bad, "not an X.509 certificate");
+    refused(import_ca(&mut operator, below.der(), &pem).await, bad, "not signed by its own key");
+    refused(import_ca(&mut operator, b"rubbish", &pem).await, bad, "not an X.509 certificate");
+    refused(import_ca(&mut operator, &[], &pem).await, bad, "not an X.509 certificate");
     let mut large = root();
     large.distinguished_name.push(DnType::LocalityName, "x".repeat(9000));
     let large = large.self_signed(&key).unwrap();
-    refused(bring(&mut operator, large.der(), &pem).await, bad, "the limit is 8192");
+    refused(import_ca(&mut operator, large.der(), &pem).await, bad, "the limit is 8192");
 
     // First the key is sealed for another kind of request. Then no key is sent.
     let sent = async |operator: &mut Operator, key: Option<v1::SealedInput>| {
@@ -166,12 +166,12 @@ async fn a_key_that_is_no_roots_own_or_known_already_is_refused() {
     //
     // The node below never renews its certificate, so the cluster keeps trusting previous root CAs.
     manager.join("keeps-it-up").await;
-    bring(&mut operator, certificate.der(), &pem).await.unwrap();
+    import_ca(&mut operator, certificate.der(), &pem).await.unwrap();
     let known = "the cluster already trusts a root CA with this key";
-    refused(bring(&mut operator, certificate.der(), &pem).await, bad, known);
+    refused(import_ca(&mut operator, certificate.der(), &pem).await, bad, known);
     let renewed = root().self_signed(&key).unwrap();
-    refused(bring(&mut operator, renewed.der(), &pem).await, bad, known);
+    refused(import_ca(&mut operator, renewed.der(), &pem).await, bad, known);
     let next = root().self_signed(&other).unwrap();
-    bring(&mut operator, next.der(), &other.serialize_pem()).await.unwrap();
-    refused(bring(&mut operator, certificate.der(), &pem).await, bad, known);
+    import_ca(&mut operator, next.der(), &other.serialize_pem()).await.unwrap();
+    refused(import_ca(&mut operator, certificate.der(), &pem).await, bad, known);
 }

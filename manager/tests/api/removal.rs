@@ -37,7 +37,7 @@ async fn a_refusal_mentions_previous_specs_only_if_one_is_the_reason() {
     let refusal = remove(&mut operator, "one").await.unwrap_err();
     assert!(refusal.message().ends_with("web; remove it from them first"), "{refusal}");
     replace(&mut operator, "web", "one", "two").await;
-    let refusal = operator.remove_secret(unused("one")).await.unwrap_err();
+    let refusal = operator.remove_secret(remove_request("one")).await.unwrap_err();
     assert!(refusal.message().contains("previous spec counts"), "{refusal}");
 }
 
@@ -60,7 +60,11 @@ async fn only_previous_specs_forget_a_secret_and_their_services_are_named() {
     let web = info(&mut operator, "web").await;
 
     // A caller that does not ask for this, such as an older CLI, gets the old answer.
-    refused(operator.remove_secret(unused("one")).await, Code::FailedPrecondition, "in use by");
+    refused(
+        operator.remove_secret(remove_request("one")).await,
+        Code::FailedPrecondition,
+        "in use by",
+    );
     assert_eq!(info(&mut operator, "web").await, web);
 
     let mut services = remove(&mut operator, "one").await.unwrap();
@@ -73,7 +77,7 @@ async fn only_previous_specs_forget_a_secret_and_their_services_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_that_has_to_stay_costs_no_service_its_previous_spec() {
+async fn a_refused_removal_keeps_all_previous_specs() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     for name in ["one", "two"] {
@@ -101,7 +105,7 @@ async fn a_secret_that_has_to_stay_costs_no_service_its_previous_spec() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_change_a_service_gets_the_refusal() {
+async fn forgetting_a_previous_spec_needs_permission_to_update_the_service() {
     let manager = TestManager::init().await;
     let mut root = manager.operator().await;
     for name in ["web-1", "web-2", "db_1"] {

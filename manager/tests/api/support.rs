@@ -25,10 +25,10 @@ use tonic::{Code, Status, Streaming};
 pub(crate) type Operator = OperatorClient<Channel>;
 
 /// The timeout of each step. A step that takes longer has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, work).await {
+pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(STEP_TIMEOUT, work).await {
         Ok(done) => done,
         Err(_) => panic!("{what} takes too long"),
     }
@@ -70,14 +70,14 @@ impl TestManager {
 
     pub(crate) async fn start(&mut self, init: bool) {
         let config = ManagerConfig { init, ..self.config() };
-        let running = soon("starting", app::start(config)).await.unwrap();
+        let running = with_timeout("starting", app::start(config)).await.unwrap();
         self.listen = running.address().to_string();
         self.running = Some(running);
     }
 
     pub(crate) async fn stop(&mut self) {
         let running = self.running.take().unwrap();
-        soon("stopping", running.shutdown()).await.unwrap();
+        with_timeout("stopping", running.shutdown()).await.unwrap();
     }
 
     pub(crate) async fn restart(&mut self) {
@@ -101,7 +101,7 @@ impl TestManager {
     }
 
     /// TLS settings of a caller that trusts this cluster, but has no certificate.
-    pub(crate) async fn stranger(&self) -> LiveTls {
+    pub(crate) async fn unauthenticated(&self) -> LiveTls {
         let channel = keyhole_wire::tls::fetch_unpinned(&self.address()).await.unwrap();
         let root = CaClient::new(channel).get_root_ca(v1::GetRootCaRequest {}).await.unwrap();
         LiveTls::new(None, vec![root.into_inner().certificate.to_vec()]).unwrap()
@@ -143,7 +143,7 @@ impl TestManager {
     }
 
     async fn join_by(&self, request: v1::JoinRequest) -> Result<TestNode, Status> {
-        let live = self.stranger().await;
+        let live = self.unauthenticated().await;
         let (channel, _) = connect(&self.address(), &live).await.unwrap();
         let (key, csr) = key_and_csr().unwrap();
         let request = v1::JoinRequest { csr: csr.into(), ..request };
@@ -173,6 +173,10 @@ impl TestManager {
     ) -> TestOperator {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let (key, csr) = key_and_csr().unwrap();
+        let mut recipients = Vec::new();
+        if role == v1::OperatorRole::Backup {
+            recipients.push(age::pq::Identity::generate().to_public().to_string());
+        }
         let request = v1::CreateOperatorRequest {
             name: name.to_owned(),
             role: role.into(),
@@ -181,21 +185,18 @@ impl TestManager {
             seconds,
             csr: csr.into(),
             pods: None,
-            recipients: Vec::from_iter(
-                (role == v1::OperatorRole::Backup)
-                    .then(|| age::pq::Identity::generate().to_public().to_string()),
-            ),
+            recipients,
         };
-        let made = self.operator().await.create_operator(request).await.unwrap().into_inner();
-        let chain: Vec<_> = made.chain.iter().map(|der| der.to_vec()).collect();
+        let created = self.operator().await.create_operator(request).await.unwrap().into_inner();
+        let chain: Vec<_> = created.chain.iter().map(|der| der.to_vec()).collect();
         let key_again = SecretBytes::copy_from(&mut key.as_slice().to_vec()).unwrap();
         let identity = Identity::new(chain, key).unwrap();
-        let roots = made.roots.iter().map(|der| der.to_vec()).collect();
+        let roots = created.roots.iter().map(|der| der.to_vec()).collect();
         let live = LiveTls::new(Some(identity), roots).unwrap();
-        TestOperator { id: made.operator.unwrap().id, live, key: key_again }
+        TestOperator { id: created.operator.unwrap().id, live, key: key_again }
     }
 
-    /// All lines of the audit, except those about the audit files themselves.
+    /// All events of the audit log, except those about the audit files themselves.
     pub(crate) fn audit_lines(&self) -> Vec<serde_json::Value> {
         let mut files: Vec<_> = std::fs::read_dir(self.path("data/audit"))
             .unwrap()
@@ -222,10 +223,10 @@ pub(crate) async fn unix(path: &Path) -> Result<Channel, tonic::transport::Error
 pub(crate) async fn sealed(
     operator: &mut Operator,
     operation: InputFor,
-    typed: &str,
+    name: &str,
     value: &[u8],
 ) -> v1::SealedInput {
-    sealed_over(operator, None, operation, typed, value).await
+    sealed_over(operator, None, operation, name, value).await
 }
 
 /// Like [`sealed`]. `exporter` is a key that both ends derive from a TLS connection. If it is
@@ -234,7 +235,7 @@ pub(crate) async fn sealed_over(
     operator: &mut Operator,
     exporter: Option<&[u8; 32]>,
     operation: InputFor,
-    typed: &str,
+    name: &str,
     value: &[u8],
 ) -> v1::SealedInput {
     let key = operator.get_seal_key(v1::GetSealKeyRequest {}).await.unwrap().into_inner();
@@ -242,7 +243,7 @@ pub(crate) async fn sealed_over(
     let to = EdgePublicKey::try_from(key.public_key.as_ref()).unwrap();
     let value = SecretBytes::copy_from(&mut value.to_vec()).unwrap();
     let info = input_info(&cluster, &key.manager, exporter);
-    let sealed = seal_one(&to, &info, &input_aad(operation, typed), &value).unwrap();
+    let sealed = seal_one(&to, &info, &input_aad(operation, name), &value).unwrap();
     v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() }
 }
 
@@ -283,7 +284,7 @@ pub(crate) fn object(name: &str) -> v1::ObjectRequest {
 }
 
 /// Removes a secret that no spec of a service has.
-pub(crate) fn unused(secret: &str) -> v1::RemoveSecretRequest {
+pub(crate) fn remove_request(secret: &str) -> v1::RemoveSecretRequest {
     v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: false }
 }
 
@@ -309,10 +310,10 @@ pub(crate) fn task(n: u8) -> String {
 }
 
 #[track_caller]
-pub(crate) fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words: &str) {
+pub(crate) fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, fragment: &str) {
     let status = result.unwrap_err();
     assert_eq!(status.code(), code, "{status:?}");
-    assert!(status.message().contains(words), "{:?} has no {words:?}", status.message());
+    assert!(status.message().contains(fragment), "{:?} has no {fragment:?}", status.message());
 }
 
 /// An operator who connects over the network.
@@ -379,18 +380,18 @@ impl TestNode {
             live: live.to_vec(),
             ..Default::default()
         };
-        let parts = client.assignments(request).await?.into_inner();
+        let chunks = client.assignments(request).await?.into_inner();
         let mut operator = manager.operator().await;
         let key = operator.get_seal_key(v1::GetSealKeyRequest {}).await.unwrap().into_inner();
         let info = stream_info(&self.cluster, &key.manager, &self.id, &exporter);
-        Ok(NodeStream { client, parts, pair, info, opener: None, base: Received::default() })
+        Ok(NodeStream { client, chunks, pair, info, opener: None, base: Received::default() })
     }
 }
 
 /// The node's end of its stream of assignments.
 pub(crate) struct NodeStream {
     pub(crate) client: DispatchClient<Channel>,
-    parts: Streaming<v1::AssignmentPart>,
+    chunks: Streaming<v1::AssignmentPart>,
     pair: EdgeKeyPair,
     info: keyhole_wire::seal::SealInfo,
     opener: Option<StreamOpener>,
@@ -405,7 +406,7 @@ pub(crate) struct Received {
     pub(crate) values: BTreeMap<(String, u64), Vec<u8>>,
     /// This field and the next three describe the last update. `complete` says whether the update
     /// was a whole assignment.
-    pub(crate) parts: usize,
+    pub(crate) chunks: usize,
     pub(crate) bytes: usize,
     pub(crate) new_values: usize,
     pub(crate) complete: bool,
@@ -422,46 +423,47 @@ impl Received {
 
 impl NodeStream {
     pub(crate) async fn next(&mut self) -> Result<Received, Status> {
-        let mut received = Received { parts: 0, bytes: 0, new_values: 0, ..self.base.clone() };
+        let mut received = Received { chunks: 0, bytes: 0, new_values: 0, ..self.base.clone() };
         loop {
-            let part = soon("an assignment", self.parts.message()).await?;
-            let part = part.ok_or_else(|| Status::cancelled("the stream ended"))?;
+            let chunk = with_timeout("an assignment", self.chunks.message()).await?;
+            let chunk = chunk.ok_or_else(|| Status::cancelled("the stream ended"))?;
             if self.opener.is_none() {
-                self.opener = Some(self.pair.stream_opener(&part.enc, &self.info).unwrap());
+                self.opener = Some(self.pair.stream_opener(&chunk.enc, &self.info).unwrap());
             }
-            received.complete = part.applies_to.is_none();
-            if received.complete && received.parts == 0 {
+            received.complete = chunk.applies_to.is_none();
+            if received.complete && received.chunks == 0 {
                 received = Received { complete: true, ..Received::default() };
             }
-            let before = part.applies_to.unwrap_or_default();
+            let before = chunk.applies_to.unwrap_or_default();
             assert!(received.complete || before == self.base.revision, "a gap: {before:?}");
-            received.revision = part.results_in.unwrap();
-            received.parts += 1;
-            received.bytes += prost::Message::encoded_len(&part);
-            received.new_values += part.values.len();
-            for task in &part.removed_tasks {
+            received.revision = chunk.results_in.unwrap();
+            received.chunks += 1;
+            received.bytes += prost::Message::encoded_len(&chunk);
+            received.new_values += chunk.values.len();
+            for task in &chunk.removed_tasks {
                 received.tasks.remove(task).unwrap();
             }
-            for task in part.tasks {
+            for task in chunk.tasks {
                 received.tasks.insert(task.id.clone(), task);
             }
-            for changed in part.changed_grants {
+            for changed in chunk.changed_grants {
                 let task = received.tasks.get_mut(&changed.task).unwrap();
                 for grant in changed.grants {
                     let own = task.grants.iter_mut().find(|own| own.id == grant.id);
                     *own.unwrap() = grant;
                 }
             }
-            for value in part.values {
+            for value in chunk.values {
                 let opened = self.open(&value, received.revision);
                 let key = value.key.unwrap();
                 received.values.insert((key.secret, key.version), opened);
             }
-            if !part.more {
+            if !chunk.more {
                 let grants = received.tasks.values().flat_map(|task| &task.grants);
-                let value = |grant: &v1::AssignedGrantRecord| grant.value.clone().unwrap();
-                let named: BTreeSet<(String, u64)> =
-                    grants.map(value).map(|value| (value.secret, value.version)).collect();
+                let named: BTreeSet<(String, u64)> = grants
+                    .map(|grant| grant.value.clone().unwrap())
+                    .map(|value| (value.secret, value.version))
+                    .collect();
                 assert!(
                     named.iter().all(|key| received.values.contains_key(key)),
                     "a value misses"
@@ -475,19 +477,19 @@ impl NodeStream {
 
     fn open(&mut self, value: &v1::ValueRecord, revision: v1::RevisionRef) -> Vec<u8> {
         let key = value.key.as_ref().unwrap();
-        let place = keyhole_domain::ValueKey {
+        let value_key = keyhole_domain::ValueKey {
             secret: key.secret.parse().unwrap(),
             version: keyhole_domain::Version::new(key.version).unwrap(),
         };
         let revision = Revision { incarnation: revision.incarnation, index: revision.index };
         let opener = self.opener.as_mut().unwrap();
-        let opened = opener.open(&stream_aad(&place, revision), &value.ciphertext).unwrap();
+        let opened = opener.open(&stream_aad(&value_key, revision), &value.ciphertext).unwrap();
         opened.as_slice().to_vec()
     }
 
     /// Checks that nothing arrives for 300 ms.
-    pub(crate) async fn silent(&mut self) {
-        let quiet = tokio::time::timeout(Duration::from_millis(300), self.parts.message()).await;
+    pub(crate) async fn assert_silent(&mut self) {
+        let quiet = tokio::time::timeout(Duration::from_millis(300), self.chunks.message()).await;
         assert!(quiet.is_err(), "{quiet:?}");
     }
 

@@ -1,5 +1,5 @@
 //! Tests of which callers a manager admits. This depends on a caller's join token, certificate and
-//! role. All other callers are refused, and the audit records each refusal.
+//! role. All other callers are refused, and the audit log records each refusal.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -153,8 +153,8 @@ async fn every_ca_rpc(channel: Channel) -> Vec<(&'static str, Result<(), Status>
 
 /// The kind of caller that makes a request.
 #[derive(Debug, Clone, Copy)]
-enum Kind {
-    Stranger,
+enum CallerKind {
+    Unauthenticated,
     Operator(Role),
     Node,
     Manager,
@@ -163,7 +163,7 @@ enum Kind {
     Removed,
 }
 
-impl Kind {
+impl CallerKind {
     /// Whether this caller may call this RPC, according to promise G23 in docs/GUARANTEES.md.
     fn may(self, service: &str, method: &str) -> bool {
         match (service, self) {
@@ -181,7 +181,7 @@ impl Kind {
 
 /// A caller with each kind of certificate, a caller without a certificate, and callers that were
 /// removed.
-async fn everybody(manager: &TestManager) -> Vec<(&'static str, Kind, LiveTls)> {
+async fn all_callers(manager: &TestManager) -> Vec<(&'static str, CallerKind, LiveTls)> {
     let mut root = manager.operator().await;
     let operator = |name, role| manager.create_operator(name, role, &[]);
     let gone = operator("gone", v1::OperatorRole::Admin).await.live;
@@ -190,7 +190,7 @@ async fn everybody(manager: &TestManager) -> Vec<(&'static str, Kind, LiveTls)> 
     root.remove_node(v1::RemoveNodeRequest { node: "gone".into(), force: true }).await.unwrap();
     let gone_manager = manager.join_manager().await;
     root.remove_manager(object(&gone_manager.id)).await.unwrap();
-    soon("the root CA that it knew to be replaced", async {
+    with_timeout("the root CA that it knew to be replaced", async {
         let request = v1::ClusterStatusRequest {};
         while root.cluster_status(request).await.unwrap().into_inner().ca_number == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -198,27 +198,27 @@ async fn everybody(manager: &TestManager) -> Vec<(&'static str, Kind, LiveTls)> 
     })
     .await;
     vec![
-        ("a stranger", Kind::Stranger, manager.stranger().await),
-        ("a removed operator", Kind::Removed, gone),
-        ("a removed node", Kind::Removed, gone_node),
-        ("a removed manager", Kind::Removed, gone_manager.live),
-        ("a node", Kind::Node, manager.join("alpha").await.live),
+        ("a stranger", CallerKind::Unauthenticated, manager.unauthenticated().await),
+        ("a removed operator", CallerKind::Removed, gone),
+        ("a removed node", CallerKind::Removed, gone_node),
+        ("a removed manager", CallerKind::Removed, gone_manager.live),
+        ("a node", CallerKind::Node, manager.join("alpha").await.live),
         (
             "an auditor",
-            Kind::Operator(Role::Auditor),
+            CallerKind::Operator(Role::Auditor),
             operator("a", v1::OperatorRole::Auditor).await.live,
         ),
         (
             "a writer",
-            Kind::Operator(Role::Writer),
+            CallerKind::Operator(Role::Writer),
             operator("b", v1::OperatorRole::Writer).await.live,
         ),
-        ("a manager", Kind::Manager, manager.join_manager().await.live),
+        ("a manager", CallerKind::Manager, manager.join_manager().await.live),
         // This has to be the last caller. An administrator may make every call, and these calls
         // change the cluster for the other callers.
         (
             "an admin",
-            Kind::Operator(Role::Admin),
+            CallerKind::Operator(Role::Admin),
             operator("c", v1::OperatorRole::Admin).await.live,
         ),
     ]
@@ -227,10 +227,10 @@ async fn everybody(manager: &TestManager) -> Vec<(&'static str, Kind, LiveTls)> 
 /// Promise G23: with a certificate, a caller can make only the requests that this kind of
 /// certificate allows.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_certificate_opens_its_own_requests_of_all_services_and_no_other() {
+async fn each_kind_of_certificate_authorizes_exactly_its_own_rpcs() {
     let manager = TestManager::init().await;
     let mut tried = 0;
-    for (who, kind, live) in everybody(&manager).await {
+    for (who, kind, live) in all_callers(&manager).await {
         let asked = [
             ("ca", every_ca_rpc(channel(&manager, &live).await).await),
             ("dispatch", every_dispatch_rpc(channel(&manager, &live).await).await),
@@ -245,8 +245,12 @@ async fn every_certificate_opens_its_own_requests_of_all_services_and_no_other()
                 let may = kind.may(service, method);
                 assert_eq!(denied, !may, "{who} {service} {method}: {code:?}");
                 if denied {
-                    let stranger = matches!(kind, Kind::Stranger);
-                    assert_eq!(code == Some(Code::Unauthenticated), stranger, "{who} {method}");
+                    let unauthenticated = matches!(kind, CallerKind::Unauthenticated);
+                    assert_eq!(
+                        code == Some(Code::Unauthenticated),
+                        unauthenticated,
+                        "{who} {method}"
+                    );
                 }
                 tried += 1;
             }
@@ -271,14 +275,17 @@ fn no_service_is_left_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_managers_are_heard_as_managers() {
+async fn only_managers_may_call_peer_rpcs() {
     let manager = TestManager::init().await;
     let node = manager.join("alpha").await;
     let answers = every_peer_rpc(channel(&manager, &node.live).await).await;
     assert_eq!(answers.len(), rpcs("peer"));
-    all_refused(answers, Code::PermissionDenied);
-    let stranger = manager.stranger().await;
-    all_refused(every_peer_rpc(channel(&manager, &stranger).await).await, Code::Unauthenticated);
+    assert_all_refused(answers, Code::PermissionDenied);
+    let unauthenticated = manager.unauthenticated().await;
+    assert_all_refused(
+        every_peer_rpc(channel(&manager, &unauthenticated).await).await,
+        Code::Unauthenticated,
+    );
 }
 
 /// Raft follows anybody with a higher term, so a demoted manager could write any entry.
@@ -289,7 +296,7 @@ async fn a_demoted_manager_can_neither_append_nor_ask_for_votes() {
     let denied = async || {
         let mut answers = every_peer_rpc(channel(&manager, &beta.live).await).await;
         answers.retain(|(_, answer)| {
-            answer.as_ref().is_err_and(|it| it.message().contains("was demoted"))
+            answer.as_ref().is_err_and(|status| status.message().contains("was demoted"))
         });
         Vec::from_iter(answers.into_iter().map(|(method, _)| method))
     };
@@ -304,7 +311,7 @@ async fn a_demoted_manager_can_neither_append_nor_ask_for_votes() {
 /// A thief who has the key of a previous CA can make a certificate in any manager's name. So a
 /// voting manager with a certificate of a previous CA gets no new certificate (ADR 7).
 #[tokio::test(flavor = "multi_thread")]
-async fn in_the_name_of_a_manager_that_votes_a_former_root_ca_buys_no_certificate() {
+async fn a_voter_cannot_renew_a_certificate_of_a_former_root_ca() {
     let manager = TestManager::init().await;
     let beta = manager.join_manager().await;
     let renew = async || {
@@ -318,9 +325,9 @@ async fn in_the_name_of_a_manager_that_votes_a_former_root_ca_buys_no_certificat
 }
 
 /// A manager may forward commands of its own callers. Here manager 2 forwards commands, but says
-/// that manager 1 did. The audit must still name manager 2.
+/// that manager 1 did. The audit log must still name manager 2.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_manager_passes_on_is_audited_with_its_own_number() {
+async fn a_forwarded_command_is_audited_with_the_forwarders_id() {
     let manager = TestManager::init().await;
     let beta = manager.join_manager().await;
     let mut peer = PeerClient::new(channel(&manager, &beta.live).await);
@@ -328,7 +335,7 @@ async fn what_a_manager_passes_on_is_audited_with_its_own_number() {
     let status =
         manager.operator().await.cluster_status(v1::ClusterStatusRequest {}).await.unwrap();
     let term = status.into_inner().term;
-    let mut pass_on = async |command| {
+    let mut forward = async |command| {
         let actor = Some(v1::Actor { who: Some(who.clone()) });
         let envelope = v1::Envelope { at: 1, actor, via: 1, command: Some(command) };
         let request = v1::ProposeRequest { envelope: Some(envelope), proposal: 7, term };
@@ -336,12 +343,12 @@ async fn what_a_manager_passes_on_is_audited_with_its_own_number() {
     };
     let id = beta.id.clone();
     let remove = v1::envelope::RemoveOperator { id: id.clone() };
-    let taken = pass_on(v1::envelope::Command::RemoveOperator(remove)).await;
-    assert!(taken.index > 0, "{}", taken.refused);
+    let accepted = forward(v1::envelope::Command::RemoveOperator(remove)).await;
+    assert!(accepted.index > 0, "{}", accepted.refused);
     let renew = v1::envelope::RenewOperator { id, ..Default::default() };
-    let refused = pass_on(v1::envelope::Command::RenewOperator(renew)).await.refused;
+    let refused = forward(v1::envelope::Command::RenewOperator(renew)).await.refused;
     assert!(refused.contains("no caller on a manager's machine can request it"), "{refused}");
-    soon("both lines", async {
+    with_timeout("both lines", async {
         loop {
             let lines = manager.audit_lines();
             let done = lines.iter().find(|line| line["action"] == "operator.rm");
@@ -357,7 +364,7 @@ async fn what_a_manager_passes_on_is_audited_with_its_own_number() {
     .await;
 }
 
-fn all_refused(answers: Vec<(&'static str, Result<(), Status>)>, code: Code) {
+fn assert_all_refused(answers: Vec<(&'static str, Result<(), Status>)>, code: Code) {
     for (method, answer) in answers {
         let status = answer.expect_err(method);
         assert_eq!(status.code(), code, "{method}: {status:?}");
@@ -382,7 +389,7 @@ async fn a_node_may_call_no_operator_rpc_and_is_recorded() {
     let node = manager.join("alpha").await;
     let answers = every_operator_rpc(channel(&manager, &node.live).await).await;
     assert_eq!(answers.len(), rpcs("operator"));
-    all_refused(answers, Code::PermissionDenied);
+    assert_all_refused(answers, Code::PermissionDenied);
     let refusals: Vec<_> = manager
         .audit_lines()
         .into_iter()
@@ -398,30 +405,30 @@ async fn a_node_may_call_no_operator_rpc_and_is_recorded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_certificate_only_the_root_and_joining_are_open() {
     let manager = TestManager::init().await;
-    let stranger = manager.stranger().await;
-    let operator = every_operator_rpc(channel(&manager, &stranger).await).await;
-    all_refused(operator, Code::Unauthenticated);
-    let dispatch = every_dispatch_rpc(channel(&manager, &stranger).await).await;
+    let unauthenticated = manager.unauthenticated().await;
+    let operator = every_operator_rpc(channel(&manager, &unauthenticated).await).await;
+    assert_all_refused(operator, Code::Unauthenticated);
+    let dispatch = every_dispatch_rpc(channel(&manager, &unauthenticated).await).await;
     assert_eq!(dispatch.len(), rpcs("dispatch"));
-    all_refused(dispatch, Code::Unauthenticated);
-    let mut ca = CaClient::new(channel(&manager, &stranger).await);
+    assert_all_refused(dispatch, Code::Unauthenticated);
+    let mut ca = CaClient::new(channel(&manager, &unauthenticated).await);
     refused(ca.renew(v1::RenewRequest::default()).await, Code::Unauthenticated, "certificate");
     ca.get_root_ca(v1::GetRootCaRequest {}).await.unwrap();
     let node = manager.join("alpha").await;
-    all_admitted(every_dispatch_rpc(channel(&manager, &node.live).await).await);
+    assert_all_admitted(every_dispatch_rpc(channel(&manager, &node.live).await).await);
 }
 
 /// Thousands of endless messages would fill the manager's memory. So the manager has to refuse a
 /// caller without permission before the caller's message ends.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_without_the_right_is_refused_before_the_request_ends() {
+async fn an_unauthorized_caller_is_refused_before_the_body_is_read() {
     let manager = TestManager::init().await;
     let node = manager.join("alpha").await;
-    let stranger = manager.stranger().await;
+    let unauthenticated = manager.unauthenticated().await;
     let calls = [
-        (&stranger, "Peer/Append", Code::Unauthenticated),
-        (&stranger, "Dispatch/ClaimTask", Code::Unauthenticated),
-        (&stranger, "Operator/CreateSecret", Code::Unauthenticated),
+        (&unauthenticated, "Peer/Append", Code::Unauthenticated),
+        (&unauthenticated, "Dispatch/ClaimTask", Code::Unauthenticated),
+        (&unauthenticated, "Operator/CreateSecret", Code::Unauthenticated),
         (&node.live, "Peer/Append", Code::PermissionDenied),
         (&node.live, "Operator/CreateSecret", Code::PermissionDenied),
     ];
@@ -439,7 +446,7 @@ async fn a_caller_without_the_right_is_refused_before_the_request_ends() {
 
 /// Checks that the caller was allowed to make these requests. The requests may fail for other
 /// reasons.
-fn all_admitted(answers: Vec<(&'static str, Result<(), Status>)>) {
+fn assert_all_admitted(answers: Vec<(&'static str, Result<(), Status>)>) {
     for (method, answer) in answers {
         if let Err(status) = answer {
             let denied = [Code::Unauthenticated, Code::PermissionDenied];
@@ -452,7 +459,7 @@ fn all_admitted(answers: Vec<(&'static str, Result<(), Status>)>) {
 async fn the_local_socket_serves_operators_and_nobody_joins_by_it() {
     let manager = TestManager::init().await;
     let local = unix(&manager.path("run/manager.sock")).await.unwrap();
-    all_admitted(every_operator_rpc(local.clone()).await);
+    assert_all_admitted(every_operator_rpc(local.clone()).await);
     let mut ca = CaClient::new(local);
     let status = ca.get_root_ca(v1::GetRootCaRequest {}).await.unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented);
@@ -506,9 +513,9 @@ async fn only_the_current_token_joins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_decides_neither_role_nor_id() {
+async fn a_csr_decides_neither_role_nor_id() {
     let manager = TestManager::init().await;
-    let live = manager.stranger().await;
+    let live = manager.unauthenticated().await;
     let mut ca = CaClient::new(channel(&manager, &live).await);
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["manager".to_owned()]).unwrap();
@@ -535,7 +542,7 @@ async fn a_removed_node_is_shut_out_at_once() {
     operator.remove_node(remove(true)).await.unwrap();
     refused(stream.next().await, Code::PermissionDenied, "removed");
     let report = v1::ReportRequest::default();
-    soon("closing", async {
+    with_timeout("closing", async {
         loop {
             let mut client = DispatchClient::new(idle.clone());
             let status = client.report(report.clone()).await.unwrap_err();
@@ -557,7 +564,7 @@ async fn a_removed_node_is_shut_out_at_once() {
 /// If the other managers cannot reach a new manager, it must not join. Otherwise the cluster would
 /// have a member that counts as down.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_is_not_reached_where_it_says_is_not_let_in() {
+async fn a_manager_with_an_unreachable_address_cannot_join() {
     let manager = TestManager::init().await;
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let refused = manager.join_manager_at(&nobody.to_string()).await.map(|node| node.id);
@@ -571,17 +578,17 @@ async fn a_manager_that_is_not_reached_where_it_says_is_not_let_in() {
 
 /// A removed manager learns nothing more, even from a stream that it opened before.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_managers_connections_end() {
+async fn a_removed_managers_connections_are_closed() {
     let manager = TestManager::init().await;
     let node = manager.join("alpha").await;
     let _stream = node.open(&manager, &[]).await;
     let beta = manager.join_manager().await;
     let mut peer = PeerClient::new(channel(&manager, &beta.live).await);
     let request = v1::WatchSessionsRequest { nodes: vec![node.id.clone()], ..Default::default() };
-    let mut told = peer.watch_sessions(request).await.unwrap().into_inner();
-    told.message().await.unwrap().unwrap();
+    let mut updates = peer.watch_sessions(request).await.unwrap().into_inner();
+    updates.message().await.unwrap().unwrap();
     manager.operator().await.remove_manager(object(&beta.id)).await.unwrap();
-    soon("its end", async { while let Ok(Some(_)) = told.message().await {} }).await;
+    with_timeout("its end", async { while let Ok(Some(_)) = updates.message().await {} }).await;
     let mut again = PeerClient::new(channel(&manager, &beta.live).await);
     let sessions = again.sessions(v1::SessionsRequest::default()).await;
     refused(sessions, Code::PermissionDenied, "removed");
@@ -612,25 +619,25 @@ async fn another_nodes_task_is_not_ended() {
 async fn an_expired_certificate_may_only_renew_and_the_managers_own_never_expires() {
     let manager = TestManager::init_with(Duration::from_secs(10)).await;
     let node = manager.join("alpha").await;
-    let old = manager.stranger().await;
+    let old = manager.unauthenticated().await;
     let before = channel(&manager, &node.live).await;
     let mut stream = node.open(&manager, &[]).await;
     stream.next().await.unwrap();
-    let end = node.live.identity().unwrap().subject().not_after;
+    let expiry = node.live.identity().unwrap().subject().not_after;
     let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-    while now().as_secs() <= end {
+    while now().as_secs() <= expiry {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     refused(stream.next().await, Code::Unauthenticated, "expired");
-    all_refused(every_dispatch_rpc(before).await, Code::Unauthenticated);
+    assert_all_refused(every_dispatch_rpc(before).await, Code::Unauthenticated);
     // The manager's own certificate is still valid, because the manager has renewed it.
     let now_expired = channel(&manager, &node.live).await;
-    all_refused(every_dispatch_rpc(now_expired.clone()).await, Code::Unauthenticated);
+    assert_all_refused(every_dispatch_rpc(now_expired.clone()).await, Code::Unauthenticated);
     let (key, csr) = key_and_csr().unwrap();
     let request = v1::RenewRequest { csr: csr.into() };
     let answer = CaClient::new(now_expired).renew(request).await.unwrap().into_inner();
     assert_eq!(answer.id, node.id);
     let chain = answer.chain.iter().map(|der| der.to_vec()).collect();
     old.set_identity(Identity::new(chain, key).unwrap()).unwrap();
-    all_admitted(every_dispatch_rpc(channel(&manager, &old).await).await);
+    assert_all_admitted(every_dispatch_rpc(channel(&manager, &old).await).await);
 }
