@@ -4,7 +4,7 @@
 //! Invariant: the TLS certificate says which node is calling. A node gets only its own assignment.
 //! Each value is sealed to the key that the node generated for its stream.
 
-mod part;
+mod chunk;
 mod reads;
 mod stream;
 

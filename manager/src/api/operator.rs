@@ -3,20 +3,19 @@
 //! Invariant: each RPC is one action of [`act`]. Its handler needs the proof that the caller may do
 //! this action. The rules for changes are not here, but in the crate `keyhole-state`.
 
+mod abandoned_canaries;
 mod apply;
-mod audit_questions;
-mod audits;
+mod audit_heads;
+mod audit_queries;
 mod backup;
 mod canaries;
 mod cluster;
 mod cluster_info;
 mod credential_users;
 mod delivery;
-mod ended_canaries;
 mod expiries;
 mod fields;
 mod key_pairs;
-mod lock;
 mod locked;
 mod managers;
 mod nodes;
@@ -33,6 +32,7 @@ mod secret_status;
 mod secrets;
 mod service_file;
 mod services;
+mod store_keys;
 mod stores;
 mod tasks;
 mod templates;
@@ -274,12 +274,12 @@ macro_rules! operator_api {
 
 operator_api! {
     create_secret(CreateSecretRequest) -> SecretChanged: CreateSecret, secrets::create;
-    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate, ended_canaries::with_warnings;
-    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply, ended_canaries::with_warnings;
+    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate, abandoned_canaries::with_warnings;
+    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply, abandoned_canaries::with_warnings;
     rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::rollback_one;
-    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many, ended_canaries::with_warnings;
+    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::rollback_many, abandoned_canaries::with_warnings;
     update_secret(UpdateSecretRequest) -> SecretChanged: UpdateSecret, secrets::update;
-    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove, ended_canaries::with_warnings;
+    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove, abandoned_canaries::with_warnings;
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
     inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
@@ -289,11 +289,11 @@ operator_api! {
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;
     follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::sync_step;
-    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, ended_canaries::with_warnings;
-    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, ended_canaries::with_warnings;
-    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, ended_canaries::with_warnings;
+    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, abandoned_canaries::with_warnings;
+    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, abandoned_canaries::with_warnings;
+    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, abandoned_canaries::with_warnings;
     rollback_service(ObjectRequest) -> ServiceChanged: RollbackService, services::rollback;
-    remove_service(ObjectRequest) -> Removed: RemoveService, services::remove, ended_canaries::with_warnings;
+    remove_service(ObjectRequest) -> Removed: RemoveService, services::remove, abandoned_canaries::with_warnings;
     list_services(ListRequest) -> ServiceList: ListServices, services::list;
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
     service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::list_for_service;
@@ -311,15 +311,15 @@ operator_api! {
     transfer_leader(TransferRequest) -> ManagerInfo: TransferLeader, managers::transfer_leader;
     rotate_keys(RotateKeysRequest) -> ClusterInfo: RotateKeys, cluster::rotate_keys;
     rotate_ca(RotateCaRequest) -> ClusterInfo: RotateCa, cluster::rotate_ca;
-    rotate_store_keys(RotateStoreKeysRequest) -> ClusterInfo: RotateStoreKeys, lock::rotate_store_keys;
-    shred(ShredRequest) -> ClusterInfo: Shred, lock::shred;
-    unlock_key(UnlockKeyRequest) -> UnlockKeyReply: UnlockKey, lock::unlock_key;
+    rotate_store_keys(RotateStoreKeysRequest) -> ClusterInfo: RotateStoreKeys, store_keys::rotate_store_keys;
+    shred(ShredRequest) -> ClusterInfo: Shred, store_keys::shred;
+    unlock_key(UnlockKeyRequest) -> UnlockKeyReply: UnlockKey, store_keys::unlock_key;
     join_token(JoinTokenRequest) -> JoinTokenReply: JoinToken, cluster::join_token;
     create_operator(CreateOperatorRequest) -> OperatorCertificate: CreateOperator, operators::create;
     renew_operator(RenewOperatorRequest) -> OperatorCertificate: RenewOperator, operators::renew;
     list_operators(ListRequest) -> OperatorList: ListOperators, operators::list;
     inspect_operator(ObjectRequest) -> OperatorInfo: InspectOperator, operators::inspect;
     remove_operator(ObjectRequest) -> Removed: RemoveOperator, operators::remove;
-    audit_heads(AuditHeadsRequest) -> AuditHeadsReply: AuditHeads, audits::heads;
-    ask_audit(AuditQuestion) -> AuditAnswer: AskAudit, audit_questions::query;
+    audit_heads(AuditHeadsRequest) -> AuditHeadsReply: AuditHeads, audit_heads::heads;
+    ask_audit(AuditQuestion) -> AuditAnswer: AskAudit, audit_queries::query;
 }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::part::{AssignmentChange, AssignmentChunks};
+use super::chunk::{AssignmentChange, AssignmentChunks};
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;

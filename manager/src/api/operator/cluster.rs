@@ -10,7 +10,7 @@ use keyhole_state::{
 use tonic::Status;
 
 use super::cluster_info::describe;
-use super::lock;
+use super::store_keys;
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::would_leave_behind;
 use crate::background::value_keys::new_key;
@@ -56,7 +56,7 @@ pub(super) async fn update(
         manager.propose(by, Command::ChangeCluster(change)).await?;
     }
     if let Some(on) = request.autolock {
-        lock::set_autolock(manager, by, on).await?;
+        store_keys::set_autolock(manager, by, on).await?;
     }
     if request.forget_former_cas {
         manager.propose(by, Command::ForgetFormerCas).await?;

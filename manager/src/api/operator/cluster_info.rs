@@ -7,7 +7,7 @@ use keyhole_proto::v1;
 use keyhole_state::{Cluster, Health, ShredStanding, State};
 use tonic::Status;
 
-use super::{audits, managers};
+use super::{audit_heads, managers};
 use crate::authz::{Action, Authorized};
 use crate::ca;
 use crate::codec::WireForm;
@@ -143,7 +143,7 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
         connected: 0,
         managers: Vec::new(),
         under_old_keys: state.values_under_old_keys(),
-        audits: audits::newest(state),
+        audits: audit_heads::newest(state),
         health: String::new(),
         locked: false,
         autolock: cluster.store_keys.unlock.is_some(),

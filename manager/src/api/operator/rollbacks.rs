@@ -11,7 +11,7 @@ use super::key_pairs::KeyPairs;
 use super::replies::{ValueWarnings, all_changed, secret_changed};
 use super::secrets::find;
 use super::values::{EmptyValue, open_stored};
-use super::{ended_canaries, results};
+use super::{abandoned_canaries, results};
 use crate::authz::{Authorized, act};
 use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};
 use crate::status::{invalid, rejected};
@@ -37,7 +37,7 @@ pub(super) async fn rollback_one(
             .pop()
             .unwrap_or_default())
     };
-    ended_canaries::with_warnings(manager, by, change).await
+    abandoned_canaries::with_warnings(manager, by, change).await
 }
 
 pub(super) async fn rollback_many(
