@@ -1,7 +1,9 @@
-//! Answers questions about the past from the audits of all managers.
+//! Runs a query on the audit logs of all managers, and merges the results.
 //!
-//! Each manager has all changes, but only the reads of its own nodes and the requests that it was sent.
-//! Invariant: an answer names all that could be missing in it, so an empty answer without gaps means "nobody".
+//! Every manager logs all changes, but only its own nodes' reads and the requests that it received.
+//!
+//! Invariant: an answer lists everything that could be missing from it as a *gap*, so an empty
+//! answer without gaps means "nobody".
 
 mod own_files;
 
@@ -24,81 +26,80 @@ use crate::other_managers::ClusterSessions;
 
 const OLDER_RELEASE: &str = "runs a release before 0.4, which cannot answer this question";
 
-/// Asks all managers, and joins their answers.
 pub(crate) async fn of_cluster<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     question: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
-    let patterns = |all: &[Pattern]| all.iter().map(ToString::to_string).collect();
     let request = v1::ScopedAuditQuestion {
         question: Some(question.clone()),
-        secrets: patterns(scope.secrets()),
-        services: patterns(scope.services()),
+        secrets: scope.secrets().iter().map(Pattern::to_string).collect(),
+        services: scope.services().iter().map(Pattern::to_string).collect(),
     };
     let others = manager.other_managers().into_iter().map(|(member, peer)| {
         let request = request.clone();
         async move {
             let answer = manager.peers().ask_audit(member, &peer, request).await;
-            (member, usable_part(member, answer, question, scope))
+            (member, answer_or_gap(member, answer, question, scope))
         }
     });
     let (own, others) = tokio::join!(of_own_files(manager, by, question, scope), join_all(others));
-    let mut joined = v1::AuditAnswer::default();
-    let mut gaps_of_each = Vec::new();
+    let mut merged = v1::AuditAnswer::default();
+    let mut gaps_by_manager = Vec::new();
     for (member, mut answer) in [(manager.own.member, own?)].into_iter().chain(others) {
-        let name = manager.view(by, |state| {
-            let known = state.members().get(&member)?;
-            Some(format!("{} ({})", known.hostname, known.address))
+        let name = manager.view(by, |state| match state.members().get(&member) {
+            Some(member) => format!("{} ({})", member.hostname, member.address),
+            None => member.to_string(),
         });
-        let name = name.unwrap_or_else(|| member.to_string());
-        answer.gaps.iter_mut().for_each(|gap| gap.why = format!("manager {name} {}", gap.why));
-        joined.is_known |= answer.is_known;
-        joined.rows.append(&mut answer.rows);
-        if joined.notes.is_empty() {
-            joined.notes = answer.notes;
+        for gap in &mut answer.gaps {
+            gap.why = format!("manager {name} {}", gap.why);
         }
-        gaps_of_each.push(answer.gaps);
+        merged.is_known |= answer.is_known;
+        merged.rows.append(&mut answer.rows);
+        if merged.notes.is_empty() {
+            merged.notes = answer.notes;
+        }
+        gaps_by_manager.push(answer.gaps);
     }
-    joined.gaps = remaining_gaps(question, gaps_of_each);
-    joined.gaps.extend(removed_manager(manager, by, question));
+    merged.gaps = remaining_gaps(question, gaps_by_manager);
+    merged.gaps.extend(removed_manager_gap(manager, by, question));
     if is_about_reads(question) {
-        joined.gaps.extend(silent_nodes(manager, by, question).await);
+        merged.gaps.extend(silent_node_gaps(manager, by, question).await);
     }
     match question.kind() {
-        AuditKind::Changes => merge_changes(&mut joined),
-        kind => joined.rows = merge_rows(kind, joined.rows),
+        AuditKind::Changes => merge_changes(&mut merged),
+        kind => merged.rows = merge_rows(kind, merged.rows),
     }
-    Ok(joined)
+    Ok(merged)
 }
 
-pub(crate) fn gap(until: u64, why: impl Into<String>) -> v1::AuditGap {
-    v1::AuditGap { until, why: why.into(), only_changes: false }
+pub(crate) fn gap(until: u64, reason: impl Into<String>) -> v1::AuditGap {
+    v1::AuditGap { until, why: reason.into(), only_changes: false }
 }
 
 fn is_about_reads(question: &v1::AuditQuestion) -> bool {
-    [AuditKind::Reads, AuditKind::Unused].contains(&question.kind())
+    matches!(question.kind(), AuditKind::Reads | AuditKind::Unused)
 }
 
-/// Whether the answer needs lines that only one manager has.
+/// Whether the answer depends on events that only one manager logs.
 fn needs_all_managers(question: &v1::AuditQuestion) -> bool {
     is_about_reads(question) || !question.actor.is_empty()
 }
 
-/// What another manager's answer is worth.
-fn usable_part(
+/// Replaces a peer's failed or unreliable answer with a gap.
+fn answer_or_gap(
     member: u64,
     answer: Result<v1::AuditAnswer, Status>,
     question: &v1::AuditQuestion,
     scope: &Scope,
 ) -> v1::AuditAnswer {
-    let why = match answer {
+    let reason = match answer {
         Ok(answer) if answer.is_from_events => return answer,
-        // Release 0.3 applied a scope to its sentences, and missed some names.
+        // Release 0.3 applies a scope to rendered text, and misses some names.
         Ok(_) if scope.is_limited() => OLDER_RELEASE,
         Ok(mut answer) => {
-            // It also missed some ways in which an operator redirects secrets.
+            // It also misses some ways in which an operator redirects secrets.
             if question.kind() == AuditKind::Exposed && !question.actor.is_empty() {
                 answer
                     .gaps
@@ -115,28 +116,30 @@ fn usable_part(
             }
         }
     };
-    v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, why)], ..Default::default() }
+    v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, reason)], ..Default::default() }
 }
 
-/// For the changes, the manager with the longest complete history is enough.
+/// The gaps that no other manager's log covers. For changes, the longest complete log is enough.
 fn remaining_gaps(
     question: &v1::AuditQuestion,
-    of_each: Vec<Vec<v1::AuditGap>>,
+    gaps_by_manager: Vec<Vec<v1::AuditGap>>,
 ) -> Vec<v1::AuditGap> {
     let mut gaps = Vec::new();
     if needs_all_managers(question) {
-        gaps.extend(of_each.iter().flatten().filter(|gap| !gap.only_changes).cloned());
+        gaps.extend(gaps_by_manager.iter().flatten().filter(|gap| !gap.only_changes).cloned());
     }
     if !is_about_reads(question) {
-        let end = |gaps: &Vec<v1::AuditGap>| gaps.iter().map(|gap| gap.until).max();
-        let mut best = of_each.into_iter().min_by_key(end).unwrap_or_default();
+        let mut best = gaps_by_manager
+            .into_iter()
+            .min_by_key(|gaps| gaps.iter().map(|gap| gap.until).max())
+            .unwrap_or_default();
         best.retain(|gap| !gaps.contains(gap));
         gaps.append(&mut best);
     }
     gaps
 }
 
-fn removed_manager<A: Action>(
+fn removed_manager_gap<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     question: &v1::AuditQuestion,
@@ -147,24 +150,26 @@ fn removed_manager<A: Action>(
     } else {
         (question.since, removed_at)
     };
-    (needs_all_managers(question) && removed_at >= since)
-        .then(|| gap(until, "a manager was removed, and its audit with it"))
+    if !needs_all_managers(question) || removed_at < since {
+        return None;
+    }
+    Some(gap(until, "a manager was removed, and its audit with it"))
 }
 
-/// Leaves one row for each change, the oldest first.
+/// Keeps one row per change, oldest first.
 fn merge_changes(answer: &mut v1::AuditAnswer) {
     let rows = &mut answer.rows;
-    // Of two lines for one change, that of the newer release has more to say.
+    // Keep the longest row of each change: newer releases log more detail.
     rows.sort_by_key(|row| Reverse((row.index, row.first, row.text.len())));
     rows.dedup_by_key(|row| (row.index, row.first));
-    if let Some(left_out) = rows.get(MAX_CHANGES) {
-        answer.gaps.push(gap(left_out.first, format!("the cluster {TOO_MANY_CHANGES}")));
+    if let Some(first_omitted) = rows.get(MAX_CHANGES) {
+        answer.gaps.push(gap(first_omitted.first, format!("the cluster {TOO_MANY_CHANGES}")));
     }
     rows.truncate(MAX_CHANGES);
     rows.reverse();
 }
 
-/// Joins the rows that differ only in their times, counts and, unless they are reads, versions.
+/// Merges the rows that differ only in their times, counts and, unless they are reads, versions.
 fn merge_rows(kind: AuditKind, rows: Vec<v1::AuditRow>) -> Vec<v1::AuditRow> {
     let mut merged = BTreeMap::<_, v1::AuditRow>::new();
     for row in rows {
@@ -172,21 +177,21 @@ fn merge_rows(kind: AuditKind, rows: Vec<v1::AuditRow>) -> Vec<v1::AuditRow> {
         let subject = [&row.secret, &row.secret_id, &row.service, &row.node_id].map(String::clone);
         let rest =
             [&row.program, &row.outcome, &row.action, &row.actor, &row.text].map(String::clone);
-        let known = merged.entry((subject, version, rest)).or_insert_with(|| row.clone());
-        known.first = known.first.min(row.first);
-        known.last = known.last.max(row.last);
-        known.count = known.count.max(row.count);
-        known.is_in_use |= row.is_in_use;
-        let versions: BTreeSet<u64> = known.versions.iter().copied().chain(row.versions).collect();
-        known.versions = versions.into_iter().collect();
+        let entry = merged.entry((subject, version, rest)).or_insert_with(|| row.clone());
+        entry.first = entry.first.min(row.first);
+        entry.last = entry.last.max(row.last);
+        entry.count = entry.count.max(row.count);
+        entry.is_in_use |= row.is_in_use;
+        let versions: BTreeSet<u64> = entry.versions.iter().copied().chain(row.versions).collect();
+        entry.versions = versions.into_iter().collect();
     }
     let mut rows: Vec<_> = merged.into_values().collect();
     rows.sort_by_key(|row| row.first);
     rows
 }
 
-/// The nodes that may have reads of which no manager knows.
-async fn silent_nodes<A: Action>(
+/// Reports the nodes that may have unreported reads, with one gap per reason.
+async fn silent_node_gaps<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     question: &v1::AuditQuestion,
@@ -201,20 +206,25 @@ async fn silent_nodes<A: Action>(
                 continue;
             }
             let session = sessions.view(node.id);
-            // Managers before 0.4 do not tell the level of a session, and cluster level 0 stores none.
-            let why = if !session.connected {
+            // Managers before 0.4 do not report the level of a session, and cluster level 0 stores
+            // none.
+            let reason = if !session.connected {
                 "is not connected, and may have reads to report"
             } else if session.peer.level.max(node.level) < READS_LEVEL {
                 "runs a release before 0.3, which reports no reads"
             } else {
                 continue;
             };
-            silent.entry(why).or_default().push(node.hostname.clone());
+            silent.entry(reason).or_default().push(node.hostname.clone());
         }
     });
-    let describe = |(why, names): (&str, Vec<String>)| {
-        let more = (names.len() > 1).then(|| format!(", like {} more,", names.len() - 1));
-        gap(Gap::ALWAYS, format!("node {}{} {why}", names[0], more.unwrap_or_default()))
-    };
-    silent.into_iter().map(describe).collect()
+    let mut gaps = Vec::new();
+    for (reason, names) in silent {
+        let text = match names.len() - 1 {
+            0 => format!("node {} {reason}", names[0]),
+            more => format!("node {}, like {more} more, {reason}", names[0]),
+        };
+        gaps.push(gap(Gap::ALWAYS, text));
+    }
+    gaps
 }

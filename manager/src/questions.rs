@@ -1,4 +1,4 @@
-//! Sends a question about reads to the nodes of this manager, and collects their answers.
+//! Polls the nodes connected to this manager for their reads, and collects the answers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,34 +15,33 @@ use tonic::Status;
 /// How long a node may take to answer. Other managers wait for this one a little longer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
-type Parts = Result<v1::AssignmentPart, Status>;
+type StreamItem = Result<v1::AssignmentPart, Status>;
 
-/// The nodes of this manager that answer questions, and the questions that wait for answers.
+/// The nodes that can be polled, and the polls in flight.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeQuestions(Arc<Mutex<Table>>);
 
 #[derive(Debug, Default)]
 struct Table {
-    nodes: HashMap<NodeId, mpsc::WeakSender<Parts>>,
-    asked: HashMap<u64, mpsc::UnboundedSender<(NodeId, v1::ReadsAnswer)>>,
-    next: u64,
+    nodes: HashMap<NodeId, mpsc::WeakSender<StreamItem>>,
+    pending: HashMap<u64, mpsc::UnboundedSender<(NodeId, v1::ReadsAnswer)>>,
+    last_number: u64,
 }
 
 impl NodeQuestions {
-    /// Sends questions to this node through its stream of assignments.
-    pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<Parts>) {
+    /// Registers the assignment stream through which `node` is polled.
+    pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<StreamItem>) {
         self.0.lock().nodes.insert(node, stream.downgrade());
     }
 
-    /// Takes a node's answer in.
     pub(crate) fn answered(&self, node: NodeId, answer: v1::ReadsAnswer) {
-        if let Some(asked) = self.0.lock().asked.get(&answer.question) {
+        if let Some(pending) = self.0.lock().pending.get(&answer.question) {
             // Nobody waits for a late answer.
-            let _late = asked.send((node, answer));
+            let _late = pending.send((node, answer));
         }
     }
 
-    /// Asks those of the nodes that are connected to this manager.
+    /// Polls those of `nodes` that are connected to this manager.
     pub(crate) async fn ask(
         &self,
         question: v1::ReadsQuestion,
@@ -52,32 +51,32 @@ impl NodeQuestions {
         let (number, streams) = {
             let mut table = self.0.lock();
             table.nodes.retain(|_, stream| stream.strong_count() > 0);
-            table.next += 1;
-            let number = table.next;
-            table.asked.insert(number, sender);
-            let asked = table.nodes.iter().filter(|(node, _)| nodes.contains(node));
-            (number, asked.filter_map(|(_, stream)| stream.upgrade()).collect::<Vec<_>>())
+            table.last_number += 1;
+            let number = table.last_number;
+            table.pending.insert(number, sender);
+            let selected = table.nodes.iter().filter(|(node, _)| nodes.contains(node));
+            (number, selected.filter_map(|(_, stream)| stream.upgrade()).collect::<Vec<_>>())
         };
         let question = Some(v1::ReadsQuestion { number, ..question });
         let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
-        let mut told = NodeAnswers::default();
+        let mut result = NodeAnswers::default();
         let count = streams.len();
         // A node whose stream is stuck must not hide the answers of the others.
-        let asked = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
-        let heard = async {
-            while told.0.len() < count
+        let send = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
+        let receive = async {
+            while result.0.len() < count
                 && let Some((node, reads)) = answers.recv().await
             {
-                told.0.insert(node, reads);
+                result.0.insert(node, reads);
             }
         };
-        let _late = timeout(ANSWER_TIMEOUT, async { tokio::join!(asked, heard) }).await;
-        self.0.lock().asked.remove(&number);
-        told
+        let _late = timeout(ANSWER_TIMEOUT, async { tokio::join!(send, receive) }).await;
+        self.0.lock().pending.remove(&number);
+        result
     }
 }
 
-/// The answers of the nodes that have answered.
+/// The result of a poll. Nodes that did not answer are absent.
 #[derive(Debug, Default)]
 pub(crate) struct NodeAnswers(pub(crate) BTreeMap<NodeId, v1::ReadsAnswer>);
 
@@ -90,10 +89,12 @@ impl NodeAnswers {
         self.0.get(&node)
     }
 
-    /// What each task has read of the one secret of the question, by the task's node and id.
+    /// Indexes the reads by node and task. Only for a poll about a single secret.
     pub(crate) fn by_task(&self) -> HashMap<(NodeId, TaskId), &v1::SecretReads> {
-        let all = self.all().flat_map(|(node, it)| it.reads.iter().map(move |reads| (node, reads)));
-        all.filter_map(|(node, reads)| Some(((node, reads.task.parse().ok()?), reads))).collect()
+        self.all()
+            .flat_map(|(node, answer)| answer.reads.iter().map(move |reads| (node, reads)))
+            .filter_map(|(node, reads)| Some(((node, reads.task.parse().ok()?), reads)))
+            .collect()
     }
 }
 
@@ -123,9 +124,9 @@ mod tests {
             );
         });
         let all = [node(1), node(2), node(3)].into();
-        let told = questions.ask(v1::ReadsQuestion::default(), &all).await;
-        assert_eq!(told.0[&node(1)].reads[0].version, 7);
-        assert_eq!((told.of_node(node(2)), told.of_node(node(3))), (None, None));
+        let result = questions.ask(v1::ReadsQuestion::default(), &all).await;
+        assert_eq!(result.0[&node(1)].reads[0].version, 7);
+        assert_eq!((result.of_node(node(2)), result.of_node(node(3))), (None, None));
         // Its stream has ended.
         drop(first);
         assert!(questions.ask(v1::ReadsQuestion::default(), &[node(1)].into()).await.0.is_empty());

@@ -1,8 +1,10 @@
-//! Asks nodes what their tasks have read.
+//! Polls nodes across the cluster for what their tasks have read.
 //!
-//! Nodes keep this to themselves until somebody asks, because tasks may open their secrets thousands of
-//! times a second. Invariant: a node can speak only about its own tasks, and a node that does not answer
-//! in time is missing in the result.
+//! Nodes report this only on request, because tasks may open their secrets thousands of times a
+//! second.
+//!
+//! Invariant: a node can report only on its own tasks, and a node that does not answer in time is
+//! absent from the result.
 
 mod inquiry;
 mod records;
@@ -20,31 +22,39 @@ use crate::manager::Manager;
 use crate::other_managers;
 use crate::questions::NodeAnswers;
 
-/// The ends that a node reports after the current versions of their secrets.
+/// The exits in a node's answer that happened since the secret's version became current.
 pub(crate) fn current_ends(
     state: &State,
     node: NodeId,
     answer: &v1::ReadsAnswer,
 ) -> impl Iterator<Item = v1::ProgramEnd> {
-    answer.ends.iter().filter_map(move |end| {
-        let secret = state.secrets().get(&end.secret.parse().ok()?)?;
-        // The state remembers only a few ended tasks. Their times are better, because they come from the
-        // managers' clocks.
-        let task = state.tasks().get(&end.task.parse().ok()?).filter(|task| task.node == node);
+    answer.ends.iter().filter_map(move |exit| {
+        let secret = state.secrets().get(&exit.secret.parse().ok()?)?;
+        // The state remembers only a few ended tasks. Their times are better, because they come
+        // from the managers' clocks.
+        let task = state.tasks().get(&exit.task.parse().ok()?).filter(|task| task.node == node);
         let since = secret.current_since();
-        let is_recent =
-            task.map_or(end.at >= since.0, |it| it.end.as_ref().is_none_or(|end| end.at >= since));
-        (end.version == secret.current.get() && is_recent).then(|| v1::ProgramEnd {
+        let (is_recent, started_at) = match task {
+            Some(task) => (task.end.as_ref().is_none_or(|end| end.at >= since), task.claimed_at.0),
+            None => (exit.at >= since.0, exit.started_at),
+        };
+        if exit.version != secret.current.get() || !is_recent {
+            return None;
+        }
+        Some(v1::ProgramEnd {
             is_in_rollout: state.joins_rollouts(node),
-            hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
-            ran_before: end.ran_before
-                && task.map_or(end.started_at, |it| it.claimed_at.0) < since.0,
-            ..end.clone()
+            hostname: state
+                .nodes()
+                .get(&node)
+                .map(|node| node.hostname.clone())
+                .unwrap_or_default(),
+            ran_before: exit.ran_before && started_at < since.0,
+            ..exit.clone()
         })
     })
 }
 
-/// Asks these nodes, also those of other managers.
+/// Polls `nodes`, including those connected to other managers.
 pub(crate) async fn gather(
     manager: &Manager,
     question: v1::ReadsQuestion,
@@ -55,9 +65,9 @@ pub(crate) async fn gather(
         shown_on: nodes.iter().map(ToString::to_string).collect(),
         ..v1::SessionsRequest::default()
     };
-    let here = manager.questions.ask(question, nodes);
-    let (mut told, there) = tokio::join!(here, other_managers::ask_all(manager, request));
-    for node in there.into_iter().flat_map(|(_, reply)| reply.told) {
+    let local = manager.questions.ask(question, nodes);
+    let (mut answers, remote) = tokio::join!(local, other_managers::ask_all(manager, request));
+    for node in remote.into_iter().flat_map(|(_, reply)| reply.told) {
         let v1::NodeReads {
             node,
             reads,
@@ -83,22 +93,21 @@ pub(crate) async fn gather(
                 health,
                 unknown_services,
             };
-            told.0.entry(id).or_insert(answer);
+            answers.0.entry(id).or_insert(answer);
         }
     }
-    told
+    answers
 }
 
-/// Answers another manager that asks for what the tasks of this manager's nodes have read.
+/// Polls this manager's nodes on behalf of another manager.
 pub(crate) async fn tell(
     manager: &Manager,
     question: &v1::ReadsQuestion,
     nodes: &[String],
 ) -> v1::SessionsReply {
     let nodes = nodes.iter().filter_map(|node| node.parse().ok()).collect();
-    let told = manager.questions.ask(question.clone(), &nodes).await;
-    let told = told.0.into_iter();
-    let told = told.map(|(node, answer)| {
+    let answers = manager.questions.ask(question.clone(), &nodes).await;
+    let reports = answers.0.into_iter().map(|(node, answer)| {
         let v1::ReadsAnswer {
             question: _,
             reads,
@@ -124,5 +133,5 @@ pub(crate) async fn tell(
             unknown_services,
         }
     });
-    v1::SessionsReply { told: told.collect(), ..v1::SessionsReply::default() }
+    v1::SessionsReply { told: reports.collect(), ..v1::SessionsReply::default() }
 }

@@ -1,6 +1,7 @@
 //! Gathers the observations from which `keyhole_evidence::rollout` judges services.
 //!
-//! Invariant: a node is asked only after it has confirmed the change, so its answer is about the new files.
+//! Invariant: a node is asked only after it has confirmed the change, so its answer is about the
+//! new files.
 
 mod pods;
 mod records;
@@ -18,18 +19,18 @@ use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 use crate::{clock, reads};
 
-/// How many services one question to the nodes is about.
 pub(crate) const SERVICES_PER_QUESTION: usize = 32;
 
-/// A rollout as it was when the nodes were asked, and what they have said.
+/// A rollout as it was when the nodes were polled, and their reports.
 pub(crate) struct ObservedRollout {
     pub(crate) rollout: Rollout,
     pub(crate) seen: Observation,
-    /// How long before the question the oldest report was made, in nanoseconds.
+    /// How long before the poll the oldest report was made, in nanoseconds.
     pub(crate) age: u64,
 }
 
-/// Whether the nodes also carry out the recorded restarts. Only the leader's own work makes them.
+/// Whether the nodes also perform the recorded restarts, which only the leader's background task
+/// may request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Show,
@@ -66,12 +67,15 @@ pub(crate) async fn observe<A: Action>(
     }
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
     for chunk in all.chunks_mut(SERVICES_PER_QUESTION) {
-        let nodes = nodes_to_ask(chunk, &sessions);
+        let nodes = nodes_to_poll(chunk, &sessions);
         let questions: BTreeMap<ServiceId, v1::HealthQuestion> = manager.view(by, |state| {
             chunk
                 .iter()
-                .filter_map(|one| {
-                    Some((one.rollout.service, question(state, &one.rollout, purpose)?))
+                .filter_map(|observed| {
+                    Some((
+                        observed.rollout.service,
+                        health_request(state, &observed.rollout, purpose)?,
+                    ))
                 })
                 .collect()
         });
@@ -99,8 +103,8 @@ pub(crate) async fn observe<A: Action>(
     all
 }
 
-/// Also sorts out the nodes that are offline.
-fn nodes_to_ask(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -> BTreeSet<NodeId> {
+/// Also moves the disconnected nodes from `silent` to `offline`.
+fn nodes_to_poll(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -> BTreeSet<NodeId> {
     let mut connected = BTreeSet::new();
     let mut behind = BTreeSet::new();
     for ObservedRollout { rollout, seen, .. } in rollouts {
@@ -120,19 +124,23 @@ fn nodes_to_ask(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) ->
     &connected - &behind
 }
 
-fn question(state: &State, rollout: &Rollout, purpose: Purpose) -> Option<v1::HealthQuestion> {
+fn health_request(
+    state: &State,
+    rollout: &Rollout,
+    purpose: Purpose,
+) -> Option<v1::HealthQuestion> {
     let service = state.services().get(&rollout.service)?;
     let patterns = state.read_patterns(service.id);
     let secrets = rollout
         .secrets
         .iter()
         .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().record()));
-    let of_nodes = rollout.ordered().filter(|replica| replica.platform != Platform::Pod);
+    let restarted_by_nodes = rollout.ordered().filter(|replica| replica.platform != Platform::Pod);
     Some(v1::HealthQuestion {
         service: service.name.to_string(),
         change: rollout.change.revision.index,
         secrets: secrets.collect(),
-        orders: of_nodes
+        orders: restarted_by_nodes
             .map(|replica| v1::RestartOrder {
                 task: replica.task.to_string(),
                 run: replica.run.clone(),

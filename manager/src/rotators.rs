@@ -1,5 +1,5 @@
-//! The secrets for which rotators have lately reported to this manager. This is not replicated, because a
-//! rotator reports every few seconds.
+//! The rotators' recent reports to this manager. They are not replicated, because a rotator reports
+//! every few seconds.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::Watch;
 use parking_lot::Mutex;
 
-/// A rotator that has missed three reports is taken to be gone.
+/// A rotator that has missed three reports is considered gone.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the last success of a section is remembered after its rotator has gone.
@@ -18,11 +18,11 @@ const SECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Two rotators of a section may read different stores, and one must not hide the other's problem.
 type ReportsByStore = BTreeMap<String, (Instant, v1::SectionReport)>;
 
-/// The last reports, each with the time at which it came.
+/// The latest reports, each with its arrival time.
 #[derive(Debug, Default)]
 pub(crate) struct RotatorReports {
     secrets: Mutex<BTreeMap<SecretName, (Instant, Watch)>>,
-    /// Whoever shows one of these checks that it is still about the current version.
+    /// Readers must check that an entry still refers to the current version.
     unproven: Mutex<BTreeMap<SecretName, v1::UnprovenCredential>>,
     sections: Mutex<BTreeMap<SectionName, ReportsByStore>>,
 }
@@ -39,7 +39,7 @@ impl RotatorReports {
     pub(crate) fn note_section(&self, section: SectionName, mut report: v1::SectionReport) {
         let mut sections = self.sections.lock();
         let reports = sections.entry(section).or_default();
-        // A rotator that has restarted knows no success yet.
+        // A restarted rotator has forgotten its last success.
         for (_, before) in reports.values() {
             report.last_success = report.last_success.max(before.last_success);
         }
@@ -51,11 +51,14 @@ impl RotatorReports {
         let mut sections = self.sections.lock();
         sections
             .retain(|_, reports| reports.values().any(|(at, _)| at.elapsed() < SECTION_TIMEOUT));
-        let report = |(at, report): &(Instant, v1::SectionReport)| v1::SectionReport {
-            is_followed: at.elapsed() < REPORT_TIMEOUT,
-            ..report.clone()
-        };
-        sections.values().flat_map(BTreeMap::values).map(report).collect()
+        sections
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|(at, report)| v1::SectionReport {
+                is_followed: at.elapsed() < REPORT_TIMEOUT,
+                ..report.clone()
+            })
+            .collect()
     }
 
     pub(crate) fn recent(&self) -> Vec<v1::WatchedSecret> {
@@ -63,14 +66,16 @@ impl RotatorReports {
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TIMEOUT);
         let mut unproven = self.unproven.lock();
         unproven.retain(|secret, _| reports.contains_key(secret));
-        let watched = |(secret, (_, watch)): (&SecretName, &(Instant, Watch))| v1::WatchedSecret {
-            secret: secret.to_string(),
-            every_seconds: watch.every_seconds,
-            is_unsandboxed: watch.is_unsandboxed,
-            is_loopback: watch.is_loopback,
-            is_paused: watch.is_paused,
-            unproven: unproven.get(secret).copied(),
-        };
-        reports.iter().map(watched).collect()
+        reports
+            .iter()
+            .map(|(secret, (_, watch))| v1::WatchedSecret {
+                secret: secret.to_string(),
+                every_seconds: watch.every_seconds,
+                is_unsandboxed: watch.is_unsandboxed,
+                is_loopback: watch.is_loopback,
+                is_paused: watch.is_paused,
+                unproven: unproven.get(secret).copied(),
+            })
+            .collect()
     }
 }

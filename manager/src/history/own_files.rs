@@ -1,4 +1,4 @@
-//! Answers a question from the files of this manager.
+//! Runs a query on this manager's own audit log.
 
 use std::io;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::manager::Manager;
 use crate::status::{internal, invalid};
 
 /// How long the lines of applied changes may take to reach the file.
-const LINES_TIMEOUT: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a question needs of the state. All of it is from one log index.
-enum Prepared {
+/// What a query needs from the state, all read at one log index.
+enum QueryInput {
     Changes,
     Reads(SecretNames),
     Unused(SecretNames),
@@ -37,28 +37,30 @@ pub(crate) async fn of_own_files<A: Action>(
     question: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
-    let _turn = manager.audit_scans.acquire().await;
-    let (index, query, prepared) = manager.view(by, |state| {
+    let _permit = manager.audit_scans.acquire().await;
+    let (index, query, input) = manager.view(by, |state| {
         let query = Query::new(state, question_in(question), scope.clone());
-        prepare(state, question).map(|prepared| (state.index(), query, prepared))
+        prepare(state, question).map(|input| (state.index(), query, input))
     })?;
     let is_written =
-        manager.wait_applied(by, index, LINES_TIMEOUT).await && manager.audit.waits().is_none();
+        manager.wait_applied(by, index, WRITE_TIMEOUT).await && manager.audit.waits().is_none();
     let files = AuditFiles(manager.audit.folder().into());
-    let mut answer = match prepared {
-        Prepared::Changes => answer_out(read(move || query.changes(&files)).await?, change_row),
-        Prepared::Reads(names) => {
-            answer_out(read(move || query.reads(&files, &names)).await?, read_row)
+    let mut answer = match input {
+        QueryInput::Changes => {
+            answer_out(spawn_scan(move || query.changes(&files)).await?, change_row)
         }
-        Prepared::Unused(names) => {
-            answer_out(read(move || query.used_grants(&files, &names)).await?, read_row)
+        QueryInput::Reads(names) => {
+            answer_out(spawn_scan(move || query.reads(&files, &names)).await?, read_row)
         }
-        Prepared::Access(present) => {
-            answer_out(read(move || query.lost_access(&files, present)).await?, access_row)
+        QueryInput::Unused(names) => {
+            answer_out(spawn_scan(move || query.used_grants(&files, &names)).await?, read_row)
         }
-        Prepared::Exposed(present) => {
+        QueryInput::Access(present) => {
+            answer_out(spawn_scan(move || query.lost_access(&files, present)).await?, access_row)
+        }
+        QueryInput::Exposed(present) => {
             let scan = move || query.exposed(&files, present).map(|answer| (query, answer));
-            let (query, Answer { found, mut gaps, is_known }) = read(scan).await?;
+            let (query, Answer { found, mut gaps, is_known }) = spawn_scan(scan).await?;
             manager.view(by, |state| {
                 let mut notes = found.notes(state, scope);
                 let found = found.rows(state, &query, &mut gaps);
@@ -71,10 +73,10 @@ pub(crate) async fn of_own_files<A: Action>(
                 v1::AuditAnswer { notes, ..answer }
             })
         }
-        Prepared::Tail => {
+        QueryInput::Tail => {
             let question = question.clone();
             let scope = scope.clone();
-            read(move || audit::tail(&files.0, &question, &scope)).await?
+            spawn_scan(move || audit::tail(&files.0, &question, &scope)).await?
         }
     };
     if !is_written {
@@ -83,30 +85,33 @@ pub(crate) async fn of_own_files<A: Action>(
     Ok(answer)
 }
 
-fn prepare(state: &State, question: &v1::AuditQuestion) -> Result<Prepared, Status> {
+fn prepare(state: &State, question: &v1::AuditQuestion) -> Result<QueryInput, Status> {
     Ok(match question.kind() {
-        AuditKind::Changes => Prepared::Changes,
-        AuditKind::Reads => Prepared::Reads(SecretNames::of(state)),
-        AuditKind::Unused => Prepared::Unused(SecretNames::of(state)),
+        AuditKind::Changes => QueryInput::Changes,
+        AuditKind::Reads => QueryInput::Reads(SecretNames::of(state)),
+        AuditKind::Unused => QueryInput::Unused(SecretNames::of(state)),
         AuditKind::Exposed => {
-            Prepared::Exposed(Present::of(state, given(&question.service).as_deref()))
+            QueryInput::Exposed(Present::of(state, non_empty(&question.service).as_deref()))
         }
-        AuditKind::Access => Prepared::Access(Present::of(state, None)),
-        AuditKind::Tail => Prepared::Tail,
+        AuditKind::Access => QueryInput::Access(Present::of(state, None)),
+        AuditKind::Tail => QueryInput::Tail,
         AuditKind::Unspecified => {
             return Err(invalid("this manager does not know the question; upgrade it"));
         }
     })
 }
 
-async fn read<T: Send + 'static>(
+async fn spawn_scan<T: Send + 'static>(
     scan: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    let scanned = tokio::task::spawn_blocking(scan).await.map_err(io::Error::other);
-    scanned.flatten().map_err(|error| internal("cannot read the audit", error))
+    tokio::task::spawn_blocking(scan)
+        .await
+        .map_err(io::Error::other)
+        .flatten()
+        .map_err(|error| internal("cannot read the audit", error))
 }
 
-fn given(text: &str) -> Option<String> {
+fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
@@ -114,11 +119,11 @@ fn question_in(question: &v1::AuditQuestion) -> Question {
     Question {
         since: question.since,
         until: (question.until != 0).then_some(question.until),
-        secret: given(&question.secret),
-        secret_id: given(&question.secret_id),
-        service: given(&question.service),
-        node: given(&question.node),
-        actor: given(&question.actor),
+        secret: non_empty(&question.secret),
+        secret_id: non_empty(&question.secret_id),
+        service: non_empty(&question.service),
+        node: non_empty(&question.node),
+        actor: non_empty(&question.actor),
     }
 }
 
@@ -173,10 +178,10 @@ fn read_row(row: ReadRow) -> v1::AuditRow {
 fn exposed_row(state: &State, row: ExposedRow) -> v1::AuditRow {
     let versions: Vec<u64> = row.versions.into_iter().collect();
     let id = row.secret_id.as_ref().and_then(|id| id.parse().ok());
-    let today = row.secret.parse().ok().and_then(|name| state.secret_id(&name));
+    let current_id = row.secret.parse().ok().and_then(|name| state.secret_id(&name));
     v1::AuditRow {
         is_in_use: id.is_some_and(|id| is_given_out(state, id, &versions)),
-        is_of_earlier_secret: today.is_some() && today != id,
+        is_of_earlier_secret: current_id.is_some() && current_id != id,
         secret: row.secret,
         secret_id: row.secret_id.unwrap_or_else(|| "gone".to_owned()),
         service: row.service.unwrap_or_default(),

@@ -13,10 +13,10 @@ use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 use crate::questions::NodeAnswers;
 
-/// How many questions a node gets at the same time.
-const CONCURRENT_QUESTIONS: usize = 8;
+/// How many polls a node receives at a time.
+const CONCURRENT_POLLS: usize = 8;
 
-/// What the managers and the nodes have said about one secret.
+/// What the managers and the nodes have reported about one secret.
 pub(crate) struct Inquiry {
     pub(crate) sessions: ClusterSessions,
     /// For each carrier of the secret, the nodes that were asked and their answers.
@@ -24,16 +24,17 @@ pub(crate) struct Inquiry {
 }
 
 impl Inquiry {
-    /// Asks the [`questions`](keyhole_evidence::questions) of a secret. `form` has the rest of each question.
+    /// Sends the [`questions`](keyhole_evidence::questions) for a secret. `template` supplies the other
+    /// fields of each request.
     pub(crate) async fn make(
         manager: &Manager,
-        form: &v1::ReadsQuestion,
+        template: &v1::ReadsQuestion,
         questions: BTreeMap<SecretId, BTreeSet<NodeId>>,
     ) -> Self {
-        // In this order, so that no node has looked at an older view than the one that it has confirmed.
+        // Sessions first, so that no node answers from a view older than its confirmed revision.
         let nodes = questions.values().flatten().copied().collect();
         let sessions = ClusterSessions::gather(manager, nodes).await;
-        let answers = gather_each(manager, form, questions.into_iter().collect()).await;
+        let answers = gather_each(manager, template, questions.into_iter().collect()).await;
         Self { sessions, answers }
     }
 
@@ -83,20 +84,23 @@ pub(crate) fn reported_holders<'a>(
     holders
 }
 
-/// Asks the nodes of each of these secrets about it. `form` has the rest of the question.
+/// Polls each secret's nodes about that secret. `template` supplies the other fields of the request.
 pub(crate) async fn gather_each(
     manager: &Manager,
-    form: &v1::ReadsQuestion,
+    template: &v1::ReadsQuestion,
     questions: Vec<(SecretId, BTreeSet<NodeId>)>,
 ) -> Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)> {
-    let ask = |(secret, nodes): (SecretId, BTreeSet<NodeId>)| async move {
-        let answers = if nodes.is_empty() {
-            NodeAnswers::default()
-        } else {
-            let question = v1::ReadsQuestion { secret: secret.to_string(), ..form.clone() };
-            super::gather(manager, question, &nodes).await
-        };
-        (secret, nodes, answers)
-    };
-    stream::iter(questions).map(ask).buffered(CONCURRENT_QUESTIONS).collect().await
+    stream::iter(questions)
+        .map(|(secret, nodes): (SecretId, BTreeSet<NodeId>)| async move {
+            let answers = if nodes.is_empty() {
+                NodeAnswers::default()
+            } else {
+                let question = v1::ReadsQuestion { secret: secret.to_string(), ..template.clone() };
+                super::gather(manager, question, &nodes).await
+            };
+            (secret, nodes, answers)
+        })
+        .buffered(CONCURRENT_POLLS)
+        .collect()
+        .await
 }

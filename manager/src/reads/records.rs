@@ -6,18 +6,22 @@ use keyhole_proto::v1;
 use keyhole_wire::records::{hold_kind_in, hold_kind_out};
 
 pub(super) fn answer_in(answer: &v1::ReadsAnswer) -> Answer {
-    let task = |reads: &v1::SecretReads| Some((reads.task.parse().ok()?, reads_in(reads)));
-    let service_read = |read: &v1::ServiceRead| {
-        let version = Version::new(read.version)?;
-        Some(ServiceRead { service: read.service.clone(), version, at: Timestamp(read.at) })
-    };
     let lost_at = answer.lost.map(|lost| lost.service_reads_at).filter(|at| *at != 0);
     Answer {
         is_complete: answer.complete,
-        tasks: answer.reads.iter().filter_map(task).collect(),
-        service_reads: answer.service_reads.iter().filter_map(service_read).collect(),
+        tasks: answer
+            .reads
+            .iter()
+            .filter_map(|reads| Some((reads.task.parse().ok()?, reads_in(reads))))
+            .collect(),
+        service_reads: answer.service_reads.iter().filter_map(service_read_in).collect(),
         reads_lost_at: lost_at.map(Timestamp),
     }
+}
+
+fn service_read_in(read: &v1::ServiceRead) -> Option<ServiceRead> {
+    let version = Version::new(read.version)?;
+    Some(ServiceRead { service: read.service.clone(), version, at: Timestamp(read.at) })
 }
 
 pub(super) fn reads_in(reads: &v1::SecretReads) -> TaskReads {

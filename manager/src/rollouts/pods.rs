@@ -1,4 +1,4 @@
-//! Adds what Kubernetes says to the nodes' reports about pods. Nodes have no access to its API.
+//! Adds pod statuses from the Kubernetes API, which nodes cannot access, to the nodes' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,24 +39,24 @@ pub(super) async fn add_statuses<A: Action>(
             }
             (pods, spec.and_then(|spec| spec.on_rotate()) == Some(OnRotate::Restart))
         });
-        if let Ok(working) = api
-            && let Err(error) = ask(working, &pods, evicts, seen).await
+        if let Ok(client) = api
+            && let Err(error) = add_pod_statuses(client, &pods, evicts, seen).await
         {
             api = Err(plain(&error.to_string()));
         }
-        if let Err(why) = &api {
+        if let Err(reason) = &api {
             seen.exits.retain(|exit| !pods.contains_key(&exit.id.task));
             for replica in
                 seen.replicas.iter_mut().filter(|replica| pods.contains_key(&replica.id.task))
             {
                 replica.health = Health::Unknown;
-                replica.detail = Some(why.clone());
+                replica.detail = Some(reason.clone());
             }
         }
     }
 }
 
-async fn ask(
+async fn add_pod_statuses(
     api: &KubernetesApi,
     pods: &BTreeMap<TaskId, Pod>,
     evicts: bool,

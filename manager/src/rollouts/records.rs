@@ -1,6 +1,6 @@
 //! Converts a node's report for `keyhole_evidence::rollout`.
 //!
-//! Invariant: a node speaks only about its own tasks, and only for a service that it has run.
+//! Invariant: a node reports only on its own tasks, and only for a service that it has run.
 
 use std::os::unix::process::ExitStatusExt;
 
@@ -13,7 +13,7 @@ use super::ObservedRollout;
 use crate::codec::{replica_in, revision_in};
 
 const MAX_TEXT_CHARS: usize = 320;
-/// A node keeps no more.
+/// The same limit as on the node.
 const MAX_EXITS: usize = 512;
 
 pub(super) fn add_report(
@@ -29,7 +29,7 @@ pub(super) fn add_report(
     *age = report.asked_at.saturating_sub(report.observed_at).max(*age);
     let now = seen.now;
     // The two clocks may differ by any amount.
-    let time = |at: u64| Timestamp(now.0.saturating_add(at).saturating_sub(report.asked_at));
+    let local_time = |at: u64| Timestamp(now.0.saturating_add(at).saturating_sub(report.asked_at));
     let run_in = |run: &Option<v1::RunReport>| {
         let run = run.as_ref()?;
         let id = replica_in(v1::ReplicaRef { node: node.to_string(), ..run.id.clone()? })?;
@@ -39,8 +39,12 @@ pub(super) fn add_report(
             .tasks()
             .get(&id.task)
             .is_none_or(|task| (task.node, task.service) == (node, rollout.service));
-        let receipt = Receipt { revision: revision_in(run.received), at: time(run.received_at) };
-        (is_own && id.platform != Platform::Pod).then(|| (id, time(run.started_at), receipt))
+        let receipt =
+            Receipt { revision: revision_in(run.received), at: local_time(run.received_at) };
+        if !is_own || id.platform == Platform::Pod {
+            return None;
+        }
+        Some((id, local_time(run.started_at), receipt))
     };
     for replica in &report.replicas {
         let Some((id, started_at, receipt)) = run_in(&replica.run) else { continue };
@@ -48,9 +52,9 @@ pub(super) fn add_report(
             id,
             started_at,
             receipt,
-            observed_at: time(report.observed_at),
+            observed_at: local_time(report.observed_at),
             health: health_in(replica.health()),
-            health_since: time(replica.health_since),
+            health_since: local_time(replica.health_since),
             detail: replica.detail.as_deref().map(plain),
             is_outdated: replica.is_outdated,
             has_read: replica.has_read,
@@ -63,7 +67,7 @@ pub(super) fn add_report(
             id,
             started_at,
             receipt,
-            at: time(at),
+            at: local_time(at),
             status: status_in(exit),
             is_restarted,
             can_start,
@@ -84,9 +88,9 @@ pub(super) fn add_report(
     }
 }
 
-/// Somebody else's text, fit for the replicated state and for a terminal.
+/// Makes untrusted text safe for the replicated state and for a terminal.
 pub(crate) fn plain(text: &str) -> String {
-    text.chars().filter(|letter| !letter.is_control()).take(MAX_TEXT_CHARS).collect()
+    text.chars().filter(|ch| !ch.is_control()).take(MAX_TEXT_CHARS).collect()
 }
 
 fn health_in(health: v1::ReplicaHealth) -> Health {
