@@ -1,7 +1,7 @@
-//! What the functions of a template do to a value.
+//! The template functions.
 //!
-//! Each function hands its output over piece by piece. It runs twice: to count the bytes, and to write them
-//! into locked memory.
+//! Each function streams its output to a callback. It runs twice: first to count the bytes, then to
+//! write them into locked memory.
 
 use std::collections::BTreeMap;
 
@@ -31,73 +31,85 @@ pub(super) fn apply(function: &TemplateFunction, value: &[u8]) -> Result<SecretB
 }
 
 fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
-    let refuse = |is_unfit: bool, why| if is_unfit { Err(ValueFault::Unfit(why)) } else { Ok(()) };
     match function {
         TemplateFunction::Field(key) => field(value, key, out)?,
         TemplateFunction::Trim => out(value.trim_ascii()),
         TemplateFunction::Base64 => {
             for bytes in value.chunks(3) {
-                let mut letters = [0; 4];
-                let length = STANDARD.encode_slice(bytes, &mut letters).unwrap_or_default();
-                out(&letters[..length]);
+                let mut symbols = [0; 4];
+                let length = STANDARD.encode_slice(bytes, &mut symbols).unwrap_or_default();
+                out(&symbols[..length]);
             }
         }
         TemplateFunction::Base64Decode => decode_base64(value, out)
             .ok_or(ValueFault::Unfit("is not Base64, which base64decode needs"))?,
         TemplateFunction::Properties => {
-            let unfit =
-                ValueFault::Unfit("is not UTF-8, which properties needs: put base64 before it");
-            properties(str::from_utf8(value).map_err(|_| unfit)?, out);
+            let text = str::from_utf8(value).map_err(|_| {
+                ValueFault::Unfit("is not UTF-8, which properties needs: put base64 before it")
+            })?;
+            properties(text, out);
         }
         TemplateFunction::Env => env(value, out)?,
         TemplateFunction::Json => {
-            let text = str::from_utf8(value);
-            json(
-                text.map_err(|_| {
-                    ValueFault::Unfit("is not UTF-8, which json needs: put base64 before it")
-                })?,
-                out,
-            );
+            let text = str::from_utf8(value).map_err(|_| {
+                ValueFault::Unfit("is not UTF-8, which json needs: put base64 before it")
+            })?;
+            json(text, out);
         }
-        // A space must not become `+`, which only forms decode.
-        TemplateFunction::Url => {
-            for byte in value {
-                match byte {
-                    b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                        out(&[*byte])
-                    }
-                    _ => out(&[b'%', digit(u32::from(*byte), 1), digit(u32::from(*byte), 0)]),
-                }
-            }
+        TemplateFunction::Url => url(value, out),
+        TemplateFunction::Sh => sh(value, out)?,
+        TemplateFunction::Dotenv => dotenv(value, out)?,
+        TemplateFunction::Pgpass => pgpass(value, out)?,
+    }
+    Ok(())
+}
+
+/// Percent-encodes `value`. A space must not become `+`, which only forms decode.
+fn url(value: &[u8], out: Output<'_>) {
+    for &byte in value {
+        match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => out(&[byte]),
+            _ => out(&[b'%', hex_digit(byte.into(), 1), hex_digit(byte.into(), 0)]),
         }
-        TemplateFunction::Sh => {
-            refuse(
-                value.contains(&0),
-                "has a NUL byte, which no shell can hold: put base64 before sh",
-            )?;
-            out(b"'");
-            escape_single_quotes(value, out);
-            out(b"'");
-        }
-        TemplateFunction::Dotenv => {
-            let has_pair = value.windows(2).any(|pair| pair == b"${" || pair == br"\\");
-            let has_sign = value.iter().any(|byte| b"'\r\0".contains(byte));
-            refuse(
-                has_pair || has_sign || value.ends_with(br"\") || str::from_utf8(value).is_err(),
-                r"has ', ${, \\, a last \, a carriage return or a byte that is no text, on which the readers of .env files disagree: choose another value, or use sh",
-            )?;
-            [b"'", value, b"'"].into_iter().for_each(out);
-        }
-        TemplateFunction::Pgpass => {
-            let has_break = value.iter().any(|byte| b"\n\r\0".contains(byte));
-            refuse(
-                has_break,
-                "has a line break or a NUL byte, which .pgpass cannot hold: put trim before pgpass",
-            )?;
-            value.iter().for_each(|byte| {
-                if br":\".contains(byte) { out(&[b'\\', *byte]) } else { out(&[*byte]) }
-            });
-        }
+    }
+}
+
+fn sh(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+    if value.contains(&0) {
+        return Err(ValueFault::Unfit(
+            "has a NUL byte, which no shell can hold: put base64 before sh",
+        ));
+    }
+    out(b"'");
+    escape_single_quotes(value, out);
+    out(b"'");
+    Ok(())
+}
+
+fn dotenv(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+    let is_ambiguous = value.windows(2).any(|pair| pair == b"${" || pair == br"\\")
+        || value.iter().any(|byte| b"'\r\0".contains(byte))
+        || value.ends_with(br"\")
+        || str::from_utf8(value).is_err();
+    if is_ambiguous {
+        return Err(ValueFault::Unfit(
+            r"has ', ${, \\, a last \, a carriage return or a byte that is no text, on which the readers of .env files disagree: choose another value, or use sh",
+        ));
+    }
+    out(b"'");
+    out(value);
+    out(b"'");
+    Ok(())
+}
+
+fn pgpass(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+    if value.iter().any(|byte| b"\n\r\0".contains(byte)) {
+        return Err(ValueFault::Unfit(
+            "has a line break or a NUL byte, which .pgpass cannot hold: put trim before pgpass",
+        ));
+    }
+    for byte in value {
+        if br":\".contains(byte) { out(&[b'\\', *byte]) } else { out(&[*byte]) }
     }
     Ok(())
 }
@@ -111,12 +123,12 @@ fn escape_single_quotes(text: &[u8], out: Output<'_>) {
 /// Accepts both alphabets, line breaks and missing padding.
 fn decode_base64(text: &[u8], out: Output<'_>) -> Option<()> {
     let end = text.iter().rposition(|byte| *byte != b'=' && !byte.is_ascii_whitespace())?;
-    let mut letters = text[..=end].iter().filter(|byte| !byte.is_ascii_whitespace()).peekable();
-    while letters.peek().is_some() {
+    let mut symbols = text[..=end].iter().filter(|byte| !byte.is_ascii_whitespace()).peekable();
+    while symbols.peek().is_some() {
         let mut group = [0; 4];
         let mut count = 0;
-        for letter in letters.by_ref().take(4) {
-            group[count] = match letter {
+        for symbol in symbols.by_ref().take(4) {
+            group[count] = match symbol {
                 b'-' => b'+',
                 b'_' => b'/',
                 other => *other,
@@ -171,19 +183,20 @@ fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
 
 fn unicode_escape(number: u32, out: Output<'_>) {
     out(br"\u");
-    out(&[3, 2, 1, 0].map(|place| digit(number, place)));
+    out(&[3, 2, 1, 0].map(|position| hex_digit(number, position)));
 }
 
-/// The hexadecimal digit at this place of a number, counted from the right.
-fn digit(number: u32, place: u32) -> u8 {
-    b"0123456789ABCDEF"[(number >> (4 * place) & 15) as usize]
+/// `position` counts from the least significant digit.
+fn hex_digit(number: u32, position: u32) -> u8 {
+    b"0123456789ABCDEF"[(number >> (4 * position) & 15) as usize]
 }
 
-/// YAML and TOML refuse more characters than JSON does, and YAML takes some for line breaks.
+/// Escapes more than JSON requires: YAML and TOML reject some characters, and YAML treats others as
+/// line breaks.
 fn json(text: &str, out: Output<'_>) {
     out(b"\"");
-    for letter in text.chars() {
-        match letter {
+    for ch in text.chars() {
+        match ch {
             '"' => out(br#"\""#),
             '\\' => out(br"\\"),
             '\n' => out(br"\n"),
@@ -193,8 +206,8 @@ fn json(text: &str, out: Output<'_>) {
             | '\u{2029}'
             | '\u{feff}'
             | '\u{fffe}'
-            | '\u{ffff}' => unicode_escape(letter.into(), out),
-            _ => out(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+            | '\u{ffff}' => unicode_escape(ch.into(), out),
+            _ => out(ch.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
     out(b"\"");
@@ -208,8 +221,8 @@ fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueFault> {
 /// The fields of a JSON object that are not `null`.
 fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     let value = strip_bom(value).trim_ascii_start();
-    // The library copies a text into its error, and each text that it decodes. So it sees only an object, and
-    // decodes only the keys.
+    // serde_json copies a string into its error, and copies each string that it decodes. So it is
+    // given only objects, and decodes only their keys.
     if !value.starts_with(b"{") {
         return None;
     }
@@ -218,7 +231,7 @@ fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     Some(fields)
 }
 
-/// A text gives its content. All else gives its JSON, so that a number keeps each digit.
+/// Writes a string unescaped, and anything else as raw JSON, so that a number keeps all its digits.
 fn field_content(json: &RawValue, out: Output<'_>) -> Result<(), ValueFault> {
     let found = json.get();
     match found.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
@@ -237,7 +250,7 @@ fn unescape(mut text: &str, out: Output<'_>) -> Option<()> {
     while let Some(at) = text.find('\\') {
         out(&text.as_bytes()[..at]);
         text = &text[at..];
-        let (letter, length) = match text[1..].chars().next()? {
+        let (ch, length) = match text[1..].chars().next()? {
             'b' => ('\x08', 2),
             'f' => ('\x0c', 2),
             'n' => ('\n', 2),
@@ -245,12 +258,12 @@ fn unescape(mut text: &str, out: Output<'_>) -> Option<()> {
             't' => ('\t', 2),
             'u' => {
                 let units = [unit(text), text.get(6..).and_then(unit)];
-                let letter = char::decode_utf16(units.into_iter().flatten()).next()?.ok()?;
-                (letter, 6 * letter.len_utf16())
+                let ch = char::decode_utf16(units.into_iter().flatten()).next()?.ok()?;
+                (ch, 6 * ch.len_utf16())
             }
             same => (same, 2),
         };
-        out(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        out(ch.encode_utf8(&mut [0; 4]).as_bytes());
         text = text.get(length..)?;
     }
     out(text.as_bytes());

@@ -1,25 +1,27 @@
-//! The functions against known answers. `tests/tests/quoting.rs` gives their results to real readers.
+//! Known-answer tests. `tests/tests/quoting.rs` passes the output to real parsers.
 
 use proptest::prelude::*;
 
 use super::*;
 
 /// The result and the number of warnings, or the fault.
-fn filled(template: &str, value: impl AsRef<[u8]>) -> Result<(String, usize), String> {
+fn render_with(template: &str, value: impl AsRef<[u8]>) -> Result<(String, usize), String> {
     let template = ParsedTemplate::parse(template.as_bytes()).unwrap();
     match fill(&template, |_| SecretBytes::joined(&[value.as_ref()])) {
-        Ok(it) => Ok((String::from_utf8_lossy(it.value.as_slice()).into(), it.newlines.len())),
+        Ok(output) => {
+            Ok((String::from_utf8_lossy(output.value.as_slice()).into(), output.newlines.len()))
+        }
         Err(FillError::Value(_, fault)) => Err(fault.to_string()),
         Err(other) => panic!("{other:?}"),
     }
 }
 
-fn through(functions: &str, value: impl AsRef<[u8]>) -> Result<String, String> {
-    filled(&format!("{{{{ secret `s` | {functions} }}}}"), value).map(|(text, _)| text)
+fn pipe(functions: &str, value: impl AsRef<[u8]>) -> Result<String, String> {
+    render_with(&format!("{{{{ secret `s` | {functions} }}}}"), value).map(|(text, _)| text)
 }
 
 #[test]
-fn each_function_writes_its_form() {
+fn each_function_produces_its_format() {
     let object = "\u{feff} {\"a.b\": 1.10, \"a\": {\"b\": 12345678901234567890123}, \"t\": \"\\ud83d\\ude00\\/\"}\r\n";
     for (functions, value, expected) in [
         ("field `a.b`", object, "1.10"),
@@ -35,13 +37,13 @@ fn each_function_writes_its_form() {
         ("env", r#"{"B": "it\u0027s", "A": 1, "C": null}"#, "A='1'\nB='it'\\''s'"),
         ("pgpass", r"a:b\c", r"a\:b\\c"),
     ] {
-        assert_eq!(through(functions, value).as_deref(), Ok(expected), "{functions}");
+        assert_eq!(pipe(functions, value).as_deref(), Ok(expected), "{functions}");
     }
 }
 
 #[test]
-fn a_fault_has_no_part_of_the_value() {
-    for (functions, value, words) in [
+fn errors_do_not_leak_the_value() {
+    for (functions, value, expected) in [
         ("field `a`", &b"\"hunter2\""[..], "not a JSON object"),
         ("field `a`", b"{\"a\": hunter2}", "not a JSON object"),
         ("field `a`", b"{\"a\": null, \"b\": \"hunter2\"}", "no field \"a\""),
@@ -56,11 +58,11 @@ fn a_fault_has_no_part_of_the_value() {
         ("pgpass", b"hunter2\n", "line break"),
         ("url", &[b' '; 200_000], "512,000"),
     ] {
-        let fault = through(functions, value).unwrap_err();
-        assert!(fault.contains(words) && !fault.contains("hunter2"), "{functions}: {fault}");
+        let fault = pipe(functions, value).unwrap_err();
+        assert!(fault.contains(expected) && !fault.contains("hunter2"), "{functions}: {fault}");
     }
-    assert!(filled("{{ secret `s` }}", [0; 512_000]).is_ok());
-    assert!(filled("{{ secret `s` }}\n", [0; 512_000]).is_err());
+    assert!(render_with("{{ secret `s` }}", [0; 512_000]).is_ok());
+    assert!(render_with("{{ secret `s` }}\n", [0; 512_000]).is_err());
 }
 
 #[test]
@@ -72,20 +74,20 @@ fn only_a_newline_that_ends_up_inside_a_line_gets_a_warning() {
         ("a\n{{ secret `s` }}\nb", "pw\n", 0),
         ("{{ secret `s` }}{{ secret `s` | json }}", "-----BEGIN\n-----END\n", 0),
     ] {
-        assert_eq!(filled(template, value).unwrap().1, warnings, "{template}");
+        assert_eq!(render_with(template, value).unwrap().1, warnings, "{template}");
     }
 }
 
 proptest! {
     #[test]
     fn base64decode_reverses_base64(bytes in prop::collection::vec(any::<u8>(), 1..40)) {
-        prop_assert_eq!(through("base64 | base64decode | url", &bytes), through("url", &bytes));
+        prop_assert_eq!(pipe("base64 | base64decode | url", &bytes), pipe("url", &bytes));
     }
 
     #[test]
     fn fields_and_json_agree_with_the_library(text: String, control in "[\0-\u{a0}]*") {
         let text = text + &control;
-        prop_assert_eq!(&through("field `a`", serde_json::json!({"a": text}).to_string()).unwrap(), &text);
-        prop_assert_eq!(serde_json::from_str::<String>(&through("json", &text).unwrap()).unwrap(), text);
+        prop_assert_eq!(&pipe("field `a`", serde_json::json!({"a": text}).to_string()).unwrap(), &text);
+        prop_assert_eq!(serde_json::from_str::<String>(&pipe("json", &text).unwrap()).unwrap(), text);
     }
 }
