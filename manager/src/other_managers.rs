@@ -1,5 +1,4 @@
-//! Asks the other managers which nodes are connected to them. The replicated state does not say
-//! this, so managers ask each other when they need to know.
+//! Polls the other managers for what is not replicated: their node sessions and their own health.
 //!
 //! Invariant: a manager that does not answer in time is left out, and its nodes count as not
 //! connected.
@@ -35,22 +34,21 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a manager may take to apply what another one already has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time between two questions to a manager that has to catch up.
-const ASK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a lagging manager is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The version of managers that do not tell their version.
-const SILENT_VERSION: &str = "0.1.0";
+/// The version of managers that do not report one.
+const FALLBACK_VERSION: &str = "0.1.0";
 
 /// The nodes that are connected to any manager, as of the moment when the managers were asked.
 #[derive(Debug)]
 pub(crate) struct ClusterSessions {
-    here: NodeSessions,
-    there: BTreeMap<NodeId, SessionView>,
-    /// What else each manager has answered, by the manager's Raft id. The nodes from the answers
-    /// are in `there`.
-    said: BTreeMap<u64, v1::SessionsReply>,
-    /// The nodes that were connected to a manager, with the time since then.
-    away: BTreeMap<NodeId, Duration>,
+    local: NodeSessions,
+    remote: BTreeMap<NodeId, SessionView>,
+    /// Each manager's reply by Raft id, without the nodes, which are moved to `remote`.
+    replies: BTreeMap<u64, v1::SessionsReply>,
+    /// The time since each node last disconnected from any manager.
+    offline: BTreeMap<NodeId, Duration>,
 }
 
 impl ClusterSessions {
@@ -58,74 +56,86 @@ impl ClusterSessions {
     /// secrets each node shows to its tasks.
     pub(crate) async fn gather(manager: &Manager, shown_on: BTreeSet<NodeId>) -> Self {
         let shown_on = shown_on.iter().map(ToString::to_string).collect();
-        Self::ask(manager, v1::SessionsRequest { shown_on, ..Default::default() }).await
+        Self::poll(manager, v1::SessionsRequest { shown_on, ..Default::default() }).await
     }
 
-    /// As [`Self::gather`], but also asks since when nodes are away.
+    /// As [`Self::gather`], but also collects the offline nodes and the rotators' reports.
     pub(crate) async fn gather_with_away(manager: &Manager) -> Self {
-        let mut all =
-            Self::ask(manager, v1::SessionsRequest { away: true, ..Default::default() }).await;
-        let there = all.said.values_mut().flat_map(|said| std::mem::take(&mut said.away));
-        let there = there
-            .filter_map(|away| Some((away.node.parse().ok()?, Duration::from_millis(away.millis))));
-        let there: Vec<_> = there.collect();
-        let own = all.said.entry(manager.own.member).or_default();
+        let request = v1::SessionsRequest { away: true, ..Default::default() };
+        let mut sessions = Self::poll(manager, request).await;
+        let own = sessions.replies.entry(manager.own.member).or_default();
         own.watched = manager.rotators.recent();
         own.sections = manager.rotators.sections();
-        for (node, time) in there.into_iter().chain(manager.sessions.away()) {
-            let known = all.away.entry(node).or_insert(time);
-            *known = time.min(*known);
+
+        let remote = sessions
+            .replies
+            .values_mut()
+            .flat_map(|reply| std::mem::take(&mut reply.away))
+            .filter_map(|offline| {
+                Some((offline.node.parse().ok()?, Duration::from_millis(offline.millis)))
+            });
+        for (node, duration) in remote.chain(manager.sessions.away()) {
+            let shortest = sessions.offline.entry(node).or_insert(duration);
+            *shortest = duration.min(*shortest);
         }
-        all
+        sessions
     }
 
-    async fn ask(manager: &Manager, request: v1::SessionsRequest) -> Self {
-        let mut there = BTreeMap::new();
-        let mut said = BTreeMap::from([(manager.own.member, of_itself(manager))]);
+    async fn poll(manager: &Manager, request: v1::SessionsRequest) -> Self {
+        let mut remote = BTreeMap::new();
+        let mut replies = BTreeMap::from([(manager.own.member, local_report(manager))]);
         for (member, mut reply) in ask_all(manager, request).await {
             let nodes = std::mem::take(&mut reply.nodes);
-            there.extend(nodes.into_iter().filter_map(session_in));
-            said.insert(member, reply);
+            remote.extend(nodes.into_iter().filter_map(session_in));
+            replies.insert(member, reply);
         }
-        Self { here: manager.sessions.clone(), there, said, away: BTreeMap::new() }
+        Self { local: manager.sessions.clone(), remote, replies, offline: BTreeMap::new() }
     }
 
-    /// For how long a node has not been connected. `None` if it is connected, or if this is not
-    /// known: a manager that was started later may have had the node before its restart.
+    /// How long a node has been offline. `None` if it is connected, or if the duration is unknown
+    /// because a manager has restarted since, and may have served the node until then.
     pub(crate) fn away(&self, node: NodeId) -> Option<Duration> {
-        let time = *self.away.get(&node).filter(|_| !self.view(node).connected)?;
-        let knows = |said: &v1::SessionsReply| {
-            said.running_millis == 0 || Duration::from_millis(said.running_millis) >= time
-        };
-        self.said.values().all(knows).then_some(time)
+        let duration = *self.offline.get(&node)?;
+        if self.view(node).connected {
+            return None;
+        }
+        let none_restarted = self.replies.values().all(|reply| {
+            reply.running_millis == 0 || Duration::from_millis(reply.running_millis) >= duration
+        });
+        none_restarted.then_some(duration)
     }
 
     /// What is known about a node, from the manager that it is connected to.
     pub(crate) fn view(&self, node: NodeId) -> SessionView {
-        let here = self.here.view(node);
-        match self.there.get(&node) {
-            Some(there) if !here.connected => there.clone(),
-            _ => here,
+        let local = self.local.view(node);
+        match self.remote.get(&node) {
+            Some(remote) if !local.connected => remote.clone(),
+            _ => local,
         }
     }
 
     /// What rotators have reported to any manager. Only [`Self::gather_with_away`] asks for it.
     pub(crate) fn rotators(&self) -> BTreeMap<SecretName, &v1::WatchedSecret> {
-        let watched = self.said.values().flat_map(|said| &said.watched);
+        let watched = self.replies.values().flat_map(|reply| &reply.watched);
         watched.filter_map(|report| Some((report.secret.parse().ok()?, report))).collect()
     }
 
-    /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_with_away`] asks for that.
+    /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_with_away`]
+    /// asks for that.
     pub(crate) fn has_unsandboxed_rotator(&self) -> bool {
-        self.said.values().any(|said| {
-            said.watched.iter().any(|secret| secret.is_unsandboxed)
-                || said.sections.iter().any(|section| section.is_followed && section.is_unsandboxed)
+        self.replies.values().any(|reply| {
+            reply.watched.iter().any(|secret| secret.is_unsandboxed)
+                || reply
+                    .sections
+                    .iter()
+                    .any(|section| section.is_followed && section.is_unsandboxed)
         })
     }
 
-    /// The worst of the recent reports about each section with an external store. Only [`Self::gather_with_away`] asks for them.
+    /// The worst of the recent reports about each section with an external store. Only
+    /// [`Self::gather_with_away`] asks for them.
     pub(crate) fn sections(&self) -> BTreeMap<SectionName, v1::SectionReport> {
-        let mut reports: Vec<_> = self.said.values().flat_map(|said| &said.sections).collect();
+        let mut reports: Vec<_> = self.replies.values().flat_map(|reply| &reply.sections).collect();
         reports.sort_by_key(|report| {
             (
                 report.is_followed,
@@ -134,51 +144,59 @@ impl ClusterSessions {
                 report.last_success,
             )
         });
-        reports.into_iter().filter_map(|it| Some((it.section.parse().ok()?, it.clone()))).collect()
+        reports
+            .into_iter()
+            .filter_map(|report| Some((report.section.parse().ok()?, report.clone())))
+            .collect()
     }
 
-    /// What a manager is doing to its store, by its own report.
+    /// The status of a manager's database maintenance.
     pub(crate) fn store_work(&self, member: u64) -> &str {
-        self.said.get(&member).map_or("", |said| &said.store_work)
+        self.replies.get(&member).map_or("", |reply| &reply.store_work)
     }
 
     /// What a manager has found on its own machine.
     pub(crate) fn problems(&self, member: u64) -> &[v1::Problem] {
-        self.said.get(&member).map_or(&[], |said| &said.problems)
+        self.replies.get(&member).map_or(&[], |reply| &reply.problems)
     }
 
     /// Whether a manager runs with `--unlock-with`. `None` if it has not said so.
     pub(crate) fn has_unlock_program(&self, member: u64) -> Option<bool> {
-        self.said.get(&member)?.has_unlock_program
+        self.replies.get(&member)?.has_unlock_program
     }
 
-    /// Why managers would not unlock themselves, by their own reports.
+    /// The managers whose auto-unlock would fail, each with the reason.
     pub(crate) fn unlock_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
-        let all = self.said.iter().map(|(member, said)| (*member, said.unlock_trouble.as_str()));
-        all.filter(|(_, why)| !why.is_empty())
+        self.errors(|reply| &reply.unlock_trouble)
     }
 
     /// What the leader has found in Kubernetes.
     pub(crate) fn kubernetes_problems(&self) -> impl Iterator<Item = &v1::Problem> {
-        self.said.values().flat_map(|said| &said.kubernetes_problems)
+        self.replies.values().flat_map(|reply| &reply.kubernetes_problems)
     }
 
     /// What the managers cannot do in Kubernetes, by their own reports.
     pub(crate) fn kubernetes_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
-        let all =
-            self.said.iter().map(|(member, said)| (*member, said.kubernetes_trouble.as_str()));
-        all.filter(|(_, why)| !why.is_empty())
+        self.errors(|reply| &reply.kubernetes_trouble)
+    }
+
+    /// The managers that have set the error `field`, each with its text.
+    fn errors(&self, field: fn(&v1::SessionsReply) -> &str) -> impl Iterator<Item = (u64, &str)> {
+        self.replies
+            .iter()
+            .map(move |(member, reply)| (*member, field(reply)))
+            .filter(|(_, error)| !error.is_empty())
     }
 
     /// The version of a manager's program. `None` if the manager did not answer.
     pub(crate) fn version(&self, member: u64) -> Option<&str> {
-        let version = self.said.get(&member).map(|said| said.version.as_str());
-        version.map(|version| if version.is_empty() { SILENT_VERSION } else { version })
+        let version = self.replies.get(&member)?.version.as_str();
+        Some(if version.is_empty() { FALLBACK_VERSION } else { version })
     }
 
     /// The newest cluster level that a manager knows. `None` if the manager did not answer.
     pub(crate) fn level(&self, member: u64) -> Option<u32> {
-        self.said.get(&member).map(|said| said.level)
+        self.replies.get(&member).map(|reply| reply.level)
     }
 
     /// The managers whose secrets or settings differ from those of `manager`. All managers have the
@@ -189,19 +207,20 @@ impl ClusterSessions {
         by: &Authorized<A>,
     ) -> Vec<u64> {
         // Others may have applied entries that this manager gets in a moment.
-        manager.wait_applied(by, self.newest(), CATCH_UP_TIMEOUT).await;
-        let differs = |said: &v1::SessionsReply| {
-            let index = said.state_index;
-            let digest = said.state_digest;
-            digest != 0 && manager.differs(by, StateDigest { index, digest }) == Some(true)
-        };
-        let all = self.said.iter().filter(|(_, said)| differs(said));
-        all.map(|(member, _)| *member).collect()
+        manager.wait_applied(by, self.max_applied_index(), CATCH_UP_TIMEOUT).await;
+        let mut diverged = Vec::new();
+        for (member, reply) in &self.replies {
+            let state = StateDigest { index: reply.state_index, digest: reply.state_digest };
+            if state.digest != 0 && manager.differs(by, state) == Some(true) {
+                diverged.push(*member);
+            }
+        }
+        diverged
     }
 
     /// The last log entry that any manager has applied.
-    fn newest(&self) -> u64 {
-        self.said.values().map(|said| said.state_index).max().unwrap_or(0)
+    fn max_applied_index(&self) -> u64 {
+        self.replies.values().map(|reply| reply.state_index).max().unwrap_or(0)
     }
 
     /// The managers that answer, but do not apply what another one has applied. `known` is the last log
@@ -212,39 +231,41 @@ impl ClusterSessions {
         by: &Authorized<A>,
         known: u64,
     ) -> Vec<u64> {
-        if !manager.wait_applied(by, self.newest(), CATCH_UP_TIMEOUT).await {
+        if !manager.wait_applied(by, self.max_applied_index(), CATCH_UP_TIMEOUT).await {
             return vec![manager.own.member];
         }
-        let lagging = |all: &Self| -> Vec<u64> {
-            // Managers of version 0.1 do not tell their index.
-            let lags =
-                |said: &v1::SessionsReply| said.state_digest != 0 && said.state_index < known;
-            all.said.iter().filter(|(_, said)| lags(said)).map(|(member, _)| *member).collect()
-        };
-        let begin = Instant::now();
-        let mut found = lagging(self);
-        while !found.is_empty() && begin.elapsed() < CATCH_UP_TIMEOUT {
-            sleep(ASK_INTERVAL).await;
-            found = lagging(&Self::gather(manager, BTreeSet::new()).await);
+        let start = Instant::now();
+        let mut lagging = self.behind(known);
+        while !lagging.is_empty() && start.elapsed() < CATCH_UP_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+            lagging = Self::gather(manager, BTreeSet::new()).await.behind(known);
         }
-        found
+        lagging
     }
 
-    /// The managers that cannot write their audit, each with the reason.
+    /// The managers that have not applied `index`, except those of version 0.1, which report none.
+    fn behind(&self, index: u64) -> Vec<u64> {
+        self.replies
+            .iter()
+            .filter(|(_, reply)| reply.state_digest != 0 && reply.state_index < index)
+            .map(|(member, _)| *member)
+            .collect()
+    }
+
+    /// The managers that cannot write their audit log, each with the reason.
     pub(crate) fn audits_waiting(&self) -> impl Iterator<Item = (u64, &str)> {
-        let all = self.said.iter().map(|(member, said)| (*member, said.audit_waits.as_str()));
-        all.filter(|(_, why)| !why.is_empty())
+        self.errors(|reply| &reply.audit_waits)
     }
 
     /// How slow a manager's disk is, by its own report. Empty if the disk is fast enough.
     pub(crate) fn slow_disk(&self, member: u64) -> &str {
-        self.said.get(&member).map_or("", |said| &said.slow_disk)
+        self.replies.get(&member).map_or("", |reply| &reply.slow_disk)
     }
 
     /// How many nodes are connected to any manager.
     pub(crate) fn connected(&self) -> usize {
-        let mut nodes: BTreeSet<NodeId> = self.here.connected_nodes().into_iter().collect();
-        nodes.extend(self.there.keys());
+        let mut nodes: BTreeSet<NodeId> = self.local.connected_nodes().into_iter().collect();
+        nodes.extend(self.remote.keys());
         nodes.len()
     }
 }
@@ -262,36 +283,34 @@ pub(crate) async fn ask_all(
     manager: &Manager,
     request: v1::SessionsRequest,
 ) -> Vec<(u64, v1::SessionsReply)> {
-    let asked = manager.other_managers().into_iter().map(|(member, peer)| {
+    let calls = manager.other_managers().into_iter().map(|(member, peer)| {
         let request = request.clone();
-        async move { (member, timeout(ANSWER_TIMEOUT, ask(manager, member, &peer, request)).await) }
+        async move {
+            (member, timeout(ANSWER_TIMEOUT, poll_peer(manager, member, &peer, request)).await)
+        }
     });
-    let answer = |(member, answer)| match answer {
-        Ok(Ok(reply)) => Some((member, reply)),
-        Ok(Err(why)) => {
-            tracing::debug!(why, "a manager's sessions are not known");
-            None
+    let mut replies = Vec::new();
+    for (member, result) in join_all(calls).await {
+        match result {
+            Ok(Ok(reply)) => replies.push((member, reply)),
+            Ok(Err(reason)) => tracing::debug!(why = reason, "a manager's sessions are not known"),
+            Err(_elapsed) => tracing::debug!("a manager did not tell its sessions in time"),
         }
-        Err(_elapsed) => {
-            tracing::debug!("a manager did not tell its sessions in time");
-            None
-        }
-    };
-    join_all(asked).await.into_iter().filter_map(answer).collect()
+    }
+    replies
 }
 
-async fn ask(
+async fn poll_peer(
     manager: &Manager,
     member: u64,
     peer: &Peer,
     request: v1::SessionsRequest,
 ) -> Result<v1::SessionsReply, String> {
-    let question = |mut client: PeerClient<Channel>| {
+    let call = |mut client: PeerClient<Channel>| {
         let request = request.clone();
         async move { client.sessions(request).await }
     };
-    let reply = manager.peers().ask(member, peer, question).await;
-    reply.map_err(|status| status.message().to_owned())
+    manager.peers().ask(member, peer, call).await.map_err(|status| status.message().to_owned())
 }
 
 /// Parses another manager's answer and drops the result. Tests call this with arbitrary bytes.
@@ -304,11 +323,6 @@ pub fn read_sessions(bytes: &[u8]) -> io::Result<()> {
 /// Parses what another manager says about one node. Returns `None` if the node's id is invalid.
 /// Tasks with invalid content are left out.
 fn session_in(session: v1::NodeSession) -> Option<(NodeId, SessionView)> {
-    let task = |shown: v1::ShownTask| {
-        let grant = |grant: v1::ShownGrant| Some((GrantId(grant.id), Version::new(grant.version)?));
-        let grants: Option<Vec<_>> = shown.grants.into_iter().map(grant).collect();
-        Some((shown.task.parse::<TaskId>().ok()?, grants?))
-    };
     let view = SessionView {
         connected: true,
         peer: NodePeer {
@@ -318,13 +332,45 @@ fn session_in(session: v1::NodeSession) -> Option<(NodeId, SessionView)> {
             run: 0,
         },
         revision: revision_in(session.revision),
-        shown: ShownSecrets::There(Arc::new(session.shown.into_iter().filter_map(task).collect())),
+        shown: ShownSecrets::There(Arc::new(
+            session.shown.into_iter().filter_map(shown_task_in).collect(),
+        )),
     };
     Some((session.node.parse().ok()?, view))
 }
 
+fn shown_task_in(shown: v1::ShownTask) -> Option<(TaskId, Vec<(GrantId, Version)>)> {
+    let grants = shown
+        .grants
+        .into_iter()
+        .map(|grant| Some((GrantId(grant.id), Version::new(grant.version)?)))
+        .collect::<Option<_>>()?;
+    Some((shown.task.parse().ok()?, grants))
+}
+
+fn session_out(node: NodeId, view: SessionView, with_tasks: bool) -> v1::NodeSession {
+    let mut shown = Vec::new();
+    if with_tasks {
+        for (task, grants) in view.shown.tasks() {
+            let grants = grants
+                .into_iter()
+                .map(|(id, version)| v1::ShownGrant { id: id.0, version: version.get() })
+                .collect();
+            shown.push(v1::ShownTask { task: task.to_string(), grants });
+        }
+    }
+    v1::NodeSession {
+        node: node.to_string(),
+        address: view.peer.address,
+        version: view.peer.version,
+        level: view.peer.level,
+        revision: Some(revision_out(view.revision)),
+        shown,
+    }
+}
+
 /// What this manager reports about itself, without its nodes.
-fn of_itself(manager: &Manager) -> v1::SessionsReply {
+fn local_report(manager: &Manager) -> v1::SessionsReply {
     let audit_waits = manager.audit.waits().unwrap_or_default();
     let store_work = manager.store_work();
     let state = manager.digest();
@@ -364,43 +410,34 @@ pub(crate) fn tell(manager: &Manager, request: &v1::SessionsRequest) -> v1::Sess
         return v1::SessionsReply { other_run, ..v1::SessionsReply::default() };
     }
     let shown_on: BTreeSet<&str> = request.shown_on.iter().map(String::as_str).collect();
-    let session = |node: NodeId| {
-        let view = sessions.view(node);
-        let wanted = shown_on.contains(node.as_str());
-        let shown = if wanted { view.shown.tasks() } else { BTreeMap::new() };
-        let grant =
-            |(id, version): (GrantId, Version)| v1::ShownGrant { id: id.0, version: version.get() };
-        let task = |(task, grants): (TaskId, Vec<_>)| v1::ShownTask {
-            task: task.to_string(),
-            grants: grants.into_iter().map(grant).collect(),
-        };
-        v1::NodeSession {
-            node: node.to_string(),
-            address: view.peer.address,
-            version: view.peer.version,
-            level: view.peer.level,
-            revision: Some(revision_out(view.revision)),
-            shown: shown.into_iter().map(task).collect(),
-        }
-    };
-    let nodes = sessions.connected_nodes().into_iter().map(session).collect();
-    let away = if request.away { sessions.away() } else { Vec::new() };
-    let away = away.into_iter().map(|(node, time)| v1::AwayNode {
+    let nodes = sessions
+        .connected_nodes()
+        .into_iter()
+        .map(|node| session_out(node, sessions.view(node), shown_on.contains(node.as_str())))
+        .collect();
+    if !request.away {
+        return v1::SessionsReply { nodes, ..local_report(manager) };
+    }
+    let offline = sessions.away().into_iter().map(|(node, duration)| v1::AwayNode {
         node: node.to_string(),
-        millis: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+        millis: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
     });
-    let watched = if request.away { manager.rotators.recent() } else { Vec::new() };
-    let sections = if request.away { manager.rotators.sections() } else { Vec::new() };
-    v1::SessionsReply { nodes, away: away.collect(), watched, sections, ..of_itself(manager) }
+    v1::SessionsReply {
+        nodes,
+        away: offline.collect(),
+        watched: manager.rotators.recent(),
+        sections: manager.rotators.sections(),
+        ..local_report(manager)
+    }
 }
 
-/// Follows how far a change has been delivered to the nodes of the other managers.
+/// Tracks the delivery of a change to the nodes of the other managers.
 pub(crate) struct RemoteDelivery {
-    told: watch::Receiver<BTreeMap<u64, ManagerReport>>,
+    reports: watch::Receiver<BTreeMap<u64, ManagerReport>>,
     others: usize,
-    /// The first reports of the other managers are awaited only until this moment.
-    until: Instant,
-    _watching: JoinSet<()>,
+    /// When to stop waiting for the first reports.
+    deadline: Instant,
+    _watchers: JoinSet<()>,
 }
 
 /// The last report of one manager: for each node that is connected to it, whether the node has the
@@ -420,71 +457,83 @@ impl RemoteDelivery {
             revision: Some(revision_out(revision)),
             nodes: nodes.map(|node| node.to_string()).collect(),
         };
-        let (tell, told) = watch::channel(BTreeMap::new());
+        let (sender, reports) = watch::channel(BTreeMap::new());
         let others = manager.other_managers();
         let count = others.len();
-        let mut watching = JoinSet::new();
+        let mut watchers = JoinSet::new();
         for (member, peer) in others {
             let manager = manager.clone();
             let request = request.clone();
-            let tell = tell.clone();
-            watching.spawn(async move {
-                if let Err(why) = listen(&manager, member, &peer, request, &tell).await {
-                    tracing::debug!(member, why, "a manager does not tell how far its nodes are");
+            let sender = sender.clone();
+            watchers.spawn(async move {
+                if let Err(reason) = watch_peer(&manager, member, &peer, request, &sender).await {
+                    tracing::debug!(
+                        member,
+                        why = reason,
+                        "a manager does not tell how far its nodes are"
+                    );
                 }
-                tell.send_modify(|told| drop(told.insert(member, ManagerReport::default())));
+                sender
+                    .send_modify(|reports| drop(reports.insert(member, ManagerReport::default())));
             });
         }
-        Self { told, others: count, until: Instant::now() + ANSWER_TIMEOUT, _watching: watching }
+        Self {
+            reports,
+            others: count,
+            deadline: Instant::now() + ANSWER_TIMEOUT,
+            _watchers: watchers,
+        }
     }
 
     /// Whether a node that is connected to another manager has the change. `None` if no other
     /// manager has reported this node.
     pub(crate) fn has(&self, node: NodeId) -> Option<bool> {
-        let told = self.told.borrow();
-        let said = told.values().filter_map(|told| told.nodes.get(&node).copied());
-        said.reduce(|one, other| one || other)
+        self.reports
+            .borrow()
+            .values()
+            .filter_map(|report| report.nodes.get(&node).copied())
+            .reduce(|a, b| a || b)
     }
 
     /// Whether to wait for a manager that has not sent its first report yet.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.told.borrow().len() < self.others && Instant::now() < self.until
+        self.reports.borrow().len() < self.others && Instant::now() < self.deadline
     }
 
     /// Waits for the next report. If a manager has not sent its first report yet, this returns at
-    /// `until` at the latest.
+    /// `deadline` at the latest.
     pub(crate) async fn moved(&mut self) {
-        let until = self.until;
+        let deadline = self.deadline;
         let awaited = self.is_awaited();
         tokio::select! {
-            moved = self.told.changed() => if moved.is_err() {
+            changed = self.reports.changed() => if changed.is_err() {
                 // No other manager will send another report.
                 std::future::pending::<()>().await;
             },
-            () = sleep_until(until), if awaited => {}
+            () = sleep_until(deadline), if awaited => {}
         }
     }
 }
 
-async fn listen(
+async fn watch_peer(
     manager: &Manager,
     member: u64,
     peer: &Peer,
     request: v1::WatchSessionsRequest,
-    tell: &watch::Sender<BTreeMap<u64, ManagerReport>>,
+    sender: &watch::Sender<BTreeMap<u64, ManagerReport>>,
 ) -> Result<(), String> {
-    let said = |status: Status| status.message().to_owned();
-    let question = |mut client: PeerClient<Channel>| {
+    let error_text = |status: Status| status.message().to_owned();
+    let call = |mut client: PeerClient<Channel>| {
         let request = request.clone();
         async move { client.watch_sessions(request).await }
     };
-    let mut replies = manager.peers().ask(member, peer, question).await.map_err(said)?;
-    while let Some(reply) = replies.message().await.map_err(said)? {
+    let mut replies = manager.peers().ask(member, peer, call).await.map_err(error_text)?;
+    while let Some(reply) = replies.message().await.map_err(error_text)? {
         let parse = |ids: Vec<String>, has: bool| {
             ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, has)))
         };
         let nodes = parse(reply.delivered, true).chain(parse(reply.waiting, false)).collect();
-        tell.send_modify(|told| drop(told.insert(member, ManagerReport { nodes })));
+        sender.send_modify(|reports| drop(reports.insert(member, ManagerReport { nodes })));
     }
     Ok(())
 }
@@ -499,10 +548,10 @@ pub(crate) fn tell_progress(
     let nodes: Vec<NodeId> = request.nodes.iter().filter_map(|node| node.parse().ok()).collect();
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        let mut moves = sessions.subscribe();
+        let mut changes = sessions.subscribe();
         let mut last = None;
         loop {
-            moves.borrow_and_update();
+            changes.borrow_and_update();
             let mut reply = v1::WatchSessionsReply::default();
             for node in &nodes {
                 match sessions.has(*node, revision) {
@@ -519,7 +568,7 @@ pub(crate) fn tell_progress(
             }
             sessions::pause(nodes.len()).await;
             tokio::select! {
-                moved = moves.changed() => if moved.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
                 () = sender.closed() => return,
             }
         }
