@@ -1,5 +1,5 @@
 //! Decides who may do what. Each RPC is one action, and its handler needs an [`Authorized`] for
-//! that action. Only [`AuthorizationGate::authorize`] makes an [`Authorized`] for a caller.
+//! that action. Only [`AuthorizationGate::authorize`] creates an [`Authorized`] for a caller.
 //!
 //! Invariant: a certificate proves only the caller's id. At each call, the replicated state decides
 //! what this caller may do. Each refusal is recorded and counted.
@@ -27,13 +27,14 @@ use crate::raft::{RaftHandle, removed};
 
 /// Something that a caller can ask for, such as the rotation of a secret.
 pub trait Action: Send + Sync + 'static {
-    /// The action's name in the audit.
+    /// The action's name in the audit log.
     const NAME: &'static str;
     /// The kind of caller that may ask for this action.
     type Subject: Subject;
     /// Whether a manager needs the cluster's keys to do this action.
     const NEEDS_KEYS: bool;
-    /// The right that an operator needs for this action. `None` if the action is not for operators.
+    /// The permission that an operator needs for this action. `None` if the action is not for
+    /// operators.
     const ACT: Option<Act>;
 }
 
@@ -45,7 +46,7 @@ pub struct Authorized<A: Action> {
 }
 
 impl<A: Action> Authorized<A> {
-    /// The caller, for the audit.
+    /// The caller, for the audit log.
     pub fn actor(&self) -> &Actor {
         &self.actor
     }
@@ -56,8 +57,8 @@ impl<A: Action> Authorized<A> {
     }
 }
 
-/// The action for everything that a manager does by itself. For example, it reports its address and
-/// the last line of its audit.
+/// The action foreverything that a manager does by itself. For example, it reports its address and
+/// the last line of its audit log.
 #[derive(Debug)]
 pub struct OwnWork;
 
@@ -94,8 +95,8 @@ impl<A: Action<Subject = OperatorSubject>> Authorized<A> {
 
 macro_rules! actions {
     ($($subject:ident, $keys:literal: $($name:ident $text:literal),+;)*) => {
-        /// All actions. Each has the name of its type, its name in the audit, and the right that an
-        /// operator needs.
+        /// All actions. Each has the name of its type, its name in the audit log, and the
+        /// permission that an operator needs.
         pub const ACTIONS: &[(&str, &str, Option<Act>)] =
             &[$($((stringify!($name), $text, act_of!($subject $name)),)+)*];
         $($(
@@ -215,7 +216,7 @@ impl AuthorizationGate {
         Self { replica, audit }
     }
 
-    /// Checks whether the caller of a request may do `A`. Only this function makes an
+    /// Checks whether the caller of a request may do `A`. Only this function creates an
     /// [`Authorized`] for a caller.
     pub fn authorize<A: Action, T>(&self, request: &Request<T>) -> Result<Authorized<A>, Status> {
         let caller = Caller::of(request);
@@ -246,8 +247,8 @@ impl AuthorizationGate {
         self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT).is_err())
     }
 
-    /// Fails if the caller is an operator who was removed. Long calls of operators check this again
-    /// and again, and end when the check fails.
+    /// Fails if the caller is an operator who was removed. Long-running calls check this
+    /// periodically, and abort when it fails.
     pub(crate) fn still_operator(&self, by: &Actor) -> Result<(), Rejection> {
         match by {
             Actor::Operator(id) if !self.replica.read(|s| s.operators().contains_key(id)) => {
@@ -258,7 +259,7 @@ impl AuthorizationGate {
     }
 
     /// Whether a node is still in the cluster. The stream to the node checks this after each
-    /// change, and ends if the node was removed.
+    /// change, and closes if the node was removed.
     pub(crate) fn still_member(&self, node: NodeId) -> bool {
         self.replica.read(|state| state.nodes().contains_key(&node))
     }

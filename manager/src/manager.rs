@@ -1,8 +1,8 @@
-//! What all gRPC services of one manager share, such as the replicated state, the keys and the
-//! sessions of nodes.
+//! The context shared by a manager's gRPC services: the replicated state, the keys and the node
+//! sessions.
 //!
-//! Invariant: the handlers of the API read the state and propose commands only through [`Manager`].
-//! Each time, they have to show an [`Authorized`], the proof that the caller may do this.
+//! Invariant: API handlers read the state and propose commands only through [`Manager`]. Every such
+//! call requires an [`Authorized`], the proof that the caller is permitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,8 +38,8 @@ use crate::sessions::NodeSessions;
 use crate::store::LogPosition;
 use crate::{clock, status};
 
-/// How many times a command is made and proposed at most. A command is made from the present state.
-/// If another command changes that state first, the command has to be made again.
+/// A command is built from the current state. If another command changes that state first, it is
+/// rebuilt and proposed again, up to this many attempts in total.
 pub(crate) const ATTEMPTS: usize = 8;
 
 /// How many objects of a list are read at a time. Reading them takes a few milliseconds.
@@ -51,10 +51,8 @@ const REMOVED_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request that also answers without a quorum waits for the leader.
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// This manager's identity.
 #[derive(Debug, Clone)]
 pub struct OwnIdentity {
-    /// The cluster to which this manager belongs.
     pub cluster: ClusterId,
     /// The id in this manager's certificate.
     pub manager: NodeId,
@@ -64,18 +62,17 @@ pub struct OwnIdentity {
     pub address: String,
 }
 
-/// What all gRPC services of one manager share.
+/// The context shared by a manager's gRPC services.
 pub struct Manager {
     pub(crate) own: OwnIdentity,
     pub(crate) keyring: Keyring,
-    /// The key pair to which operators seal values. A manager makes a new pair at each start, and
-    /// never stores it.
+    /// The key pair to which operators seal values. It is generated at each start and never stored.
     pub(crate) input_key: EdgeKeyPair,
     pub(crate) sessions: NodeSessions,
     pub(crate) questions: NodeQuestions,
     pub(crate) rotators: RotatorReports,
     pub(crate) audit: Arc<AuditLog>,
-    /// A scan takes a processor and some memory, so further ones wait.
+    /// Limits concurrent scans, each of which uses a core and some memory.
     pub(crate) audit_scans: tokio::sync::Semaphore,
     pub(crate) tls: LiveTls,
     pub(crate) connections: Connections,
@@ -85,27 +82,26 @@ pub struct Manager {
     pub(crate) kubernetes_trouble: Mutex<Option<String>>,
     /// What this manager has found in Kubernetes while it leads.
     pub(crate) kubernetes_problems: Mutex<Vec<Problem>>,
-    /// Why this manager would not unlock itself, although it has a program for that.
+    /// Why auto-unlock is configured but would fail.
     pub(crate) unlock_trouble: Mutex<Option<String>>,
     /// What the last check of this manager's own machine has found.
     pub(crate) own_problems: Mutex<Vec<Problem>>,
     pub(crate) has_unlock_program: AtomicBool,
-    /// Held by a command that is made again, because another one was faster.
+    /// Serialises the retries of commands that have lost a race.
     pub(crate) repetitions: tokio::sync::Mutex<()>,
     gate: AuthorizationGate,
     replica: RaftHandle,
     work_due: watch::Sender<()>,
-    /// What is being done to the store, or why this work has to wait. Empty if there is nothing to
-    /// do.
+    /// The status of database maintenance, as reported to peers. Empty when idle.
     store_work: Mutex<String>,
     /// Whether this manager has been without contact to a majority of the managers for too long.
-    cut_off: AtomicBool,
-    /// How many managers had another state than this manager when it last asked them.
+    partitioned: AtomicBool,
+    /// How many managers had a different state digest at the last comparison.
     pub(crate) differing: AtomicUsize,
     unconfirmed_backups: Mutex<BTreeMap<Timestamp, Vec<String>>>,
 }
 
-/// Why a command was not done.
+/// Why a proposal failed.
 #[derive(Debug)]
 pub enum CommandRefusal {
     /// The replicated state refused the command.
@@ -123,12 +119,9 @@ impl From<CommandRefusal> for Status {
     }
 }
 
-/// A command that was applied.
 #[derive(Debug)]
 pub struct AppliedCommand {
-    /// The revision that the command has made.
     pub revision: Revision,
-    /// The command's result.
     pub outcome: Outcome,
 }
 
@@ -163,23 +156,23 @@ impl Manager {
             connections: Connections::new(),
             work_due: watch::Sender::default(),
             store_work: Mutex::default(),
-            cut_off: AtomicBool::new(false),
+            partitioned: AtomicBool::new(false),
             differing: AtomicUsize::new(0),
             unconfirmed_backups: Mutex::default(),
             replica,
         }
     }
 
-    /// Checks whether the caller may do the action `A`, and records a refusal in the audit. Also
-    /// fails if `A` needs the cluster's keys and this manager has none.
+    /// Checks whether the caller may do the action `A`, and records a refusal in the audit log.
+    /// Also fails if `A` needs the cluster's keys and this manager has none.
     pub(crate) fn authorize<A: Action, T>(
         &self,
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
         let by = self.gate.authorize(request)?;
-        match self.without_keys().filter(|_| A::NEEDS_KEYS) {
-            Some(why) => Err(why),
-            None => Ok(by),
+        match self.without_keys() {
+            Some(status) if A::NEEDS_KEYS => Err(status),
+            _ => Ok(by),
         }
     }
 
@@ -207,9 +200,8 @@ impl Manager {
         }
         let via = self.keyring.own().member();
         let envelope = Envelope { at, actor, via, command };
-        // Refuse the command now if the replicated state would refuse it later. This saves a log
-        // entry. Also, the audit limits how many refusals of this kind get a line. The state checks
-        // the command again when it is applied.
+        // Reject a forbidden command early. This saves a log entry, and the audit log rate-limits
+        // such refusals. The state checks the command again when it is applied.
         let permitted = |state: &State| state.permit(&envelope);
         if self.replica.read(permitted).is_err()
             && let Err(refused) =
@@ -218,8 +210,8 @@ impl Manager {
             self.audit.refused(&envelope.actor, A::NAME, &refused.to_string());
             return Err(CommandRefusal::Rejected(refused));
         }
-        let committed = self.replica.propose(envelope).await;
-        let committed = committed.map_err(CommandRefusal::Unavailable)?;
+        let committed =
+            self.replica.propose(envelope).await.map_err(CommandRefusal::Unavailable)?;
         let applied = committed.result.map_err(CommandRefusal::Rejected)?;
         let incarnation = self.replica.read(|state| state.revision().incarnation);
         Ok(AppliedCommand {
@@ -228,7 +220,8 @@ impl Manager {
         })
     }
 
-    /// Checks that the state would take all of these commands, and records a refusal in the audit.
+    /// Checks that the state would accept all of these commands, and records a refusal in the audit
+    /// log.
     pub(crate) fn check_together<A: Action>(
         &self,
         by: &Authorized<A>,
@@ -236,8 +229,10 @@ impl Manager {
     ) -> Result<Vec<Command>, CommandRefusal> {
         let at = clock::now();
         let via = self.keyring.own().member();
-        let envelope = |command| Envelope { at, actor: by.actor().clone(), via, command };
-        let envelopes: Vec<Envelope> = commands.into_iter().map(envelope).collect();
+        let envelopes: Vec<Envelope> = commands
+            .into_iter()
+            .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
+            .collect();
         if let Err(refused) = self.replica.read(|state| state.check_together(&envelopes)) {
             self.audit.refused(by.actor(), A::NAME, &refused.to_string());
             return Err(CommandRefusal::Rejected(refused));
@@ -250,13 +245,14 @@ impl Manager {
         !self.gate.refuses::<A, T>(request)
     }
 
-    /// Catches up with the leader if that takes no longer than an election. Returns whether this has worked.
+    /// Catches up with the leader if that takes no longer than an election. Returns whether this
+    /// has worked.
     pub(crate) async fn catch_up_briefly(&self) -> bool {
         matches!(tokio::time::timeout(BRIEF_TIMEOUT, self.replica.catch_up()).await, Ok(Ok(_)))
     }
 
-    /// Proposes a command of the background work. If the state refuses it, another manager was faster.
-    /// That is no error, and the caller checks again what is due.
+    /// Proposes a command for a background task. A rejection is not an error: another manager has won
+    /// the race, and the caller checks again what is due.
     pub(crate) async fn propose_if_due(
         &self,
         by: &Authorized<OwnWork>,
@@ -268,17 +264,16 @@ impl Manager {
         }
     }
 
-    /// Proposes a command that `make` makes from the current state. Another command may change the
-    /// state first, even through another manager. Then `make` is called again, and its new command
-    /// is proposed.
+    /// Proposes the command that `build` derives from the current state. Rebuilds and retries it if
+    /// another command changes the state first, possibly through another manager.
     pub(crate) async fn propose_from_state<A: Action, I>(
         &self,
         by: &Authorized<A>,
-        make: impl Fn() -> Result<(I, Command), Status>,
+        build: impl Fn() -> Result<(I, Command), Status>,
     ) -> Result<(I, AppliedCommand), Status> {
         let mut attempt = 1;
         loop {
-            let (id, command) = make()?;
+            let (id, command) = build()?;
             match self.propose(by, command).await {
                 Ok(done) => return Ok((id, done)),
                 Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
@@ -295,9 +290,9 @@ impl Manager {
     pub(crate) async fn view_latest<A: Action, R>(
         &self,
         _by: &Authorized<A>,
-        look: impl FnOnce(&State) -> R,
+        f: impl FnOnce(&State) -> R,
     ) -> Result<R, Status> {
-        self.replica.read_latest(look).await.map_err(|error| unavailable(&error))
+        self.replica.read_latest(f).await.map_err(|error| unavailable(&error))
     }
 
     /// As [`Self::authorize`], but first waits until this manager has every change that was
@@ -351,16 +346,15 @@ impl Manager {
     /// Transfers leadership to member `to`, even if another manager leads now. Returns the new
     /// leader. If `to` is 0, the member with the most log entries becomes the leader.
     pub(crate) async fn hand_over(&self, to: u64) -> Result<u64, Status> {
-        let refused = Status::failed_precondition;
         let status = self.replica.status();
         if status.is_leader {
-            return self.hand_over_here(to).await.map_err(refused);
+            return self.hand_over_here(to).await.map_err(Status::failed_precondition);
         }
         let (leader, peer) = self.leader(&status)?;
-        let question = |mut client: PeerClient<Channel>| async move {
+        let call = |mut client: PeerClient<Channel>| async move {
             client.hand_over(v1::HandOverRequest { to }).await
         };
-        Ok(self.peers().ask(leader, &peer, question).await?.to)
+        Ok(self.peers().ask(leader, &peer, call).await?.to)
     }
 
     /// The index of the leader's last log entry, and how much of the log each other manager has.
@@ -371,17 +365,17 @@ impl Manager {
                 return Ok((status.last_log, status.others));
             }
             let (leader, peer) = self.leader(&status)?;
-            let question = |mut client: PeerClient<Channel>| async move {
+            let call = |mut client: PeerClient<Channel>| async move {
                 client.progress(v1::ProgressRequest {}).await
             };
-            let another = |now: &RaftStatus| now.leader.is_some_and(|now| now != leader);
+            let leader_changed = |now: &RaftStatus| now.leader.is_some_and(|now| now != leader);
             tokio::select! {
-                reply = self.peers().ask(leader, &peer, question) => break reply?,
+                reply = self.peers().ask(leader, &peer, call) => break reply?,
                 // If another manager leads now, do not wait for the previous leader's answer.
-                () = self.replica.until_status(another) => {}
+                () = self.replica.until_status(leader_changed) => {}
             }
         };
-        let progress = |member: v1::MemberProgress| {
+        let followers = reply.members.into_iter().map(|member: v1::MemberProgress| {
             let progress = FollowerProgress {
                 matched: member.matched,
                 silent: member.silent_millis.map(Duration::from_millis),
@@ -395,17 +389,21 @@ impl Manager {
                 failing: member.failing_millis.map(Duration::from_millis),
             };
             (member.member, progress)
-        };
-        Ok((reply.last_log, reply.members.into_iter().map(progress).collect()))
+        });
+        Ok((reply.last_log, followers.collect()))
     }
 
     fn leader(&self, status: &RaftStatus) -> Result<(u64, Peer), Status> {
-        let leader = status.leader.filter(|leader| *leader != self.own.member);
-        let peer = leader.and_then(|id| Some((id, status.members.get(&id)?.0.clone())));
-        peer.ok_or_else(|| unavailable(&ProposeError::NotLeader { leader: None }))
+        if let Some(leader) = status.leader
+            && leader != self.own.member
+            && let Some((peer, _)) = status.members.get(&leader)
+        {
+            return Ok((leader, peer.clone()));
+        }
+        Err(unavailable(&ProposeError::NotLeader { leader: None }))
     }
 
-    /// Handles calls from other managers. This checks no rights, so the API has to authorize the
+    /// Handles calls from other managers. This checks no permissions, so the API has to authorize the
     /// caller first.
     pub(crate) fn peer_calls(&self) -> PeerCalls {
         PeerCalls::new(self.replica.clone())
@@ -413,11 +411,14 @@ impl Manager {
 
     /// All other managers, by Raft id.
     pub(crate) fn other_managers(&self) -> Vec<(u64, Peer)> {
-        let others = |state: &State| {
-            let members = state.members().values().filter(|member| member.id != self.own.member);
-            members.map(|member| (member.id, Peer::from(member))).collect()
-        };
-        self.replica.read(others)
+        self.replica.read(|state| {
+            state
+                .members()
+                .values()
+                .filter(|member| member.id != self.own.member)
+                .map(|member| (member.id, Peer::from(member)))
+                .collect()
+        })
     }
 
     /// The Raft ids of the managers with a vote in this manager's state.
@@ -430,25 +431,21 @@ impl Manager {
         self.replica.peers()
     }
 
-    /// Reads the replicated state. No command can be applied until `look` returns.
-    pub(crate) fn view<A: Action, R>(
-        &self,
-        _by: &Authorized<A>,
-        look: impl FnOnce(&State) -> R,
-    ) -> R {
-        self.replica.read(look)
+    /// Reads the replicated state. No command can be applied until `f` returns.
+    pub(crate) fn view<A: Action, R>(&self, _by: &Authorized<A>, f: impl FnOnce(&State) -> R) -> R {
+        self.replica.read(f)
     }
 
-    /// As [`Self::view`], but `look` sees only what is in the operator's scope.
+    /// As [`Self::view`], but `f` sees only what is in the operator's scope.
     pub(crate) fn read_scoped<A: Action<Subject = OperatorSubject>, R>(
         &self,
         by: &Authorized<A>,
-        look: impl FnOnce(ScopedState<'_>) -> R,
+        f: impl FnOnce(ScopedState<'_>) -> R,
     ) -> R {
-        self.replica.read(|state| look(state.scoped_to(by.scope())))
+        self.replica.read(|state| f(state.scoped_to(by.scope())))
     }
 
-    /// Reads a long list in short pieces, because no command can be applied during a read. `piece`
+    /// Reads a long list page by page, because no command can be applied during a read. `next_page`
     /// returns the objects that follow the given id, each with its own id.
     ///
     /// An object that exists during the whole call is in the answer exactly once. If the state
@@ -456,12 +453,12 @@ impl Manager {
     pub(crate) async fn view_all<A: Action<Subject = OperatorSubject>, I: Copy, R>(
         &self,
         by: &Authorized<A>,
-        piece: impl Fn(ScopedState<'_>, Option<I>) -> Vec<(I, R)>,
+        next_page: impl Fn(ScopedState<'_>, Option<I>) -> Vec<(I, R)>,
     ) -> Vec<R> {
         let mut all = Vec::new();
         let mut last = None;
         loop {
-            let next = self.read_scoped(by, |seen| piece(seen, last));
+            let next = self.read_scoped(by, |scoped| next_page(scoped, last));
             let Some((id, _)) = next.last() else { return all };
             last = Some(*id);
             all.extend(next.into_iter().map(|(_, object)| object));
@@ -470,15 +467,15 @@ impl Manager {
         }
     }
 
-    /// As [`Self::view`], but `look` also gets the cluster's settings. Fails if this manager does
+    /// As [`Self::view`], but `f` also gets the cluster's settings. Fails if this manager does
     /// not have them yet.
     pub(crate) fn view_cluster<A: Action, R>(
         &self,
         by: &Authorized<A>,
-        look: impl FnOnce(&State, &Cluster) -> Result<R, Status>,
+        f: impl FnOnce(&State, &Cluster) -> Result<R, Status>,
     ) -> Result<R, Status> {
         self.view(by, |state| match state.cluster() {
-            Some(cluster) => look(state, cluster),
+            Some(cluster) => f(state, cluster),
             // Only the first manager creates the cluster. All other managers receive the cluster's
             // state from the leader.
             None if self.own.member > 1 => Err(Status::unavailable(format!(
@@ -490,7 +487,6 @@ impl Manager {
         })
     }
 
-    /// The digest of this manager's state.
     pub(crate) fn digest(&self) -> StateDigest {
         self.replica.digest()
     }
@@ -506,14 +502,14 @@ impl Manager {
     }
 
     /// Waits until this manager has applied the log entry `index`. Returns `false` if that takes
-    /// longer than `within`.
+    /// longer than `timeout`.
     pub(crate) async fn wait_applied<A: Action>(
         &self,
         _by: &Authorized<A>,
         index: u64,
-        within: Duration,
+        timeout: Duration,
     ) -> bool {
-        self.replica.wait_applied(index, within).await
+        self.replica.wait_applied(index, timeout).await
     }
 
     /// All rows of the replicated state, with their position in the log. They include every change
@@ -522,14 +518,15 @@ impl Manager {
         &self,
         _by: &Authorized<act::Backup>,
     ) -> Result<(LogPosition, SnapshotData), Status> {
-        let rows = self.replica.rows().await;
-        rows.map_err(|error| status::internal("cannot read the state", error))
+        self.replica.rows().await.map_err(|error| status::internal("cannot read the state", error))
     }
 
-    /// The key under which new values are sealed, and the number of this key, its epoch.
+    /// The current epoch and its key, under which new values are sealed.
     pub(crate) fn value_key(&self, cluster: &Cluster) -> Result<(u32, Arc<Key32>), Status> {
-        let key = self.keyring.key(cluster, cluster.epoch);
-        let key = key.map_err(|e| status::internal("cannot use the keyring", e))?;
+        let key = self
+            .keyring
+            .key(cluster, cluster.epoch)
+            .map_err(|e| status::internal("cannot use the keyring", e))?;
         Ok((cluster.epoch, key))
     }
 
@@ -538,10 +535,9 @@ impl Manager {
     pub(crate) async fn end_strange<A: Action>(&self, _by: &Authorized<A>) -> usize {
         let connections = self.connections.clone();
         let tls = self.tls.clone();
-        let ended = tokio::task::spawn_blocking(move || connections.strange(&tls).close()).await;
-        // If the check has panicked, close all connections. The machines at the other ends may
-        // connect again.
-        ended.unwrap_or_else(|_panicked| self.connections.close_all())
+        let closed = tokio::task::spawn_blocking(move || connections.strange(&tls).close()).await;
+        // If the check has panicked, close all connections. Trusted peers can reconnect.
+        closed.unwrap_or_else(|_panicked| self.connections.close_all())
     }
 
     /// A channel that signals each change after which background work may be due.
@@ -554,17 +550,19 @@ impl Manager {
         &self.replica
     }
 
-    /// Sets the text that says what is being done to the store. Returns whether the text has
-    /// changed.
+    /// Sets the status of database maintenance. Returns whether it has changed.
     pub(crate) fn set_store_work(&self, text: String) -> bool {
         let mut work = self.store_work.lock();
         std::mem::replace(&mut *work, text) != *work
     }
 
-    /// The text that says what is being done to the store.
+    /// The status of database maintenance or, when idle, any database error.
     pub(crate) fn store_work(&self) -> String {
         let work = self.store_work.lock().clone();
-        self.replica.store_trouble().filter(|_| work.is_empty()).unwrap_or(work)
+        match self.replica.store_trouble() {
+            Some(error) if work.is_empty() => error,
+            _ => work,
+        }
     }
 
     /// The recipients of backups that the clients have not stored yet, by the time when each backup
@@ -573,7 +571,7 @@ impl Manager {
         self.unconfirmed_backups.lock()
     }
 
-    /// How slow this manager's disk is, in words. `None` if it is fast enough.
+    /// Describes the disk's write latency, if it is too high.
     pub(crate) fn slow_disk(&self) -> Option<String> {
         let took = self.replica.store().slow_disk()?.as_secs_f32();
         Some(format!("a write takes {took:.1} s"))
@@ -584,19 +582,18 @@ impl Manager {
         self.replica.catch_up().await.map_err(|error| error.to_string())
     }
 
-    /// Sets whether this manager is cut off from the other managers, and returns whether that has
-    /// changed. After a change, the streams to nodes are woken, so that they can end.
-    pub(crate) fn set_cut_off(&self, cut_off: bool) -> bool {
-        let new = self.cut_off.swap(cut_off, Ordering::Relaxed) != cut_off;
-        if new {
+    /// Returns whether the flag has changed. A change wakes the node streams, so that they can close.
+    pub(crate) fn set_cut_off(&self, partitioned: bool) -> bool {
+        let changed = self.partitioned.swap(partitioned, Ordering::Relaxed) != partitioned;
+        if changed {
             self.sessions.applied(self.replica.read(State::revision), Selection::All);
         }
-        new
+        changed
     }
 
     /// Whether this manager has been without contact to a majority of the managers for too long.
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.cut_off.load(Ordering::Relaxed)
+        self.partitioned.load(Ordering::Relaxed)
     }
 
     /// Why this manager cannot serve nodes now; `None` if it can.
@@ -612,12 +609,16 @@ impl Manager {
 
     /// Why this manager cannot open values or sign certificates; `None` if it can.
     pub(crate) fn without_keys(&self) -> Option<Status> {
-        let (member, others) = self.replica.read(|state| {
-            let holders = state.members().values().filter(|member| member.voter);
-            let others: Vec<_> = holders.map(|member| member.address.clone()).collect();
+        let (is_voter, others) = self.replica.read(|state| {
+            let others: Vec<_> = state
+                .members()
+                .values()
+                .filter(|member| member.voter)
+                .map(|member| member.address.clone())
+                .collect();
             (state.members().get(&self.own.member).map(|member| member.voter), others)
         });
-        match member {
+        match is_voter {
             Some(true) => None,
             Some(false) => Some(Status::unavailable(format!(
                 "this manager was demoted and holds no keys; ask another one ({})",
@@ -645,35 +646,35 @@ impl Manager {
         self.replica.status()
     }
 
-    /// Waits until `is` accepts Raft's status. Returns `false` if that takes longer than `within`.
+    /// Waits until `predicate` accepts Raft's status. Returns `false` if that takes longer than
+    /// `timeout`.
     pub(crate) async fn wait_raft<A: Action>(
         &self,
         _by: &Authorized<A>,
-        within: Duration,
-        is: impl Fn(&RaftStatus) -> bool,
+        timeout: Duration,
+        predicate: impl Fn(&RaftStatus) -> bool,
     ) -> bool {
-        self.replica.wait_status(within, is).await
+        self.replica.wait_status(timeout, predicate).await
     }
 
-    /// Tells the sessions of nodes about each change that is applied from now on. This ends when
-    /// the manager stops.
+    /// Notifies the node sessions of every change applied from now on, until the manager stops.
     pub(crate) fn follow_changes(self: Arc<Self>) -> impl Future<Output = ()> {
         // Subscribe now, and not only when the returned future runs. A node may open its stream
         // before that, and would miss changes.
         let changes = self.replica.subscribe();
-        self.pass_on(changes)
+        self.fan_out(changes)
     }
 
-    async fn pass_on(self: Arc<Self>, mut changes: Receiver<StateChange>) {
+    async fn fan_out(self: Arc<Self>, mut changes: Receiver<StateChange>) {
         self.drop_keys_and_wake_work(false);
         loop {
             match changes.recv().await {
-                Ok(change) => self.changed(&change),
+                Ok(change) => self.handle_change(&change),
                 // This task was too slow and has missed some changes. They may concern any node.
                 Err(RecvError::Lagged(_)) => {
                     let revision = self.replica.read(State::revision);
                     self.sessions.applied(revision, Selection::All);
-                    self.end_removed_callers();
+                    self.disconnect_removed_callers();
                     self.drop_keys_and_wake_work(false);
                 }
                 Err(RecvError::Closed) => return,
@@ -684,18 +685,18 @@ impl Manager {
     /// Removes the keys from memory that the replicated state no longer has, and wakes the background
     /// work. A change of secrets matters to that work only if an old value key may be unused now.
     fn drop_keys_and_wake_work(&self, only_secrets: bool) {
-        let follow = |cluster: &Cluster| {
+        let key_count = self.replica.read(|state| {
+            let cluster = state.cluster()?;
             self.keyring.follow(cluster);
-            cluster.keyring.len()
-        };
-        let keys = self.replica.read(|state| state.cluster().map(follow));
-        self.work_due.send_if_modified(|()| !only_secrets || keys > Some(1));
+            Some(cluster.keyring.len())
+        });
+        self.work_due.send_if_modified(|()| !only_secrets || key_count > Some(1));
     }
 
-    fn changed(&self, change: &StateChange) {
+    fn handle_change(&self, change: &StateChange) {
         self.drop_keys_and_wake_work(change.only_secrets);
         if change.callers {
-            self.end_removed_callers();
+            self.disconnect_removed_callers();
         }
         let incarnation = self.replica.read(|state| state.revision().incarnation);
         let revision = Revision { incarnation, index: change.index };
@@ -708,19 +709,20 @@ impl Manager {
 
     /// Closes the connections of removed operators and managers. If a removed manager connects
     /// again, it gets the answer that it was removed.
-    fn end_removed_callers(&self) {
+    fn disconnect_removed_callers(&self) {
         close_soon(self.connections.gone(Role::Operator, |id| {
-            let known =
-                |state: &State| id.parse().is_ok_and(|id| state.operators().contains_key(&id));
-            self.replica.read(known)
+            self.replica
+                .read(|state| id.parse().is_ok_and(|id| state.operators().contains_key(&id)))
         }));
-        let stays = |id: &str| !self.replica.read(|state| state.was_removed(id));
-        close_soon(self.connections.gone(Role::Manager, stays));
+        close_soon(
+            self.connections
+                .gone(Role::Manager, |id| !self.replica.read(|state| state.was_removed(id))),
+        );
     }
 }
 
-/// Closes connections after [`REMOVED_CALLER_TIMEOUT`], so that the callers can first read the reason. Until then,
-/// their requests are refused.
+/// Closes connections after [`REMOVED_CALLER_TIMEOUT`], so that the callers can first read the
+/// reason. Until then, their requests are refused.
 fn close_soon(connections: ChosenConnections) {
     tokio::spawn(async move {
         tokio::time::sleep(REMOVED_CALLER_TIMEOUT).await;

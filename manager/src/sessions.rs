@@ -15,12 +15,12 @@ use tokio::sync::{Notify, watch};
 
 /// How many assignments are kept for a node that has not reported them yet. Older assignments are
 /// forgotten.
-const HISTORY: usize = 64;
-/// A copy of a node cannot take the place of the node until the node has been away for this time.
+const MAX_UNCONFIRMED: usize = 64;
+/// A clone cannot take over a node's identity until the node has been offline this long.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
-/// Waits before the next look at this many nodes. Each node reports a change by itself, but 10,000 of
-/// them need not be looked at more than ten times a second.
+/// Sleeps between two scans of this many nodes. Each node reports a change separately, but 10,000
+/// nodes need not be scanned more than ten times a second.
 pub(crate) async fn pause(nodes: usize) {
     let pause = Duration::from_micros(10 * nodes as u64);
     // A timer cannot wait for less than a millisecond.
@@ -37,7 +37,7 @@ pub struct NodeSessions {
 
 #[derive(Debug)]
 struct SharedSessions {
-    since: Instant,
+    started_at: Instant,
     table: Mutex<Table>,
     changed: watch::Sender<u64>,
 }
@@ -59,23 +59,22 @@ pub struct Peer {
     pub version: String,
     /// The newest cluster level that the node knows.
     pub level: u32,
-    /// The number that the node drew when it started. 0 if it is too old to have one.
+    /// A random number that the node chooses at start. 0 if its release is too old to send one.
     pub run: u64,
 }
 
-/// The session of one node.
 #[derive(Debug)]
 struct Session {
-    /// The number of the node's current stream. 0 if the node is not connected.
-    stream: u64,
+    /// The number of the node's current stream. `None` if the node is not connected.
+    stream: Option<u64>,
     /// When the node's last stream ended.
-    left: Option<Instant>,
+    disconnected_at: Option<Instant>,
     peer: Peer,
     wake: Arc<Notify>,
-    /// `wanted` counts the changes that concern the node. `done` says how many of them were
+    /// `changes` counts the changes that concern the node. `handled` says how many of them were
     /// handled.
-    wanted: u64,
-    done: u64,
+    changes: u64,
+    handled: u64,
     /// The revision of the last assignment that was sent.
     sent: Revision,
     /// Up to this revision, everything that concerns the node was sent. While no change is waiting,
@@ -84,7 +83,7 @@ struct Session {
     /// The last revision that the node reported.
     reported: Revision,
     /// The assignments that were sent and not reported yet.
-    waiting: VecDeque<(Revision, Arc<Assignment>)>,
+    unconfirmed: VecDeque<(Revision, Arc<Assignment>)>,
     /// The last assignment that the node reported.
     delivered: Option<Arc<Assignment>>,
 }
@@ -99,15 +98,15 @@ impl Session {
     /// change. If every change that concerns the node was handled, nothing up to `latest` is left to be
     /// sent. So most changes touch no session, however many nodes there are.
     fn covered(&self, latest: Revision) -> Revision {
-        if self.done == self.wanted { self.covered.max(latest) } else { self.covered }
+        if self.handled == self.changes { self.covered.max(latest) } else { self.covered }
     }
 
-    /// Moves the assignments that the node has reported from `waiting` to `delivered`.
+    /// Moves the assignments that the node has reported from `unconfirmed` to `delivered`.
     fn deliver(&mut self) {
-        while let Some((sent, _)) = self.waiting.front()
+        while let Some((sent, _)) = self.unconfirmed.front()
             && *sent <= self.reported
         {
-            self.delivered = self.waiting.pop_front().map(|(_, sent)| sent);
+            self.delivered = self.unconfirmed.pop_front().map(|(_, sent)| sent);
         }
     }
 
@@ -123,13 +122,10 @@ impl Session {
 /// What is known about a node's session.
 #[derive(Debug, Clone, Default)]
 pub struct SessionView {
-    /// Whether the node is connected now.
     pub connected: bool,
-    /// The node's address and version.
     pub peer: Peer,
     /// The revision that the node shows to its tasks, as far as the node has reported.
     pub revision: Revision,
-    /// The secrets that the node shows to its tasks.
     pub shown: ShownSecrets,
 }
 
@@ -177,10 +173,10 @@ impl ShownSecrets {
 
 impl Default for NodeSessions {
     fn default() -> Self {
-        let since = Instant::now();
+        let started_at = Instant::now();
         let table = Mutex::default();
         let changed = watch::channel(0).0;
-        Self { shared: Arc::new(SharedSessions { since, table, changed }) }
+        Self { shared: Arc::new(SharedSessions { started_at, table, changed }) }
     }
 }
 
@@ -197,23 +193,23 @@ impl NodeSessions {
             before.wake.notify_one();
         }
         let session = Session {
-            stream,
-            left: None,
+            stream: Some(stream),
+            disconnected_at: None,
             peer,
             wake: wake.clone(),
-            wanted: 1,
-            done: 0,
+            changes: 1,
+            handled: 0,
             // The node got `last` on an earlier stream, but may not show it to its tasks yet. So
             // wait until the node reports this revision again.
             sent: last,
             covered: Revision::default(),
             reported: Revision::default(),
-            waiting: VecDeque::new(),
+            unconfirmed: VecDeque::new(),
             delivered: before.and_then(|before| before.delivered),
         };
         table.sessions.insert(node, session);
         drop(table);
-        self.announce();
+        self.notify_watchers();
         SessionTicket { sessions: self.clone(), node, stream, wake }
     }
 
@@ -221,19 +217,23 @@ impl NodeSessions {
     pub fn applied(&self, revision: Revision, nodes: Selection<&BTreeSet<NodeId>>) {
         let mut table = self.table();
         let before = std::mem::replace(&mut table.latest, revision);
-        let concern = |session: &mut Session| {
+        let mark_changed = |session: &mut Session| {
             session.covered = session.covered(before);
-            session.wanted += 1;
+            session.changes += 1;
             session.wake.notify_one();
         };
         match nodes {
-            Selection::Only(nodes) => nodes
-                .iter()
-                .for_each(|node| table.sessions.get_mut(node).into_iter().for_each(concern)),
-            Selection::All => table.sessions.values_mut().for_each(concern),
+            Selection::Only(nodes) => {
+                for node in nodes {
+                    if let Some(session) = table.sessions.get_mut(node) {
+                        mark_changed(session);
+                    }
+                }
+            }
+            Selection::All => table.sessions.values_mut().for_each(mark_changed),
         }
         drop(table);
-        self.announce();
+        self.notify_watchers();
     }
 
     /// Called when a node reports the revision that it shows to its tasks.
@@ -242,21 +242,21 @@ impl NodeSessions {
             session.reported = session.reported.max(revision);
             session.deliver();
         }
-        self.announce();
+        self.notify_watchers();
     }
 
-    /// Forgets a node that was removed, and ends its stream.
+    /// Forgets a node that was removed, and closes its stream.
     pub fn forget(&self, node: NodeId) {
         if let Some(session) = self.table().sessions.remove(&node) {
             session.wake.notify_one();
         }
-        self.announce();
+        self.notify_watchers();
     }
 
     /// Whether a connected node has a revision. `None` if the node is not connected.
     pub fn has(&self, node: NodeId, revision: Revision) -> Option<bool> {
         let table = self.table();
-        let session = table.sessions.get(&node).filter(|s| s.stream != 0)?;
+        let session = table.sessions.get(&node).filter(|s| s.stream.is_some())?;
         Some(session.has(revision, table.latest))
     }
 
@@ -267,7 +267,7 @@ impl NodeSessions {
             return SessionView::default();
         };
         SessionView {
-            connected: session.stream != 0,
+            connected: session.stream.is_some(),
             peer: session.peer.clone(),
             revision: session.revision(table.latest),
             shown: ShownSecrets::Here(session.delivered.clone()),
@@ -280,39 +280,43 @@ impl NodeSessions {
     pub fn other_run(&self, node: NodeId, run: u64, suspected: bool) -> Option<String> {
         let table = self.table();
         let session = table.sessions.get(&node)?;
-        let is_here = session.stream != 0
-            || suspected && session.left.is_some_and(|left| left.elapsed() < TAKEOVER_DELAY);
+        let is_present = session.stream.is_some()
+            || suspected
+                && session
+                    .disconnected_at
+                    .is_some_and(|disconnected_at| disconnected_at.elapsed() < TAKEOVER_DELAY);
         let is_other = session.peer.run != 0 && session.peer.run != run;
-        (is_here && is_other).then(|| session.peer.address.clone())
+        (is_present && is_other).then(|| session.peer.address.clone())
     }
 
-    /// Whether this manager runs long enough to know which nodes were connected a short time ago.
+    /// Whether this manager has run long enough to know which nodes were connected a short time ago.
     pub fn knows_who_left(&self) -> bool {
-        self.shared.since.elapsed() >= TAKEOVER_DELAY
+        self.shared.started_at.elapsed() >= TAKEOVER_DELAY
     }
 
     /// The nodes that were connected to this manager, with the time since their last stream ended.
     pub fn away(&self) -> Vec<(NodeId, Duration)> {
         let table = self.table();
-        let away = |(node, session): (&NodeId, &Session)| Some((*node, session.left?.elapsed()));
-        table.sessions.iter().filter_map(away).collect()
+        table
+            .sessions
+            .iter()
+            .filter_map(|(node, session)| Some((*node, session.disconnected_at?.elapsed())))
+            .collect()
     }
 
     /// How long this manager has been running.
     pub fn running(&self) -> Duration {
-        self.shared.since.elapsed()
+        self.shared.started_at.elapsed()
     }
 
-    /// All nodes that are connected.
     pub fn connected_nodes(&self) -> Vec<NodeId> {
         let table = self.table();
-        table.sessions.iter().filter(|(_, s)| s.stream != 0).map(|(node, _)| *node).collect()
+        table.sessions.iter().filter(|(_, s)| s.stream.is_some()).map(|(node, _)| *node).collect()
     }
 
     /// How many nodes are connected.
     pub fn connected(&self) -> usize {
-        let connected = |session: &&Session| session.stream != 0;
-        self.table().sessions.values().filter(connected).count()
+        self.table().sessions.values().filter(|session| session.stream.is_some()).count()
     }
 
     /// A counter that changes whenever this table changes.
@@ -320,7 +324,7 @@ impl NodeSessions {
         self.shared.changed.subscribe()
     }
 
-    fn announce(&self) {
+    fn notify_watchers(&self) {
         self.shared.changed.send_modify(|count| *count += 1);
     }
 
@@ -348,44 +352,44 @@ impl SessionTicket {
     /// Call this before you read the state, and give the result to [`Self::finish`]. `None` if
     /// another stream has replaced this one.
     pub fn begin(&self) -> Option<u64> {
-        self.with(|session| session.wanted)
+        self.with_session(|session| session.changes)
     }
 
     /// Call this after the state was read at `revision`, and the changes were sent. `sent` is the
     /// new assignment, or `None` if there was nothing to send.
-    pub fn finish(&self, wanted: u64, revision: Revision, sent: Option<Arc<Assignment>>) {
-        self.with(|session| {
-            session.done = wanted;
+    pub fn finish(&self, changes: u64, revision: Revision, sent: Option<Arc<Assignment>>) {
+        self.with_session(|session| {
+            session.handled = changes;
             session.covered = session.covered.max(revision);
             if let Some(assignment) = sent {
                 session.sent = revision;
-                session.waiting.push_back((revision, assignment));
-                if session.waiting.len() > HISTORY {
-                    session.waiting.pop_front();
+                session.unconfirmed.push_back((revision, assignment));
+                if session.unconfirmed.len() > MAX_UNCONFIRMED {
+                    session.unconfirmed.pop_front();
                 }
                 // The node may already have reported this revision on another stream. It does not
                 // report a revision twice.
                 session.deliver();
             }
         });
-        self.sessions.announce();
+        self.sessions.notify_watchers();
     }
 
-    fn with<R>(&self, change: impl FnOnce(&mut Session) -> R) -> Option<R> {
+    fn with_session<R>(&self, change: impl FnOnce(&mut Session) -> R) -> Option<R> {
         let mut table = self.sessions.table();
         let session = table.sessions.get_mut(&self.node)?;
-        (session.stream == self.stream).then(|| change(session))
+        (session.stream == Some(self.stream)).then(|| change(session))
     }
 }
 
 impl Drop for SessionTicket {
     fn drop(&mut self) {
-        let leave = |session: &mut Session| {
-            session.stream = 0;
-            session.left = Some(Instant::now());
-        };
-        if self.with(leave).is_some() {
-            self.sessions.announce();
+        let disconnected = self.with_session(|session| {
+            session.stream = None;
+            session.disconnected_at = Some(Instant::now());
+        });
+        if disconnected.is_some() {
+            self.sessions.notify_watchers();
         }
     }
 }
@@ -402,17 +406,17 @@ mod tests {
         Revision { incarnation: 1, index }
     }
 
-    fn send(ticket: &SessionTicket, index: u64) {
-        let wanted = ticket.begin().unwrap();
-        ticket.finish(wanted, at(index), Some(Arc::default()));
+    fn send(guard: &SessionTicket, index: u64) {
+        let changes = guard.begin().unwrap();
+        guard.finish(changes, at(index), Some(Arc::default()));
     }
 
     #[test]
     fn a_node_has_what_it_reported_and_what_did_not_concern_it_since() {
         let sessions = NodeSessions::default();
         assert_eq!(sessions.has(node(1), at(1)), None);
-        let ticket = sessions.open(node(1), Peer::default(), Revision::default());
-        send(&ticket, 5);
+        let guard = sessions.open(node(1), Peer::default(), Revision::default());
+        send(&guard, 5);
         assert_eq!(sessions.has(node(1), at(5)), Some(false));
         sessions.reported(node(1), at(5));
         assert_eq!(sessions.has(node(1), at(5)), Some(true));
@@ -423,16 +427,16 @@ mod tests {
     }
 
     #[test]
-    fn a_later_foreign_change_does_not_hide_one_that_is_still_to_be_sent() {
+    fn an_unrelated_change_does_not_hide_an_unsent_one() {
         let sessions = NodeSessions::default();
-        let ticket = sessions.open(node(1), Peer::default(), Revision::default());
-        send(&ticket, 5);
+        let guard = sessions.open(node(1), Peer::default(), Revision::default());
+        send(&guard, 5);
         sessions.reported(node(1), at(5));
         sessions.applied(at(6), Selection::All);
-        let wanted = ticket.begin().unwrap();
+        let changes = guard.begin().unwrap();
         sessions.applied(at(7), Selection::Only(&BTreeSet::new()));
         assert_eq!(sessions.has(node(1), at(6)), Some(false));
-        ticket.finish(wanted, at(7), Some(Arc::default()));
+        guard.finish(changes, at(7), Some(Arc::default()));
         assert_eq!(sessions.has(node(1), at(6)), Some(false), "sent, not reported");
         sessions.reported(node(1), at(7));
         assert_eq!(sessions.has(node(1), at(7)), Some(true));
@@ -442,47 +446,47 @@ mod tests {
     /// that change needed a message of its own, `service update --wait` would hang until a later
     /// change is sent.
     #[test]
-    fn a_foreign_change_while_something_is_sent_needs_no_message_of_its_own() {
+    fn an_unrelated_change_during_a_send_needs_no_message() {
         let sessions = NodeSessions::default();
-        let ticket = sessions.open(node(1), Peer::default(), Revision::default());
-        let wanted = ticket.begin().unwrap();
+        let guard = sessions.open(node(1), Peer::default(), Revision::default());
+        let changes = guard.begin().unwrap();
         sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
-        ticket.finish(wanted, at(5), Some(Arc::default()));
+        guard.finish(changes, at(5), Some(Arc::default()));
         sessions.reported(node(1), at(5));
         assert_eq!(sessions.has(node(1), at(6)), Some(true));
         sessions.applied(at(7), Selection::All);
-        let wanted = ticket.begin().unwrap();
+        let changes = guard.begin().unwrap();
         sessions.applied(at(8), Selection::Only(&BTreeSet::new()));
         sessions.applied(at(9), Selection::All);
-        ticket.finish(wanted, at(7), None);
+        guard.finish(changes, at(7), None);
         assert_eq!(sessions.has(node(1), at(8)), Some(false), "there is more to look at");
     }
 
     #[test]
-    fn what_a_node_got_from_another_stream_is_shown_when_it_says_so() {
+    fn a_revision_from_an_earlier_stream_counts_once_reported() {
         let sessions = NodeSessions::default();
-        let ticket = sessions.open(node(1), Peer::default(), at(5));
+        let guard = sessions.open(node(1), Peer::default(), at(5));
         assert_eq!(sessions.has(node(1), at(5)), Some(false), "its callers may not see it yet");
         sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
         assert_eq!(sessions.has(node(1), at(6)), Some(false));
         sessions.reported(node(1), at(5));
         assert_eq!(sessions.has(node(1), at(5)), Some(true));
-        send(&ticket, 5);
+        send(&guard, 5);
         assert_eq!(sessions.has(node(1), at(5)), Some(true));
         let shown = sessions.view(node(1)).shown;
         assert!(matches!(shown, ShownSecrets::Here(Some(_))), "it was reported before it was sent");
     }
 
     #[test]
-    fn a_copy_is_told_from_the_node_itself_even_while_the_node_changes_its_manager() {
+    fn a_cloned_node_is_detected_during_failover() {
         let sessions = NodeSessions::default();
         let peer = |run| Peer { address: "a:1".to_owned(), run, ..Peer::default() };
         assert_eq!(sessions.other_run(node(1), 7, true), None);
-        let ticket = sessions.open(node(1), peer(5), Revision::default());
+        let guard = sessions.open(node(1), peer(5), Revision::default());
         assert_eq!(sessions.other_run(node(1), 7, false).as_deref(), Some("a:1"));
         assert_eq!(sessions.other_run(node(1), 5, true), None, "it is the node itself");
         assert!(sessions.other_run(node(1), 0, false).is_some(), "a copy with an older program");
-        drop(ticket);
+        drop(guard);
         assert_eq!(sessions.other_run(node(1), 7, false), None, "a node that was started again");
         assert_eq!(sessions.other_run(node(1), 7, true).as_deref(), Some("a:1"));
     }

@@ -21,17 +21,16 @@ pub struct LocalPeer {
     pub uid: u32,
     /// The process's effective group id.
     pub gid: u32,
-    /// The process id.
     pub pid: u32,
-    /// The user who has logged in, if that is another one than `uid`.
+    /// The login uid, if it differs from `uid`.
     pub login_uid: Option<u32>,
     /// Whether the process had the group `keyhole`.
     pub is_in_group: bool,
 }
 
 impl LocalPeer {
-    /// Whether the process belongs to root, to a member of the group `keyhole`, or to this manager's own user,
-    /// who can read the store and its key anyway.
+    /// Whether the process belongs to root, to a member of the group `keyhole`, or to this
+    /// manager's own user, who can read the store and its key anyway.
     pub(crate) fn is_admin(self) -> bool {
         [0, rustix::process::geteuid().as_raw()].contains(&self.uid) || self.is_in_group
     }
@@ -43,10 +42,11 @@ pub fn operator_group() -> Option<u32> {
     Some(Group::from_name(GROUP).ok()??.gid.as_raw())
 }
 
-/// Whether the process at the other end of a socket has the group `keyhole`. `gid` is its effective group.
+/// Whether the process at the other end of a socket has the group `keyhole`. `gid` is its effective
+/// group.
 pub(crate) fn is_in_operator_group(socket: BorrowedFd<'_>, gid: u32) -> bool {
-    let has = |group| keyhole_secmem::peer_groups(socket).is_ok_and(|all| all.contains(&group));
-    operator_group().is_some_and(|group| group == gid || has(group))
+    let Some(group) = operator_group() else { return false };
+    group == gid || keyhole_secmem::peer_groups(socket).is_ok_and(|groups| groups.contains(&group))
 }
 
 /// The sender of a request.
@@ -77,7 +77,7 @@ impl Caller {
         matches!(Self::of(request), Self::Local(_))
     }
 
-    /// The caller's identity for the audit. It does not say what the caller may do.
+    /// The caller's identity for the audit log. It does not say what the caller may do.
     pub(crate) fn actor(&self) -> Actor {
         let address = match self {
             Self::Local(local) => {
