@@ -1,6 +1,6 @@
 //! The cluster's root CA, the certificates that it issues, and the join tokens. In this module, the
-//! *root* is the certificate of the root CA. It is made here or imported by an operator. A *leaf*
-//! is the certificate of a machine or an operator.
+//! *root* is the certificate of the root CA. It is generated here or imported by an operator. A
+//! *leaf* is the certificate of a machine or an operator.
 //!
 //! Invariant: a leaf's id and role come from a join token or from the replicated state. Only its
 //! public key comes from the request. The root's private key is in plaintext only while it signs.
@@ -62,15 +62,15 @@ pub fn check_lifetime(seconds: u64) -> Result<(), LifetimeError> {
 
 /// When a leaf certificate is renewed: after 50 to 80 % of its lifetime, depending on `random`. All
 /// times are Unix milliseconds.
-pub(crate) fn renewal_at(issued_millis: u64, end_millis: u64, random: u8) -> u64 {
-    let life = end_millis.saturating_sub(issued_millis);
-    issued_millis + life / 2 + life * 3 / 10 * u64::from(random) / 255
+pub(crate) fn renewal_at(issued_millis: u64, expiry_millis: u64, random: u8) -> u64 {
+    let lifetime = expiry_millis.saturating_sub(issued_millis);
+    issued_millis + lifetime / 2 + lifetime * 3 / 10 * u64::from(random) / 255
 }
 
 /// Why the CA could not do its work.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// A certificate or a certificate request could not be made or read.
+    /// A certificate or a certificate request could not be created or read.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     #[error("cannot sign a certificate: {0}")]
@@ -93,7 +93,7 @@ pub enum CaError {
     Imported(#[from] ImportError),
 }
 
-/// Makes a new root and returns its certificate (DER) and its private key (PKCS #8, DER).
+/// Creates a new root and returns its certificate (DER) and its private key (PKCS #8, DER).
 ///
 /// `from` is the first second in which the previous root is valid. The new root is valid from the
 /// same second. So other machines can trust it even if this manager's clock is ahead.
@@ -116,7 +116,7 @@ pub struct RootCa<'a> {
     pub key: &'a SecretBytes,
 }
 
-/// Makes a cross certificate for the new root `new`, signed by the key of the previous root
+/// Creates a cross certificate for the new root `new`, signed by the key of the previous root
 /// `former`. With it, machines that trust only the previous root also accept the new root. It is
 /// valid until `until` (Unix seconds), but not longer than the previous root.
 pub(crate) fn cross_sign(
@@ -174,24 +174,24 @@ pub(crate) fn issue(
     holder: CertificateHolder,
     csr: &[u8],
 ) -> Result<Vec<u8>, CaError> {
-    let end = clock::unix_seconds().saturating_add(cluster.certificate_seconds);
-    issue_until(cluster, own, holder, csr, end)
+    let not_after = clock::unix_seconds().saturating_add(cluster.certificate_seconds);
+    issue_until(cluster, own, holder, csr, not_after)
 }
 
-/// As [`issue`], but the leaf certificate is valid until `end` (Unix seconds). It never outlives
+/// As [`issue`], but the leaf certificate is valid until `not_after` (Unix seconds). It never outlives
 /// the root certificate.
 pub(crate) fn issue_until(
     cluster: &Cluster,
     own: &MemberKey,
     holder: CertificateHolder,
     csr: &[u8],
-    end: u64,
+    not_after: u64,
 ) -> Result<Vec<u8>, CaError> {
     let public_key = csr_public_key(csr)?;
     let now = clock::unix_seconds();
-    let end = end.min(expires_at(&cluster.ca_certificate));
+    let not_after = not_after.min(expires_at(&cluster.ca_certificate));
     let id = holder.id.to_string();
-    let params = leaf_params(&cluster.id, holder.role, &id, backdated(now), end)?;
+    let params = leaf_params(&cluster.id, holder.role, &id, backdated(now), not_after)?;
     let key = own.open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)?;
     let issuer = issuer(&cluster.ca_certificate, &key)?;
     Ok(params.signed_by(&public_key, &issuer)?.der().to_vec())

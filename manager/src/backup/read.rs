@@ -71,8 +71,8 @@ impl BackupError {
         }
     }
 
-    fn damaged(why: impl std::fmt::Display) -> Self {
-        Self::Damaged(why.to_string())
+    pub(crate) fn damaged(reason: impl std::fmt::Display) -> Self {
+        Self::Damaged(reason.to_string())
     }
 }
 
@@ -93,7 +93,7 @@ impl<R: Read> BackupReader<R> {
         if magic != MAGIC {
             return Err(BackupError::NotABackup);
         }
-        let Record::Header(header) = next(&mut input)? else {
+        let Record::Header(header) = read_record(&mut input)? else {
             return Err(BackupError::damaged("it has no header"));
         };
         match header.format {
@@ -101,7 +101,7 @@ impl<R: Read> BackupReader<R> {
             0 => return Err(BackupError::damaged("its header has no format")),
             found => return Err(BackupError::NewerFormat { found }),
         }
-        let Record::Keys(keys) = next(&mut input)? else {
+        let Record::Keys(keys) = read_record(&mut input)? else {
             return Err(BackupError::damaged("it has no keys"));
         };
         let mut keyring = BTreeMap::new();
@@ -116,13 +116,11 @@ impl<R: Read> BackupReader<R> {
         Ok(Self { input, header, keyring, ca_key })
     }
 
-    /// The header, which says what the backup is of.
     #[must_use]
     pub fn header(&self) -> &v1::BackupHeader {
         &self.header
     }
 
-    /// The value key with this number.
     #[must_use]
     pub fn value_key(&self, epoch: u32) -> Option<&Key32> {
         self.keyring.get(&epoch)
@@ -134,28 +132,31 @@ impl<R: Read> BackupReader<R> {
         &self.ca_key
     }
 
-    /// The next rows. `None` after the last row, if the whole backup is correct. `seen` is the
+    /// The next rows. `None` after the last row, if the whole backup is correct. `rows_read` is the
     /// number of rows that were read before.
-    pub fn rows(&mut self, seen: u64) -> Result<Option<Vec<Row>>, BackupError> {
+    pub fn rows(&mut self, rows_read: u64) -> Result<Option<Vec<Row>>, BackupError> {
         let digest = self.input.digest();
-        match next(&mut self.input)? {
+        match read_record(&mut self.input)? {
             // The decryption has already found that no byte was changed. So a row with unknown
             // content is not damaged, but from a newer version of keyhole.
             Record::Rows(batch) if batch.rows.iter().any(|row| row.row.is_none()) => {
                 Err(BackupError::Newer("a row"))
             }
-            Record::Rows(batch) => {
-                let rows = batch.rows.into_iter().map(decode_row);
-                rows.collect::<Result<_, _>>().map(Some).map_err(BackupError::damaged)
-            }
+            Record::Rows(batch) => batch
+                .rows
+                .into_iter()
+                .map(decode_row)
+                .collect::<Result<_, _>>()
+                .map(Some)
+                .map_err(BackupError::damaged),
             Record::Trailer(trailer) => {
                 let mut more = [0];
-                let ends = self.input.read(&mut more).map_err(BackupError::io)? == 0;
-                match (ct_eq(&trailer.sha256, &digest), seen == self.header.rows, ends) {
+                let at_eof = self.input.read(&mut more).map_err(BackupError::io)? == 0;
+                match (ct_eq(&trailer.sha256, &digest), rows_read == self.header.rows, at_eof) {
                     (true, true, true) => Ok(None),
                     (false, ..) => Err(BackupError::damaged("its digest does not match")),
                     (_, false, _) => Err(BackupError::damaged(format!(
-                        "it has {seen} of its {} rows",
+                        "it has {rows_read} of its {} rows",
                         self.header.rows
                     ))),
                     (.., false) => Err(BackupError::damaged("something follows its end")),
@@ -180,32 +181,33 @@ fn decrypt<R: Read>(input: R, unlock: &BackupKey) -> Result<StreamReader<R>, Bac
             "it is encrypted to recipients, not to a passphrase; give --identity-file",
         )),
         BackupKey::Passphrase(text) => {
-            let all = candidates(text.as_slice()).map_err(BackupError::Locked)?;
-            let any = AnyPassphrase(all.into_iter().map(with_limit).collect());
-            let odd = only_line(text.as_slice()).err();
-            let refused = odd.unwrap_or("the passphrase does not open it");
+            let passphrases = candidates(text.as_slice()).map_err(BackupError::Locked)?;
+            let any = AnyPassphrase(passphrases.into_iter().map(scrypt_identity).collect());
+            let wrong_key =
+                only_line(text.as_slice()).err().unwrap_or("the passphrase does not open it");
             let any = std::iter::once(&any as &dyn Identity);
-            file.decrypt(any).map_err(|error| opening(error, refused))
+            file.decrypt(any).map_err(|error| decrypt_error(error, wrong_key))
         }
         BackupKey::Identities(_) if file.is_scrypt() => Err(BackupError::Locked(
             "it is encrypted to a passphrase, not to recipients; give --passphrase-file",
         )),
         BackupKey::Identities(bytes) => {
-            let odd = "the identity file has a line that is not an identity: an identity begins with \
+            let malformed = "the identity file has a line that is not an identity: an identity begins with \
                        AGE-SECRET-KEY-1 or AGE-SECRET-KEY-PQ-1";
             // Identities may be written in lower case, but the library `age` reads only upper case.
             let text = Zeroizing::new(strip_bom(bytes.as_slice()).to_ascii_uppercase());
-            let all = IdentityFile::from_buffer(text.as_slice());
-            let all = all.map_err(|_| BackupError::Locked(odd))?;
-            let all = all.into_identities().map_err(|_| BackupError::Locked(odd))?;
-            let refused = "none of the identities opens it: it is encrypted to other recipients";
-            let all = all.iter().map(|identity| identity.as_ref() as &dyn Identity);
-            file.decrypt(all).map_err(|error| opening(error, refused))
+            let identities = IdentityFile::from_buffer(text.as_slice())
+                .map_err(|_| BackupError::Locked(malformed))?;
+            let identities =
+                identities.into_identities().map_err(|_| BackupError::Locked(malformed))?;
+            let wrong_key = "none of the identities opens it: it is encrypted to other recipients";
+            let identities = identities.iter().map(|identity| identity.as_ref() as &dyn Identity);
+            file.decrypt(identities).map_err(|error| decrypt_error(error, wrong_key))
         }
     }
 }
 
-fn with_limit(passphrase: SecretString) -> scrypt::Identity {
+fn scrypt_identity(passphrase: SecretString) -> scrypt::Identity {
     let mut identity = scrypt::Identity::new(passphrase);
     identity.set_max_work_factor(MAX_WORK_FACTOR);
     identity
@@ -228,7 +230,7 @@ impl Identity for AnyPassphrase {
     }
 }
 
-fn opening(error: DecryptError, refused: &'static str) -> BackupError {
+fn decrypt_error(error: DecryptError, wrong_key: &'static str) -> BackupError {
     match error {
         DecryptError::Io(error) => BackupError::io(error),
         DecryptError::InvalidMac | DecryptError::InvalidHeader => {
@@ -237,11 +239,11 @@ fn opening(error: DecryptError, refused: &'static str) -> BackupError {
         DecryptError::ExcessiveWork { .. } => BackupError::Locked(
             "it has a scrypt work factor above 22, which no keyhole writes; use another backup",
         ),
-        _ => BackupError::Locked(refused),
+        _ => BackupError::Locked(wrong_key),
     }
 }
 
-fn next(input: &mut impl Read) -> Result<Record, BackupError> {
+fn read_record(input: &mut impl Read) -> Result<Record, BackupError> {
     let mut length = [0; 4];
     input.read_exact(&mut length).map_err(BackupError::io)?;
     let length = u32::from_le_bytes(length);

@@ -50,7 +50,7 @@ impl SealTo {
         texts.iter().map(|text| recipient(text)).collect::<Result<_, _>>().map(Self::Recipients)
     }
 
-    /// Takes a passphrase, without the line end that its file may have.
+    /// Accepts a passphrase, and strips a trailing newline.
     ///
     /// # Errors
     /// What is wrong with the passphrase.
@@ -68,9 +68,10 @@ impl SealTo {
                 recipient.set_work_factor(WORK_FACTOR);
                 Encryptor::with_recipients(iter::once(&recipient as &dyn age::Recipient))
             }
-            Self::Recipients(all) => {
-                let all = all.iter().map(|recipient| recipient.as_ref() as &dyn age::Recipient);
-                Encryptor::with_recipients(all)
+            Self::Recipients(recipients) => {
+                let recipients =
+                    recipients.iter().map(|recipient| recipient.as_ref() as &dyn age::Recipient);
+                Encryptor::with_recipients(recipients)
             }
         };
         encryptor.map_err(io::Error::other)
@@ -89,16 +90,16 @@ fn is_post_quantum(recipient: &str) -> bool {
 fn recipient(text: &str) -> Result<Box<dyn age::Recipient + Send>, String> {
     // Recipients may be written in upper case, for example in QR codes. But the library `age` reads
     // only lower case.
-    let small = text.to_ascii_lowercase();
+    let lowercase = text.to_ascii_lowercase();
     let parsed = if is_post_quantum(text) {
-        small.parse::<pq::Recipient>().map(|it| Box::new(it) as _)
+        lowercase.parse::<pq::Recipient>().map(|recipient| Box::new(recipient) as _)
     } else {
-        small.parse::<age::x25519::Recipient>().map(|it| Box::new(it) as _)
+        lowercase.parse::<age::x25519::Recipient>().map(|recipient| Box::new(recipient) as _)
     };
     parsed.map_err(|_| {
         // Show only the beginning, which is the same for all keys of a kind. Show nothing of another
         // text, because it may be a passphrase.
-        let is_key = ["age1", "age-secret-key-"].iter().any(|start| small.starts_with(start));
+        let is_key = ["age1", "age-secret-key-"].iter().any(|start| lowercase.starts_with(start));
         let shown = if is_key { 12 } else { 0 };
         let beginning: String = text.chars().take(shown).collect();
         let dots = if beginning == text { "" } else { "..." };
@@ -150,7 +151,6 @@ impl PendingBackup {
         Ok(Self { header, keys: keys(&cluster, own)?, rows })
     }
 
-    /// The header, which says what the backup is of.
     pub(crate) fn header(&self) -> &v1::BackupHeader {
         &self.header
     }
@@ -160,11 +160,11 @@ impl PendingBackup {
     pub(crate) fn write(self, to: Encryptor, out: impl Write) -> io::Result<()> {
         let mut out = HashingStream::new(to.wrap_output(out)?);
         out.write_all(MAGIC)?;
-        put(&mut out, Record::Header(self.header))?;
-        put(&mut out, Record::Keys(self.keys))?;
-        put_rows(&mut out, &self.rows)?;
+        write_record(&mut out, Record::Header(self.header))?;
+        write_record(&mut out, Record::Keys(self.keys))?;
+        write_rows(&mut out, &self.rows)?;
         let sha256 = out.digest().to_vec().into();
-        put(&mut out, Record::Trailer(v1::BackupTrailer { sha256 }))?;
+        write_record(&mut out, Record::Trailer(v1::BackupTrailer { sha256 }))?;
         out.inner.finish()?.flush()
     }
 }
@@ -183,22 +183,22 @@ fn keys(cluster: &Cluster, own: &MemberKey) -> io::Result<v1::BackupKeys> {
 }
 
 /// Writes a record, but refuses a record that is too large to be read again.
-fn put(out: &mut impl Write, record: Record) -> io::Result<()> {
+fn write_record(out: &mut impl Write, record: Record) -> io::Result<()> {
     let record = v1::BackupRecord { record: Some(record) };
     let bytes = record.encoded_len();
-    let length = u32::try_from(bytes).ok().filter(|length| *length <= MAX_RECORD);
-    let length = length.ok_or_else(|| {
-        io::Error::other(format!(
-            "a backup record with {} has {bytes} bytes; a restore reads at most {MAX_RECORD}",
-            record.record.as_ref().map_or_else(String::new, last_of)
-        ))
-    })?;
+    let length =
+        u32::try_from(bytes).ok().filter(|length| *length <= MAX_RECORD).ok_or_else(|| {
+            io::Error::other(format!(
+                "a backup record with {} has {bytes} bytes; a restore reads at most {MAX_RECORD}",
+                record.record.as_ref().map_or_else(String::new, describe_last_item)
+            ))
+        })?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(&Zeroizing::new(record.encode_to_vec()))
 }
 
 /// Describes the last thing in a record, for an error message.
-fn last_of(record: &Record) -> String {
+fn describe_last_item(record: &Record) -> String {
     match record {
         Record::Header(_) => "its header".to_owned(),
         Record::Keys(_) => "its keys".to_owned(),
@@ -210,11 +210,11 @@ fn last_of(record: &Record) -> String {
     }
 }
 
-fn put_rows(out: &mut impl Write, rows: &SnapshotData) -> io::Result<()> {
+fn write_rows(out: &mut impl Write, rows: &SnapshotData) -> io::Result<()> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     let mut written = Ok(());
-    let mut flush = |rows| put(out, Record::Rows(v1::RowBatch { rows }));
+    let mut flush = |rows| write_record(out, Record::Rows(v1::RowBatch { rows }));
     rows.rows(&mut |row| {
         bytes += row.encoded_len();
         batch.push(row);
@@ -243,12 +243,14 @@ mod tests {
     fn a_classic_recipient_may_begin_with_pq() {
         let pq = "age1pqqgl652avsy25lwjuxqtqmz8pwl7ekwan4hef8sjwgjrq2xaccshz2vx0";
         let other = "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa";
-        let all = [pq, other].map(str::to_owned);
-        assert!(SealTo::recipients(&all).is_ok_and(|all| all.encryptor().is_ok()));
+        let recipients = [pq, other].map(str::to_owned);
+        assert!(
+            SealTo::recipients(&recipients).is_ok_and(|recipients| recipients.encryptor().is_ok())
+        );
     }
 
     #[test]
-    fn a_row_that_could_not_be_read_again_is_named_and_not_written() {
+    fn an_oversized_row_is_reported_and_not_written() {
         let id = SecretId::from_entropy([1; 16]);
         let row = |bytes| {
             let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; bytes] };
@@ -265,11 +267,12 @@ mod tests {
         };
         let largest = MAX_RECORD as usize;
         let mut out = Vec::new();
-        put_rows(&mut out, &SnapshotData::Rows(vec![row(largest - 1000)])).unwrap();
+        write_rows(&mut out, &SnapshotData::Rows(vec![row(largest - 1000)])).unwrap();
         assert!(out.len() > largest - 1000);
         out.clear();
-        let refused = put_rows(&mut out, &SnapshotData::Rows(vec![row(10), row(largest)]));
-        let refused = refused.unwrap_err().to_string();
+        let refused = write_rows(&mut out, &SnapshotData::Rows(vec![row(10), row(largest)]))
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains(&format!("Version({id}, ")), "{refused}");
         assert_eq!(out, b"", "nothing of it");
     }
@@ -287,9 +290,12 @@ mod tests {
             let mut file = Vec::new();
             let mut out = to.encryptor().unwrap().wrap_output(&mut file).unwrap();
             out.write_all(MAGIC).unwrap();
-            put(&mut out, Record::Header(v1::BackupHeader { format, ..Default::default() }))
-                .unwrap();
-            put(&mut out, Record::Keys(v1::BackupKeys::default())).unwrap();
+            write_record(
+                &mut out,
+                Record::Header(v1::BackupHeader { format, ..Default::default() }),
+            )
+            .unwrap();
+            write_record(&mut out, Record::Keys(v1::BackupKeys::default())).unwrap();
             out.finish().unwrap();
             BackupReader::open(file.as_slice(), &unlock()).map(drop)
         };
@@ -297,8 +303,8 @@ mod tests {
         assert!(!matches!(opened(FORMAT), Err(BackupError::NewerFormat { .. })));
         let newer = opened(FORMAT + 1).unwrap_err();
         assert!(matches!(newer, BackupError::NewerFormat { found: 2 }), "{newer}");
-        let said = newer.to_string();
-        assert!(said.contains("format 2") && said.contains("format 1 only"), "{said}");
+        let message = newer.to_string();
+        assert!(message.contains("format 2") && message.contains("format 1 only"), "{message}");
         let none = opened(0).unwrap_err();
         assert!(matches!(none, BackupError::Damaged(_)), "{none}");
     }

@@ -38,8 +38,8 @@ pub(crate) fn to_secret(identity: &Identity, roots: &[Vec<u8>]) -> Result<Secret
 }
 
 /// Decodes what [`to_secret`] encoded.
-pub(crate) fn from_secret(kept: &SecretBytes) -> Result<ManagerCredentials, String> {
-    let record = v1::NodeIdentity::decode(kept.as_slice()).map_err(|e| e.to_string())?;
+pub(crate) fn from_secret(encoded: &SecretBytes) -> Result<ManagerCredentials, String> {
+    let record = v1::NodeIdentity::decode(encoded.as_slice()).map_err(|e| e.to_string())?;
     if record.format != FORMAT {
         return Err(format!("it has format {}, this keyhole knows format {FORMAT}", record.format));
     }

@@ -21,11 +21,11 @@ pub fn brought(
     now: u64,
 ) -> Result<(), CaError> {
     let cluster = ClusterId::from_entropy([0; 16]);
-    let brought = ImportedCa::new(certificate, key_pem)?;
-    let own = brought.pair();
+    let imported = ImportedCa::new(certificate, key_pem)?;
+    let own = imported.pair();
     check_root(own.certificate, now..=now).map_err(ImportError::Root)?;
     let cross = cross_sign(&cluster, own, former, u64::MAX)?;
-    brought.try_out(&cluster, former.certificate, &cross, now)?;
+    imported.try_out(&cluster, former.certificate, &cross, now)?;
     cross_sign(&cluster, former, own, u64::MAX).map(drop)
 }
 

@@ -1,8 +1,7 @@
 //! A root CA that an operator imports, and the checks of its certificate and key.
 //!
-//! Invariant: the cluster uses the new CA only after a trial. In the trial, the new CA signs a
-//! certificate. Two peers have to accept this certificate. One peer trusts only the new CA, and the
-//! other peer trusts only the previous CA.
+//! Invariant: the cluster uses the new CA only after a dry run, in which the CA signs a certificate
+//! that two peers must accept. One trusts only the new CA, and the other only the previous CA.
 
 use keyhole_domain::{ClusterId, NodeId};
 use keyhole_secmem::{LockError, SecretBytes};
@@ -21,7 +20,7 @@ use crate::seal::MemberKey;
 
 /// Largest size that the key file may have, in bytes. The file of an RSA key with 8192 bits has
 /// only 6,400 bytes.
-const MOST_KEY: usize = 16 << 10;
+const MAX_KEY_BYTES: usize = 16 << 10;
 
 /// Why an imported root CA is refused.
 #[derive(Debug, thiserror::Error)]
@@ -56,15 +55,15 @@ pub(crate) struct ImportedCa {
 }
 
 impl ImportedCa {
-    /// Takes the certificate (DER) and the key (PEM), and checks that they belong together.
+    /// Checks that the key (PEM) matches the certificate (DER).
     pub(crate) fn new(certificate: Vec<u8>, key_pem: &SecretBytes) -> Result<Self, ImportError> {
-        if key_pem.len() > MOST_KEY {
+        if key_pem.len() > MAX_KEY_BYTES {
             return Err(ImportError::Key);
         }
         let key = pem::private_key(key_pem.as_slice()).map_err(|_| ImportError::Key)?;
         let pair = key_pair(&key).map_err(|_| ImportError::Key)?;
-        let parsed = X509Certificate::from_der(&certificate);
-        let (_, parsed) = parsed.map_err(|_| RootError::NotACertificate)?;
+        let (_, parsed) =
+            X509Certificate::from_der(&certificate).map_err(|_| RootError::NotACertificate)?;
         if parsed.public_key().raw != pair.subject_public_key_info() {
             return Err(ImportError::NotItsKey);
         }
@@ -85,8 +84,8 @@ impl ImportedCa {
         own: &MemberKey,
     ) -> Result<NewCa, CaError> {
         let now = clock::unix_seconds();
-        // The previous CA stays trusted for EXPIRED_GRACE. The new CA has to be valid for that
-        // time, and for one more lifetime of a certificate.
+        // The previous CA stays trusted for `EXPIRED_CERTIFICATE_TIMEOUT`. The new CA must be valid
+        // for that long, plus one certificate lifetime.
         let until = now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + cluster.certificate_seconds;
         check_root(&self.certificate, now..=until).map_err(ImportError::Root)?;
         let id = key_id(&self.certificate);
@@ -112,8 +111,7 @@ impl ImportedCa {
         let issuer = issuer(&self.certificate, &self.key)?;
         let leaf = params.signed_by(&KeyPair::generate()?, &issuer)?;
         for root in [self.certificate.as_slice(), former] {
-            let believed = check_chain(leaf.der(), cross, root, now);
-            believed.map_err(ImportError::NotBelieved)?;
+            check_chain(leaf.der(), cross, root, now).map_err(ImportError::NotBelieved)?;
         }
         Ok(())
     }

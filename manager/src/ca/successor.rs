@@ -12,7 +12,7 @@ use super::{CaError, RootCa, cross_sign, new_root, validity};
 use crate::clock;
 use crate::seal::{KeyPurpose, KeyringError, MemberKey, seal_key_for_members};
 
-/// Makes the record that keeps the current root CA of `cluster` as a previous CA.
+/// Creates the record that keeps the current root CA of `cluster` as a previous CA.
 ///
 /// The record has a cross certificate for the new CA, signed with the current CA's key. With this
 /// certificate, peers that trust only the current CA accept the new CA too. The record and the
@@ -38,7 +38,7 @@ pub(crate) fn seconds(unix: u64) -> Timestamp {
     Timestamp(unix.saturating_mul(1_000_000_000))
 }
 
-/// Makes a new root CA, and prepares it to replace the current root CA.
+/// Creates a new root CA, and prepares it to replace the current root CA.
 pub(crate) fn new_ca(state: &State, cluster: &Cluster, own: &MemberKey) -> Result<NewCa, CaError> {
     let (from, _) = validity(&cluster.ca_certificate);
     let (certificate, key) = new_root(&cluster.id, Some(from))?;

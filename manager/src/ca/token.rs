@@ -15,28 +15,29 @@ use crate::seal::{Keyring, KeyringError};
 
 const INFO: &[u8] = b"keyhole join token v1";
 
-fn word(role: TokenRole) -> &'static [u8] {
+fn role_label(role: TokenRole) -> &'static [u8] {
     match role {
         TokenRole::Worker => b"worker",
         TokenRole::Manager => b"manager",
     }
 }
 
-/// A token with an `end` has it in its first four bytes. The other twelve depend on it, so nobody can change it.
+/// An `expiry` is stored in the token's first four bytes. The other twelve depend on it, so it cannot
+/// be forged.
 fn derive(
     root: &[u8],
     role: TokenRole,
     key: &Key32,
     salt: &[u8; 32],
-    end: Option<u32>,
+    expiry: Option<u32>,
 ) -> JoinToken {
     let mut secret = Zeroizing::new([0; 16]);
-    let end = end.map(u32::to_be_bytes);
-    let end = end.as_ref().map_or(&[][..], |end| end);
+    let expiry = expiry.map(u32::to_be_bytes);
+    let expiry = expiry.as_ref().map_or(&[][..], |expiry| expiry);
     // The parts are joined without their lengths. This is safe, because no role begins with the other.
     let derived = Hkdf::<Sha256>::new(Some(salt), key.expose())
-        .expand_multi_info(&[INFO, b"|", word(role), end], secret.as_mut());
-    secret[..end.len()].copy_from_slice(end);
+        .expand_multi_info(&[INFO, b"|", role_label(role), expiry], secret.as_mut());
+    secret[..expiry.len()].copy_from_slice(expiry);
     match derived {
         Ok(()) => JoinToken::from_secret(root, &mut secret),
         // HKDF-SHA256 can give up to 8160 bytes, and this call asks for 16.
@@ -44,7 +45,7 @@ fn derive(
     }
 }
 
-/// Makes a new token and returns its record for the state.
+/// Generates a new token and returns its record for the state.
 pub(crate) fn new_token(
     root: &[u8],
     role: TokenRole,
@@ -56,20 +57,19 @@ pub(crate) fn new_token(
     Ok(TokenRecord { hash: derive(root, role, &key, &salt, None).hash(), salt, epoch })
 }
 
-/// The join token of this role that is valid now. With an `end`, in seconds since 1970, it is one that counts only
-/// until then.
+/// The current join token for `role`, optionally with an `expiry` in Unix seconds.
 pub(crate) fn current_token(
     cluster: &Cluster,
     role: TokenRole,
     keyring: &Keyring,
-    end: Option<u32>,
+    expiry: Option<u32>,
 ) -> Result<JoinToken, KeyringError> {
     let record = match role {
         TokenRole::Worker => &cluster.worker_token,
         TokenRole::Manager => &cluster.manager_token,
     };
     let key = keyring.key(cluster, record.epoch)?;
-    Ok(derive(&cluster.ca_certificate, role, &key, &record.salt, end))
+    Ok(derive(&cluster.ca_certificate, role, &key, &record.salt, expiry))
 }
 
 /// The role of the token that a joining machine sent, or `None` if the token is not valid. Each
@@ -84,7 +84,7 @@ pub(crate) fn role_of(cluster: &Cluster, token: &JoinToken) -> Option<TokenRole>
     }
 }
 
-/// As [`role_of`], for a token with an end, which may have passed.
+/// As [`role_of`], for a token with an expiry. Does not check whether it has expired.
 pub(crate) fn role_of_ending(
     cluster: &Cluster,
     token: &JoinToken,
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_comes_back_from_its_record_and_differs_by_role_and_salt() {
+    fn a_token_is_derived_from_its_record_and_differs_by_role_and_salt() {
         let key = Arc::new(Key32::generate().unwrap());
         let record = |role| new_token(b"root", role, 1, key.clone()).unwrap();
         let one = record(TokenRole::Worker);
@@ -112,12 +112,12 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_token_cannot_be_moved() {
+    fn a_tokens_expiry_cannot_be_changed() {
         let key = Key32::generate().unwrap();
-        let ending = |end| derive(b"root", TokenRole::Manager, &key, &[1; 32], Some(end));
-        assert_eq!(ending(7).claimed_end(), 7);
-        let secret = |end| {
-            u128::from_str_radix(ending(end).reveal().rsplit('-').next().unwrap(), 36).unwrap()
+        let expiring = |expiry| derive(b"root", TokenRole::Manager, &key, &[1; 32], Some(expiry));
+        assert_eq!(expiring(7).claimed_end(), 7);
+        let secret = |expiry| {
+            u128::from_str_radix(expiring(expiry).reveal().rsplit('-').next().unwrap(), 36).unwrap()
         };
         assert_ne!(secret(7) << 32, secret(8) << 32);
     }
