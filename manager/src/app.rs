@@ -1,5 +1,4 @@
-//! Starts and stops a manager (`keyhole manager run`). This module puts the manager's parts
-//! together, and runs its background work.
+//! Starts and stops a manager (`keyhole manager run`), including its background tasks.
 //!
 //! Invariant: the gRPC services for the cluster start only when the store is open and the manager
 //! has a certificate. If the start fails before that, the error is one line. It says what failed
@@ -66,7 +65,7 @@ use init::{OpenedStore, announce_address, refuse_copy};
 use locked::UnlockedStore;
 
 /// A removed manager leaves this file in its data folder, so that systemd does not start it again.
-const REMOVED: &str = "removed";
+const REMOVED_MARKER: &str = "removed";
 /// How long each step of the shutdown may take. For example, one step waits for running calls.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a removed manager keeps its vote after another manager has told it about the removal.
@@ -75,7 +74,7 @@ const LAST_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a removed manager keeps running after it has lost its vote. In this time, its last
 /// answer has to reach the leader. This takes one write to the disk and one message.
 const LAST_ANSWER_DELAY: Duration = Duration::from_millis(250);
-/// How often the audit retries lines that could not be written, and syncs its file to the disk.
+/// How often the audit log retries lines that could not be written, and syncs its file to the disk.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Hardens this process, runs a manager in it until SIGTERM or SIGINT, and then stops the manager
@@ -85,20 +84,20 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     harden_process()?;
     raise_descriptor_limit();
-    let signals = |kind| signal(kind).map_err(|e| StartError::system("wait for signals", e));
-    let mut term = signals(SignalKind::terminate())?;
-    let mut int = signals(SignalKind::interrupt())?;
-    tokio::spawn(outlive_hangups(signals(SignalKind::hangup())?));
+    let listen_for = |kind| signal(kind).map_err(|e| StartError::system("wait for signals", e));
+    let mut term = listen_for(SignalKind::terminate())?;
+    let mut int = listen_for(SignalKind::interrupt())?;
+    tokio::spawn(ignore_sighup(listen_for(SignalKind::hangup())?));
     config.check()?;
-    let pages = MetricsServer::start(config.metrics.clone());
+    let metrics_server = MetricsServer::start(config.metrics.clone());
     let unlocked = tokio::select! {
-        unlocked = locked::unlocked(&config, &pages) => unlocked?,
+        unlocked = locked::unlocked(&config, &metrics_server) => unlocked?,
         _ = term.recv() => return Ok(()),
         _ = int.recv() => return Ok(()),
     };
-    let note = config.data_dir.join(REMOVED);
+    let marker = config.data_dir.join(REMOVED_MARKER);
     // An operator starts this manager again, so it may be a member after all.
-    let _ = fs::remove_file(&note);
+    let _ = fs::remove_file(&marker);
     let metrics = config.metrics.clone();
     let socket = config.socket.clone();
     let signalled = async move {
@@ -108,13 +107,13 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         }
     };
     let signalled = signalled.boxed().shared();
-    // In Kubernetes, a manager without a store may wait for ever, and nothing is lost if it ends.
+    // In Kubernetes, a manager without a store may wait forever, and nothing is lost if it exits.
     let may_wait = config.kubernetes.is_some() && !Store::exists(&config.data_dir);
     let started = tokio::select! {
-        started = start_unlocked(config, unlocked, pages) => started,
+        started = start_unlocked(config, unlocked, metrics_server) => started,
         () = signalled.clone(), if may_wait => return Ok(()),
     };
-    let ended = match started {
+    let result = match started {
         Ok(running) => {
             let stop = running.stopper();
             let signalled = signalled.clone();
@@ -122,38 +121,38 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
                 signalled.await;
                 stop.send_replace(true);
             });
-            let ended = running.wait().await;
+            let result = running.wait().await;
             stopping.abort();
-            ended
+            result
         }
         Err(error) => Err(error),
     };
-    if let Err(why @ (StartError::Ahead(_) | StartError::Copy { .. })) = ended {
+    if let Err(reason @ (StartError::Ahead(_) | StartError::Copy { .. })) = result {
         // After an exit, systemd would start this manager again and again, and operators would only
         // see that nobody answers.
-        tracing::error!("{why}");
-        let pages = MetricsServer::start(metrics);
-        pages.report(RefusingReport(why.to_string()));
-        let served = refuse_all(why.to_string(), OperatorSocket::bind(&socket)?, signalled);
+        tracing::error!("{reason}");
+        let metrics_server = MetricsServer::start(metrics);
+        metrics_server.report(RefusingReport(reason.to_string()));
+        let served = refuse_all(reason.to_string(), OperatorSocket::bind(&socket)?, signalled);
         return served.await.map_err(|e| StartError::serve("the operator socket", e));
     }
-    if let Err(StartError::Removed { why, .. }) = &ended
-        && let Err(error) = fs::write(&note, format!("{why}\n"))
+    if let Err(StartError::Removed { why: reason, .. }) = &result
+        && let Err(error) = fs::write(&marker, format!("{reason}\n"))
     {
-        tracing::warn!(%error, file = %note.display(), "systemd may start this removed manager again");
+        tracing::warn!(%error, file = %marker.display(), "systemd may start this removed manager again");
     }
-    ended
+    result
 }
 
-/// Ignores SIGHUP, which would otherwise end the process. A process gets this signal when its
+/// Ignores SIGHUP, which would otherwise terminate the process. A process gets this signal when its
 /// terminal is closed, after logs were rotated, or from `systemctl reload`.
-async fn outlive_hangups(mut hangups: Signal) {
+async fn ignore_sighup(mut hangups: Signal) {
     while hangups.recv().await.is_some() {
         tracing::info!("SIGHUP: nothing to reload; the manager goes on");
     }
 }
 
-/// Forbids memory dumps and core files. After this call, a panic prints only its place in the code.
+/// Forbids memory dumps and core files. After this call, a panic prints only its source location.
 /// The panic's message is left out, because it may contain a secret.
 pub fn harden_process() -> Result<(), StartError> {
     harden::install_panic_hook();
@@ -175,12 +174,12 @@ fn raise_descriptor_limit() {
 /// locked, the manager first waits for the unlock key.
 pub async fn start(config: ManagerConfig) -> Result<RunningManager, StartError> {
     config.check()?;
-    let pages = MetricsServer::start(config.metrics.clone());
-    let unlocked = locked::unlocked(&config, &pages).await?;
-    start_unlocked(config, unlocked, pages).await
+    let metrics_server = MetricsServer::start(config.metrics.clone());
+    let unlocked = locked::unlocked(&config, &metrics_server).await?;
+    start_unlocked(config, unlocked, metrics_server).await
 }
 
-/// Makes the data of a new manager without serving anybody, so that it can start later without
+/// Initialises a new manager without serving anybody, so that it can start later without
 /// `--init` or `--join`.
 pub async fn prepare(config: ManagerConfig) -> Result<(), StartError> {
     config.check()?;
@@ -193,12 +192,13 @@ pub async fn prepare(config: ManagerConfig) -> Result<(), StartError> {
 async fn start_unlocked(
     config: ManagerConfig,
     unlocked: Option<UnlockedStore>,
-    pages: MetricsServer,
+    metrics_server: MetricsServer,
 ) -> Result<RunningManager, StartError> {
     let (listener, address) = bind_port(&config.listen).await?;
-    let by_program = unlocked.as_ref().and_then(|it| it.by_program);
+    let by_program = unlocked.as_ref().and_then(|store| store.by_program);
     let is_untested = unlocked.is_some() && by_program.is_none();
-    let opened = init::open(&config, address, unlocked.map(|it| (it.kek, it.audit))).await?;
+    let opened =
+        init::open(&config, address, unlocked.map(|store| (store.kek, store.audit))).await?;
     if let Err(copy) = refuse_copy(&opened).await {
         opened.replica.shutdown().await?;
         opened.audit.close()?;
@@ -215,78 +215,98 @@ async fn start_unlocked(
         peer: PeerApi::new(manager.clone()),
         requests: requests(),
     };
-    pages.report(ServingReport::new(manager.clone(), services.requests.clone()));
+    metrics_server.report(ServingReport::new(manager.clone(), services.requests.clone()));
     let (stop, stopped) = watch::channel(false);
-    let mut tasks = JoinSet::new();
-    tasks.spawn(manager.clone().follow_changes());
-    tasks.spawn(keep_renewed(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(keep_roots(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(keep_ca(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(tend_audit(manager.audit.clone()));
-    tasks.spawn(watch_quorum(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(watch_states(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(log_contact(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(keep_keyring(manager.clone(), Authorized::of_member(manager.own.member)));
-    let by = Authorized::of_member(manager.own.member);
-    let wrapped =
-        config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys::new(keys, by_program).into()));
-    let place = KeyPlaces { file: config.kek(), folder: config.data_dir.clone(), wrapped };
-    if let Some(wrapped) = place.wrapped.clone() {
-        manager.has_unlock_program.store(true, Ordering::Relaxed);
-        let untested =
-            "may stay locked after a restart, because its unlock program has not answered yet";
-        *manager.unlock_trouble.lock() = is_untested.then(|| untested.to_owned());
-        let by = Authorized::of_member(manager.own.member);
-        tasks.spawn(keep_wrapped_key(manager.clone(), by, wrapped));
-    }
-    tasks.spawn(keep_store_keys(manager.clone(), by, place));
-    let check = StartCheck::new(replica.store(), config.kek(), config.unit.clone());
-    tasks.spawn(watch_next_start(
-        manager.clone(),
-        Authorized::of_member(manager.own.member),
-        check,
-    ));
-    tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(survey_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(lead_rollouts(manager.clone(), Authorized::of_member(manager.own.member)));
-    tasks.spawn(keep_membership(replica.clone()));
-    tasks.spawn(resign_when_stalled(replica.clone()));
-    tasks.spawn(announce_address(replica.clone(), manager.own.clone()));
+    let tasks = spawn_background_tasks(&manager, &replica, &config, by_program, is_untested);
     let (close_socket, socket_closing) = watch::channel(false);
     let (close_port, port_closing) = watch::channel(false);
-    let port = services.clone().serve_port(listener, until(port_closing));
-    let mut doors = JoinSet::new();
-    doors.spawn(async move { port.await.map_err(|e| StartError::serve("the port", e)) });
-    doors.spawn(async move {
-        let served = services.serve_socket(socket, until(socket_closing).shared()).await;
-        served.map_err(|e| StartError::serve("the operator socket", e))
+    let port = services.clone().serve_port(listener, wait_for_stop(port_closing));
+    let mut listeners = JoinSet::new();
+    listeners.spawn(async move { port.await.map_err(|e| StartError::serve("the port", e)) });
+    listeners.spawn(async move {
+        services
+            .serve_socket(socket, wait_for_stop(socket_closing).shared())
+            .await
+            .map_err(|e| StartError::serve("the operator socket", e))
     });
     tracing::info!(%address, socket = %config.socket.display(), cluster = %manager.own.cluster,
         manager = %manager.own.manager, "ready");
-    let close = [close_socket, close_port];
-    let life = Life { manager, pages, doors, close, tasks, stopped, replica, failed };
+    let supervisor = Supervisor {
+        manager,
+        metrics_server,
+        listeners,
+        close_socket,
+        close_port,
+        tasks,
+        stopped,
+        replica,
+        failed,
+    };
     Ok(RunningManager {
         address,
         socket: config.socket,
         stop: Arc::new(stop),
-        ended: tokio::spawn(life.run()),
+        task: tokio::spawn(supervisor.run()),
     })
 }
 
-/// Makes the [`Manager`], which all gRPC services share.
+/// `by_program` is the number of the key that auto-unlock has supplied at this start.
+/// `is_untested` means that an operator supplied the key instead.
+fn spawn_background_tasks(
+    manager: &Arc<Manager>,
+    replica: &RaftHandle,
+    config: &ManagerConfig,
+    by_program: Option<u64>,
+    is_untested: bool,
+) -> JoinSet<()> {
+    let by = || Authorized::of_member(manager.own.member);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(manager.clone().follow_changes());
+    tasks.spawn(keep_renewed(manager.clone(), by()));
+    tasks.spawn(keep_roots(manager.clone(), by()));
+    tasks.spawn(keep_ca(manager.clone(), by()));
+    tasks.spawn(maintain_audit_log(manager.audit.clone()));
+    tasks.spawn(watch_quorum(manager.clone(), by()));
+    tasks.spawn(watch_states(manager.clone(), by()));
+    tasks.spawn(log_contact(manager.clone(), by()));
+    tasks.spawn(keep_keyring(manager.clone(), by()));
+
+    let wrapped =
+        config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys::new(keys, by_program).into()));
+    let locations = KeyPlaces { file: config.kek(), folder: config.data_dir.clone(), wrapped };
+    if let Some(wrapped) = locations.wrapped.clone() {
+        manager.has_unlock_program.store(true, Ordering::Relaxed);
+        let untested =
+            "may stay locked after a restart, because its unlock program has not answered yet";
+        *manager.unlock_trouble.lock() = is_untested.then(|| untested.to_owned());
+        tasks.spawn(keep_wrapped_key(manager.clone(), by(), wrapped));
+    }
+    tasks.spawn(keep_store_keys(manager.clone(), by(), locations));
+
+    let check = StartCheck::new(replica.store(), config.kek(), config.unit.clone());
+    tasks.spawn(watch_next_start(manager.clone(), by(), check));
+    tasks.spawn(keep_noted(manager.clone(), by()));
+    tasks.spawn(survey_kubernetes(manager.clone(), by()));
+    tasks.spawn(follow_kubernetes(manager.clone(), by()));
+    tasks.spawn(lead_rollouts(manager.clone(), by()));
+    tasks.spawn(keep_membership(replica.clone()));
+    tasks.spawn(resign_when_stalled(replica.clone()));
+    tasks.spawn(announce_address(replica.clone(), manager.own.clone()));
+    tasks
+}
+
 fn assemble(opened: OpenedStore) -> Result<Arc<Manager>, StartError> {
     let input = EdgeKeyPair::generate().map_err(|e| StartError::system("make the input key", e))?;
     let OpenedStore { replica, keyring, own, audit, tls, kubernetes, .. } = opened;
     Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls, kubernetes)))
 }
 
-async fn until(mut stopped: watch::Receiver<bool>) {
+async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
     // An error means that the sender was dropped. This counts as a request to stop, too.
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 
-async fn tend_audit(audit: Arc<AuditLog>) {
+async fn maintain_audit_log(audit: Arc<AuditLog>) {
     loop {
         tokio::time::sleep(AUDIT_INTERVAL).await;
         let audit = audit.clone();
@@ -297,66 +317,63 @@ async fn tend_audit(audit: Arc<AuditLog>) {
 }
 
 /// The tokio tasks of a running manager, and the channels that stop them.
-struct Life {
+struct Supervisor {
     manager: Arc<Manager>,
-    pages: MetricsServer,
-    doors: JoinSet<Result<(), StartError>>,
-    /// The first sender closes the operator socket, and the second closes the port. The port closes
-    /// last, because running calls of operators may need other managers. These managers may call
-    /// this manager back on its port.
-    close: [watch::Sender<bool>; 2],
+    metrics_server: MetricsServer,
+    listeners: JoinSet<Result<(), StartError>>,
+    close_socket: watch::Sender<bool>,
+    close_port: watch::Sender<bool>,
     tasks: JoinSet<()>,
     stopped: watch::Receiver<bool>,
     replica: RaftHandle,
     failed: watch::Receiver<Option<String>>,
 }
 
-impl Life {
+impl Supervisor {
     async fn run(mut self) -> Result<(), StartError> {
-        let ended = tokio::select! {
-            () = until(self.stopped.clone()) => Ok(()),
-            why = word(&mut self.failed) => Err(if self.replica.is_ahead() {
-                StartError::Ahead(why)
+        let result = tokio::select! {
+            () = wait_for_stop(self.stopped.clone()) => Ok(()),
+            reason = wait_for_reason(&mut self.failed) => Err(if self.replica.is_ahead() {
+                StartError::Ahead(reason)
             } else {
-                StartError::Failed(why)
+                StartError::Failed(reason)
             }),
-            why = removal(self.manager.own.member, self.replica.clone()) => Err(StartError::Removed {
+            reason = wait_for_removal(self.manager.own.member, self.replica.clone()) => Err(StartError::Removed {
                 manager: self.manager.own.manager.to_string(),
-                why,
+                why: reason,
             }),
-            door = self.doors.join_next() => match door {
+            listener = self.listeners.join_next() => match listener {
                 Some(Ok(Err(error))) => Err(error),
                 _ => Err(StartError::Failed("a listener stopped unexpectedly".to_owned())),
             },
         };
         // From now on, health checks send requests to other managers.
-        drop(self.pages);
-        if ended.is_ok() {
-            // Report the last line of the audit to the cluster. Otherwise, somebody could change
-            // the newest lines while this manager is off, and nobody would notice.
+        drop(self.metrics_server);
+        if result.is_ok() {
+            // Report the last line of the audit log to the cluster. Otherwise, somebody could
+            // change the newest lines while this manager is off, and nobody would notice.
             let by = Authorized::of_member(self.manager.own.member);
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, note(&self.manager, &by)).await;
             // Transfer leadership, so that the other managers need not wait for an election
             // timeout. This fails if this manager does not lead, or if no other manager can lead.
             match self.replica.hand_over(None).await {
                 Ok(to) => tracing::info!(to, "transferred leadership"),
-                Err(why) => tracing::debug!(why, "did not transfer leadership"),
+                Err(reason) => tracing::debug!(why = reason, "did not transfer leadership"),
             }
         }
-        for (door, close) in self.close.iter().enumerate() {
-            close.send_replace(true);
-            if door == 1 {
-                // The streams to nodes never end by themselves, so close their connections.
-                self.manager.connections.close_all();
-            }
-            // Calls that take longer than `SHUTDOWN_TIMEOUT` are cut off.
-            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.doors.join_next()).await;
-        }
-        self.doors.shutdown().await;
+        // The port closes last: operators' calls in flight may need other managers, which may call
+        // back on the port. Calls that outlast the timeout are aborted.
+        self.close_socket.send_replace(true);
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.listeners.join_next()).await;
+        self.close_port.send_replace(true);
+        // Node streams never finish on their own.
+        self.manager.connections.close_all();
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.listeners.join_next()).await;
+        self.listeners.shutdown().await;
         self.tasks.shutdown().await;
         let replica = self.replica.shutdown().await;
         let audit = self.manager.audit.close();
-        match ended.and(replica.map_err(StartError::Store)) {
+        match result.and(replica.map_err(StartError::Store)) {
             Ok(()) => Ok(audit?),
             Err(reason) => {
                 if let Err(error) = audit {
@@ -372,40 +389,38 @@ impl Life {
 /// learns of its removal from its own copy of the replicated state, or from another manager.
 ///
 /// Also waits until this manager has lost its vote. Until then, the other managers may need this
-/// vote to commit the removal. But after a report from another manager, this takes at most
-/// [`LAST_VOTE_TIMEOUT`]. The reason is that a removed manager may get no more log entries. Then it never
-/// sees that it has lost its vote.
-async fn removal(member: u64, replica: RaftHandle) -> String {
-    let mut told = replica.peers().removed();
-    let told = async {
-        let why = word(&mut told).await;
+/// vote to commit the removal. After a report from another manager, the wait is limited to
+/// [`LAST_VOTE_TIMEOUT`], because a removed manager may never receive the entry that removes its vote.
+async fn wait_for_removal(member: u64, replica: RaftHandle) -> String {
+    let mut reported = replica.peers().removed();
+    let reported = async {
+        let reason = wait_for_reason(&mut reported).await;
         let _ = timeout(LAST_VOTE_TIMEOUT, replica.until_without_vote(|_| true)).await;
-        why
+        reason
     };
-    let gone = async {
-        replica.until_without_vote(|state| removed(state, member)).await;
+    let applied = async {
+        replica.until_without_vote(|state| is_removed(state, member)).await;
         "an operator removed it".to_owned()
     };
-    let why = tokio::select! {
-        why = told => why,
-        why = gone => why,
+    let reason = tokio::select! {
+        reason = reported => reason,
+        reason = applied => reason,
     };
     // The leader waits for this manager's last answer, or until this manager counts as unreachable.
     // This manager cannot see whether its answer has arrived, so it runs a moment longer.
     tokio::time::sleep(LAST_ANSWER_DELAY).await;
-    why
+    reason
 }
 
-fn removed(state: &State, member: u64) -> bool {
+fn is_removed(state: &State, member: u64) -> bool {
     let known = state.cluster().is_some_and(|cluster| cluster.next_member > member);
     known && !state.members().contains_key(&member)
 }
 
-/// Waits for a reason to stop, and returns it.
-async fn word(reason: &mut watch::Receiver<Option<String>>) -> String {
-    let why = reason.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-    match why {
-        Some(why) => why,
+async fn wait_for_reason(receiver: &mut watch::Receiver<Option<String>>) -> String {
+    let reason = receiver.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+    match reason {
+        Some(reason) => reason,
         // The sender is gone, so there will never be a reason.
         None => std::future::pending().await,
     }
@@ -417,7 +432,7 @@ pub struct RunningManager {
     address: SocketAddr,
     socket: PathBuf,
     stop: Arc<watch::Sender<bool>>,
-    ended: JoinHandle<Result<(), StartError>>,
+    task: JoinHandle<Result<(), StartError>>,
 }
 
 impl RunningManager {
@@ -442,8 +457,8 @@ impl RunningManager {
 
     /// Waits until the manager was stopped or has failed.
     pub async fn wait(self) -> Result<(), StartError> {
-        match self.ended.await {
-            Ok(ended) => ended,
+        match self.task.await {
+            Ok(result) => result,
             Err(error) => Err(StartError::system("run the manager", error)),
         }
     }

@@ -25,7 +25,7 @@ pub struct JoinManager {
 /// The options of `keyhole manager run`.
 #[derive(Debug, Clone)]
 pub struct ManagerConfig {
-    /// The folder for the store, the audit and, by default, the key file.
+    /// The folder for the store, the audit log and, by default, the key file.
     pub data_dir: PathBuf,
     /// The address and port where the manager listens, `host:port`. For port 0, the kernel chooses
     /// a free port.
@@ -39,8 +39,8 @@ pub struct ManagerConfig {
     pub init: bool,
     /// If set, this manager joins an existing cluster instead of creating one.
     pub join: Option<JoinManager>,
-    /// If set, the manager runs in Kubernetes, which decides whether it joins or creates the cluster. Then
-    /// `join` has the token of its service account.
+    /// If set, the manager runs in Kubernetes, which decides whether it joins or creates the
+    /// cluster. Then `join` has the token of its service account.
     pub kubernetes: Option<KubernetesConfig>,
     /// Makes this manager a cluster of its own. This is only for the case that most of the other
     /// managers are lost for good.
@@ -53,9 +53,8 @@ pub struct ManagerConfig {
     /// How long the certificates of managers and nodes are valid in a new cluster, in whole
     /// seconds.
     pub cert_expiry: Duration,
-    /// How the audit is kept.
     pub audit: AuditConfig,
-    /// The address of the pages for metrics and health checks, `host:port`. `None` if there are none.
+    /// The address of the metrics and health endpoints, `host:port`. `None` if there are none.
     pub metrics: Option<String>,
     /// The unit that has started this manager, if it is the packaged one.
     pub unit: Option<Arc<dyn ServiceUnit>>,
@@ -87,8 +86,8 @@ impl ManagerConfig {
         check_lifetime(self.cert_expiry.as_secs()).map_err(StartError::Lifetime)
     }
 
-    /// Whether a store of the first member gets a cluster if it has none. In Kubernetes, only the creator of
-    /// the ConfigMap has such a store.
+    /// Whether the first member may create a cluster if its database has none. In Kubernetes, only the
+    /// creator of the ConfigMap is the first member.
     pub(super) fn may_create(&self) -> bool {
         self.init || self.kubernetes.is_some()
     }

@@ -12,10 +12,10 @@ use crate::store::StoreError;
 /// Why a manager does not start, or has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("cannot join the cluster of the manager at {address}: {why}")]
-    Join { address: String, why: String },
-    #[error("--token-file {file}: {why}")]
-    Token { file: String, why: String },
+    #[error("cannot join the cluster of the manager at {address}: {reason}")]
+    Join { address: String, reason: String },
+    #[error("--token-file {file}: {reason}")]
+    Token { file: String, reason: String },
     /// The cluster admitted this manager, but the manager stopped before it had stored its keys and
     /// its certificate.
     #[error(
@@ -29,10 +29,10 @@ pub enum StartError {
     )]
     Removed { manager: String, why: String },
     #[error(
-        "--force-new-cluster: nothing was changed in {folder}: {why}; use this option on one manager, and only when \
+        "--force-new-cluster: nothing was changed in {folder}: {reason}; use this option on one manager, and only when \
          most of the others are lost for good"
     )]
-    NotForced { folder: String, why: String },
+    NotForced { folder: String, reason: String },
     #[error(
         "a manager of the same cluster runs at {address}, so this restored manager does not start: nodes would leave that \
          cluster; stop the other managers for good first, or, if you want both clusters, start this one once with \
@@ -41,10 +41,8 @@ pub enum StartError {
     BesidePrevious { address: String },
     #[error("--cert-expiry: {0}")]
     Lifetime(LifetimeError),
-    /// The port cannot be used.
     #[error(transparent)]
     Port(#[from] PortError),
-    /// The operator socket cannot be used.
     #[error(transparent)]
     Socket(#[from] SocketError),
     #[error("cannot {doing} the data folder {folder}: {source}; check --data-dir and its owner")]
@@ -53,10 +51,8 @@ pub enum StartError {
     NotEmpty { folder: String, found: String },
     #[error("the data folder {folder} is only partly initialised; start again with --init")]
     HalfInitialised { folder: String },
-    /// The key file cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("this manager stopped and lost lines of its audit: {0}")]
@@ -67,10 +63,10 @@ pub enum StartError {
          docs/KEYS.md"
     )]
     Clock { now: String, from: String, until: String },
-    #[error("cannot make this manager's certificate: {why}")]
-    Certificate { why: String },
-    #[error("cannot {doing}: {why}")]
-    System { doing: &'static str, why: String },
+    #[error("cannot make this manager's certificate: {reason}")]
+    Certificate { reason: String },
+    #[error("cannot {doing}: {reason}")]
+    System { doing: &'static str, reason: String },
     #[error("{0}")]
     Ahead(String),
     #[error(
@@ -83,16 +79,20 @@ pub enum StartError {
 }
 
 impl StartError {
-    pub(super) fn system(doing: &'static str, why: impl std::fmt::Display) -> Self {
-        Self::System { doing, why: why.to_string() }
+    pub(super) fn system(doing: &'static str, reason: impl std::fmt::Display) -> Self {
+        Self::System { doing, reason: reason.to_string() }
     }
 
-    pub(super) fn token(file: &std::path::Path, why: &dyn std::fmt::Display) -> Self {
-        Self::Token { file: file.display().to_string(), why: why.to_string() }
+    pub(super) fn key_generation(error: impl std::fmt::Display) -> Self {
+        Self::system("make the cluster's keys", error)
     }
 
-    pub(super) fn certificate(why: String) -> Self {
-        Self::Certificate { why }
+    pub(super) fn token(file: &std::path::Path, reason: &dyn std::fmt::Display) -> Self {
+        Self::Token { file: file.display().to_string(), reason: reason.to_string() }
+    }
+
+    pub(super) fn certificate(reason: String) -> Self {
+        Self::Certificate { reason }
     }
 
     pub(super) fn serve(what: &str, error: tonic::transport::Error) -> Self {
@@ -110,7 +110,7 @@ impl From<crate::raft::StartError> for StartError {
         match error {
             Raft::Store(error) => Self::Store(error),
             Raft::Content(error) => Self::system("decode the store", error),
-            Raft::Raft(why) => Self::system("start Raft", why),
+            Raft::Raft(reason) => Self::system("start Raft", reason),
         }
     }
 }

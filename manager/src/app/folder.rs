@@ -1,5 +1,5 @@
-//! Functions that a normal start, a restore and `--force-new-cluster` share. They are about the
-//! data folder, the audit, and the user that runs this process.
+//! Helpers for the data directory and the audit log, shared by a normal start, a restore and
+//! `--force-new-cluster`.
 
 use std::ffi::OsString;
 use std::fs;
@@ -21,19 +21,23 @@ pub(super) const MEMBER_KEY: &str = "member hpke key";
 /// Fails if the data folder is not empty. Only the key file, `lost+found` and the remains of an
 /// interrupted initialisation are allowed in it.
 pub(super) fn refuse_strangers(folder: &Path, kek: &Path) -> Result<(), StartError> {
-    const OURS: [&str; 3] = ["audit", "kek.new", "lost+found"];
+    const ALLOWED: [&str; 3] = ["audit", "kek.new", "lost+found"];
     let has_store = Store::exists(folder);
-    let failed = |e| folder_error("read", folder, e);
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
+    let read_error = |e| folder_error("read", folder, e);
+    for entry in fs::read_dir(folder).map_err(read_error)? {
+        let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
-        let ours = OURS.iter().any(|known| name == *known)
+        let is_allowed = ALLOWED.iter().any(|known| name == *known)
             || entry.path() == kek
             || !has_store && name.to_str().is_some_and(Store::is_leftover);
-        let inside = if name == "audit" { lines_in(&entry.path()).map_err(failed)? } else { None };
+        let inside = if name == "audit" {
+            first_nonempty_file(&entry.path()).map_err(read_error)?
+        } else {
+            None
+        };
         let found = match inside {
             Some(file) => Path::new(&name).join(file),
-            None if ours => continue,
+            None if is_allowed => continue,
             None => Path::new(&name).to_owned(),
         };
         return Err(StartError::NotEmpty {
@@ -41,20 +45,20 @@ pub(super) fn refuse_strangers(folder: &Path, kek: &Path) -> Result<(), StartErr
             found: found.display().to_string(),
         });
     }
-    let mode = fs::metadata(folder).map_err(failed)?.mode() & 0o777;
+    let mode = fs::metadata(folder).map_err(read_error)?.mode() & 0o777;
     if mode & 0o077 != 0 {
         tracing::warn!(folder = %folder.display(), "the data folder is open to others (mode {mode:04o}); chmod 700 it");
     }
     Ok(())
 }
 
-/// The first file of the audit that is not empty, if there is one. Such a file is from another
+/// The first file of the audit log that is not empty, if there is one. Such a file is from another
 /// cluster. The changes of a new cluster could be mistaken for changes that already have a line
 /// there. A failed start leaves only an empty file.
-fn lines_in(audit: &Path) -> io::Result<Option<OsString>> {
+fn first_nonempty_file(audit: &Path) -> io::Result<Option<OsString>> {
     for file in fs::read_dir(audit)? {
         let file = file?;
-        // A disk of its own for the audit has this folder.
+        // Present if the audit log has its own filesystem.
         if file.file_name() == "lost+found" {
             continue;
         }
@@ -70,15 +74,14 @@ pub(super) fn folder_error(doing: &'static str, folder: &Path, source: io::Error
     StartError::Folder { doing, folder: folder.display().to_string(), source }
 }
 
-/// Opens the audit in the data folder.
 pub(super) fn keep_audit(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartError> {
     let folder = config.data_dir.join("audit");
-    let opened = AuditLog::open(&folder, &config.audit);
-    opened.map(Arc::new).map_err(|e| folder_error("keep the audit in", &folder, e))
+    AuditLog::open(&folder, &config.audit)
+        .map(Arc::new)
+        .map_err(|e| folder_error("keep the audit in", &folder, e))
 }
 
-/// Makes a callback for Raft. It writes a line to the audit for each change that is applied from
-/// the log.
+/// A Raft observer that writes each applied change to the audit log.
 pub(super) fn observer(audit: Arc<AuditLog>) -> LogObserver {
     Arc::new(move |observed| match observed {
         LogEvent::Opened(index) => audit.resume_after(index),
@@ -97,7 +100,7 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], StartError> {
     Ok(bytes)
 }
 
-/// The user that runs this process, for the audit.
+/// The user that runs this process, for the audit log.
 pub(super) fn this_process() -> Actor {
     use rustix::process::{getegid, geteuid, getpid};
     let pid = getpid().as_raw_nonzero().get();

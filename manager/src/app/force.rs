@@ -1,8 +1,8 @@
 //! `--force-new-cluster`: makes one manager a cluster of its own when most of the other managers
 //! are lost for good.
 //!
-//! Invariant: if a manager is already the only one in its cluster and its log is whole, nothing is changed.
-//! So the option may be given twice.
+//! Invariant: if a manager is already the only one in its cluster and its log is complete, nothing
+//! is changed. So the option may be given twice.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,10 +37,15 @@ pub(super) async fn alone(
     }
     let offline = OfflineStore::open(folder, kek, observer(audit.clone()))?;
     let id = offline.member();
-    let refused = |why: String| StartError::NotForced { folder: folder.display().to_string(), why };
+    let refused =
+        |reason: String| StartError::NotForced { folder: folder.display().to_string(), reason };
     let (member, others) = offline.read(|state| {
-        let others = state.members().values().filter(|member| member.id != id);
-        let others: Vec<_> = others.map(|member| (member.id, member.address.clone())).collect();
+        let others: Vec<_> = state
+            .members()
+            .values()
+            .filter(|member| member.id != id)
+            .map(|member| (member.id, member.address.clone()))
+            .collect();
         (state.members().get(&id).cloned(), others)
     });
     let member = member.ok_or_else(|| refused(format!("its store has no member {id}")))?;
@@ -52,12 +57,12 @@ pub(super) async fn alone(
         );
         return Ok(());
     }
-    let answering = answering(&others).await;
-    if !is_alone && let Health::Whole | Health::Degraded { .. } = health(&offline, &answering) {
-        let there: Vec<&str> = answering.iter().map(|(_, address)| address.as_str()).collect();
-        let why =
-            format!("{} can still be reached, so a majority may still exist", there.join(", "));
-        return Err(refused(why));
+    let reachable = reachable(&others).await;
+    if !is_alone && let Health::Whole | Health::Degraded { .. } = health(&offline, &reachable) {
+        let addresses: Vec<&str> = reachable.iter().map(|(_, address)| address.as_str()).collect();
+        let reason =
+            format!("{} can still be reached, so a majority may still exist", addresses.join(", "));
+        return Err(refused(reason));
     }
     let actor: Actor = this_process();
     let command = Command::ForceNewCluster { member: id };
@@ -82,15 +87,15 @@ pub(super) async fn alone(
 }
 
 /// The other managers that accept a connection.
-async fn answering(others: &[(u64, String)]) -> Vec<(u64, String)> {
-    let call = |other: (u64, String)| async move {
-        let called = timeout(CONNECT_TIMEOUT, TcpStream::connect(other.1.clone())).await;
-        matches!(called, Ok(Ok(_))).then_some(other)
+async fn reachable(others: &[(u64, String)]) -> Vec<(u64, String)> {
+    let probe = |other: (u64, String)| async move {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(other.1.clone())).await;
+        matches!(connected, Ok(Ok(_))).then_some(other)
     };
-    join_all(others.iter().cloned().map(call)).await.into_iter().flatten().collect()
+    join_all(others.iter().cloned().map(probe)).await.into_iter().flatten().collect()
 }
 
-fn health(offline: &OfflineStore, answering: &[(u64, String)]) -> Health {
-    let reached = answering.iter().map(|(id, _)| *id).chain([offline.member()]).collect();
+fn health(offline: &OfflineStore, reachable: &[(u64, String)]) -> Health {
+    let reached = reachable.iter().map(|(id, _)| *id).chain([offline.member()]).collect();
     offline.read(|state| Health::of(&state.voters(), &reached))
 }

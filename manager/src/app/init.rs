@@ -14,8 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use keyhole_domain::{ClusterId, NEWEST_LEVEL, NodeId};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, Rejection, State,
-    TokenRole,
+    Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, State, TokenRole,
 };
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::{Identity, LiveTls, Timeouts, connect_manager};
@@ -41,7 +40,7 @@ use crate::store::{Store, StoreError, StoreIdentity};
 use crate::{ca, clock};
 
 /// The first member's Raft id.
-const FIRST: u64 = 1;
+const FIRST_MEMBER: u64 = 1;
 /// How long to wait for a leader. If only one manager votes, it leads at once. Otherwise, an
 /// election takes two seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -65,20 +64,31 @@ pub(super) async fn open(
     bound: SocketAddr,
     unlocked: Option<(Kek, Arc<AuditLog>)>,
 ) -> Result<OpenedStore, StartError> {
-    let address = config.advertise.clone().unwrap_or_else(|| reachable(bound));
-    let kubernetes = config.kubernetes.as_ref().map(KubernetesApi::new).transpose();
-    let kubernetes = kubernetes.map_err(|error| StartError::system("use Kubernetes", error))?;
+    let address = config.advertise.clone().unwrap_or_else(|| default_advertise_address(bound));
+    let kubernetes = config
+        .kubernetes
+        .as_ref()
+        .map(KubernetesApi::new)
+        .transpose()
+        .map_err(|error| StartError::system("use Kubernetes", error))?;
     if kubernetes.is_some() && config.force_new_cluster && !Store::exists(&config.data_dir) {
-        let why = "this manager has no data, so name another one in manager.recoverFrom".to_owned();
-        return Err(StartError::NotForced { folder: config.data_dir.display().to_string(), why });
+        let reason =
+            "this manager has no data, so name another one in manager.recoverFrom".to_owned();
+        return Err(StartError::NotForced {
+            folder: config.data_dir.display().to_string(),
+            reason,
+        });
     }
     let (kek, audit) = unlocked.unzip();
-    let kek = prepare(config, kek)?;
-    let audit = audit.map_or_else(|| keep_audit(config), Ok)?;
+    let kek = load_or_create_kek(config, kek)?;
+    let audit = match audit {
+        Some(audit) => audit,
+        None => keep_audit(config)?,
+    };
     let joined = if Store::exists(&config.data_dir) {
         None
     } else {
-        make_store(config, kubernetes.as_ref(), &address, &kek).await?
+        create_store(config, kubernetes.as_ref(), &address, &kek).await?
     };
     if config.force_new_cluster {
         force::alone(&config.data_dir, &kek, audit.clone()).await?;
@@ -91,10 +101,10 @@ pub(super) async fn open(
         StartOptions::default(),
         observer(audit.clone()),
         // Keep the first reason, because later failures follow from the first one.
-        Arc::new(move |why| {
+        Arc::new(move |reason| {
             stopping.send_if_modified(|first| {
                 let is_first = first.is_none();
-                first.get_or_insert_with(|| why.clone());
+                first.get_or_insert_with(|| reason.clone());
                 is_first
             });
         }),
@@ -102,16 +112,16 @@ pub(super) async fn open(
     .await?;
     let noted = replica.read(|state| audit::noted(state, replica.identity().member));
     audit.begin(replica.identity().clone(), noted);
-    let mut reason = failed.clone();
-    let entered = tokio::select! {
-        why = super::word(&mut reason) => Err(StartError::Failed(why)),
-        entered = enter(config, address, joined, &replica, kubernetes.as_ref()) => entered,
+    let mut failure = failed.clone();
+    let established = tokio::select! {
+        reason = super::wait_for_reason(&mut failure) => Err(StartError::Failed(reason)),
+        established = establish_identity(config, address, joined, &replica, kubernetes.as_ref()) => established,
     };
     // If the store has failed, `error` may only say that there is no leader. So report the failure
     // of the store instead, because it is the cause.
-    let entered =
-        entered.map_err(|error| failed.borrow().clone().map_or(error, StartError::Failed));
-    match entered {
+    let established =
+        established.map_err(|error| failed.borrow().clone().map_or(error, StartError::Failed));
+    match established {
         Ok((own, keyring, tls)) => {
             let replica = replica.with_peers(peers, own.cluster, tls.clone());
             Ok(OpenedStore { replica, keyring, own, audit, tls, kubernetes, failed })
@@ -127,17 +137,17 @@ pub(super) async fn open(
     }
 }
 
-/// Returns the key that opens the store. For a new store, this first makes the data folder and the
+/// Returns the key that opens the store. For a new store, this first creates the data folder and the
 /// key file.
-fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartError> {
+fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartError> {
     let folder = &config.data_dir;
     let file = config.kek();
-    if config.init || config.join.is_some() {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        // If the path exists but is not a folder, ignore this error. The check below returns a
-        // clearer one.
-        let exists = |e: &io::Error| e.kind() == io::ErrorKind::AlreadyExists;
-        made.or_else(|e| if exists(&e) { Ok(()) } else { Err(folder_error("make", folder, e)) })?;
+    // If the path exists but is not a directory, the check below returns a clearer error.
+    if (config.init || config.join.is_some())
+        && let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(folder)
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(folder_error("make", folder, error));
     }
     match fs::read_dir(folder) {
         Ok(_) => {}
@@ -147,13 +157,13 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
         }
         Err(error) => return Err(folder_error("read", folder, error)),
     }
-    let place = KeyFile::new(file.clone());
-    let present = Store::exists(folder).then(|| Store::sealed(folder)).transpose()?;
-    // An interrupted change of keys may have left a new store that was never used. Then destroy the
-    // key of that store. Do this now, because opening the present store removes the unused store.
-    if let Some(present) = &present
-        && let Some(left) = Store::sealed_next(folder, present)
-        && let Err(error) = place.give_up(&left, present)
+    let key_file = KeyFile::new(file.clone());
+    let current = if Store::exists(folder) { Some(Store::sealed(folder)?) } else { None };
+    // An interrupted key rotation may have left an unused generation. Destroy its key now, because
+    // opening the current generation removes the unused one.
+    if let Some(current) = &current
+        && let Some(abandoned) = Store::sealed_next(folder, current)
+        && let Err(error) = key_file.give_up(&abandoned, current)
     {
         tracing::warn!(%error, "the next key file was used for an abandoned store and cannot be erased; replace it");
     }
@@ -164,8 +174,8 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
         tracing::warn!(file = %file.display(), "the key file lies beside the store: whoever copies both reads \
             everything; keep it elsewhere with --kek-file");
     }
-    if let Some(present) = &present {
-        return Ok(place.key_for(present)?);
+    if let Some(current) = &current {
+        return Ok(key_file.key_for(current)?);
     }
     if !config.init && config.join.is_none() {
         let folder = folder.display().to_string();
@@ -175,12 +185,12 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
     Ok(Kek::open_or_create(&file)?)
 }
 
-/// Makes the store of a new manager. With `--join`, the manager joins a cluster first. Otherwise,
+/// Creates the store of a new manager. With `--join`, the manager joins a cluster first. Otherwise,
 /// it will be the first manager of a new cluster.
 ///
 /// If something fails after the join, the operator has to remove this manager and join it again. So
 /// all other steps that may fail on this machine come before the join.
-async fn make_store(
+async fn create_store(
     config: &ManagerConfig,
     kubernetes: Option<&KubernetesApi>,
     address: &str,
@@ -188,8 +198,10 @@ async fn make_store(
 ) -> Result<Option<JoinOutcome>, StartError> {
     let folder = &config.data_dir;
     let joined = match (&config.join, kubernetes) {
-        (Some(asked), Some(api)) => super::kubernetes::join_or_create(api, asked, address).await,
-        (Some(asked), None) => Some(join::join(asked, address, &own_hostname()).await?),
+        (Some(join_config), Some(api)) => {
+            super::kubernetes::join_or_create(api, join_config, address).await
+        }
+        (Some(join_config), None) => Some(join::join(join_config, address, &own_hostname()).await?),
         (None, _) => None,
     };
     if let Some(joined) = joined {
@@ -199,7 +211,7 @@ async fn make_store(
     let identity = StoreIdentity {
         cluster: ClusterId::from_entropy(random()?).to_string(),
         manager: NodeId::from_entropy(random()?).to_string(),
-        member: FIRST,
+        member: FIRST_MEMBER,
     };
     Store::create(folder, &identity, kek)?;
     Ok(None)
@@ -207,7 +219,7 @@ async fn make_store(
 
 /// This manager's identity, keys and certificate. If the cluster does not exist yet and `--init`
 /// was given, this creates the cluster.
-async fn enter(
+async fn establish_identity(
     config: &ManagerConfig,
     address: String,
     joined: Option<JoinOutcome>,
@@ -218,50 +230,58 @@ async fn enter(
         super::kubernetes::refuse_superseded(api, replica).await?;
     }
     let identity = replica.identity();
-    let odd = |e: keyhole_domain::IdError| StartError::system("use the store's identity", e);
+    let invalid_id = |e: keyhole_domain::IdError| StartError::system("use the store's identity", e);
     let own = OwnIdentity {
-        cluster: identity.cluster.parse().map_err(odd)?,
-        manager: identity.manager.parse().map_err(odd)?,
+        cluster: identity.cluster.parse().map_err(invalid_id)?,
+        manager: identity.manager.parse().map_err(invalid_id)?,
         member: identity.member,
         address,
     };
     refuse_beside_previous(replica, &own.cluster, config.force_new_cluster).await?;
-    if let (None, Some(asked)) = (&joined, &config.join) {
-        replica.read(|state| warn_of_other(state.cluster(), asked, &config.data_dir));
+    if let (None, Some(join_config)) = (&joined, &config.join) {
+        replica
+            .read(|state| warn_if_token_is_foreign(state.cluster(), join_config, &config.data_dir));
     }
-    if let Some(JoinOutcome { pair, proof, .. }) = joined {
-        keep_member_key(replica, &pair).await?;
-        keep(replica, &proof.identity, &proof.roots).await?;
+    if let Some(JoinOutcome { pair, credentials, .. }) = joined {
+        store_member_key(replica, &pair).await?;
+        store_certificate(replica, &credentials.identity, &credentials.roots).await?;
     }
-    let kept = replica.store().local_get(OWN_CERTIFICATE)?;
-    let proof = kept.map(|kept| certificate_record::from_secret(&kept)).transpose();
-    let proof = proof.map_err(|why| StartError::system("use the stored certificate", why))?;
-    let known = replica.raft().is_initialized().await;
-    let known = known.map_err(|e| StartError::system("lead the cluster", e))?;
-    let member = replica.read(|state| state.members().contains_key(&own.member));
-    if own.member != FIRST && proof.is_none() && !member {
+    let record = replica.store().local_get(OWN_CERTIFICATE)?;
+    let credentials = record
+        .map(|record| certificate_record::from_secret(&record))
+        .transpose()
+        .map_err(|reason| StartError::system("use the stored certificate", reason))?;
+    let is_initialized = replica
+        .raft()
+        .is_initialized()
+        .await
+        .map_err(|e| StartError::system("lead the cluster", e))?;
+    let is_member = replica.read(|state| state.members().contains_key(&own.member));
+    if own.member != FIRST_MEMBER && credentials.is_none() && !is_member {
         let folder = config.data_dir.display().to_string();
         return Err(StartError::HalfJoined { folder, manager: own.manager.to_string() });
     }
-    if !known && proof.is_none() && !config.may_create() {
+    if !is_initialized && credentials.is_none() && !config.may_create() {
         return Err(half_initialised(config));
     }
-    let pair = member_key(replica).await?;
+    let pair = load_or_create_member_key(replica).await?;
     let seal_key = *pair.public().as_bytes();
     let keyring = Keyring::new(MemberKey::new(own.member, pair));
-    if own.member == FIRST {
-        lead(config, replica, &own, seal_key).await?;
+    if own.member == FIRST_MEMBER {
+        bootstrap(config, replica, &own, seal_key).await?;
     }
     replica.read(check_clock)?;
-    let tls = prove(replica, &own, keyring.own(), proof).await?;
+    let tls = load_tls(replica, &own, keyring.own(), credentials).await?;
     Ok((own, keyring, tls))
 }
 
 /// `--join` does nothing if the data folder already belongs to a manager. This function warns if
 /// that manager does not know the root CA of the join token. Then the operator may have meant
 /// another cluster, or the same cluster after a restore.
-fn warn_of_other(cluster: Option<&Cluster>, asked: &JoinManager, folder: &Path) {
-    let (Some(cluster), Ok(token)) = (cluster, join::read_token(&asked.token_file)) else { return };
+fn warn_if_token_is_foreign(cluster: Option<&Cluster>, join_config: &JoinManager, folder: &Path) {
+    let (Some(cluster), Ok(token)) = (cluster, join::read_token(&join_config.token_file)) else {
+        return;
+    };
     let known = cluster.roots(clock::now()).into_iter().chain(cluster.forgotten_roots());
     if !known.into_iter().any(|root| token.pins(&root)) {
         tracing::warn!(
@@ -272,20 +292,20 @@ fn warn_of_other(cluster: Option<&Cluster>, asked: &JoinManager, folder: &Path) 
     }
 }
 
-async fn keep(
+async fn store_certificate(
     replica: &RaftHandle,
     identity: &Identity,
     roots: &[Vec<u8>],
 ) -> Result<(), StartError> {
-    let kept = certificate_record::to_secret(identity, roots);
-    let kept = kept.map_err(|why| StartError::system("store the certificate", why))?;
-    Ok(replica.local_put(OWN_CERTIFICATE, Some(kept)).await?)
+    let record = certificate_record::to_secret(identity, roots)
+        .map_err(|reason| StartError::system("store the certificate", reason))?;
+    Ok(replica.local_put(OWN_CERTIFICATE, Some(record)).await?)
 }
 
 /// Only for the first manager of a cluster. If another manager votes, there is nothing to do.
 /// Otherwise, this waits until the first manager leads. Then it creates the cluster, unless the
 /// cluster exists already.
-async fn lead(
+async fn bootstrap(
     config: &ManagerConfig,
     replica: &RaftHandle,
     own: &OwnIdentity,
@@ -299,36 +319,40 @@ async fn lead(
     if !replica.wait_leader(LEADER_TIMEOUT).await {
         return Err(StartError::system("lead the cluster", "no leader was elected in time"));
     }
-    let known = replica.read_latest(|state| state.cluster().is_some()).await;
-    match (known.map_err(unavailable)?, config.may_create()) {
-        (true, _) => Ok(()),
-        (false, true) => create_cluster(config, replica, own, seal_key).await,
-        (false, false) => Err(half_initialised(config)),
+    if replica.read_latest(|state| state.cluster().is_some()).await.map_err(unavailable)? {
+        return Ok(());
     }
+    if !config.may_create() {
+        return Err(half_initialised(config));
+    }
+    create_cluster(config, replica, own, seal_key).await
 }
 
 /// This manager's certificate. If the manager has the root CA's key, it issues a new certificate to
 /// itself. Otherwise, it uses the stored certificate.
-async fn prove(
+async fn load_tls(
     replica: &RaftHandle,
     own: &OwnIdentity,
     key: &MemberKey,
-    proof: Option<ManagerCredentials>,
+    credentials: Option<ManagerCredentials>,
 ) -> Result<LiveTls, StartError> {
     let issued = replica.read(|state| {
         let holds_keys = state.members().get(&own.member).is_some_and(|member| member.voter);
-        let cluster = state.cluster().filter(|_| holds_keys)?;
+        if !holds_keys {
+            return None;
+        }
+        let cluster = state.cluster()?;
         let issued = own_identity(cluster, key, own);
         Some(issued.map(|identity| (identity, cluster.roots(clock::now()))))
     });
-    let (identity, roots) = match (issued, proof) {
+    let (identity, roots) = match (issued, credentials) {
         (Some(issued), _) => issued.map_err(|e| StartError::certificate(e.to_string()))?,
-        (None, Some(proof)) => (proof.identity, proof.roots),
+        (None, Some(credentials)) => (credentials.identity, credentials.roots),
         (None, None) => {
             return Err(StartError::certificate("the cluster is not initialised".to_owned()));
         }
     };
-    keep(replica, &identity, &roots).await?;
+    store_certificate(replica, &identity, &roots).await?;
     LiveTls::new(Some(identity), roots).map_err(|e| StartError::certificate(e.to_string()))
 }
 
@@ -340,8 +364,7 @@ fn unavailable(error: ProposeError) -> StartError {
     StartError::system("lead the cluster", error)
 }
 
-/// The address where other machines reach this manager, if the operator has set no address.
-fn reachable(bound: SocketAddr) -> String {
+fn default_advertise_address(bound: SocketAddr) -> String {
     if !bound.ip().is_unspecified() {
         bound.to_string()
     } else {
@@ -349,21 +372,21 @@ fn reachable(bound: SocketAddr) -> String {
     }
 }
 
-/// This manager's own HPKE key pair. It is made when the first manager of a cluster starts for the
-/// first time.
-async fn member_key(replica: &RaftHandle) -> Result<EdgeKeyPair, StartError> {
-    let lock = |e: keyhole_secmem::LockError| StartError::system("make this member's key", e);
-    if let Some(kept) = replica.store().local_get(MEMBER_KEY)? {
-        let short = || StartError::system("use this member's key", "it is not 32 bytes long");
-        let key = Key32::from_secret(&kept).map_err(lock)?.ok_or_else(short)?;
+/// This manager's HPKE key pair. A cluster's first manager generates it at its first start.
+async fn load_or_create_member_key(replica: &RaftHandle) -> Result<EdgeKeyPair, StartError> {
+    let lock_error = |e: keyhole_secmem::LockError| StartError::system("make this member's key", e);
+    if let Some(record) = replica.store().local_get(MEMBER_KEY)? {
+        let key = Key32::from_secret(&record).map_err(lock_error)?.ok_or_else(|| {
+            StartError::system("use this member's key", "it is not 32 bytes long")
+        })?;
         return Ok(EdgeKeyPair::from_secret(key));
     }
-    let pair = EdgeKeyPair::generate().map_err(lock)?;
-    keep_member_key(replica, &pair).await?;
+    let pair = EdgeKeyPair::generate().map_err(lock_error)?;
+    store_member_key(replica, &pair).await?;
     Ok(pair)
 }
 
-async fn keep_member_key(replica: &RaftHandle, pair: &EdgeKeyPair) -> Result<(), StartError> {
+async fn store_member_key(replica: &RaftHandle, pair: &EdgeKeyPair) -> Result<(), StartError> {
     let copy =
         pair.secret().to_secret().map_err(|e| StartError::system("make this member's key", e))?;
     Ok(replica.local_put(MEMBER_KEY, Some(copy)).await?)
@@ -376,7 +399,7 @@ async fn create_cluster(
     own: &OwnIdentity,
     seal_key: [u8; 32],
 ) -> Result<(), StartError> {
-    let command = first_command(config, own, seal_key)?;
+    let command = init_command(config, own, seal_key)?;
     propose(replica, own, Command::Init(Box::new(command))).await?;
     // No older manager can be in a new cluster.
     let raise = Command::RaiseLevel { level: NEWEST_LEVEL, members: [own.member].into() };
@@ -385,16 +408,14 @@ async fn create_cluster(
     Ok(())
 }
 
-fn first_command(
+fn init_command(
     config: &ManagerConfig,
     own: &OwnIdentity,
     seal_key: [u8; 32],
 ) -> Result<InitCluster, StartError> {
-    const DOING: &str = "make the cluster's keys";
-    let failed = |e: &dyn std::fmt::Display| StartError::system(DOING, e);
-    let (root, ca_key) = ca::new_root(&own.cluster, None).map_err(|e| failed(&e))?;
-    let value_key = Key32::generate().map_err(|e| failed(&e))?;
-    let copy = value_key.to_secret().map_err(|e| failed(&e))?;
+    let (root, ca_key) = ca::new_root(&own.cluster, None).map_err(StartError::key_generation)?;
+    let value_key = Key32::generate().map_err(StartError::key_generation)?;
+    let copy = value_key.to_secret().map_err(StartError::key_generation)?;
     let value_key = Arc::new(value_key);
     let member = Member {
         id: own.member,
@@ -405,9 +426,11 @@ fn first_command(
         voter: true,
     };
     let seal = |purpose, key: &SecretBytes| {
-        seal_key_for_members(&own.cluster, purpose, key, [&member]).map_err(|e| failed(&e))
+        seal_key_for_members(&own.cluster, purpose, key, [&member])
+            .map_err(StartError::key_generation)
     };
-    let token = |role| ca::new_token(&root, role, 1, value_key.clone()).map_err(|e| failed(&e));
+    let token =
+        |role| ca::new_token(&root, role, 1, value_key.clone()).map_err(StartError::key_generation);
     Ok(InitCluster {
         id: own.cluster,
         ca_key: seal(KeyPurpose::Ca, &ca_key)?,
@@ -425,8 +448,8 @@ fn first_command(
 /// real manager any more.
 pub(super) async fn refuse_copy(opened: &OpenedStore) -> Result<(), StartError> {
     let own = &opened.own;
-    let known = |state: &State| state.members().get(&own.member).map(|m| m.address.clone());
-    let previous = opened.replica.read(known).filter(|known| *known != own.address);
+    let previous =
+        recorded_address(&opened.replica, own.member).filter(|address| *address != own.address);
     let Some(address) = previous else { return Ok(()) };
     // This process does not answer yet, even if the previous address still leads to it.
     let timeouts = Timeouts { connect: force::CONNECT_TIMEOUT, ..Timeouts::default() };
@@ -436,6 +459,11 @@ pub(super) async fn refuse_copy(opened: &OpenedStore) -> Result<(), StartError> 
     }
 }
 
+/// A member's address according to this manager's copy of the state.
+fn recorded_address(replica: &RaftHandle, member: u64) -> Option<String> {
+    replica.read(|state| Some(state.members().get(&member)?.address.clone()))
+}
+
 /// Reports this manager's address to the cluster, unless the cluster knows it already.
 pub(super) async fn announce_address(replica: RaftHandle, own: OwnIdentity) {
     const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -443,28 +471,29 @@ pub(super) async fn announce_address(replica: RaftHandle, own: OwnIdentity) {
     // If the cluster knows the address, and nobody calls this manager anyway, the reason may be a copy
     // of this manager. The copy hears nothing either, and also repeats its address.
     const REPEAT_DELAY: Duration = Duration::from_secs(60);
-    let known = |state: &State| state.members().get(&own.member).map(|m| m.address.clone());
     loop {
         // This manager's copy of the state may still have an old address, so catch up first.
-        let heard = matches!(timeout(CATCH_UP_TIMEOUT, replica.catch_up()).await, Ok(Ok(())));
+        let caught_up = matches!(timeout(CATCH_UP_TIMEOUT, replica.catch_up()).await, Ok(Ok(())));
         // A manager that has just joined may not have the cluster's state yet.
-        if let Some(known) = replica.read(known) {
-            let moved = known != own.address;
-            if heard && !moved {
+        if let Some(recorded) = recorded_address(&replica, own.member) {
+            let moved = recorded != own.address;
+            if caught_up && !moved {
                 return;
             }
             let address = Some((own.member, own.address.clone()));
             let command = Command::ChangeCluster(ClusterChange { address, ..Default::default() });
-            let told = if heard {
+            let proposed = if caught_up {
                 propose(&replica, &own, command).await.map_err(|error| error.to_string())
             } else {
                 // This manager hears from no leader. The leader may still be calling this manager's
                 // old address. So propose the command to the leader that other managers name.
-                let told = replica.propose_unheard(of_own(&own, command)).await;
-                told.map_err(|error| error.to_string())
+                replica
+                    .propose_unheard(own_envelope(&own, command))
+                    .await
+                    .map_err(|error| error.to_string())
             };
-            match told {
-                Ok(()) if heard => continue,
+            match proposed {
+                Ok(()) if caught_up => continue,
                 Ok(()) => {
                     tokio::time::sleep(REPEAT_DELAY).await;
                     continue;
@@ -495,7 +524,7 @@ fn check_clock(state: &State) -> Result<(), StartError> {
 }
 
 /// A command that this manager proposes in its own name.
-fn of_own(own: &OwnIdentity, command: Command) -> Envelope {
+fn own_envelope(own: &OwnIdentity, command: Command) -> Envelope {
     let actor = Actor::Manager(own.member);
     let via = own.member;
     Envelope { at: clock::now(), actor, via, command }
@@ -506,7 +535,9 @@ async fn propose(
     own: &OwnIdentity,
     command: Command,
 ) -> Result<(), StartError> {
-    let committed = replica.propose(of_own(own, command)).await.map_err(unavailable)?;
-    let refused = |reason: Rejection| StartError::system("bring the cluster up to date", reason);
-    committed.result.map(drop).map_err(refused)
+    let committed = replica.propose(own_envelope(own, command)).await.map_err(unavailable)?;
+    committed
+        .result
+        .map(drop)
+        .map_err(|rejection| StartError::system("bring the cluster up to date", rejection))
 }

@@ -29,7 +29,7 @@ pub(super) struct JoinOutcome {
     pub(super) identity: StoreIdentity,
     /// The manager's own HPKE key pair.
     pub(super) pair: EdgeKeyPair,
-    pub(super) proof: ManagerCredentials,
+    pub(super) credentials: ManagerCredentials,
 }
 
 /// Joins the cluster of the manager at `join.address`. `address` is where other machines reach the
@@ -40,25 +40,26 @@ pub(super) async fn join(
     hostname: &str,
 ) -> Result<JoinOutcome, StartError> {
     let token = read_token(&join.token_file)?;
-    let root = pinned_root(&join.address, &token).await;
-    let root = root.map_err(|why| StartError::Join { address: join.address.clone(), why })?;
+    let root = pinned_root(&join.address, &token)
+        .await
+        .map_err(|reason| StartError::Join { address: join.address.clone(), reason })?;
     join_with(&join.address, &token.reveal(), root, address, hostname).await
 }
 
-/// Sends a token to the manager at `other`, if it has a certificate of the CA `root`.
+/// Sends a token to the manager at `peer_address`, if it has a certificate of the CA `root`.
 pub(super) async fn join_with(
-    other: &str,
+    peer_address: &str,
     token: &str,
     root: Vec<u8>,
     address: &str,
     hostname: &str,
 ) -> Result<JoinOutcome, StartError> {
-    let failed = |why: String| StartError::Join { address: other.to_owned(), why };
-    let odd = |e: &dyn std::fmt::Display| failed(e.to_string());
-    let tls = LiveTls::new(None, vec![root.clone()]).map_err(|e| odd(&e))?;
-    let (channel, _) = connect(other, &tls).await.map_err(|e| odd(&e))?;
-    let (key, csr) = key_and_csr().map_err(|e| odd(&e))?;
-    let pair = EdgeKeyPair::generate().map_err(|e| odd(&e))?;
+    let failed = |reason: String| StartError::Join { address: peer_address.to_owned(), reason };
+    let join_error = |e: &dyn std::fmt::Display| failed(e.to_string());
+    let tls = LiveTls::new(None, vec![root.clone()]).map_err(|e| join_error(&e))?;
+    let (channel, _) = connect(peer_address, &tls).await.map_err(|e| join_error(&e))?;
+    let (key, csr) = key_and_csr().map_err(|e| join_error(&e))?;
+    let pair = EdgeKeyPair::generate().map_err(|e| join_error(&e))?;
     let request = v1::JoinRequest {
         token: token.to_owned(),
         csr: csr.into(),
@@ -67,9 +68,9 @@ pub(super) async fn join_with(
         address: address.to_owned(),
     };
     let mut ca = CaClient::new(channel);
-    let reply = tokio::time::timeout(ADMISSION_TIMEOUT, ca.join(request)).await;
-    let reply =
-        reply.map_err(|_| failed(format!("no answer within {} s", ADMISSION_TIMEOUT.as_secs())))?;
+    let reply = tokio::time::timeout(ADMISSION_TIMEOUT, ca.join(request))
+        .await
+        .map_err(|_| failed(format!("no answer within {} s", ADMISSION_TIMEOUT.as_secs())))?;
     let reply = reply.map_err(|status| failed(status.message().to_owned()))?.into_inner();
     if reply.member == 0 {
         return Err(failed(
@@ -78,27 +79,29 @@ pub(super) async fn join_with(
         ));
     }
     let chain = reply.chain.iter().map(|der| der.to_vec()).collect();
-    let identity = Identity::new(chain, key).map_err(|e| odd(&e))?;
-    let found = identity.subject();
-    if found.role != Role::Manager
-        || found.id != reply.id
-        || found.cluster.as_str() != reply.cluster
+    let identity = Identity::new(chain, key).map_err(|e| join_error(&e))?;
+    let subject = identity.subject();
+    if subject.role != Role::Manager
+        || subject.id != reply.id
+        || subject.cluster.as_str() != reply.cluster
     {
         return Err(failed("the certificate that it issued is not this manager's".to_owned()));
     }
-    // If this manager takes the place of a lost one, the root CA may just have been replaced.
+    // If this manager replaces a lost one, the root CA may just have been replaced.
     let mut roots: Vec<Vec<u8>> = reply.roots.iter().map(|der| der.to_vec()).collect();
-    roots.extend((!roots.contains(&root)).then_some(root));
+    if !roots.contains(&root) {
+        roots.push(root);
+    }
     Ok(JoinOutcome {
         identity: StoreIdentity { cluster: reply.cluster, manager: reply.id, member: reply.member },
         pair,
-        proof: ManagerCredentials { identity, roots },
+        credentials: ManagerCredentials { identity, roots },
     })
 }
 
 pub(super) fn read_token(file: &Path) -> Result<JoinToken, StartError> {
-    let text = fs::read_to_string(file).map(Zeroizing::new);
-    let text = text.map_err(|e| StartError::token(file, &e))?;
+    let text =
+        fs::read_to_string(file).map(Zeroizing::new).map_err(|e| StartError::token(file, &e))?;
     JoinToken::parse(&text).map_err(|e| StartError::token(file, &e))
 }
 

@@ -1,7 +1,7 @@
 //! Waits for the unlock key if the store of a manager is locked.
 //!
-//! Invariant: until an operator or the unlock program has given the key, the store stays closed. The manager
-//! listens only on its operator socket, and for metrics.
+//! Invariant: until an operator or the unlock program has given the key, the store stays closed.
+//! The manager listens only on its operator socket, and for metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +18,24 @@ use crate::keys::Kek;
 use crate::store::Store;
 use crate::unlock::WrappedKeys;
 
-/// How long the program may take before the manager says that it is locked. Scripts that wait for the first
-/// answer would otherwise take a manager for locked that unlocks itself a moment later.
+/// How long the unlock program may run before the manager reports itself locked. Otherwise, scripts
+/// that act on the first answer would see a locked manager that unlocks itself a moment later.
 const HEAD_START_DELAY: Duration = Duration::from_secs(5);
-/// The pause after the first failure of the program, and the longest one.
+/// The initial and the maximum backoff after the unlock program fails.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
 
-/// What a locked manager has when it was unlocked.
 pub(super) struct UnlockedStore {
     pub(super) kek: Kek,
     pub(super) audit: Arc<AuditLog>,
-    /// The number of the unlock key, if the program has given it.
+    /// The number of the unlock key, if the program has supplied it.
     pub(super) by_program: Option<u64>,
 }
 
-/// Waits for the unlock key. The audit has a line about who gave the key.
+/// Waits for the unlock key, and records in the audit log who supplied it.
 /// Returns `None` at once if there is no store, or if the store is not locked.
 pub(super) async fn unlocked(
     config: &ManagerConfig,
-    pages: &MetricsServer,
+    metrics_server: &MetricsServer,
 ) -> Result<Option<UnlockedStore>, StartError> {
     if !Store::exists(&config.data_dir) {
         return Ok(None);
@@ -46,53 +45,52 @@ pub(super) async fn unlocked(
         return Ok(None);
     }
     let audit = keep_audit(config)?;
-    // The audit has to be compared with the last line that was reported to the cluster. But this
-    // line is in the store, which is still locked. So compare them later.
+    // The audit log has to be compared with the last line that was reported to the cluster. But
+    // this line is in the store, which is still locked. So compare them later.
     audit.begin(sealed.identity().clone(), ChainHead::default());
     let number = sealed.sealed_for().number;
-    let api = LockedApi::new(sealed, audit.clone());
-    let api = api.map_err(|e| StartError::system("wait for a key", e))?;
+    let api = LockedApi::new(sealed, audit.clone())
+        .map_err(|e| StartError::system("wait for a key", e))?;
     let by_program = match config.wrapped_keys() {
-        None => by_operator(config, pages, &api).await.map(|()| None)?,
+        None => unlock_by_operator(config, metrics_server, &api).await.map(|()| None)?,
         Some(wrapped) => {
-            let by_operator = async {
+            let unlock_by_operator = async {
                 tokio::time::sleep(HEAD_START_DELAY).await;
-                by_operator(config, pages, &api).await
+                unlock_by_operator(config, metrics_server, &api).await
             };
             tokio::select! {
                 biased;
-                () = by_program(&wrapped, number, &api) => Some(number),
-                served = by_operator => served.map(|()| None)?,
+                () = auto_unlock(&wrapped, number, &api) => Some(number),
+                served = unlock_by_operator => served.map(|()| None)?,
             }
         }
     };
-    pages.report(StartingReport);
+    metrics_server.report(StartingReport);
     tracing::info!("unlocked");
     let kek = api.into_key().await;
     Ok(kek.map(|kek| UnlockedStore { kek, audit, by_program }))
 }
 
-/// Serves the operator socket until the key is there.
-async fn by_operator(
+/// Serves the operator socket until the key arrives.
+async fn unlock_by_operator(
     config: &ManagerConfig,
-    pages: &MetricsServer,
+    metrics_server: &MetricsServer,
     api: &LockedApi,
 ) -> Result<(), StartError> {
     let socket = OperatorSocket::bind(&config.socket)?;
-    pages.report(LockedReport);
+    metrics_server.report(LockedReport);
     tracing::warn!(socket = %config.socket.display(),
         "locked: this manager waits for 'keyhole cluster unlock' on its machine");
-    let served = serve_locked(api.clone(), socket).await;
-    served.map_err(|e| StartError::serve("the operator socket", e))
+    serve_locked(api.clone(), socket).await.map_err(|e| StartError::serve("the operator socket", e))
 }
 
-/// Calls the program until it gives the key with this number.
-async fn by_program(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
+/// Calls the program until it returns the key with this number.
+async fn auto_unlock(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
     let program = wrapped.program.to_string();
-    let [mut pause, longest] = RETRY_DELAYS;
+    let [mut delay, max_delay] = RETRY_DELAYS;
     api.set_trouble(format!("'{program} unwrap' has not answered yet"));
     loop {
-        let why = match wrapped.open(number).await {
+        let reason = match wrapped.open(number).await {
             Ok(key) => {
                 if api.take_key_of(&program, key).await {
                     return;
@@ -101,10 +99,10 @@ async fn by_program(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
             }
             Err(error) => error.to_string(),
         };
-        if api.set_trouble(why.clone()) {
-            tracing::warn!(why, "the unlock program has failed, and is tried again");
+        if api.set_trouble(reason.clone()) {
+            tracing::warn!(why = reason, "the unlock program has failed, and is tried again");
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(longest);
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(max_delay);
     }
 }

@@ -1,9 +1,9 @@
-//! `keyhole cluster restore`: makes a store from a backup, for a cluster with only one manager. No
+//! `keyhole cluster restore`: creates a store from a backup, for a cluster with only one manager. No
 //! manager may run on the data folder at the same time. With `--check`, the backup is only read.
 //!
 //! Invariant: the store is put into the data folder last. Before that, the whole backup was
-//! checked, and the audit has a line about the restore. If anything fails, the folder is left as it
-//! was. A value is in plaintext only in locked memory, and only until it is sealed again.
+//! checked, and the audit log has a line about the restore. If anything fails, the folder is left
+//! as it was. A value is in plaintext only in locked memory, and only until it is sealed again.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -46,7 +46,6 @@ const PREVIOUS_MANAGERS: &str = "previous managers";
 pub struct RestoreOptions<'a> {
     /// The folder for the new store. It has to be empty or missing.
     pub data_dir: PathBuf,
-    /// The backup's file.
     pub from: PathBuf,
     /// The passphrase or the age identities (private keys) that open the backup.
     pub unlock: BackupKey,
@@ -86,29 +85,32 @@ pub enum RestoreError {
         "the data folder {folder} is not empty (it has {found}); give an empty folder, or one that does not exist yet"
     )]
     NotEmpty { folder: String, found: String },
-    /// The folder, the keys or the store could not be made.
+    /// The folder, the keys or the store could not be created.
     #[error(transparent)]
     Start(#[from] StartError),
     #[error("nothing was restored: {0}")]
     Audit(#[from] Unwritten),
 }
 
-/// Makes a store in the data folder from a backup. No manager may run on that folder.
+/// Creates a store in the data folder from a backup. No manager may run on that folder.
 pub fn restore(options: RestoreOptions<'_>) -> Result<RestoreSummary, RestoreError> {
     let folder = &options.data_dir;
-    let new = !folder.exists();
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    made.map_err(|e| folder_error("make", folder, e))?;
+    let is_new = !folder.exists();
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)
+        .map_err(|e| folder_error("make", folder, e))?;
     let kek = options.kek_file.clone().unwrap_or_else(|| folder.join("kek"));
     let had_kek = kek.exists();
     let restored = restore_in(&options, &kek);
     if restored.is_err() {
         // Errors do not matter here. If something is left, the next attempt removes it, or fails
-        // and names it.
+        // and reports it.
         if !had_kek && !Store::exists(folder) {
             let _ = fs::remove_file(&kek);
         }
-        if new {
+        if is_new {
             let _ = fs::remove_dir(folder);
         }
     }
@@ -121,38 +123,38 @@ fn restore_in(
 ) -> Result<RestoreSummary, RestoreError> {
     let folder = &options.data_dir;
     check_empty(folder, kek_file)?;
-    let prepared = PreparedRestore::from(&options.from, &options.unlock, options.autolock)?;
+    let prepared = PreparedRestore::load(&options.from, &options.unlock, options.autolock)?;
     let identity = StoreIdentity {
         cluster: prepared.restored.cluster.to_string(),
         manager: prepared.member.node.to_string(),
         member: prepared.member.id,
     };
-    let store = make(options, kek_file, &identity, &prepared)?;
-    let lines = folder.join("audit");
-    let had_lines = lines.exists();
-    let placed = begin_audit(&lines, identity, &prepared.records).and_then(|()| {
+    let store = write_store(options, kek_file, &identity, &prepared)?;
+    let audit_dir = folder.join("audit");
+    let had_audit_dir = audit_dir.exists();
+    let installed = start_audit_log(&audit_dir, identity, &prepared.records).and_then(|()| {
         if let Some(key) = options.autolock {
             key.write(folder).map_err(|error| StartError::system("lock the store", error))?;
         }
         Ok(store.begin_store().map_err(StartError::Store)?)
     });
-    if placed.is_err() && !Store::exists(folder) {
+    if installed.is_err() && !Store::exists(folder) {
         let _ = fs::remove_file(FirstUnlockKey::file_in(folder));
-        // Before this restore, the folder had no lines of an audit.
-        for (_, file) in files(&lines).unwrap_or_default() {
+        // The directory had no audit events before this restore.
+        for (_, file) in files(&audit_dir).unwrap_or_default() {
             let _ = fs::remove_file(file);
         }
-        if !had_lines {
-            let _ = fs::remove_dir(&lines);
+        if !had_audit_dir {
+            let _ = fs::remove_dir(&audit_dir);
         }
     }
-    placed?;
+    installed?;
     Ok(prepared.restored)
 }
 
 /// Reads and checks a backup completely, as [`restore`] does, but writes nothing.
 pub fn check(from: &Path, unlock: &BackupKey) -> Result<RestoreSummary, RestoreError> {
-    PreparedRestore::from(from, unlock, None).map(|prepared| prepared.restored)
+    PreparedRestore::load(from, unlock, None).map(|prepared| prepared.restored)
 }
 
 /// A checked backup, with everything that is new after its restore.
@@ -161,7 +163,7 @@ struct PreparedRestore {
     at: LogPosition,
     member: Member,
     pair: EdgeKeyPair,
-    /// The audit's records of the restore.
+    /// The audit log's records of the restore.
     records: Vec<Event>,
     /// The addresses of the managers in the backup, one on each line.
     previous: String,
@@ -169,24 +171,26 @@ struct PreparedRestore {
 }
 
 impl PreparedRestore {
-    fn from(
+    fn load(
         file: &Path,
         unlock: &BackupKey,
         autolock: Option<&FirstUnlockKey>,
     ) -> Result<Self, RestoreError> {
-        let bad = |source| RestoreError::Backup { file: file.display().to_string(), source };
-        let opened = File::open(file).map_err(|e| bad(BackupError::Io(e)))?;
-        let reader = BackupReader::open(io::BufReader::new(opened), unlock).map_err(bad)?;
-        let (mut state, keys) = read(reader).map_err(bad)?;
+        let backup_error =
+            |source| RestoreError::Backup { file: file.display().to_string(), source };
+        let opened = File::open(file).map_err(|e| backup_error(BackupError::Io(e)))?;
+        let reader =
+            BackupReader::open(io::BufReader::new(opened), unlock).map_err(backup_error)?;
+        let (mut state, keys) = read_backup(reader).map_err(backup_error)?;
         let managers = state.members().values();
         let previous = managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
         let had_autolock =
             state.cluster().is_some_and(|cluster| cluster.store_keys.unlock.is_some());
-        let pair = EdgeKeyPair::generate().map_err(|e| failed(&e))?;
-        let (member, restoration) = restoration(&state, &keys, &pair).map_err(bad)?;
+        let pair = EdgeKeyPair::generate().map_err(StartError::key_generation)?;
+        let (member, restoration) = restoration(&state, &keys, &pair).map_err(backup_error)?;
         let mut commands = vec![Command::Restore(Box::new(restoration))];
         if let Some((key, cluster)) = autolock.zip(state.cluster()) {
-            commands.extend(turn_autolock_on(&cluster.id, key, &member)?);
+            commands.extend(autolock_commands(&cluster.id, key, &member)?);
         }
         let mut at = LogPosition { term: keys.header.term + 1, index: keys.header.index };
         let mut records = Vec::new();
@@ -196,13 +200,15 @@ impl PreparedRestore {
                 Envelope { at: clock::now(), actor: this_process(), via: member.id, command };
             let draft = Draft::begin(&state, at.index, &envelope);
             let result = state.apply(at.index, &envelope);
-            let sound =
-                result.as_ref().map_err(ToString::to_string).and_then(|_| state.invariants());
-            sound.map_err(|why| bad(BackupError::Damaged(why)))?;
+            result
+                .as_ref()
+                .map_err(ToString::to_string)
+                .and_then(|_| state.invariants())
+                .map_err(|reason| backup_error(BackupError::Damaged(reason)))?;
             records.extend(draft.map(|draft| draft.finish(&state, &envelope.command, &result)));
         }
         let Some(cluster) = state.cluster() else {
-            return Err(bad(BackupError::Damaged("it has no cluster".to_owned())));
+            return Err(backup_error(BackupError::Damaged("it has no cluster".to_owned())));
         };
         let restored = RestoreSummary {
             cluster: cluster.id,
@@ -218,15 +224,15 @@ impl PreparedRestore {
 }
 
 /// What `cluster update --autolock=true` and showing the key would propose.
-fn turn_autolock_on(
+fn autolock_commands(
     cluster: &ClusterId,
     key: &FirstUnlockKey,
     member: &Member,
 ) -> Result<[Command; 2], StartError> {
     let number = FirstUnlockKey::NUMBER;
-    let key = key.key.to_secret().map_err(|e| failed(&e))?;
+    let key = key.key.to_secret().map_err(StartError::key_generation)?;
     let sealed = seal_key_for_members(cluster, KeyPurpose::Unlock(number), &key, [member]);
-    let unlock = Some(sealed.map_err(|e| failed(&e))?);
+    let unlock = Some(sealed.map_err(StartError::key_generation)?);
     let keys = NewStoreKeys { number, unlock, why: RenewalReason::Autolock };
     Ok([Command::RenewStoreKeys(Box::new(keys)), Command::NoteUnlockKey { number }])
 }
@@ -240,7 +246,7 @@ fn check_empty(folder: &Path, kek: &Path) -> Result<(), RestoreError> {
 
 /// What a backup has in addition to the replicated state. `value_key` is new, and all values are
 /// sealed again under it.
-struct Keys {
+struct RestoreKeys {
     header: keyhole_proto::v1::BackupHeader,
     ca_key: SecretBytes,
     epoch: u32,
@@ -248,7 +254,9 @@ struct Keys {
 }
 
 /// Reads the whole backup. Each value is sealed again under the new key as soon as it was read.
-fn read(mut reader: BackupReader<impl io::Read>) -> Result<(State, Keys), BackupError> {
+fn read_backup(
+    mut reader: BackupReader<impl io::Read>,
+) -> Result<(State, RestoreKeys), BackupError> {
     let header = reader.header().clone();
     let cluster: ClusterId =
         header.cluster.parse().map_err(|e| BackupError::Damaged(format!("cluster: {e}")))?;
@@ -263,7 +271,7 @@ fn read(mut reader: BackupReader<impl io::Read>) -> Result<(State, Keys), Backup
     }
     let ca_key = SecretBytes::joined(&[reader.ca_key().as_slice()])?;
     let state = State::from_rows(header.index, rows);
-    Ok((state, Keys { header, ca_key, epoch, value_key }))
+    Ok((state, RestoreKeys { header, ca_key, epoch, value_key }))
 }
 
 fn reseal(
@@ -273,9 +281,9 @@ fn reseal(
     epoch: u32,
     key: &Key32,
 ) -> Result<(), BackupError> {
-    let (place, stored) = match row {
-        Row::Version(id, version, kept) => {
-            (ValueKey { secret: *id, version: *version }, &mut kept.value)
+    let (value_id, stored) = match row {
+        Row::Version(id, version, record) => {
+            (ValueKey { secret: *id, version: *version }, &mut record.value)
         }
         Row::Template(template) => (
             ValueKey { secret: template.secret, version: keyhole_domain::Version::TEMPLATE },
@@ -283,11 +291,11 @@ fn reseal(
         ),
         _ => return Ok(()),
     };
-    let damaged = |why: &dyn std::fmt::Display| BackupError::Damaged(why.to_string());
-    let old = reader.value_key(stored.epoch);
-    let old = old.ok_or_else(|| damaged(&format!("no key of epoch {}", stored.epoch)))?;
-    let value = open_value(old, cluster, place, stored).map_err(|e| damaged(&e))?;
-    let sealed = seal_value(key, epoch, cluster, place, value).map_err(|e| damaged(&e))?;
+    let old = reader
+        .value_key(stored.epoch)
+        .ok_or_else(|| BackupError::damaged(format!("no key of epoch {}", stored.epoch)))?;
+    let value = open_value(old, cluster, value_id, stored).map_err(BackupError::damaged)?;
+    let sealed = seal_value(key, epoch, cluster, value_id, value).map_err(BackupError::damaged)?;
     *stored = Arc::new(sealed);
     Ok(())
 }
@@ -295,30 +303,30 @@ fn reseal(
 /// Everything that is new after a restore: the manager, the CA, the value key and the join tokens.
 fn restoration(
     state: &State,
-    keys: &Keys,
+    keys: &RestoreKeys,
     pair: &EdgeKeyPair,
 ) -> Result<(Member, Restoration), BackupError> {
-    let odd = |e: &dyn std::fmt::Display| BackupError::Damaged(e.to_string());
-    let cluster = state.cluster().ok_or_else(|| odd(&"it has no cluster"))?;
+    let cluster = state.cluster().ok_or_else(|| BackupError::damaged("it has no cluster"))?;
     let member = Member {
         id: cluster.next_member,
-        node: NodeId::from_entropy(random().map_err(|e| odd(&e))?),
+        node: NodeId::from_entropy(random().map_err(BackupError::damaged)?),
         hostname: own_hostname(),
         // The manager finds and reports its address when it starts.
         address: String::new(),
         seal_key: *pair.public().as_bytes(),
         voter: true,
     };
-    let (root, ca_key) = ca::new_root(&cluster.id, None).map_err(|e| odd(&e))?;
+    let (root, ca_key) = ca::new_root(&cluster.id, None).map_err(BackupError::damaged)?;
     let former =
         ca::former_ca(cluster, ca::RootCa { certificate: &root, key: &ca_key }, &keys.ca_key)
-            .map_err(|e| odd(&e))?;
+            .map_err(BackupError::damaged)?;
     let value_key = keys.value_key.to_secret()?;
     let seal = |purpose, key: &SecretBytes| {
-        seal_key_for_members(&cluster.id, purpose, key, [&member]).map_err(|e| odd(&e))
+        seal_key_for_members(&cluster.id, purpose, key, [&member]).map_err(BackupError::damaged)
     };
-    let token =
-        |role| ca::new_token(&root, role, keys.epoch, keys.value_key.clone()).map_err(|e| odd(&e));
+    let token = |role| {
+        ca::new_token(&root, role, keys.epoch, keys.value_key.clone()).map_err(BackupError::damaged)
+    };
     let restoration = Restoration {
         ca_key: seal(KeyPurpose::Ca, &ca_key)?,
         former,
@@ -333,7 +341,7 @@ fn restoration(
 }
 
 /// Writes the files of the new store. The folder does not count as having a store yet.
-fn make(
+fn write_store(
     options: &RestoreOptions<'_>,
     kek_file: &Path,
     identity: &StoreIdentity,
@@ -343,8 +351,9 @@ fn make(
         None => (Kek::open_or_create(kek_file)?, SealedFor::default()),
         Some(first) => {
             let copy = first.key.to_secret().and_then(|key| Key32::from_secret(&key));
-            let copy =
-                copy.map_err(|e| failed(&e))?.ok_or_else(|| failed(&"a key has another length"))?;
+            let copy = copy
+                .map_err(StartError::key_generation)?
+                .ok_or_else(|| StartError::key_generation("a key has another length"))?;
             (
                 Kek::from_key(copy, UNLOCK_KEY),
                 SealedFor { number: FirstUnlockKey::NUMBER, locked: true },
@@ -352,26 +361,27 @@ fn make(
         }
     };
     let draft = Store::first_draft(Folder::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
-    let key = pair.secret().to_secret().map_err(|e| failed(&e))?;
+    let key = pair.secret().to_secret().map_err(StartError::key_generation)?;
     let previous = SecretBytes::copy_from(&mut previous.clone().into_bytes());
-    let mut own = vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(|e| failed(&e))?)];
+    let mut own =
+        vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(StartError::key_generation)?)];
     if restored.has_lost_autolock {
-        own.push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(|e| failed(&e))?));
+        own.push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
     }
     fill(draft, state, *at, member, own).map_err(|e| StartError::system("write the store", e))
 }
 
-/// Starts a new audit with a line about the restore, and syncs the line to the disk.
-fn begin_audit(
+/// Starts a new audit log with a line about the restore, and syncs the line to the disk.
+fn start_audit_log(
     folder: &Path,
     identity: StoreIdentity,
     records: &[Event],
 ) -> Result<(), RestoreError> {
-    let opened = AuditLog::open(folder, &AuditConfig::default());
-    let lines = opened.map_err(|e| folder_error("keep the audit in", folder, e))?;
-    lines.begin(identity, ChainHead::default());
-    lines.applied(records);
-    Ok(lines.close()?)
+    let audit = AuditLog::open(folder, &AuditConfig::default())
+        .map_err(|e| folder_error("keep the audit in", folder, e))?;
+    audit.begin(identity, ChainHead::default());
+    audit.applied(records);
+    Ok(audit.close()?)
 }
 
 /// At the first start after a restore, fails if one of the managers in the backup still runs, or
@@ -385,15 +395,11 @@ pub(super) async fn refuse_beside_previous(
     let Some(previous) = replica.store().local_get(PREVIOUS_MANAGERS)? else { return Ok(()) };
     let previous = String::from_utf8_lossy(previous.as_slice());
     // This manager may have one of these addresses itself. It does not answer yet.
-    let ask = |address| async move { (address, claimed_cluster(address, CONNECT_TIMEOUT).await) };
-    let asked = if forced { Vec::new() } else { join_all(previous.lines().map(ask)).await };
-    let same = asked.into_iter().find(|(_, found)| found.as_ref().is_ok_and(|id| id == cluster));
+    let probe = |address| async move { (address, claimed_cluster(address, CONNECT_TIMEOUT).await) };
+    let answers = if forced { Vec::new() } else { join_all(previous.lines().map(probe)).await };
+    let same = answers.into_iter().find(|(_, found)| found.as_ref().is_ok_and(|id| id == cluster));
     if let Some((address, _)) = same {
         return Err(StartError::BesidePrevious { address: address.to_owned() });
     }
     Ok(replica.local_put(PREVIOUS_MANAGERS, None).await?)
-}
-
-fn failed(error: &dyn std::fmt::Display) -> StartError {
-    StartError::system("make the cluster's keys", error)
 }
