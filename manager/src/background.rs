@@ -1,4 +1,4 @@
-//! What a manager does by itself for as long as it runs. Each kind of work has its own file.
+//! A manager's background tasks, one per file. Each runs for as long as the manager does.
 
 pub(crate) mod audit_head;
 pub(crate) mod certificate;

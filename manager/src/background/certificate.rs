@@ -19,21 +19,20 @@ use crate::manager::{Manager, OwnIdentity};
 use crate::seal::MemberKey;
 use crate::status::rejected;
 
-/// How long to wait after a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The shortest time between two renewals. If the root CA has expired, every new certificate has
 /// expired, too. Without this pause, the manager would then renew its certificate again and again.
-const LEAST_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes a new key and certificate for this manager.
+/// Generates a new key and certificate for this manager.
 pub(crate) fn own_identity(
     cluster: &Cluster,
-    own: &MemberKey,
-    who: &OwnIdentity,
+    member_key: &MemberKey,
+    own: &OwnIdentity,
 ) -> Result<Identity, CaError> {
     let (key, csr) = key_and_csr()?;
-    let holder = CertificateHolder { id: who.manager, role: Role::Manager };
-    let leaf = issue(cluster, own, holder, &csr)?;
+    let holder = CertificateHolder { id: own.manager, role: Role::Manager };
+    let leaf = issue(cluster, member_key, holder, &csr)?;
     let chain = std::iter::once(leaf).chain(cluster.crosses(clock::now())).collect();
     Ok(Identity::new(chain, key)?)
 }
@@ -43,25 +42,25 @@ pub(crate) fn own_identity(
 /// began.
 pub(crate) async fn keep_renewed(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     loop {
-        let life =
+        let validity =
             manager.tls.identity().map(|own| own.subject().not_before..own.subject().not_after);
-        let life = life.unwrap_or_default();
+        let validity = validity.unwrap_or_default();
         let now = clock::now().0 / 1_000_000;
         let mut random = [0];
         // An error does no harm here. Without random bytes, all managers just renew their
         // certificates at the same moment.
         let _ = getrandom::fill(&mut random);
         let [random] = random;
-        let at = renewal_at(now, life.end.saturating_mul(1000), random);
+        let at = renewal_at(now, validity.end.saturating_mul(1000), random);
         tokio::select! {
-            () = sleep_until(at, life.start.saturating_mul(1000)) => {}
+            () = sleep_until(at, validity.start.saturating_mul(1000)) => {}
             () = until_succeeded(&manager, &by) => {}
         }
         while let Err(error) = renew(&manager, &by).await {
             tracing::error!(%error, "cannot renew this manager's certificate; trying again");
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        tokio::time::sleep(LEAST_INTERVAL).await;
+        tokio::time::sleep(MIN_INTERVAL).await;
     }
 }
 
@@ -69,14 +68,14 @@ pub(crate) async fn keep_renewed(manager: Arc<Manager>, by: Authorized<OwnWork>)
 /// suspended. Returns early if somebody sets the clock back to a time before `not_before`, because
 /// then the certificate is not valid. Both arguments are Unix milliseconds.
 async fn sleep_until(millis: u64, not_before: u64) {
-    const STEP: u64 = 10_000;
+    const MAX_SLEEP_MILLIS: u64 = 10_000;
     loop {
         let now = clock::now().0 / 1_000_000;
-        let left = millis.saturating_sub(now);
-        if left == 0 || now < not_before {
+        let remaining = millis.saturating_sub(now);
+        if remaining == 0 || now < not_before {
             return;
         }
-        tokio::time::sleep(Duration::from_millis(left.min(STEP))).await;
+        tokio::time::sleep(Duration::from_millis(remaining.min(MAX_SLEEP_MILLIS))).await;
     }
 }
 
@@ -85,35 +84,41 @@ async fn sleep_until(millis: u64, not_before: u64) {
 async fn renew(manager: &Manager, by: &Authorized<OwnWork>) -> Result<(), String> {
     let identity = match manager.without_keys() {
         None => issue_own(manager, by)?,
-        Some(_) => ask_for_own(manager).await?,
+        Some(_) => request_from_peers(manager).await?,
     };
-    let end = identity.subject().not_after;
+    let expires_at = identity.subject().not_after;
     // Store the certificate, because the next start may need it.
-    let kept = certificate_record::to_secret(&identity, &manager.tls.roots())?;
-    let put = manager.own_replica(by).local_put(OWN_CERTIFICATE, Some(kept)).await;
-    put.map_err(|error| error.to_string())?;
+    let record = certificate_record::to_secret(&identity, &manager.tls.roots())?;
+    manager
+        .own_replica(by)
+        .local_put(OWN_CERTIFICATE, Some(record))
+        .await
+        .map_err(|error| error.to_string())?;
     manager.tls.set_identity(identity).map_err(|e| e.to_string())?;
-    tracing::info!(not_after = end, "renewed this manager's certificate");
+    tracing::info!(not_after = expires_at, "renewed this manager's certificate");
     Ok(())
 }
 
-async fn ask_for_own(manager: &Manager) -> Result<Identity, String> {
-    let mut failed = "no other manager is known".to_owned();
+async fn request_from_peers(manager: &Manager) -> Result<Identity, String> {
+    let mut last_error = "no other manager is known".to_owned();
     for (_, peer) in manager.other_managers() {
-        match ask_one(manager, &peer.address).await {
+        match request_from(manager, &peer.address).await {
             Ok(identity) => return Ok(identity),
-            Err(why) => failed = format!("{}: {why}", peer.address),
+            Err(reason) => last_error = format!("{}: {reason}", peer.address),
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
-async fn ask_one(manager: &Manager, address: &str) -> Result<Identity, String> {
+async fn request_from(manager: &Manager, address: &str) -> Result<Identity, String> {
     let (channel, _) = connect(address, &manager.tls).await.map_err(|e| e.to_string())?;
     let (key, csr) = key_and_csr().map_err(|e| e.to_string())?;
     let request = v1::RenewRequest { csr: csr.into() };
-    let reply = CaClient::new(channel).renew(request).await;
-    let reply = reply.map_err(|status| status.message().to_owned())?.into_inner();
+    let reply = CaClient::new(channel)
+        .renew(request)
+        .await
+        .map_err(|status| status.message().to_owned())?
+        .into_inner();
     let chain = reply.chain.iter().map(|der| der.to_vec()).collect();
     let identity = Identity::new(chain, key).map_err(|e| e.to_string())?;
     let ours = identity.subject().id == manager.own.manager.as_str()
@@ -123,9 +128,10 @@ async fn ask_one(manager: &Manager, address: &str) -> Result<Identity, String> {
 
 fn issue_own(manager: &Manager, by: &Authorized<OwnWork>) -> Result<Identity, String> {
     manager.view(by, |state| {
-        let cluster = state.cluster().ok_or(keyhole_state::Rejection::NotInitialised);
-        let cluster = cluster.map_err(|e| rejected(&e).message().to_owned())?;
-        let own = own_identity(cluster, manager.keyring.own(), &manager.own);
-        own.map_err(|e| e.to_string())
+        let cluster = state
+            .cluster()
+            .ok_or(keyhole_state::Rejection::NotInitialised)
+            .map_err(|e| rejected(&e).message().to_owned())?;
+        own_identity(cluster, manager.keyring.own(), &manager.own).map_err(|e| e.to_string())
     })
 }

@@ -1,4 +1,4 @@
-//! Checks that this manager could start again, while its memory can still save the data.
+//! Checks that this manager could restart, while its data can still be rescued from memory.
 //!
 //! Invariant: the check changes neither the replicated state nor a key file.
 
@@ -18,25 +18,26 @@ use crate::keys::KeyError;
 use crate::manager::Manager;
 use crate::store::{Store, StoreError};
 
-/// A restore that has dropped autolock leaves this among the store's own secrets, until the store is locked again.
+/// A local secret that marks a restore which dropped autolock. It is removed once autolock is on.
 pub(crate) const LOST_AUTOLOCK: &str = "restored without autolock";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the whole database is read.
 const READ_INTERVAL: Duration = Duration::from_secs(3600);
-/// A finding counts only if it lasts this long, because a change of keys or of the generation has several steps.
+/// A finding counts only if it lasts this long, because a change of keys or of the generation has
+/// several steps.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 
 /// The service manager's unit that will start this manager the next time.
 pub trait ServiceUnit: fmt::Debug + Send + Sync {
-    /// Reads the unit's present settings. This may block.
+    /// Reads the unit's current settings. This may block.
     fn inspect(&self) -> UnitReport;
 }
 
 /// How the next start will differ from this one.
 #[derive(Debug, Default)]
 pub struct UnitReport {
-    /// The key file that the settings name now, if they have changed.
+    /// The newly configured key file, if the settings have changed.
     pub key_file: Option<PathBuf>,
     /// What else `keyhole status` should show.
     pub problems: Vec<Problem>,
@@ -46,7 +47,7 @@ pub struct UnitReport {
 pub(crate) struct StartCheck {
     key_file: PathBuf,
     unit: Option<Arc<dyn ServiceUnit>>,
-    /// When the database was last found whole, and when its snapshot had been changed then.
+    /// When the database was last verified, and its snapshot's modification time then.
     last_read: Option<(Instant, Option<SystemTime>)>,
 }
 
@@ -57,7 +58,7 @@ impl StartCheck {
         key_file: PathBuf,
         unit: Option<Arc<dyn ServiceUnit>>,
     ) -> Self {
-        let last_read = store.check_names().ok().map(|changed| (Instant::now(), changed));
+        let last_read = store.check_names().ok().map(|modified| (Instant::now(), modified));
         Self { key_file, unit, last_read }
     }
 
@@ -76,36 +77,36 @@ impl StartCheck {
     }
 
     fn check_database(&mut self, store: &Store) -> Result<(), StoreError> {
-        let changed = store.check_names()?;
-        if self.last_read.is_some_and(|(at, then)| at.elapsed() < READ_INTERVAL && then == changed)
+        let modified = store.check_names()?;
+        if self.last_read.is_some_and(|(at, then)| at.elapsed() < READ_INTERVAL && then == modified)
         {
             return Ok(());
         }
         store.check_content()?;
-        self.last_read = Some((Instant::now(), changed));
+        self.last_read = Some((Instant::now(), modified));
         Ok(())
     }
 }
 
-/// `next` is the key file of the next start, if that is another one than `present`.
-fn check_key_file(store: &Store, present: &Path, next: Option<&Path>) -> Option<Problem> {
+/// `next` is the key file of the next start, if it differs from `current`.
+fn check_key_file(store: &Store, current: &Path, next: Option<&Path>) -> Option<Problem> {
     let sealed = store.as_sealed();
     if sealed.is_locked() {
         return None;
     }
-    let file = next.unwrap_or(present);
+    let file = next.unwrap_or(current);
     let name = file.display();
-    let why = match KeyFile::new(file.to_owned()).opens(&sealed) {
+    let reason = match KeyFile::new(file.to_owned()).opens(&sealed) {
         Ok(true) => return None,
         _ if next.is_some() => {
             let text = format!(
                 "would not start again: its settings now name the key file {name}, but its key is in {}; there",
-                present.display()
+                current.display()
             );
             return Some(blocker(text, "editor /etc/default/keyhole"));
         }
         Ok(false) => format!("the key in {name} does not open its database"),
-        Err(error) if is_about_rights(&error) => {
+        Err(error) if is_permission_error(&error) => {
             let user = rustix::process::geteuid().as_raw();
             let text = format!("may not start again: {error}; there");
             return Some(blocker(text, &format!("chown {user} '{name}' && chmod 600 '{name}'")));
@@ -113,7 +114,7 @@ fn check_key_file(store: &Store, present: &Path, next: Option<&Path>) -> Option<
         Err(error) => error.to_string(),
     };
     let text = format!(
-        "would not start again: {why}; put the right file back, or write a new key while it still runs"
+        "would not start again: {reason}; put the right file back, or write a new key while it still runs"
     );
     Some(blocker(text, "keyhole cluster rotate-store-keys --wait"))
 }
@@ -129,7 +130,7 @@ fn lost_autolock(store: &Store) -> Option<Problem> {
     Some(Problem::new(ProblemKind::KeyFile, "", text, "keyhole cluster update --autolock=true"))
 }
 
-fn is_about_rights(error: &KeyError) -> bool {
+fn is_permission_error(error: &KeyError) -> bool {
     match error {
         KeyError::Io { source, .. } => source.kind() == ErrorKind::PermissionDenied,
         error => matches!(error, KeyError::Exposed { .. }),
@@ -140,7 +141,6 @@ fn blocker(text: String, command: &str) -> Problem {
     Problem::new(ProblemKind::NextStart, "", text, command)
 }
 
-/// Runs for as long as the manager does.
 pub(crate) async fn watch_next_start(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
@@ -152,15 +152,17 @@ pub(crate) async fn watch_next_start(
         let checked = spawn_blocking(move || (check.problems(replica.store()), check)).await;
         let Ok((found, returned)) = checked else { return };
         check = returned;
-        let is_confirmed =
-            |problem: &&Problem| problem.exit_code() == 0 || previous.contains(*problem);
-        let confirmed: Vec<Problem> = found.iter().filter(is_confirmed).cloned().collect();
-        let pause = if confirmed == found { CHECK_INTERVAL } else { CONFIRM_DELAY };
+        let confirmed: Vec<Problem> = found
+            .iter()
+            .filter(|problem| problem.exit_code() == 0 || previous.contains(*problem))
+            .cloned()
+            .collect();
+        let delay = if confirmed == found { CHECK_INTERVAL } else { CONFIRM_DELAY };
         let before = std::mem::replace(&mut *manager.own_problems.lock(), confirmed.clone());
         for new in confirmed.iter().filter(|new| new.exit_code() > 0 && !before.contains(new)) {
             tracing::error!("this manager {}: {}", new.text, new.command);
         }
         previous = found;
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }

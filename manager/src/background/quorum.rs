@@ -18,20 +18,19 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait between two checks, and how long one check may take.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Checks again and again whether this manager reaches a majority of the managers.
 pub(crate) async fn watch_quorum(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let mut heard_at = Instant::now();
+    let mut last_quorum = Instant::now();
     loop {
-        let look = Instant::now();
+        let checked_at = Instant::now();
         // Ask the leader, as for a read. The leader answers only if it reaches a majority of the
         // managers.
-        let heard = matches!(timeout(CHECK_INTERVAL, manager.catch_up(&by)).await, Ok(Ok(())));
-        if heard {
-            heard_at = look;
+        let has_quorum = matches!(timeout(CHECK_INTERVAL, manager.catch_up(&by)).await, Ok(Ok(())));
+        if has_quorum {
+            last_quorum = checked_at;
         }
-        let cut_off = !heard && heard_at.elapsed() >= QUORUM_TIMEOUT - CHECK_INTERVAL;
-        if manager.set_cut_off(cut_off) {
-            if cut_off {
+        let partitioned = !has_quorum && last_quorum.elapsed() >= QUORUM_TIMEOUT - CHECK_INTERVAL;
+        if manager.set_cut_off(partitioned) {
+            if partitioned {
                 tracing::error!("cut off from the other managers: sending the nodes away")
             } else {
                 tracing::info!("in touch with the other managers again")

@@ -1,6 +1,6 @@
 //! The leader observes each rollout, records its next step, and evicts pods.
 //!
-//! Invariant: it acts only on restarts that were in the replicated state before its look began. It keeps nothing
+//! Invariant: it acts only on restarts that were committed before its poll began. It keeps nothing
 //! but a schedule, so the next leader continues at the same step.
 
 use std::collections::BTreeMap;
@@ -18,18 +18,18 @@ use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, 
 
 /// A stream of commands must not make the leader go through all rollouts after each one.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
-/// The time between two looks while replicas restart.
+/// The poll interval while replicas restart.
 const RESTART_INTERVAL: Duration = Duration::from_millis(250);
-/// The same while the service is only watched.
+/// The poll interval while the service is only watched.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
-/// The same for a rollout that only waits for an operator or an offline node.
+/// The poll interval for a rollout that only waits for an operator or an offline node.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// A look costs more with each task, so this many tasks add one interval.
+/// A poll costs more with each task, so this many tasks add one interval.
 const TASKS_PER_INTERVAL: f64 = 200.0;
 
 /// When a rollout is due.
 #[derive(Debug, Clone, Copy)]
-struct NextLook {
+struct NextPoll {
     change: Revision,
     at: Instant,
     is_restarting: bool,
@@ -38,10 +38,10 @@ struct NextLook {
 enum Step {
     /// The rollout stays due, so that new restarts are ordered at once.
     Record(Box<RolloutUpdate>),
-    Wait(NextLook),
+    Wait(NextPoll),
 }
 
-type Schedule = BTreeMap<ServiceId, NextLook>;
+type Schedule = BTreeMap<ServiceId, NextPoll>;
 
 pub(crate) async fn lead_rollouts(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut schedule = Schedule::new();
@@ -72,9 +72,10 @@ pub(crate) async fn lead_rollouts(manager: Arc<Manager>, by: Authorized<OwnWork>
             }
         }
         if !updates.is_empty()
-            && let Err(why) = manager.propose_if_due(&by, Command::UpdateRollouts { updates }).await
+            && let Err(reason) =
+                manager.propose_if_due(&by, Command::UpdateRollouts { updates }).await
         {
-            tracing::debug!(why, "cannot record the progress of rollouts");
+            tracing::debug!(why = reason, "cannot record the progress of rollouts");
             sleep(RESTART_INTERVAL).await;
         }
     }
@@ -89,13 +90,13 @@ fn due_services(state: &State, schedule: &mut Schedule) -> Vec<ServiceId> {
         schedule.entry(*id).or_insert_with(|| {
             let is_restarting =
                 state.services().get(id).is_some_and(|service| service.spec.is_paced());
-            // The first look at a large service must not slow down the delivery of its change.
+            // The first poll of a large service must not slow down the delivery of its change.
             let delay = if is_restarting {
                 Duration::ZERO
             } else {
-                WATCH_INTERVAL.mul_f64(size(state, *id))
+                WATCH_INTERVAL.mul_f64(load_factor(state, *id))
             };
-            NextLook { change: rollout.change.revision, at: now + delay, is_restarting }
+            NextPoll { change: rollout.change.revision, at: now + delay, is_restarting }
         });
     }
     let mut due: Vec<_> = schedule.iter().filter(|(_, next)| next.at <= now).collect();
@@ -103,7 +104,7 @@ fn due_services(state: &State, schedule: &mut Schedule) -> Vec<ServiceId> {
     due.into_iter().take(SERVICES_PER_QUESTION).map(|(id, _)| *id).collect()
 }
 
-fn size(state: &State, service: ServiceId) -> f64 {
+fn load_factor(state: &State, service: ServiceId) -> f64 {
     state.tasks_of_service(service).count() as f64 / TASKS_PER_INTERVAL
 }
 
@@ -114,16 +115,13 @@ async fn advance(
     observed: &ObservedRollout,
 ) -> Option<Step> {
     let ObservedRollout { rollout, seen, .. } = observed;
-    let (assessment, is_paced, size) = manager.view(by, |state| {
+    let (assessment, is_paced, load_factor) = manager.view(by, |state| {
         let service = state.services().get(&rollout.service)?;
-        let is_current = state.rollouts().get(&service.id)?.index == rollout.index;
-        is_current.then(|| {
-            (
-                assess(state, service, rollout, seen),
-                service.spec.is_paced(),
-                size(state, service.id),
-            )
-        })
+        if state.rollouts().get(&service.id)?.index != rollout.index {
+            return None;
+        }
+        let assessment = assess(state, service, rollout, seen);
+        Some((assessment, service.spec.is_paced(), load_factor(state, service.id)))
     })?;
     let Assessment { mut progress, phase, is_over, .. } = assessment;
     if progress.pause.is_none() {
@@ -133,7 +131,7 @@ async fn advance(
         let update = RolloutUpdate {
             service: rollout.service,
             expected: rollout.index,
-            progress: (!is_over).then_some(progress),
+            progress: if is_over { None } else { Some(progress) },
         };
         return Some(Step::Record(update.into()));
     }
@@ -146,11 +144,11 @@ async fn advance(
         (false, false) => WATCH_INTERVAL,
         (false, true) => IDLE_INTERVAL,
     };
-    let at = Instant::now() + interval.mul_f64(1.0 + size);
-    Some(Step::Wait(NextLook { change: rollout.change.revision, at, is_restarting }))
+    let at = Instant::now() + interval.mul_f64(1.0 + load_factor);
+    Some(Step::Wait(NextPoll { change: rollout.change.revision, at, is_restarting }))
 }
 
-/// Evicts the pods of the batch that still run, and notes each refusal.
+/// Evicts the pods of the batch that still run, and records each refusal.
 async fn evict(
     manager: &Manager,
     by: &Authorized<OwnWork>,

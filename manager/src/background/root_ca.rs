@@ -1,9 +1,8 @@
-//! Replaces the root CA when this is due. The leader makes the new CA. Later, when nobody needs the
-//! previous CAs any more, the leader ends the trust in them. Each manager reports to the cluster
-//! when it has a certificate of the new CA.
+//! Rotates the root CA when it is due. The leader creates the new CA, and later retires the previous
+//! CAs once nobody needs them. Each manager reports when it has a certificate from the new CA.
 //!
 //! Invariants: a new leader continues where the previous leader stopped. A clock that is wrong for
-//! less than an hour ([`CLOCK_DOUBT_DELAY`]) neither replaces the root CA nor ends the trust in a previous one.
+//! less than an hour ([`CLOCK_DOUBT_DELAY`]) neither rotates the root CA nor retires a previous one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,16 +21,13 @@ use crate::other_managers::ClusterSessions;
 
 /// How often to check for work that is due. Some work becomes due only because time has passed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long to wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Makes new root CAs, and ends the trust in previous root CAs. This goes on for as long as the
-/// manager runs.
 pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
-    let mut dates = Dates::default();
+    let mut deadlines = Deadlines::default();
     loop {
-        match step(&manager, &by, &mut dates).await {
+        match step(&manager, &by, &mut deadlines).await {
             Ok(true) => continue,
             Ok(false) => {}
             Err(error) => {
@@ -42,38 +38,41 @@ pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
         }
         // Some work becomes due at a certain time, without a change of the state. So wait only for
         // a short time.
-        if let Ok(Err(_stops)) = tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await {
+        if let Ok(Err(_closed)) = tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await {
             return;
         }
     }
 }
 
-/// What has to be done next.
 enum CaStep {
     Nothing,
-    Told(Box<Command>),
+    Propose(Box<Command>),
     /// A new root CA, unless it would lock out connected nodes.
     NewCa,
 }
 
-/// What is due at a date. Followers keep this too, so a new leader does not have to wait again.
+/// Followers track these too, so that a new leader does not have to wait again.
 #[derive(Default)]
-struct Dates {
-    /// The number of the current root CA, and when it expires. Because of this field, the CA's
-    /// certificate is parsed only once.
-    end: Option<(u32, u64)>,
+struct Deadlines {
+    /// The current root CA's number and expiry, cached so that its certificate is parsed only once.
+    expiry: Option<(u32, u64)>,
     /// The current root CA expires soon.
     new_ca: DueDate,
     /// All previous root CAs have reached their time limit.
     former_cas: DueDate,
 }
 
-impl Dates {
+impl Deadlines {
     /// When the current root CA expires, in Unix seconds.
-    fn end(&mut self, cluster: &Cluster) -> u64 {
-        let known = self.end.filter(|(number, _)| *number == cluster.ca_number);
-        let new = || (cluster.ca_number, expires_at(&cluster.ca_certificate));
-        self.end.insert(known.unwrap_or_else(new)).1
+    fn expiry(&mut self, cluster: &Cluster) -> u64 {
+        if let Some((number, expiry)) = self.expiry
+            && number == cluster.ca_number
+        {
+            return expiry;
+        }
+        let expiry = expires_at(&cluster.ca_certificate);
+        self.expiry = Some((cluster.ca_number, expiry));
+        expiry
     }
 }
 
@@ -81,16 +80,16 @@ impl Dates {
 async fn step(
     manager: &Manager,
     by: &Authorized<OwnWork>,
-    dates: &mut Dates,
+    deadlines: &mut Deadlines,
 ) -> Result<bool, String> {
-    let leads = manager.replica_status(by).is_leader;
-    let due = manager.view(by, |state| match state.cluster() {
-        Some(cluster) => due(manager, leads, state, cluster, dates),
+    let is_leader = manager.replica_status(by).is_leader;
+    let next_step = manager.view(by, |state| match state.cluster() {
+        Some(cluster) => next_step(manager, is_leader, state, cluster, deadlines),
         None => CaStep::Nothing,
     });
-    let command = match due {
+    let command = match next_step {
         CaStep::Nothing => return Ok(false),
-        CaStep::Told(command) => *command,
+        CaStep::Propose(command) => *command,
         CaStep::NewCa if would_leave_behind(manager, by).await.is_some() => {
             // This check asks all managers for their nodes. Without a pause, every change would
             // cause another check.
@@ -119,48 +118,58 @@ pub(crate) async fn would_leave_behind<A: Action>(
     if behind.is_empty() {
         return None;
     }
-    let seen = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    let count = behind.into_iter().filter(|node| seen.view(*node).connected).count();
-    (count > 0).then(|| {
-        format!(
-            "another new root CA would lock out {count} connected nodes, because they have no certificate of the \
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    let count = behind.into_iter().filter(|node| sessions.view(*node).connected).count();
+    if count == 0 {
+        return None;
+    }
+    Some(format!(
+        "another new root CA would lock out {count} connected nodes, because they have no certificate of the \
              newest root CA yet; try again in a minute"
-        )
-    })
+    ))
 }
 
-fn due(
+fn next_step(
     manager: &Manager,
-    leads: bool,
+    is_leader: bool,
     state: &State,
     cluster: &Cluster,
-    dates: &mut Dates,
+    deadlines: &mut Deadlines,
 ) -> CaStep {
     let own = manager.own.member;
     let now = clock::now();
-    if cluster.uncertified.contains(&own) && is_of(manager, cluster) {
+    if cluster.uncertified.contains(&own) && has_current_certificate(manager, cluster) {
         let ca_number = cluster.ca_number;
-        return CaStep::Told(Box::new(Command::NoteCertificate { member: own, ca_number }));
+        return CaStep::Propose(Box::new(Command::NoteCertificate { member: own, ca_number }));
     }
-    let ends_soon = state.new_ca_is_due(seconds(dates.end(cluster)), seconds(renewable_until()));
-    let new_ca = dates.new_ca.is_certain(ends_soon, CLOCK_DOUBT_DELAY) || cluster.new_ca_due;
-    // Until this is certain, `keep_roots` ends the trust on each manager. That can be undone.
+    let expires_soon =
+        state.new_ca_is_due(seconds(deadlines.expiry(cluster)), seconds(renewable_until()));
+    let new_ca = deadlines.new_ca.is_certain(expires_soon, CLOCK_DOUBT_DELAY) || cluster.new_ca_due;
+    // Until the expiry is certain, each manager only distrusts these CAs locally, which is reversible.
     let former_cas = &cluster.former_cas;
-    let over = !former_cas.is_empty() && former_cas.iter().all(|former| former.until <= now);
-    let certain = dates.former_cas.is_certain(over, CLOCK_DOUBT_DELAY) || !over;
-    match leads {
-        true if new_ca => CaStep::NewCa,
-        true if certain && state.former_cas_are_done(now) => {
-            CaStep::Told(Box::new(Command::ForgetFormerCas))
-        }
-        _ => CaStep::Nothing,
+    let all_expired = !former_cas.is_empty() && former_cas.iter().all(|former| former.until <= now);
+    let certain = deadlines.former_cas.is_certain(all_expired, CLOCK_DOUBT_DELAY) || !all_expired;
+    if is_leader && new_ca {
+        CaStep::NewCa
+    } else if is_leader && certain && state.former_cas_are_done(now) {
+        CaStep::Propose(Box::new(Command::ForgetFormerCas))
+    } else {
+        CaStep::Nothing
     }
 }
 
 /// Whether the current root CA has signed this manager's certificate.
-fn is_of(manager: &Manager, cluster: &Cluster) -> bool {
-    let own = manager.tls.identity();
-    own.is_some_and(|own| own.subject().authority == key_id(&cluster.ca_certificate))
+fn has_current_certificate(manager: &Manager, cluster: &Cluster) -> bool {
+    manager
+        .tls
+        .identity()
+        .is_some_and(|own| own.subject().authority == key_id(&cluster.ca_certificate))
+}
+
+fn needs_new_certificate<A: Action>(manager: &Manager, by: &Authorized<A>) -> bool {
+    manager.view(by, |state| {
+        state.cluster().is_some_and(|cluster| !has_current_certificate(manager, cluster))
+    })
 }
 
 /// Waits until this manager has a certificate of the current root CA. After a change of the CA,
@@ -172,14 +181,13 @@ pub(crate) async fn succeeded<A: Action>(
     const POLL_INTERVAL: Duration = Duration::from_millis(10);
     const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
     let settled = async {
-        while manager.view(by, |state| state.cluster().is_some_and(|it| !is_of(manager, it))) {
+        while needs_new_certificate(manager, by) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let late = |_| {
+    tokio::time::timeout(SETTLE_TIMEOUT, settled).await.map_err(|_| {
         Status::unavailable("this manager has no certificate of the new root CA yet; try again")
-    };
-    tokio::time::timeout(SETTLE_TIMEOUT, settled).await.map_err(late)
+    })
 }
 
 /// Waits until this manager needs a new certificate because the root CA has changed.
@@ -187,10 +195,10 @@ pub(super) async fn until_succeeded(manager: &Manager, by: &Authorized<OwnWork>)
     let mut changes = manager.work_due(by);
     let mut known = None;
     loop {
-        let now = manager.view(by, |state| state.cluster().map(|cluster| cluster.ca_number));
-        if now.is_some() && now != known {
-            known = now;
-            if manager.view(by, |state| state.cluster().is_some_and(|it| !is_of(manager, it))) {
+        let current = manager.view(by, |state| state.cluster().map(|cluster| cluster.ca_number));
+        if current.is_some() && current != known {
+            known = current;
+            if needs_new_certificate(manager, by) {
                 return;
             }
         }

@@ -1,5 +1,5 @@
 //! The leader regularly compares its state with the states of the other managers. They must be the
-//! same, so a difference is an error that a person has to look at.
+//! same, so a difference needs attention.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use crate::other_managers::ClusterSessions;
 /// How often the leader asks the other managers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Compares the states for as long as the manager runs.
 pub(crate) async fn watch_states(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut known = Vec::new();
     loop {

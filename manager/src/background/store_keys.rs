@@ -1,9 +1,8 @@
-//! Rewrites this manager's store under new keys when the replicated state requests this. After
-//! that, the manager sends a report to the cluster. Each request is for all managers. The leader
-//! makes these requests when they are due.
+//! Rewrites this manager's database under new keys when the replicated state requests it, and
+//! reports completion to the cluster. The leader issues these requests, each for all managers.
 //!
-//! Invariant: a manager sends this report only when the new store is in place and the previous key
-//! is destroyed.
+//! Invariant: completion is reported only when the new database is in place and the previous key is
+//! destroyed.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,71 +26,73 @@ use crate::unlock::destroy_others;
 /// The name of the unlock key in error messages.
 pub(crate) const UNLOCK_KEY: &str = "the unlock key";
 /// `cluster status` shows this text while a store waits for an operator to get the new unlock key.
-const UNSEEN: &str = "its store waits for an operator to see the new unlock key, with 'keyhole cluster unlock-key'; \
+const AWAITING_OPERATOR: &str = "its store waits for an operator to see the new unlock key, with 'keyhole cluster unlock-key'; \
      until then, the previous key opens it";
-/// The pause after the first failure, and the longest pause after several failures. The pauses grow
-/// because an attempt can be expensive. On a full disk, each attempt first writes as much as fits.
+/// The initial and the maximum backoff. An attempt can be expensive: on a full disk, it first writes
+/// as much as fits.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
 
-/// Where this machine keeps what opens the store.
+/// Where this machine stores the keys to its database.
 pub(crate) struct KeyPlaces {
-    /// A link is followed anew each time, as the next start will.
+    /// A symlink is resolved each time, as it will be at the next start.
     pub(crate) file: PathBuf,
     /// The data folder, which may have wrapped keys from a start with `--unlock-with`.
     pub(crate) folder: PathBuf,
     pub(crate) wrapped: Option<SharedWrappedKeys>,
 }
 
-/// Makes a request for new store keys. With autolock, the request has a new unlock key, sealed for
-/// all voting managers.
+/// Creates a request for new store keys. With autolock, the request has a new unlock key, sealed
+/// for all voting managers.
 pub(crate) fn new_store_keys(
     state: &State,
     cluster: &Cluster,
-    why: RenewalReason,
+    reason: RenewalReason,
 ) -> Result<NewStoreKeys, String> {
     let failed = |e: &dyn std::fmt::Display| format!("cannot make an unlock key: {e}");
     let number = cluster.store_keys.number + 1;
-    let locked = match why {
+    let locked = match reason {
         RenewalReason::Autolock => true,
         RenewalReason::NoAutolock => false,
         RenewalReason::UnlockKey | RenewalReason::Stores | RenewalReason::Shred => {
             cluster.store_keys.unlock.is_some()
         }
     };
-    let sealed = || {
+    let unlock = if locked {
         let copy = Key32::generate().and_then(|key| key.to_secret()).map_err(|e| failed(&e))?;
         let holders = state.members().values().filter(|member: &&Member| member.voter);
-        seal_key_for_members(&cluster.id, KeyPurpose::Unlock(number), &copy, holders)
-            .map_err(|e| failed(&e))
+        let sealed = seal_key_for_members(&cluster.id, KeyPurpose::Unlock(number), &copy, holders)
+            .map_err(|e| failed(&e))?;
+        Some(sealed)
+    } else {
+        None
     };
-    let unlock = locked.then(sealed).transpose()?;
-    Ok(NewStoreKeys { number, unlock, why })
+    Ok(NewStoreKeys { number, unlock, why: reason })
 }
 
-/// Rewrites this manager's store each time the replicated state requests new keys. This goes on for
-/// as long as the manager runs.
 pub(crate) async fn keep_store_keys(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
-    place: KeyPlaces,
+    locations: KeyPlaces,
 ) {
     let mut changes = manager.work_due(&by);
-    let [first, longest] = RETRY_DELAYS;
-    let mut again = first;
+    let [min_delay, max_delay] = RETRY_DELAYS;
+    let mut delay = min_delay;
     loop {
-        let done = step(&manager, &by, &place).await;
-        if done.is_ok() {
-            again = first;
+        let result = step(&manager, &by, &locations).await;
+        if result.is_ok() {
+            delay = min_delay;
         }
-        match done {
-            Ok(Next::More) => continue,
-            Ok(Next::Rest(work)) => drop(manager.set_store_work(work.to_owned())),
-            Err(why) => {
-                if manager.set_store_work(why.clone()) {
-                    tracing::warn!(why, "the store's keys have to wait");
+        match result {
+            Ok(Next::Continue) => continue,
+            Ok(Next::Idle(work)) => {
+                drop(manager.set_store_work(work.unwrap_or_default().to_owned()))
+            }
+            Err(reason) => {
+                if manager.set_store_work(reason.clone()) {
+                    tracing::warn!(why = reason, "the store's keys have to wait");
                 }
-                tokio::time::sleep(again).await;
-                again = (again * 2).min(longest);
+                tokio::time::sleep(delay).await;
+                delay = (delay * 2).min(max_delay);
                 continue;
             }
         }
@@ -104,56 +105,59 @@ pub(crate) async fn keep_store_keys(
 /// What to do after a step.
 enum Next {
     /// There may be more to do.
-    More,
-    /// There is nothing to do until another command is applied. The text says what the store waits
-    /// for, or is empty. `cluster status` shows this text.
-    Rest(&'static str),
+    Continue,
+    /// There is nothing to do until another command is applied. The text, which `cluster status`
+    /// shows, says what the database waits for.
+    Idle(Option<&'static str>),
 }
 
 async fn step(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    place: &KeyPlaces,
+    locations: &KeyPlaces,
 ) -> Result<Next, String> {
     if let Some(new) = next_request(manager, by)? {
         manager.propose_if_due(by, Command::RenewStoreKeys(Box::new(new))).await?;
-        return Ok(Next::More);
+        return Ok(Next::Continue);
     }
     let replica = manager.own_replica(by);
     let SealedFor { number, locked } = replica.store().as_sealed().sealed_for();
     let member = manager.own.member;
-    let has = StoreUnder { number, locked };
-    let due = || manager.view(by, |state| state.pending_rewrite(member, has));
+    let current = StoreUnder { number, locked };
+    let due = || manager.view(by, |state| state.pending_rewrite(member, current));
     if let Some(wanted) = due() {
         // The store may already have keys for a newer request. Then this manager's copy of the
         // state does not have that request yet. So catch up and check again.
         replica.catch_up().await.map_err(|error| error.to_string())?;
         if due() == Some(wanted) {
-            write_anew(manager, by, place, wanted).await?;
+            rewrite_store(manager, by, locations, wanted).await?;
         }
-        return Ok(Next::More);
+        return Ok(Next::Continue);
     }
-    let (told, waits) = manager.view(by, |state| {
+    let (is_reported, waits) = manager.view(by, |state| {
         let known = state.members().contains_key(&member);
         let keys = state.cluster().map_or(0, |cluster| cluster.store_keys.number);
-        let told = !known || has.number > keys || state.store_written(member).under == has;
-        (told, state.store_waits_for_unlock_key(member, has))
+        let is_reported =
+            !known || current.number > keys || state.store_written(member).under == current;
+        (is_reported, state.store_waits_for_unlock_key(member, current))
     });
-    if told {
-        return Ok(Next::Rest(if waits { UNSEEN } else { "" }));
+    if is_reported {
+        return Ok(Next::Idle(waits.then_some(AWAITING_OPERATOR)));
     }
-    settle_key_file(&replica.store().as_sealed(), place)?;
-    manager.propose_if_due(by, Command::NoteStore { member, under: has }).await?;
-    Ok(Next::More)
+    settle_key_file(&replica.store().as_sealed(), locations)?;
+    manager.propose_if_due(by, Command::NoteStore { member, under: current }).await?;
+    Ok(Next::Continue)
 }
 
 /// Moves the key that opens the store to the key file, and destroys the previous key. For a locked
 /// store, this destroys all key files, and the wrapped keys of earlier stores.
-fn settle_key_file(sealed: &SealedStore, place: &KeyPlaces) -> Result<(), String> {
-    let settled = KeyFile::new(place.file.clone()).settle(sealed);
-    settled.and_then(|()| destroy_others(&place.folder, sealed.sealed_for())).map_err(|error| {
-        format!("the store is under new keys, but the previous key still exists: {error}")
-    })
+fn settle_key_file(sealed: &SealedStore, locations: &KeyPlaces) -> Result<(), String> {
+    KeyFile::new(locations.file.clone())
+        .settle(sealed)
+        .and_then(|()| destroy_others(&locations.folder, sealed.sealed_for()))
+        .map_err(|error| {
+            format!("the store is under new keys, but the previous key still exists: {error}")
+        })
 }
 
 /// If this manager leads, returns the next request for new store keys that is due. A request is due
@@ -169,7 +173,7 @@ fn next_request(
     if !manager.own_replica(by).status().is_leader {
         return Ok(None);
     }
-    let demand = manager.view(by, |state| match (state.shredding(), state.cluster()) {
+    let request = manager.view(by, |state| match (state.shredding(), state.cluster()) {
         (Some(ShredStanding::Ready), Some(cluster)) => {
             new_store_keys(state, cluster, RenewalReason::Shred).map(Some)
         }
@@ -177,57 +181,64 @@ fn next_request(
             new_store_keys(state, cluster, RenewalReason::Stores).map(Some)
         }
         _ => Ok(None),
-    });
+    })?;
     // New keys have to lock out managers that have lost their vote. If this leader is such a
     // manager, it makes no request. Instead, it transfers leadership, and the next leader makes the
     // request.
-    Ok(demand?.filter(|_| manager.without_keys().is_none()))
+    if request.is_some() && manager.without_keys().is_some() {
+        return Ok(None);
+    }
+    Ok(request)
 }
 
-async fn write_anew(
+async fn rewrite_store(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    place: &KeyPlaces,
+    locations: &KeyPlaces,
     due: StoreDue,
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
     let StoreUnder { number, locked } = due.under;
-    let present = replica.store().as_sealed();
-    if !present.is_locked() {
+    let sealed = replica.store().as_sealed();
+    if !sealed.is_locked() {
         // The store may have been rewritten for another request just now. Then its key is still in
         // the file for the next key. Move this key to the key file first. Otherwise, the new store
         // would get the same key.
-        settle_key_file(&present, place)?;
+        settle_key_file(&sealed, locations)?;
     }
     let kek = if locked {
         unlock_key(manager, by, number)?
     } else {
-        KeyFile::new(place.file.clone()).next().map_err(|error| {
+        KeyFile::new(locations.file.clone()).next().map_err(|error| {
             format!("{error}; if only you can write there, put a key beside it (docs/KEYS.md)")
         })?
     };
-    let mut wrapped = match &place.wrapped {
+    let mut wrapped = match &locations.wrapped {
         Some(wrapped) => Some(wrapped.lock().await),
         None => None,
     };
-    if let Some(wrapped) = wrapped.as_mut().filter(|_| locked) {
-        wrapped.keep(number, kek.key()).await.map_err(|why| {
-            format!("its store keeps its old keys, because it would stay locked under the new ones: {why}")
+    if locked && let Some(wrapped) = &mut wrapped {
+        wrapped.keep(number, kek.key()).await.map_err(|reason| {
+            format!("its store keeps its old keys, because it would stay locked under the new ones: {reason}")
         })?;
     }
     tracing::info!(number, locked, "rewriting the store under new keys");
-    let progress = |rows, all| {
-        manager.set_store_work(format!("rewriting the store, {rows} of {all} rows"));
+    let progress = |rows, total| {
+        manager.set_store_work(format!("rewriting the store, {rows} of {total} rows"));
     };
     let keys = Some((kek, SealedFor { number, locked }));
-    let rewritten = replica.renew_store(keys, due.purge.is_some(), progress).await;
-    rewritten.map_err(|error| format!("the store is not under new keys yet: {error}"))
+    replica
+        .renew_store(keys, due.purge.is_some(), progress)
+        .await
+        .map_err(|error| format!("the store is not under new keys yet: {error}"))
 }
 
 fn unlock_key(manager: &Manager, by: &Authorized<OwnWork>, number: u64) -> Result<Kek, String> {
     let key = manager.view(by, |state| {
-        let cluster = state.cluster().filter(|cluster| cluster.store_keys.number == number);
-        let cluster = cluster.ok_or("a newer request for store keys replaced this request")?;
+        let cluster = state
+            .cluster()
+            .filter(|cluster| cluster.store_keys.number == number)
+            .ok_or("a newer request for store keys replaced this request")?;
         open_unlock_key(manager, cluster)
     })?;
     Ok(Kek::from_key(key, UNLOCK_KEY))

@@ -11,8 +11,7 @@ use crate::authz::{Authorized, OwnWork};
 use crate::clock;
 use crate::manager::Manager;
 
-/// How often to check the list at least. The trust in a previous root CA may end just because time
-/// has passed.
+/// A previous root CA can expire without any change to the state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Updates the list of trusted root CAs for as long as this manager runs. After a change,
@@ -20,26 +19,32 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn keep_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
     loop {
-        let forgotten = manager.view(&by, |state| state.cluster().map(Cluster::forgotten_roots));
-        let forgotten = forgotten.unwrap_or_default();
+        let forgotten = manager
+            .view(&by, |state| state.cluster().map(Cluster::forgotten_roots))
+            .unwrap_or_default();
         if forgotten != manager.tls.forgotten()
             && let Err(error) = manager.tls.set_forgotten(forgotten)
         {
             tracing::error!(%error, "cannot update the list of forgotten root CAs");
         }
-        let wanted = manager.view(&by, |state| state.cluster().map(|it| it.roots(clock::now())));
-        let wanted = wanted.map(|roots| with_own(&manager, roots));
+        let wanted =
+            manager.view(&by, |state| state.cluster().map(|cluster| cluster.roots(clock::now())));
+        let wanted = wanted.map(|roots| with_own_root(&manager, roots));
         if let Some(roots) = wanted.filter(|wanted| *wanted != manager.tls.roots()) {
             let count = roots.len();
             match manager.tls.set_roots(roots) {
                 Ok(()) => {
-                    let ended = manager.end_strange(&by).await;
-                    tracing::info!(count, ended, "the list of trusted root CAs has changed");
+                    let closed = manager.end_strange(&by).await;
+                    tracing::info!(
+                        count,
+                        ended = closed,
+                        "the list of trusted root CAs has changed"
+                    );
                 }
                 Err(error) => tracing::error!(%error, "cannot trust the cluster's root CAs"),
             }
         }
-        if let Ok(Err(_stops)) = tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await {
+        if let Ok(Err(_closed)) = tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await {
             return;
         }
     }
@@ -48,10 +53,14 @@ pub(crate) async fn keep_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
 /// Adds the root CA of this manager's own certificate. While this manager catches up, its copy of
 /// the state may not have this CA yet. But only managers with certificates of this CA can send the
 /// missing log entries. So this CA must be trusted, too.
-fn with_own(manager: &Manager, mut roots: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+fn with_own_root(manager: &Manager, mut roots: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let authority = manager.tls.identity().map(|own| own.subject().authority.clone());
-    let own = |root: &Vec<u8>| !roots.contains(root) && authority.as_ref() == Some(&key_id(root));
-    let own: Vec<_> = manager.tls.roots().into_iter().filter(own).collect();
+    let own: Vec<_> = manager
+        .tls
+        .roots()
+        .into_iter()
+        .filter(|root| !roots.contains(root) && authority.as_ref() == Some(&key_id(root)))
+        .collect();
     roots.extend(own);
     roots
 }

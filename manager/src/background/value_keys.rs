@@ -1,6 +1,5 @@
-//! Replaces the value key, which protects the values of all secrets. When the replicated state
-//! requests this, the leader makes a new value key. Then it seals all values again under the new
-//! key.
+//! Rotates the value key, which encrypts all secret values. When the replicated state requests it,
+//! the leader generates a new key and reseals every value under it.
 //!
 //! Invariant: a value is in plaintext only until it is sealed again. If the leader changes, the new
 //! leader continues where the previous leader stopped.
@@ -19,14 +18,13 @@ use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
 
 /// How many values one command seals again. The number is small, so that other commands need not
 /// wait long.
-const BATCH: usize = 64;
+const BATCH_VALUES: usize = 64;
 /// About how many bytes the values in one command may have together.
 const BATCH_BYTES: u64 = 256 << 10;
-/// How long to wait after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Makes a new value key, sealed for all voting managers. Also makes new join tokens, because they
-/// depend on the value key.
+/// Generates a new value key, sealed for all voting managers. Also generates new join tokens,
+/// because they depend on the value key.
 pub(crate) fn new_key(state: &State, cluster: &Cluster) -> Result<NewKey, String> {
     let failed = |e: &dyn std::fmt::Display| format!("cannot make a value key: {e}");
     let epoch = cluster.epoch + 1;
@@ -48,17 +46,16 @@ pub(crate) fn new_key(state: &State, cluster: &Cluster) -> Result<NewKey, String
 /// What the leader has to do next.
 enum ValueKeyStep {
     Nothing,
-    Key(Box<NewKey>),
-    Values(Vec<ResealItem>),
+    Rotate(Box<NewKey>),
+    Reseal(Vec<ResealItem>),
 }
 
-/// Makes value keys and seals values again when that is due. Does nothing while another manager
-/// leads.
+/// Rotates the value key and reseals values when due. Does nothing on a follower.
 pub(crate) async fn keep_keyring(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
-    let mut from = None;
+    let mut cursor = None;
     loop {
-        match step(&manager, &by, &mut from).await {
+        match step(&manager, &by, &mut cursor).await {
             Ok(true) => continue,
             Ok(false) => {}
             Err(error) => {
@@ -77,62 +74,62 @@ pub(crate) async fn keep_keyring(manager: Arc<Manager>, by: Authorized<OwnWork>)
 async fn step(
     manager: &Manager,
     by: &Authorized<OwnWork>,
-    from: &mut Option<SecretId>,
+    cursor: &mut Option<SecretId>,
 ) -> Result<bool, String> {
     if !manager.replica_status(by).is_leader {
         return Ok(false);
     }
-    let due = manager.view_cluster(by, |state, cluster| Ok(due(manager, state, cluster, from)));
-    let command = match due.map_err(|status| status.message().to_owned())?? {
+    let next_step =
+        manager.view_cluster(by, |state, cluster| Ok(next_step(manager, state, cluster, cursor)));
+    let command = match next_step.map_err(|status| status.message().to_owned())?? {
         ValueKeyStep::Nothing => return Ok(false),
         // A new key has to lock out managers that have lost their vote. If this leader is such a
         // manager, it makes no key. Instead, it transfers leadership, and the next leader makes the
         // key.
-        ValueKeyStep::Key(_) if manager.without_keys().is_some() => return Ok(false),
-        ValueKeyStep::Key(new) => {
+        ValueKeyStep::Rotate(_) if manager.without_keys().is_some() => return Ok(false),
+        ValueKeyStep::Rotate(new) => {
             tracing::info!(
                 epoch = new.epoch,
                 "a manager that knew the value keys is gone: making a new value key"
             );
             Command::RotateKeyring(new)
         }
-        ValueKeyStep::Values(items) => Command::Reseal { items },
+        ValueKeyStep::Reseal(items) => Command::Reseal { items },
     };
     manager.propose_if_due(by, command).await.map(|()| true)
 }
 
-fn due(
+fn next_step(
     manager: &Manager,
     state: &State,
     cluster: &Cluster,
-    from: &mut Option<SecretId>,
+    cursor: &mut Option<SecretId>,
 ) -> Result<ValueKeyStep, String> {
     if cluster.rekey {
-        return Ok(ValueKeyStep::Key(Box::new(new_key(state, cluster)?)));
+        return Ok(ValueKeyStep::Rotate(Box::new(new_key(state, cluster)?)));
     }
     if state.values_under_old_keys() == 0 {
         // An operator may have removed the last value under an old key. Then no value has to be
         // sealed again, but the old key still has to be removed. A command without values does
         // that.
         return Ok(if state.has_unused_keys() {
-            ValueKeyStep::Values(Vec::new())
+            ValueKeyStep::Reseal(Vec::new())
         } else {
             ValueKeyStep::Nothing
         });
     }
-    let mut values = state.next_to_reseal(*from, BATCH, BATCH_BYTES);
+    let mut values = state.next_to_reseal(*cursor, BATCH_VALUES, BATCH_BYTES);
     if values.is_empty() {
-        // The remaining values come before the place where the previous batch ended, so start again
-        // at the first secret.
-        values = state.next_to_reseal(None, BATCH, BATCH_BYTES);
+        // The remaining values come before the cursor, so wrap around.
+        values = state.next_to_reseal(None, BATCH_VALUES, BATCH_BYTES);
     }
-    *from = values.last().map(|(id, ..)| *id);
+    *cursor = values.last().map(|(id, ..)| *id);
     let current = manager.keyring.key(cluster, cluster.epoch).map_err(|e| e.to_string())?;
     let items = values.into_iter().map(|(id, version, value)| {
         let old = manager.keyring.key(cluster, value.epoch).map_err(|e| e.to_string())?;
         reseal(&cluster.id, &old, cluster.epoch, &current, (id, version, value))
     });
-    Ok(ValueKeyStep::Values(items.collect::<Result<_, String>>()?))
+    Ok(ValueKeyStep::Reseal(items.collect::<Result<_, String>>()?))
 }
 
 fn reseal(
@@ -142,9 +139,9 @@ fn reseal(
     current: &Key32,
     (id, version, value): PlacedValue,
 ) -> Result<ResealItem, String> {
-    let place = ValueKey { secret: id, version };
-    let opened = open_value(old, cluster, place, &value).map_err(|error| error.to_string())?;
-    let sealed = seal_value(current, epoch, cluster, place, opened);
-    let sealed = sealed.map_err(|error| error.to_string())?;
+    let value_id = ValueKey { secret: id, version };
+    let opened = open_value(old, cluster, value_id, &value).map_err(|error| error.to_string())?;
+    let sealed =
+        seal_value(current, epoch, cluster, value_id, opened).map_err(|error| error.to_string())?;
     Ok(ResealItem { id, version, from: value.epoch, value: sealed })
 }

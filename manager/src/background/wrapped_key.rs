@@ -1,7 +1,7 @@
-//! Keeps this manager able to unlock itself, and says so if it is not.
+//! Keeps auto-unlock working, and reports when it would fail.
 //!
-//! Invariant: a manager with `--unlock-with` reports no trouble only if its program has given back the key of
-//! the present store, within the last hour and since the program or the wrapped key was last changed.
+//! Invariant: a manager with `--unlock-with` reports no problem only if its program has returned the
+//! current unlock key within the last hour, and since the program or the wrapped key last changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,39 +16,38 @@ use crate::unlock::{UnlockError, WrappedKeys};
 
 /// How often the program has to prove that it still works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pause after a failure, and between two looks at the files.
+/// The delay after a failure, and between two checks of the files.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const NO_AUTOLOCK: &str =
     "has --unlock-with, but keeps a key file; type 'keyhole cluster update --autolock=true'";
 
-/// The wrapped keys, and the last proof that they work. Whoever gives the store new keys holds the lock, so that
-/// no key of the previous store is written afterwards.
+/// Rekeying the database holds this lock, so that no previous key is written afterwards.
 pub(crate) type SharedWrappedKeys = Arc<Mutex<TestedWrappedKeys>>;
 
-/// See [`SharedWrappedKeys`].
+/// The wrapped keys, and the last proof that they work.
 pub(crate) struct TestedWrappedKeys {
     keys: WrappedKeys,
-    /// The last time that the program has given back an unlock key.
-    tested: Option<Test>,
+    /// The last time that the program has returned an unlock key.
+    tested: Option<PassedTest>,
 }
 
-struct Test {
+struct PassedTest {
     number: u64,
     at: Instant,
     change_times: [Option<(i64, i64)>; 2],
 }
 
 impl TestedWrappedKeys {
-    /// `tested` is the number of the unlock key that the program has just given back.
+    /// `tested` is the number of the unlock key that the program has just returned.
     pub(crate) fn new(keys: WrappedKeys, tested: Option<u64>) -> Self {
-        let tested = tested.map(|number| Test::passed(&keys, number));
+        let tested = tested.map(|number| PassedTest::new(&keys, number));
         Self { keys, tested }
     }
 
     pub(super) async fn keep(&mut self, number: u64, key: &Key32) -> Result<(), UnlockError> {
         self.tested = None;
         self.keys.keep(number, key).await?;
-        self.tested = Some(Test::passed(&self.keys, number));
+        self.tested = Some(PassedTest::new(&self.keys, number));
         Ok(())
     }
 
@@ -61,13 +60,12 @@ impl TestedWrappedKeys {
     }
 }
 
-impl Test {
-    fn passed(keys: &WrappedKeys, number: u64) -> Self {
+impl PassedTest {
+    fn new(keys: &WrappedKeys, number: u64) -> Self {
         Self { number, at: Instant::now(), change_times: keys.change_times(number) }
     }
 }
 
-/// Runs for as long as the manager does.
 pub(crate) async fn keep_wrapped_key(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
@@ -76,15 +74,16 @@ pub(crate) async fn keep_wrapped_key(
     let mut changes = manager.work_due(&by);
     loop {
         let outcome = test_if_due(&manager, &by, &mut *wrapped.lock().await).await;
-        let has_no_autolock = manager
-            .view(&by, |state| state.cluster().is_some_and(|it| it.store_keys.unlock.is_none()));
-        let trouble = match &outcome {
+        let has_no_autolock = manager.view(&by, |state| {
+            state.cluster().is_some_and(|cluster| cluster.store_keys.unlock.is_none())
+        });
+        let problem = match &outcome {
             Ok(()) => has_no_autolock.then(|| NO_AUTOLOCK.to_owned()),
-            Err(why) => Some(format!("would stay locked after a restart: {why}")),
+            Err(reason) => Some(format!("would stay locked after a restart: {reason}")),
         };
-        let before = std::mem::replace(&mut *manager.unlock_trouble.lock(), trouble.clone());
-        if let Some(why) = trouble.filter(|why| before.as_ref() != Some(why)) {
-            tracing::warn!("this manager {why}");
+        let before = std::mem::replace(&mut *manager.unlock_trouble.lock(), problem.clone());
+        if let Some(reason) = problem.filter(|reason| before.as_ref() != Some(reason)) {
+            tracing::warn!("this manager {reason}");
         }
         match outcome {
             Ok(()) if matches!(timeout(RETRY_DELAY, changes.changed()).await, Ok(Err(_))) => return,
