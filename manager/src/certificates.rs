@@ -1,8 +1,9 @@
-//! Finds the certificates and private keys in a secret's value, in the forms in which people keep them.
+//! Finds the certificates and private keys in a secret's value.
 //!
-//! A certificate is found wherever its DER or Base64 stands in the value. That covers PEM, also inside
-//! JSON or YAML, and DER, PKCS #7, Java's JKS and what `kubectl` shows. Invariant: the work grows only
-//! linearly with the value, and only public data leaves this module.
+//! A certificate is found wherever its DER or Base64 occurs. That covers PEM (also inside JSON or
+//! YAML), DER, PKCS #7, Java's JKS and the output of `kubectl`.
+//!
+//! Invariant: the work is linear in the size of the value, and only public data leaves this module.
 
 use keyhole_domain::{Timestamp, strip_bom};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
@@ -11,67 +12,72 @@ use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use zeroize::Zeroizing;
 
-/// How many places of a value are parsed. Mozilla's bundle has 150 certificates.
+/// How many candidates in a value are parsed. Mozilla's bundle has 150 certificates.
 const MAX_ATTEMPTS: usize = 1_000;
 /// How the Base64 of a certificate begins, and that of a PEM file.
-const BASE64_STARTS: [&[u8]; 2] = [b"MII", b"LS0tLS1CRUdJTi"];
-/// Base64 may stand inside Base64 this often.
+const BASE64_PREFIXES: [&[u8]; 2] = [b"MII", b"LS0tLS1CRUdJTi"];
+/// How deeply Base64 may be nested.
 const MAX_DEPTH: usize = 2;
 
-/// What matters of a certificate.
 #[derive(Debug)]
 struct Certificate {
-    ends: Timestamp,
+    not_after: Timestamp,
     /// Its SubjectPublicKeyInfo.
     public_key: Vec<u8>,
     is_ca: bool,
     is_self_signed: bool,
 }
 
-/// When the certificates in a value stop being of use. A chain ends with its first end, but not with its
-/// root, because the other side has its own copy of that. A bundle of roots is of use until its last end.
+/// When the certificates in a value expire. A chain expires with its earliest non-root certificate,
+/// because the peer has its own copy of the root. A bundle of roots expires with its latest.
 pub fn of_certificates(value: &[u8]) -> Option<Timestamp> {
-    let all = certificates(value);
-    // `openssl req -x509` calls even a server's certificate a CA. But no bundle of roots has a private key.
-    let own = (all.len() > 1).then(|| of_private_key(value)).flatten();
-    let is_root =
-        |it: &Certificate| it.is_ca && it.is_self_signed && own.as_ref() != Some(&it.public_key);
-    let chain = all.iter().filter(|it| !is_root(it));
-    chain.map(|it| it.ends).min().or_else(|| all.iter().map(|it| it.ends).max())
+    let certs = certificates(value);
+    // `openssl req -x509` marks even a server's certificate as a CA. But a bundle of roots has no
+    // private key.
+    let own_key = if certs.len() > 1 { derive_public_key(value) } else { None };
+    let (roots, chain): (Vec<_>, Vec<_>) = certs.iter().partition(|cert| {
+        cert.is_ca && cert.is_self_signed && own_key.as_ref() != Some(&cert.public_key)
+    });
+    if chain.is_empty() {
+        roots.iter().map(|cert| cert.not_after).max()
+    } else {
+        chain.iter().map(|cert| cert.not_after).min()
+    }
 }
 
 /// Whether a value in which no certificate was found probably has one, encrypted or damaged.
 pub(crate) fn hides_certificate(value: &[u8]) -> bool {
-    let is_container = |bytes: &[u8]| {
-        matches!(
-            bytes,
-            // PKCS #12 begins with its version 3. The others are Java's JKS and JCEKS.
-            [0x30, 0x82, _, _, 2, 1, 3, 0x30, ..]
-                | [0x30, 0x83, _, _, _, 2, 1, 3, 0x30, ..]
-                | [0x30, 0x80, 2, 1, 3, 0x30, ..]
-                | [0xfe, 0xed, 0xfe, 0xed, ..]
-                | [0xce, 0xce, 0xce, 0xce, ..]
-        )
-    };
     let text = value.trim_ascii_start();
-    is_container(value)
-        || is_container(&decode(&text[..text.len().min(16)]).0)
-        || [&b"CERTIFICATE-----"[..], b"-cert-v01@openssh.com "].iter().any(|mark| has(value, mark))
+    is_keystore(value)
+        || is_keystore(&decode_base64_prefix(&text[..text.len().min(16)]).0)
+        || contains(value, b"CERTIFICATE-----")
+        || contains(value, b"-cert-v01@openssh.com ")
+}
+
+fn is_keystore(bytes: &[u8]) -> bool {
+    matches!(
+        bytes,
+        // PKCS #12 begins with its version 3. The others are Java's JKS and JCEKS.
+        [0x30, 0x82, _, _, 2, 1, 3, 0x30, ..]
+            | [0x30, 0x83, _, _, _, 2, 1, 3, 0x30, ..]
+            | [0x30, 0x80, 2, 1, 3, 0x30, ..]
+            | [0xfe, 0xed, 0xfe, 0xed, ..]
+            | [0xce, 0xce, 0xce, 0xce, ..]
+    )
 }
 
 /// The public keys in a value, each as a SubjectPublicKeyInfo.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PublicKeys {
-    /// Those of its certificates.
     pub(crate) certified: Vec<Vec<u8>>,
-    /// That of its first private key, if this is not encrypted.
+    /// Derived from the first private key, unless that is encrypted.
     pub(crate) of_private_key: Option<Vec<u8>>,
 }
 
 impl PublicKeys {
     pub(crate) fn of(value: &[u8]) -> Self {
-        let certified = certificates(value).into_iter().map(|it| it.public_key).collect();
-        Self { certified, of_private_key: of_private_key(value) }
+        let certified = certificates(value).into_iter().map(|cert| cert.public_key).collect();
+        Self { certified, of_private_key: derive_public_key(value) }
     }
 
     /// Whether one of these certificates belongs to the private key of `other`.
@@ -81,9 +87,9 @@ impl PublicKeys {
 }
 
 /// The public key that belongs to the first private key in a value.
-fn of_private_key(value: &[u8]) -> Option<Vec<u8>> {
+fn derive_public_key(value: &[u8]) -> Option<Vec<u8>> {
     // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
-    let key = if has(value, b"PRIVATE KEY-----") {
+    let key = if contains(value, b"PRIVATE KEY-----") {
         PrivateKeyDer::from_pem_slice(strip_bom(value)).ok().or_else(|| embedded_key(value))?
     } else {
         PrivateKeyDer::try_from(value).ok()?
@@ -96,7 +102,7 @@ fn embedded_key(value: &[u8]) -> Option<PrivateKeyDer<'static>> {
     const MARK: &[u8] = b"PRIVATE KEY-----";
     let marks = (0..value.len()).filter(|at| value[*at..].starts_with(MARK));
     let [begin, _end] = marks.collect::<Vec<_>>()[..] else { return None };
-    let (der, _) = decode(&value[begin + MARK.len()..]);
+    let (der, _) = decode_base64_prefix(&value[begin + MARK.len()..]);
     Some(PrivateKeyDer::try_from(der.as_slice()).ok()?.clone_key())
 }
 
@@ -128,12 +134,13 @@ impl Search {
                 // A sequence that begins with a sequence.
                 [0x30, 0x82, _, _, 0x30, 0x81 | 0x82, ..] => self.parse(rest).unwrap_or(1),
                 [b'M' | b'L', ..]
-                    if depth < MAX_DEPTH && BASE64_STARTS.iter().any(|it| rest.starts_with(it)) =>
+                    if depth < MAX_DEPTH
+                        && BASE64_PREFIXES.iter().any(|prefix| rest.starts_with(prefix)) =>
                 {
                     if before.trim_ascii_end().ends_with(b"PRIVATE KEY-----") {
                         rest.iter().position(|byte| *byte == b'-').unwrap_or(rest.len())
                     } else {
-                        let (decoded, length) = decode(rest);
+                        let (decoded, length) = decode_base64_prefix(rest);
                         self.scan(&decoded, depth + 1);
                         length
                     }
@@ -149,7 +156,7 @@ impl Search {
         let (rest, certificate) = X509Certificate::from_der(bytes).ok()?;
         let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(1);
         self.found.push(Certificate {
-            ends: Timestamp(seconds.saturating_mul(1_000_000_000)),
+            not_after: Timestamp(seconds.saturating_mul(1_000_000_000)),
             public_key: certificate.public_key().raw.to_vec(),
             // Old roots have no extensions.
             is_ca: certificate.is_ca()
@@ -160,9 +167,9 @@ impl Search {
     }
 }
 
-/// Decodes Base64 up to the first byte that cannot belong to it, and returns how far that is. Libraries
-/// take neither what follows, nor line ends as JSON writes them.
-fn decode(text: &[u8]) -> (Zeroizing<Vec<u8>>, usize) {
+/// Decodes Base64 up to the first invalid byte, and returns that byte's offset. Libraries accept
+/// neither trailing data nor JSON-escaped newlines.
+fn decode_base64_prefix(text: &[u8]) -> (Zeroizing<Vec<u8>>, usize) {
     let mut decoded = Zeroizing::new(Vec::new());
     let mut bits = 0_u32;
     let mut count = 0;
@@ -188,8 +195,8 @@ fn decode(text: &[u8]) -> (Zeroizing<Vec<u8>>, usize) {
     (decoded, text.len())
 }
 
-fn has(text: &[u8], word: &[u8]) -> bool {
-    text.windows(word.len()).any(|window| window == word)
+fn contains(text: &[u8], needle: &[u8]) -> bool {
+    text.windows(needle.len()).any(|window| window == needle)
 }
 
 #[cfg(test)]
@@ -211,25 +218,25 @@ mod tests {
         (params.self_signed(&key).unwrap(), key.serialize_pem())
     }
 
-    fn of(text: &str) -> Option<Timestamp> {
+    fn expiry(text: &str) -> Option<Timestamp> {
         of_certificates(text.as_bytes())
     }
 
     #[test]
-    fn a_chain_ends_with_its_first_end_and_a_bundle_with_its_last() {
+    fn a_chain_expires_with_its_earliest_certificate_and_a_bundle_with_its_latest() {
         let [first, later, old_root, root] =
             [(1, 2, IsCa::NoCa), (3, 1, IsCa::NoCa), (1, 2, CA), (3, 1, CA)]
                 .map(|(month, day, is_ca)| certificate(month, day, is_ca).0.pem());
-        assert_eq!(of(&format!("{later}{first}")), Some(JANUARY_2));
-        assert_eq!(of(&format!("{later}{old_root}")), Some(MARCH_1));
-        assert_eq!(of(&format!("{root}{old_root}")), Some(MARCH_1));
-        assert_eq!(of(&old_root), Some(JANUARY_2));
+        assert_eq!(expiry(&format!("{later}{first}")), Some(JANUARY_2));
+        assert_eq!(expiry(&format!("{later}{old_root}")), Some(MARCH_1));
+        assert_eq!(expiry(&format!("{root}{old_root}")), Some(MARCH_1));
+        assert_eq!(expiry(&old_root), Some(JANUARY_2));
         let (server, key) = certificate(1, 2, CA);
-        assert_eq!(of(&format!("{}{key}{root}", server.pem())), Some(JANUARY_2));
+        assert_eq!(expiry(&format!("{}{key}{root}", server.pem())), Some(JANUARY_2));
     }
 
     #[test]
-    fn the_end_is_found_in_each_form() {
+    fn the_expiry_is_found_in_each_format() {
         let (certificate, key) = certificate(3, 1, IsCa::NoCa);
         let pem = certificate.pem();
         let der = certificate.der().to_vec();
@@ -251,11 +258,11 @@ mod tests {
                 String::from_utf8_lossy(&value)
             );
         }
-        assert_eq!(of(&format!("\u{e9}{key}\0")), None);
+        assert_eq!(expiry(&format!("\u{e9}{key}\0")), None);
     }
 
     #[test]
-    fn what_is_broken_does_not_hide_what_follows() {
+    fn a_corrupt_certificate_does_not_hide_the_next() {
         let (good, key) = certificate(3, 1, IsCa::NoCa);
         let good = good.pem();
         let head = "-----BEGIN CERTIFICATE-----";
@@ -267,15 +274,15 @@ mod tests {
             good[..good.len() / 2].to_owned(),
             format!("{head}\n{key}{end}\n"),
         ] {
-            assert_eq!(of(&broken), None, "{broken}");
+            assert_eq!(expiry(&broken), None, "{broken}");
             assert!(hides_certificate(broken.as_bytes()));
-            assert_eq!(of(&(broken.clone() + &good)), Some(MARCH_1), "{broken}");
+            assert_eq!(expiry(&(broken.clone() + &good)), Some(MARCH_1), "{broken}");
         }
         assert!(!hides_certificate(b"hunter2") && !hides_certificate(key.as_bytes()));
     }
 
     #[test]
-    fn a_certificate_fits_only_its_own_key() {
+    fn a_certificate_matches_only_its_own_key() {
         let (one, key) = certificate(1, 2, CA);
         let (_, other) = certificate(1, 2, CA);
         let [one, key, other] = [one.pem(), key, other].map(|text| PublicKeys::of(text.as_bytes()));

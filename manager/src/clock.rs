@@ -16,19 +16,18 @@ pub(crate) fn unix_seconds() -> u64 {
     now().0 / 1_000_000_000
 }
 
-/// When something began that has lasted for this time, in nanoseconds since 1970.
-pub(crate) fn began(lasted: Duration) -> u64 {
-    now().0.saturating_sub(u64::try_from(lasted.as_nanos()).unwrap_or(u64::MAX))
+/// The time `elapsed` ago, in Unix nanoseconds.
+pub(crate) fn began(elapsed: Duration) -> u64 {
+    now().0.saturating_sub(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// When something began that has lasted for this time, as people read it. A clock near 1970 is no
-/// error.
-pub(crate) fn beginning_of(lasted: Duration) -> humantime::Rfc3339Timestamp {
-    let seconds = unix_seconds().saturating_sub(lasted.as_secs());
+/// The time `elapsed` ago, for display. Saturates at 1970.
+pub(crate) fn beginning_of(elapsed: Duration) -> humantime::Rfc3339Timestamp {
+    let seconds = unix_seconds().saturating_sub(elapsed.as_secs());
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds))
 }
 
-/// How long the clock has to demand something that cannot be undone.
+/// How long an irreversible action must stay due before the clock is trusted.
 pub(crate) const CLOCK_DOUBT_DELAY: Duration = Duration::from_secs(3600);
 
 /// Something that becomes due at a date, and cannot be undone. A clock that is wrong for a moment must
@@ -39,14 +38,13 @@ pub(crate) struct DueDate {
 }
 
 impl DueDate {
-    /// Whether this has been due at each call for at least the time `doubt`. A new process begins
-    /// again.
-    pub(crate) fn is_certain(&mut self, is_due: bool, doubt: Duration) -> bool {
+    /// Whether this has been due at every call for at least `delay`. A restart resets the wait.
+    pub(crate) fn is_certain(&mut self, is_due: bool, delay: Duration) -> bool {
         if !is_due {
             self.since = None;
             return false;
         }
         // `Instant` does not follow changes of the date.
-        self.since.get_or_insert_with(Instant::now).elapsed() >= doubt
+        self.since.get_or_insert_with(Instant::now).elapsed() >= delay
     }
 }

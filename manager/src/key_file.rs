@@ -32,15 +32,15 @@ impl KeyFile {
     /// The key that opens this store. If a change of keys was interrupted, this may be the next
     /// key.
     pub fn key_for(&self, sealed: &SealedStore) -> Result<Kek, KeyError> {
-        let present = Kek::open(&self.file);
-        if present.as_ref().is_ok_and(|kek| sealed.opens_with(kek)) || !self.next.exists() {
-            return present;
+        let current = Kek::open(&self.file);
+        if current.as_ref().is_ok_and(|kek| sealed.opens_with(kek)) || !self.next.exists() {
+            return current;
         }
         let next = Kek::open(&self.next)?;
         if !sealed.opens_with(&next) {
-            // Neither key opens the store. Return the present key, because later errors should name
+            // Neither key opens the store. Return the current key, because later errors should name
             // its file.
-            return present;
+            return current;
         }
         if let Err(error) = self.settle(sealed) {
             tracing::warn!(%error, "the store opens with the next key file now; replace the present key file with it");
@@ -51,38 +51,42 @@ impl KeyFile {
     /// Whether [`Self::key_for`] would find a key that opens this store. This changes no file.
     pub(crate) fn opens(&self, sealed: &SealedStore) -> Result<bool, KeyError> {
         let opens = |file| Kek::open(file).map(|kek| sealed.opens_with(&kek));
-        let present = opens(&self.file);
-        if matches!(opens(&self.next), Ok(true)) { Ok(true) } else { present }
+        let current = opens(&self.file);
+        if matches!(opens(&self.next), Ok(true)) { Ok(true) } else { current }
     }
 
     /// The next key. An operator or an earlier attempt may have put a key into the file for it.
-    /// Then this key is used. Otherwise, a new key is made and written to that file.
+    /// Then this key is used. Otherwise, a new key is generated and written to that file.
     pub fn next(&self) -> Result<Kek, KeyError> {
-        replaceable(&self.file).map_err(failed("replace", &self.file))?;
+        ensure_replaceable(&self.file).map_err(io_error("replace", &self.file))?;
         Kek::open_or_create(&self.next)
     }
 
-    /// `left` is a complete new store that never replaced the present store. If the next key opens
-    /// `left`, this destroys the next key. Somebody may have a copy of `left`, so a later store
-    /// must have another key. But a key that `present` still needs is kept.
-    pub fn give_up(&self, left: &SealedStore, present: &SealedStore) -> Result<(), KeyError> {
-        let next = self.next.exists().then(|| Kek::open(&self.next)).transpose()?;
-        let used = next.is_some_and(|next| left.opens_with(&next) && !present.opens_with(&next));
+    /// `abandoned` is a complete new store that never replaced the current store. If the next key
+    /// opens `abandoned`, this destroys the next key. Somebody may have a copy of `abandoned`, so a
+    /// later store must have another key. But a key that `current` still needs is kept.
+    pub fn give_up(&self, abandoned: &SealedStore, current: &SealedStore) -> Result<(), KeyError> {
+        if !self.next.exists() {
+            return Ok(());
+        }
+        let next = Kek::open(&self.next)?;
+        let used = abandoned.opens_with(&next) && !current.opens_with(&next);
         if used { destroy(&self.next) } else { Ok(()) }
     }
 
-    /// Replaces the present key by the next key, if the next key opens this store. A locked store
+    /// Replaces the current key by the next key, if the next key opens this store. A locked store
     /// needs neither key, so both files are removed. Each key is overwritten before it is replaced
     /// or removed.
     pub fn settle(&self, sealed: &SealedStore) -> Result<(), KeyError> {
         if sealed.is_locked() {
-            return [&self.file, &self.next].into_iter().try_for_each(|file| destroy(file));
+            destroy(&self.file)?;
+            return destroy(&self.next);
         }
         if self.next.exists() && sealed.opens_with(&Kek::open(&self.next)?) {
             erase(&self.file)?;
             fs::rename(&self.next, &self.file)
-                .and_then(|()| sync_folder(&self.file))
-                .map_err(failed("replace", &self.file))?;
+                .and_then(|()| sync_parent_dir(&self.file))
+                .map_err(io_error("replace", &self.file))?;
         }
         Ok(())
     }
@@ -94,7 +98,7 @@ pub(crate) fn followed(mut file: PathBuf) -> PathBuf {
     // Stop after 40 links, because the kernel follows no more links either.
     for _ in 0..40 {
         let Ok(target) = fs::read_link(&file) else { break };
-        file = folder_of(&file).join(target);
+        file = parent_dir(&file).join(target);
     }
     file
 }
@@ -104,36 +108,39 @@ pub(crate) fn destroy(file: &Path) -> Result<(), KeyError> {
     erase(file)?;
     match fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_folder(file)).map_err(failed("erase", file)),
+        removed => removed.and_then(|()| sync_parent_dir(file)).map_err(io_error("erase", file)),
     }
 }
 
 /// Overwrites a key file, if there is one.
 fn erase(file: &Path) -> Result<(), KeyError> {
-    let erased = || {
-        // Check first whether the file can be replaced. Otherwise it could be overwritten, and then
-        // the next key could not take its place.
-        replaceable(file)?;
-        let mut handle = match OpenOptions::new().write(true).open(file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            opened => opened?,
-        };
-        let len = usize::try_from(handle.metadata()?.len()).unwrap_or(0);
-        handle.write_all(&vec![0; len])?;
-        handle.sync_all()
+    overwrite_with_zeros(file).map_err(io_error("erase", file))
+}
+
+fn overwrite_with_zeros(file: &Path) -> io::Result<()> {
+    // Check first whether the file can be replaced. Otherwise it could be overwritten, and then
+    // the next key could not take its place.
+    ensure_replaceable(file)?;
+    let mut handle = match OpenOptions::new().write(true).open(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
     };
-    erased().map_err(failed("erase", file))
+    let len = usize::try_from(handle.metadata()?.len()).unwrap_or(0);
+    handle.write_all(&vec![0; len])?;
+    handle.sync_all()
 }
 
 /// Fails if the file is a mount point, as in many containers. Such a file cannot be replaced,
 /// because new files in its folder are on another filesystem.
-fn replaceable(file: &Path) -> io::Result<()> {
-    let mount = |path: &Path| {
-        let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MNT_ID);
-        found.map(|found| found.stx_mnt_id)
+fn ensure_replaceable(file: &Path) -> io::Result<()> {
+    let mount_id = |path: &Path| {
+        statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MNT_ID)
+            .map(|found| found.stx_mnt_id)
     };
-    let (Ok(own), Ok(around)) = (mount(file), mount(folder_of(file))) else { return Ok(()) };
-    if own == around {
+    let (Ok(file_mount), Ok(dir_mount)) = (mount_id(file), mount_id(parent_dir(file))) else {
+        return Ok(());
+    };
+    if file_mount == dir_mount {
         Ok(())
     } else {
         Err(io::Error::new(
@@ -143,15 +150,15 @@ fn replaceable(file: &Path) -> io::Result<()> {
     }
 }
 
-fn folder_of(file: &Path) -> &Path {
+fn parent_dir(file: &Path) -> &Path {
     file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-fn sync_folder(file: &Path) -> io::Result<()> {
-    File::open(folder_of(file))?.sync_all()
+fn sync_parent_dir(file: &Path) -> io::Result<()> {
+    File::open(parent_dir(file))?.sync_all()
 }
 
-fn failed(doing: &'static str, file: &Path) -> impl FnOnce(io::Error) -> KeyError {
+fn io_error(doing: &'static str, file: &Path) -> impl FnOnce(io::Error) -> KeyError {
     move |source| KeyError::Io { doing, file: file.display().to_string(), source }
 }
 
@@ -167,12 +174,12 @@ mod tests {
 
     /// After a crash, either of the two keys may open the store.
     #[test]
-    fn the_key_that_fits_is_found_and_put_in_its_place() {
+    fn the_matching_key_is_found_and_promoted() {
         let folder = tempfile::tempdir().unwrap();
-        let place = KeyFile::new(folder.path().join("kek"));
-        let first = Kek::create(&place.file).unwrap();
-        let next = place.next().unwrap();
-        let again = place.next().unwrap();
+        let key_file = KeyFile::new(folder.path().join("kek"));
+        let first = Kek::create(&key_file.file).unwrap();
+        let next = key_file.next().unwrap();
+        let again = key_file.next().unwrap();
         let store = |kek: &Kek| {
             let folder = tempfile::tempdir().unwrap();
             Store::create(folder.path(), &identity(), kek).unwrap();
@@ -182,19 +189,19 @@ mod tests {
         let new = store(&next);
         assert!(new.opens_with(&again), "the key that is there is kept");
         assert!(!new.opens_with(&first) && !old.opens_with(&next) && !old.is_locked());
-        assert!(old.opens_with(&place.key_for(&old).unwrap()));
-        assert!(place.next.exists(), "nothing has changed yet");
-        // The crash may have come after the present key was overwritten.
-        fs::write(&place.file, [0; 74]).unwrap();
-        assert!(new.opens_with(&place.key_for(&new).unwrap()));
-        assert!(!place.next.exists());
-        assert!(new.opens_with(&Kek::open(&place.file).unwrap()));
-        let error = place.key_for(&old).map(|kek| old.opens_with(&kek));
+        assert!(old.opens_with(&key_file.key_for(&old).unwrap()));
+        assert!(key_file.next.exists(), "nothing has changed yet");
+        // The crash may have come after the current key was overwritten.
+        fs::write(&key_file.file, [0; 74]).unwrap();
+        assert!(new.opens_with(&key_file.key_for(&new).unwrap()));
+        assert!(!key_file.next.exists());
+        assert!(new.opens_with(&Kek::open(&key_file.file).unwrap()));
+        let error = key_file.key_for(&old).map(|kek| old.opens_with(&kek));
         assert!(matches!(error, Ok(false)), "the store names the file that does not open it");
-        place.next().unwrap();
-        place.settle(&new).unwrap();
+        key_file.next().unwrap();
+        key_file.settle(&new).unwrap();
         assert!(
-            new.opens_with(&Kek::open(&place.file).unwrap()),
+            new.opens_with(&Kek::open(&key_file.file).unwrap()),
             "a key for later changes nothing"
         );
     }
@@ -202,19 +209,19 @@ mod tests {
     /// An operator may keep the key on another disk than the store, behind a link. A new key must
     /// replace the file on that disk, and not the link.
     #[test]
-    fn a_key_behind_a_link_stays_where_the_link_leads() {
+    fn a_new_key_replaces_the_symlink_target() {
         let folder = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
         let [link, real] = [&folder, &elsewhere].map(|folder| folder.path().join("kek"));
         Kek::create(&real).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
-        let place = KeyFile::new(link.clone());
-        let next = place.next().unwrap();
+        let key_file = KeyFile::new(link.clone());
+        let next = key_file.next().unwrap();
         assert!(elsewhere.path().join("kek.next").exists());
         let store = tempfile::tempdir().unwrap();
         Store::create(store.path(), &identity(), &next).unwrap();
         let sealed = Store::sealed(store.path()).unwrap();
-        place.settle(&sealed).unwrap();
+        key_file.settle(&sealed).unwrap();
         assert!(link.is_symlink() && sealed.opens_with(&Kek::open(&real).unwrap()));
         // While the store is locked, there is no key file. After a crash, there may be only the
         // file with the next key.
@@ -225,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_to_where_a_key_is_to_be_and_not_for_ever() {
+    fn dangling_symlinks_are_resolved_and_loops_terminate() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         fs::create_dir(at("usb")).unwrap();
@@ -240,10 +247,10 @@ mod tests {
     #[test]
     fn a_next_key_that_others_can_read_is_refused_by_name() {
         let folder = tempfile::tempdir().unwrap();
-        let place = KeyFile::new(folder.path().join("kek"));
-        place.next().unwrap();
-        fs::set_permissions(&place.next, fs::Permissions::from_mode(0o644)).unwrap();
-        let error = place.next().map(drop).unwrap_err().to_string();
+        let key_file = KeyFile::new(folder.path().join("kek"));
+        key_file.next().unwrap();
+        fs::set_permissions(&key_file.next, fs::Permissions::from_mode(0o644)).unwrap();
+        let error = key_file.next().map(drop).unwrap_err().to_string();
         assert!(error.contains("kek.next") && error.contains("chmod 600"), "{error}");
     }
 
@@ -251,20 +258,20 @@ mod tests {
     #[test]
     fn a_key_is_overwritten_before_its_file_is_gone() {
         let folder = tempfile::tempdir().unwrap();
-        let place = KeyFile::new(folder.path().join("kek"));
-        Kek::create(&place.file).unwrap();
+        let key_file = KeyFile::new(folder.path().join("kek"));
+        Kek::create(&key_file.file).unwrap();
         let kept = folder.path().join("kept");
         let zeroed = || fs::read(&kept).unwrap().iter().all(|byte| *byte == 0);
-        fs::hard_link(&place.file, &kept).unwrap();
-        destroy(&place.file).unwrap();
-        assert!(!place.file.exists() && zeroed());
+        fs::hard_link(&key_file.file, &kept).unwrap();
+        destroy(&key_file.file).unwrap();
+        assert!(!key_file.file.exists() && zeroed());
         // A key that is replaced by another key must be overwritten, too.
-        Kek::create(&place.file).unwrap();
+        Kek::create(&key_file.file).unwrap();
         fs::remove_file(&kept).unwrap();
-        fs::hard_link(&place.file, &kept).unwrap();
+        fs::hard_link(&key_file.file, &kept).unwrap();
         let store = tempfile::tempdir().unwrap();
-        Store::create(store.path(), &identity(), &place.next().unwrap()).unwrap();
-        place.settle(&Store::sealed(store.path()).unwrap()).unwrap();
-        assert!(place.file.exists() && zeroed());
+        Store::create(store.path(), &identity(), &key_file.next().unwrap()).unwrap();
+        key_file.settle(&Store::sealed(store.path()).unwrap()).unwrap();
+        assert!(key_file.file.exists() && zeroed());
     }
 }

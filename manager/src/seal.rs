@@ -35,7 +35,7 @@ pub enum InputFor {
 }
 
 impl InputFor {
-    fn word(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Create => "create",
             Self::Rotate => "rotate",
@@ -64,8 +64,8 @@ pub fn input_info(cluster: &ClusterId, manager: &str, exporter: Option<&[u8; 32]
 /// The associated data of a value from the CLI: the operation, and a name. For a secret, this is
 /// the name that the operator typed.
 #[must_use]
-pub fn input_aad(operation: InputFor, typed: &str) -> Aad {
-    Aad::new().text(operation.word()).text(typed)
+pub fn input_aad(operation: InputFor, name: &str) -> Aad {
+    Aad::new().text(operation.label()).text(name)
 }
 
 /// Opens a value that an operator's CLI sealed to this process's key.

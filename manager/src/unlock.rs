@@ -1,7 +1,8 @@
-//! Lets a program unlock this manager in the place of a person (ADR 20). The program *wraps* the unlock key, and the
-//! manager keeps the result in `wrapped-key-N`. N is the number of the demand for store keys.
+//! Auto-unlock: a program unlocks this manager instead of an operator (ADR 20). The program *wraps*
+//! the unlock key, and the manager stores the result in `wrapped-key-N`, where N is the number of the
+//! store key request.
 //!
-//! Invariant: a wrapped key is written only after the program has given the unlock key back for it.
+//! Invariant: a wrapped key is written only after the program has unwrapped it successfully.
 
 mod program;
 
@@ -40,13 +41,13 @@ impl WrappedKeys {
         self.program.unwrap_key(&wrapped).await
     }
 
-    /// Makes sure that [`Self::open`] gives this key, also after a power cut.
+    /// Makes sure that [`Self::open`] returns this key, also after a power cut.
     pub(crate) async fn keep(&self, number: u64, key: &Key32) -> Result<(), UnlockError> {
         let file = self.file(number);
         let new = match self.open(number).await {
-            Ok(kept) if kept == *key => None,
+            Ok(stored) if stored == *key => None,
             // The file is probably good, and a second call would only hang, too.
-            Err(silent @ UnlockError::TimedOut { .. }) => return Err(silent),
+            Err(timeout @ UnlockError::TimedOut { .. }) => return Err(timeout),
             Ok(_) | Err(_) => Some(self.program.wrap_key(key).await?),
         };
         write_wrapped(file, &self.folder, new.as_deref())
@@ -55,7 +56,7 @@ impl WrappedKeys {
     /// When the program and the wrapped key were last changed. `None` stands for a missing file.
     pub(crate) fn change_times(&self, number: u64) -> [Option<(i64, i64)>; 2] {
         let changed = |file: PathBuf| {
-            fs::metadata(file).ok().map(|found| (found.ctime(), found.ctime_nsec()))
+            fs::metadata(file).ok().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
         };
         [self.program.file().and_then(changed), changed(self.file(number))]
     }
@@ -65,7 +66,7 @@ impl WrappedKeys {
     }
 }
 
-/// The unlock key of a store that does not exist yet. Its program has wrapped it, and given it back.
+/// The unlock key of a store that does not exist yet. Its program has wrapped and unwrapped it.
 pub struct FirstUnlockKey {
     pub(crate) key: Key32,
     wrapped: Vec<u8>,
@@ -99,7 +100,8 @@ fn file_in(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{PREFIX}{number}"))
 }
 
-/// Without `new`, the file is only synced. Half a file is no worse than the one before, which did not open.
+/// Without `new`, the file is only synced. A torn write is harmless, because the previous content was
+/// unusable too.
 fn write_wrapped(file: PathBuf, folder: &Path, new: Option<&[u8]>) -> Result<(), UnlockError> {
     let write = || {
         let mut options = OpenOptions::new();

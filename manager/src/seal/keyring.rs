@@ -24,19 +24,18 @@ pub enum KeyPurpose {
     Keyring(u32),
     /// The root CA's private key.
     Ca,
-    /// The unlock key that was made for a demand for new store keys. The number identifies the
-    /// demand.
+    /// The unlock key of the store key request with this number.
     Unlock(u64),
 }
 
 impl KeyPurpose {
-    fn bind(self, cluster: &ClusterId, member: u64) -> Aad {
-        let (word, number) = match self {
+    fn aad(self, cluster: &ClusterId, member: u64) -> Aad {
+        let (label, number) = match self {
             Self::Keyring(epoch) => ("keyring", u64::from(epoch)),
             Self::Ca => ("ca", 0),
             Self::Unlock(number) => ("unlock", number),
         };
-        Aad::new().text(cluster.as_str()).text(word).number(number).number(member)
+        Aad::new().text(cluster.as_str()).text(label).number(number).number(member)
     }
 }
 
@@ -58,7 +57,7 @@ pub enum KeyringError {
     Lock(#[from] LockError),
 }
 
-fn word(purpose: KeyPurpose) -> &'static str {
+fn key_name(purpose: KeyPurpose) -> &'static str {
     match purpose {
         KeyPurpose::Keyring(_) => "keyring's key",
         KeyPurpose::Ca => "CA's key",
@@ -82,7 +81,7 @@ pub fn seal_key_for_members<'a>(
     let mut seals = BTreeMap::new();
     for member in members {
         let to = EdgePublicKey::from_bytes(member.seal_key);
-        let aad = purpose.bind(cluster, member.id);
+        let aad = purpose.aad(cluster, member.id);
         let sealed = seal_one(&to, &info(cluster, member.id), &aad, key)?;
         seals.insert(member.id, KeySeal { enc: sealed.enc, ciphertext: sealed.ciphertext });
     }
@@ -97,13 +96,15 @@ pub fn seal_keys_for(
 ) -> Result<MemberKeys, KeyringError> {
     let seal = |purpose: KeyPurpose, sealed: &SealedKey| {
         let key = own.open(&cluster.id, purpose, sealed)?;
-        let made = seal_key_for_members(&cluster.id, purpose, &key, [to]);
-        let made = made.map_err(|error| KeyringError::Seal { key: word(purpose), error })?;
-        let none = KeyringError::NoSeal { member: to.id, key: word(purpose) };
-        made.seals.get(&to.id).cloned().ok_or(none)
+        let resealed = seal_key_for_members(&cluster.id, purpose, &key, [to])
+            .map_err(|error| KeyringError::Seal { key: key_name(purpose), error })?;
+        let no_seal = KeyringError::NoSeal { member: to.id, key: key_name(purpose) };
+        resealed.seals.get(&to.id).cloned().ok_or(no_seal)
     };
-    let keyring = cluster.keyring.iter();
-    let keyring = keyring.map(|(epoch, key)| Ok((*epoch, seal(KeyPurpose::Keyring(*epoch), key)?)));
+    let keyring = cluster
+        .keyring
+        .iter()
+        .map(|(epoch, key)| Ok((*epoch, seal(KeyPurpose::Keyring(*epoch), key)?)));
     let keys = &cluster.store_keys;
     let unlock = keys.unlock.as_ref().map(|key| {
         let seal = seal(KeyPurpose::Unlock(keys.number), key)?;
@@ -125,7 +126,6 @@ pub struct MemberKey {
 }
 
 impl MemberKey {
-    /// The key pair of a member.
     #[must_use]
     pub fn new(member: u64, pair: EdgeKeyPair) -> Self {
         Self { member, pair }
@@ -144,11 +144,11 @@ impl MemberKey {
         purpose: KeyPurpose,
         sealed: &SealedKey,
     ) -> Result<SecretBytes, KeyringError> {
-        let key = word(purpose);
+        let key = key_name(purpose);
         let member = self.member;
-        let none = KeyringError::NoSeal { member, key };
-        let seal = sealed.seals.get(&member).ok_or(none)?;
-        let aad = purpose.bind(cluster, member);
+        let no_seal = KeyringError::NoSeal { member, key };
+        let seal = sealed.seals.get(&member).ok_or(no_seal)?;
+        let aad = purpose.aad(cluster, member);
         self.pair
             .open_one(&seal.enc, &info(cluster, member), &aad, &seal.ciphertext)
             .map_err(|error| KeyringError::Seal { key, error })
@@ -175,13 +175,12 @@ struct OpenKeys {
 }
 
 impl Keyring {
-    /// Makes an empty keyring. `own` opens the keys.
+    /// Creates an empty keyring. `own` opens the keys.
     #[must_use]
     pub fn new(own: MemberKey) -> Self {
         Self { own, keys: Mutex::default() }
     }
 
-    /// This member's own key.
     #[must_use]
     pub fn own(&self) -> &MemberKey {
         &self.own
@@ -190,34 +189,34 @@ impl Keyring {
     /// Forgets the keys that the state no longer has for this member. Code that is still using such
     /// a key can finish. Then the key is wiped.
     pub fn follow(&self, cluster: &Cluster) {
-        let mut kept = self.kept();
+        let mut cache = self.cache();
         let own = |sealed: &SealedKey| sealed.seals.contains_key(&self.own.member);
-        let has = cluster.keyring.iter().filter(|(_, sealed)| own(sealed)).map(|(epoch, _)| *epoch);
-        if !has.clone().eq(kept.epochs.iter().copied()) {
-            kept.epochs = has.collect();
-            let OpenKeys { epochs, opened } = &mut *kept;
+        let available =
+            cluster.keyring.iter().filter(|(_, sealed)| own(sealed)).map(|(epoch, _)| *epoch);
+        if !available.clone().eq(cache.epochs.iter().copied()) {
+            cache.epochs = available.collect();
+            let OpenKeys { epochs, opened } = &mut *cache;
             opened.retain(|epoch, _| epochs.contains(epoch));
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, OpenKeys> {
+    fn cache(&self) -> MutexGuard<'_, OpenKeys> {
         self.keys.lock()
     }
 
     /// The value key of an epoch.
     pub fn key(&self, cluster: &Cluster, epoch: u32) -> Result<Arc<Key32>, KeyringError> {
-        let mut kept = self.kept();
-        if let Some(key) = kept.opened.get(&epoch) {
+        let mut cache = self.cache();
+        if let Some(key) = cache.opened.get(&epoch) {
             return Ok(key.clone());
         }
-        let sealed = cluster.keyring.get(&epoch);
-        let sealed = sealed.ok_or(KeyringError::NoEpoch { epoch })?;
+        let sealed = cluster.keyring.get(&epoch).ok_or(KeyringError::NoEpoch { epoch })?;
         let purpose = KeyPurpose::Keyring(epoch);
         let opened = self.own.open(&cluster.id, purpose, sealed)?;
-        let wrong = KeyringError::Length { key: word(purpose) };
-        let key = Arc::new(Key32::from_secret(&opened)?.ok_or(wrong)?);
-        if kept.epochs.contains(&epoch) {
-            kept.opened.insert(epoch, key.clone());
+        let wrong_length = KeyringError::Length { key: key_name(purpose) };
+        let key = Arc::new(Key32::from_secret(&opened)?.ok_or(wrong_length)?);
+        if cache.epochs.contains(&epoch) {
+            cache.opened.insert(epoch, key.clone());
         }
         Ok(key)
     }
@@ -258,8 +257,8 @@ mod tests {
             let other = ClusterId::from_entropy([2; 16]);
             assert!(own.open(&other, KeyPurpose::Keyring(1), &sealed).is_err());
         }
-        let stranger = MemberKey::new(3, EdgeKeyPair::generate().unwrap());
-        let error = stranger.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap_err();
+        let non_member = MemberKey::new(3, EdgeKeyPair::generate().unwrap());
+        let error = non_member.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap_err();
         assert!(matches!(error, KeyringError::NoSeal { member: 3, .. }), "{error}");
         // A seal that was moved to another member's place does not open either.
         let mut moved = sealed.clone();

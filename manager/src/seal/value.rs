@@ -77,13 +77,13 @@ pub fn open_value(
     sealed: &SealedValue,
 ) -> Result<SecretBytes, ValueError> {
     let epoch = sealed.epoch;
-    let broken = || ValueError::NotAuthentic { secret, version, epoch };
-    let (body, tag) = sealed.ciphertext.split_last_chunk::<TAG_LEN>().ok_or_else(broken)?;
+    let not_authentic = || ValueError::NotAuthentic { secret, version, epoch };
+    let (body, tag) = sealed.ciphertext.split_last_chunk::<TAG_LEN>().ok_or_else(not_authentic)?;
     let mut value = SecretBytes::joined(&[body])?;
     let aad = aad(cluster, secret, version, epoch);
     cipher(key, &sealed.salt)?
         .open(&[0; NONCE_LEN], aad.as_bytes(), value.as_mut_slice(), tag)
-        .map_err(|_| broken())?;
+        .map_err(|_| not_authentic())?;
     Ok(value)
 }
 
@@ -91,13 +91,13 @@ pub fn open_value(
 mod tests {
     use super::*;
 
-    fn place() -> ValueKey {
+    fn value_id() -> ValueKey {
         ValueKey { secret: SecretId::from_entropy([1; 16]), version: Version::FIRST }
     }
 
     fn sealed(key: &Key32) -> SealedValue {
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
-        seal_value(key, 1, &ClusterId::from_entropy([2; 16]), place(), value).unwrap()
+        seal_value(key, 1, &ClusterId::from_entropy([2; 16]), value_id(), value).unwrap()
     }
 
     #[test]
@@ -106,18 +106,18 @@ mod tests {
         let cluster = ClusterId::from_entropy([2; 16]);
         let value = sealed(&key);
         assert_eq!(value.size(), 7);
-        let opened = open_value(&key, &cluster, place(), &value).unwrap();
+        let opened = open_value(&key, &cluster, value_id(), &value).unwrap();
         assert_eq!(opened.as_slice(), b"hunter2");
-        let refused = |key: &Key32, cluster: &ClusterId, place, value: &SealedValue| {
-            assert!(open_value(key, cluster, place, value).is_err());
+        let refused = |key: &Key32, cluster: &ClusterId, value_id, value: &SealedValue| {
+            assert!(open_value(key, cluster, value_id, value).is_err());
         };
-        refused(&Key32::generate().unwrap(), &cluster, place(), &value);
-        refused(&key, &ClusterId::from_entropy([3; 16]), place(), &value);
-        let place = place();
-        let version = place.version.next();
+        refused(&Key32::generate().unwrap(), &cluster, value_id(), &value);
+        refused(&key, &ClusterId::from_entropy([3; 16]), value_id(), &value);
+        let value_id = value_id();
+        let version = value_id.version.next();
         let secret = SecretId::from_entropy([9; 16]);
-        refused(&key, &cluster, ValueKey { version, ..place }, &value);
-        refused(&key, &cluster, ValueKey { secret, ..place }, &value);
+        refused(&key, &cluster, ValueKey { version, ..value_id }, &value);
+        refused(&key, &cluster, ValueKey { secret, ..value_id }, &value);
         let mut epoch = value.clone();
         let mut salt = value.clone();
         let mut text = value.clone();
@@ -125,7 +125,7 @@ mod tests {
         salt.salt[0] ^= 1;
         text.ciphertext[0] ^= 1;
         for changed in [epoch, salt, text] {
-            refused(&key, &cluster, place, &changed);
+            refused(&key, &cluster, value_id, &changed);
         }
     }
 

@@ -23,10 +23,10 @@ use zeroize::Zeroizing;
 const FOLDERS: [&str; 2] = ["/etc/keyhole/unlock", "/usr/lib/keyhole/unlock"];
 /// A program that needs longer for one verb is killed.
 const VERB_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest answer, in bytes. Clevis and age need less than 3,000.
-const MAX_ANSWER: usize = 64 << 10;
-/// Longest message of a program that is passed on, in characters.
-const MAX_MESSAGE: usize = 300;
+/// Clevis and age print less than 3,000 bytes.
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
+/// A program's error message is truncated to this length.
+const MAX_MESSAGE_CHARS: usize = 300;
 /// A word of this length in a message may be a part of the key.
 const KEY_LIKE_LEN: usize = 24;
 
@@ -74,11 +74,12 @@ impl fmt::Debug for ErrorOutput {
     }
 }
 
-/// The value of `--unlock-with`. The file is looked for at each call, because a manager without it must still start.
+/// The value of `--unlock-with`. The file is looked for at each call, because a manager without it
+/// must still start.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnlockProgram {
     name: String,
-    /// In place of the variables of this process. They may have a PIN.
+    /// Replaces this process's environment. May contain a PIN.
     variables: Option<BTreeMap<String, String>>,
 }
 
@@ -93,7 +94,8 @@ impl FromStr for UnlockProgram {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         // `cluster init` writes it into a file for systemd, without quotes.
-        let is_plain = text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/-_.".contains(&it));
+        let is_plain =
+            text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte));
         let is_name = text.starts_with(char::is_alphanumeric) && !text.contains('/');
         if is_plain && (is_name || text.starts_with('/')) {
             Ok(Self { name: text.to_owned(), variables: None })
@@ -112,16 +114,16 @@ impl fmt::Display for UnlockProgram {
 }
 
 impl UnlockProgram {
-    /// Lets the program have only these variables and `PATH`, as it will in the manager's unit.
+    /// Restricts the program's environment to these variables and `PATH`, as in the manager's unit.
     pub fn set_variables(&mut self, variables: BTreeMap<String, String>) {
         self.variables = Some(variables);
     }
 
     pub(super) fn generate_key(&self) -> Result<Key32, UnlockError> {
-        Key32::generate().map_err(|error| self.not_run(io::Error::other(error)))
+        Key32::generate().map_err(|error| self.run_error(io::Error::other(error)))
     }
 
-    /// The program's file. `None` if no folder has its name.
+    /// The program's path. `None` if it is in none of the search directories.
     #[must_use]
     pub fn file(&self) -> Option<PathBuf> {
         // An absolute path replaces the folder.
@@ -131,21 +133,21 @@ impl UnlockProgram {
 
     /// Wraps a key, and unwraps it again as a test.
     pub(super) async fn wrap_key(&self, key: &Key32) -> Result<Vec<u8>, UnlockError> {
-        let text = unlock_key_text(key).map_err(|error| self.not_run(io::Error::other(error)))?;
+        let text = unlock_key_text(key).map_err(|error| self.run_error(io::Error::other(error)))?;
         let wrapped = self.call("wrap", text.as_slice()).await?;
         if wrapped.as_slice().windows(UNLOCK_KEY_LEN).any(|part| part == text.as_slice()) {
-            return Err(self.wrong("wrap", "the key in clear"));
+            return Err(self.output_error("wrap", "the key in clear"));
         }
         if self.unwrap_key(wrapped.as_slice()).await? == *key {
             Ok(wrapped.as_slice().to_vec())
         } else {
-            Err(self.wrong("unwrap", "another key than the one that it has wrapped"))
+            Err(self.output_error("unwrap", "another key than the one that it has wrapped"))
         }
     }
 
     pub(super) async fn unwrap_key(&self, wrapped: &[u8]) -> Result<Key32, UnlockError> {
         let text = self.call("unwrap", wrapped).await?;
-        parse_unlock_key(text.as_slice()).map_err(|_| self.wrong("unwrap", "no unlock key"))
+        parse_unlock_key(text.as_slice()).map_err(|_| self.output_error("unwrap", "no unlock key"))
     }
 
     async fn call(&self, verb: &'static str, input: &[u8]) -> Result<SecretBytes, UnlockError> {
@@ -160,16 +162,16 @@ impl UnlockProgram {
                 .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
                 .envs(variables);
         }
-        let Ok(ran) = tokio::time::timeout(VERB_TIMEOUT, run(command, verb, input)).await else {
+        let Ok(result) = tokio::time::timeout(VERB_TIMEOUT, run(command, verb, input)).await else {
             return Err(UnlockError::TimedOut { program, verb });
         };
-        match ran.map_err(|source| self.not_run(source))? {
-            (_, answer, _) if answer.len() > MAX_ANSWER => {
-                Err(self.wrong(verb, "more than 64 KiB"))
+        match result.map_err(|source| self.run_error(source))? {
+            (_, output, _) if output.len() > MAX_OUTPUT_BYTES => {
+                Err(self.output_error(verb, "more than 64 KiB"))
             }
-            (status, answer, _) if status.success() => Ok(answer),
-            (status, answer, errors) => {
-                let message = deliberate_error(answer.as_slice())
+            (status, output, _) if status.success() => Ok(output),
+            (status, output, errors) => {
+                let message = reported_error(output.as_slice())
                     .or_else(|| Diagnosis::of(&errors.0).map(|cause| cause.to_string()))
                     .unwrap_or_else(|| "run it by hand to see why".to_owned());
                 Err(UnlockError::Failed { program, verb, status, message, errors })
@@ -177,16 +179,16 @@ impl UnlockProgram {
         }
     }
 
-    fn not_run(&self, source: io::Error) -> UnlockError {
+    fn run_error(&self, source: io::Error) -> UnlockError {
         UnlockError::Run { program: self.to_string(), source }
     }
 
-    fn wrong(&self, verb: &'static str, what: &'static str) -> UnlockError {
+    fn output_error(&self, verb: &'static str, what: &'static str) -> UnlockError {
         UnlockError::Answer { program: self.to_string(), verb, what }
     }
 }
 
-/// Kills a program with its children, unless it has ended. `clevis` leaves the waiting to `curl`.
+/// Kills a program and its children on drop, unless it has exited. `clevis` blocks in a `curl` child.
 struct ProcessGroup(Option<Pid>);
 
 impl Drop for ProcessGroup {
@@ -195,7 +197,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The program's exit status, its answer, and its standard error.
+/// The program's exit status, standard output and standard error.
 async fn run(
     mut command: Command,
     verb: &str,
@@ -208,40 +210,43 @@ async fn run(
     let ((mut stdin, stdout), stderr) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
     // If the program fails before it reads, its exit status says more than the broken pipe.
     let written = async move { drop(stdin.write_all(input).await) };
-    let ((), answer, errors) = tokio::join!(written, answer(stdout), error_output(stderr));
+    let ((), output, errors) = tokio::join!(written, read_stdout(stdout), read_stderr(stderr));
     let status = child.wait().await?;
     group.0 = None;
-    Ok((status, answer?, errors?))
+    Ok((status, output?, errors?))
 }
 
-/// Reads at most one byte more than [`MAX_ANSWER`], straight into locked memory.
-async fn answer(mut stdout: ChildStdout) -> io::Result<SecretBytes> {
-    let mut answer = SecretBytes::zeroed(MAX_ANSWER + 1).map_err(io::Error::other)?;
+/// Reads at most one byte more than [`MAX_OUTPUT_BYTES`], straight into locked memory.
+async fn read_stdout(mut stdout: ChildStdout) -> io::Result<SecretBytes> {
+    let mut output = SecretBytes::zeroed(MAX_OUTPUT_BYTES + 1).map_err(io::Error::other)?;
     let mut len = 0;
-    while len < answer.len()
-        && let read @ 1.. = stdout.read(&mut answer.as_mut_slice()[len..]).await?
+    while len < output.len()
+        && let read @ 1.. = stdout.read(&mut output.as_mut_slice()[len..]).await?
     {
         len += read;
     }
-    answer.truncate(len);
-    Ok(answer)
+    output.truncate(len);
+    Ok(output)
 }
 
-async fn error_output(stderr: ChildStderr) -> io::Result<ErrorOutput> {
-    let mut start = stderr.take(MAX_ANSWER as u64);
+async fn read_stderr(stderr: ChildStderr) -> io::Result<ErrorOutput> {
+    let mut start = stderr.take(MAX_OUTPUT_BYTES as u64);
     let mut bytes = Zeroizing::new(Vec::new());
     start.read_to_end(&mut bytes).await?;
     tokio::io::copy(&mut start.into_inner(), &mut tokio::io::sink()).await?;
     Ok(ErrorOutput(bytes))
 }
 
-/// The text of an answer `{"error": "…"}`, without what could be the key.
-fn deliberate_error(answer: &[u8]) -> Option<String> {
-    let answer: serde_json::Value = serde_json::from_slice(answer).ok()?;
+/// The message in an output of the form `{"error": "…"}`, with anything key-like redacted.
+fn reported_error(output: &[u8]) -> Option<String> {
+    let output: serde_json::Value = serde_json::from_slice(output).ok()?;
     let is_like_key = |word: &str| {
         word.split(|c: char| !c.is_ascii_alphanumeric()).any(|part| part.len() >= KEY_LIKE_LEN)
     };
-    let words = answer["error"].as_str()?.split_whitespace();
-    let words: Vec<_> = words.map(|word| if is_like_key(word) { "..." } else { word }).collect();
-    Some(words.join(" ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect())
+    let words: Vec<_> = output["error"]
+        .as_str()?
+        .split_whitespace()
+        .map(|word| if is_like_key(word) { "..." } else { word })
+        .collect();
+    Some(words.join(" ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect())
 }
