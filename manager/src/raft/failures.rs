@@ -37,9 +37,9 @@ impl PeerFailures {
             return;
         };
         let now = Instant::now();
-        let known = failures.get(&member).filter(|known| known.is_current());
-        let since = known.map_or(now, |known| known.since);
-        failures.insert(member, PeerFailure { since, why: reason(address, error), last: now });
+        let previous = failures.get(&member).filter(|previous| previous.is_current());
+        let since = previous.map_or(now, |previous| previous.since);
+        failures.insert(member, PeerFailure { since, why: describe(address, error), last: now });
     }
 
     pub(super) fn all(&self) -> BTreeMap<u64, PeerFailure> {
@@ -56,7 +56,7 @@ impl PeerFailure {
 }
 
 /// The error without the address, which the reader knows already. All timeouts have the same text.
-fn reason(address: &str, error: &PeerError) -> String {
+fn describe(address: &str, error: &PeerError) -> String {
     let timed_out = match error {
         PeerError::TimedOut(_) => true,
         PeerError::Connect(error) => {

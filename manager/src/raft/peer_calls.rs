@@ -10,7 +10,6 @@ use super::wire::{vote_in, vote_out};
 use crate::status::invalid;
 use futures::{Stream, StreamExt};
 use keyhole_proto::v1;
-use keyhole_state::State;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{Fatal, RaftError};
 use std::io;
@@ -24,7 +23,7 @@ fn stopped(error: RaftError<TypeConfig>) -> Status {
     Status::unavailable(format!("this manager is stopping: {error}"))
 }
 
-fn ended(error: Fatal<TypeConfig>) -> Status {
+fn fatal(error: Fatal<TypeConfig>) -> Status {
     Status::unavailable(format!("this manager is stopping: {error}"))
 }
 
@@ -44,13 +43,12 @@ pub(crate) fn unavailable(error: &ProposeError) -> Status {
 }
 
 impl PeerCalls {
-    /// Answers the calls with `replica`, which is Raft on this manager.
     #[must_use]
     pub fn new(replica: RaftHandle) -> Self {
         Self(replica)
     }
 
-    fn meant_for_us(&self, member: u64) -> Result<(), Status> {
+    fn check_recipient(&self, member: u64) -> Result<(), Status> {
         let own = self.0.identity().member;
         if member == own {
             Ok(())
@@ -66,7 +64,7 @@ impl PeerCalls {
 
     /// Appends entries to the log, or accepts a heartbeat.
     pub async fn append(&self, request: v1::AppendRequest) -> Result<v1::AppendReply, Status> {
-        self.meant_for_us(request.to)?;
+        self.check_recipient(request.to)?;
         let call = codec::append_in(request).map_err(|error| self.refuse(&error))?;
         let positions = call.entries.iter().map(|entry| entry.log_id).chain(call.prev_log_id);
         self.0.stop_if_ahead(&call.vote, positions).map_err(Status::failed_precondition)?;
@@ -82,7 +80,7 @@ impl PeerCalls {
 
     /// Answers a candidate that asks for this manager's vote.
     pub async fn vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
-        self.meant_for_us(request.to)?;
+        self.check_recipient(request.to)?;
         let call = codec::ballot_in(request).map_err(invalid)?;
         let reply = self.0.raft().vote(call).await.map_err(stopped)?;
         Ok(codec::voted_out(&reply))
@@ -90,7 +88,7 @@ impl PeerCalls {
 
     /// Says whether this manager would vote for a candidate, without giving its vote.
     pub async fn pre_vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
-        self.meant_for_us(request.to)?;
+        self.check_recipient(request.to)?;
         let call = codec::ballot_in(request).map_err(invalid)?;
         let reply = self.0.raft().pre_vote(call).await.map_err(stopped)?;
         Ok(codec::voted_out(&reply))
@@ -107,7 +105,7 @@ impl PeerCalls {
         else {
             return Err(invalid("a snapshot must begin with its vote"));
         };
-        self.meant_for_us(start.to)?;
+        self.check_recipient(start.to)?;
         let vote = start.vote.ok_or_else(|| invalid("a snapshot without a vote"))?;
         let vote = vote_in(vote).map_err(invalid)?;
         let mut input = SnapshotInput::default();
@@ -124,23 +122,22 @@ impl PeerCalls {
         self.0.stop_if_ahead(&vote, meta.last_log_id).map_err(Status::failed_precondition)?;
         // After many later entries, the leader sends a snapshot instead of the contradicting ones.
         let last = meta.last_log_id.map_or(0, |last| last.index);
-        let lacks = |state: &State| state.index() < last && snapshot.lacks_reports_of(state);
-        if self.0.read(lacks) {
+        if self.0.read(|state| state.index() < last && snapshot.lacks_reports_of(state)) {
             return Err(Status::failed_precondition(self.0.stop_ahead()));
         }
         let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot };
-        let reply = self.0.raft().install_full_snapshot(vote, snapshot).await.map_err(ended)?;
+        let reply = self.0.raft().install_full_snapshot(vote, snapshot).await.map_err(fatal)?;
         Ok(v1::SnapshotReply { vote: Some(vote_out(&reply.vote)) })
     }
 
     /// Learns from the old leader which manager is to lead next. The old leader tells all managers,
-    /// so that they need not wait until the old leader's lease ends.
+    /// so that they need not wait until the old leader's lease expires.
     pub async fn transfer_leader(
         &self,
         request: v1::TransferLeaderRequest,
     ) -> Result<v1::TransferLeaderReply, Status> {
         let call = codec::transfer_in(request).map_err(invalid)?;
-        let reply = self.0.raft().handle_transfer_leader(call).await.map_err(ended)?;
+        let reply = self.0.raft().handle_transfer_leader(call).await.map_err(fatal)?;
         Ok(codec::transferred_out(reply))
     }
 
@@ -161,7 +158,6 @@ impl PeerCalls {
     /// The read index. When a manager has applied all entries up to this index, it has everything
     /// that was committed before this call. Fails if this manager does not lead.
     pub async fn read_index(&self) -> Result<u64, Status> {
-        let index = self.0.read_index().await;
-        index.map_err(|error| Status::failed_precondition(error.to_string()))
+        self.0.read_index().await.map_err(|error| Status::failed_precondition(error.to_string()))
     }
 }

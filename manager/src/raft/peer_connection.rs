@@ -41,8 +41,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// single entry may be larger.
 pub(crate) const MAX_CALL: usize = 21 << 20;
 
-/// The largest encoded command, in bytes. It leaves room for the rest of a call. Below cluster level 3, another manager may
-/// take only calls of 16 MiB.
+/// The largest encoded command, in bytes. It leaves room for the rest of a call. Below cluster
+/// level 3, another manager may accept only calls of 16 MiB.
 pub(super) const fn max_command(level: u32) -> usize {
     if level < 3 { (16 << 20) - (4 << 10) } else { 20 << 20 }
 }
@@ -77,7 +77,7 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Whether the network has failed, and not the other manager has refused.
+    /// Whether this is a network failure, as opposed to a refusal by the peer.
     pub(super) fn is_unanswered(&self) -> bool {
         match self {
             Self::Connect(_) | Self::TimedOut(_) => true,
@@ -133,7 +133,7 @@ pub(super) struct ExpectedPeer {
 }
 
 impl ExpectedPeer {
-    async fn called(self, dial: &dyn PeerDialer) -> Result<PeerClient<Channel>, PeerConnectError> {
+    async fn connect(self, dial: &dyn PeerDialer) -> Result<PeerClient<Channel>, PeerConnectError> {
         let Self { cluster, name, address } = self;
         let connection = dial.dial(&address).await?;
         let found = connection.manager;
@@ -147,7 +147,7 @@ impl ExpectedPeer {
     }
 }
 
-type Made = Result<PeerClient<Channel>, Arc<PeerConnectError>>;
+type ConnectResult = Result<PeerClient<Channel>, Arc<PeerConnectError>>;
 
 /// A connection that exists or is being made.
 pub(super) struct PeerConnection {
@@ -155,29 +155,29 @@ pub(super) struct PeerConnection {
     /// The certificate with which the connection was made. When it expires, the other manager
     /// accepts no more calls on this connection.
     identity: Option<Arc<Identity>>,
-    made: watch::Receiver<Option<Made>>,
+    connected: watch::Receiver<Option<ConnectResult>>,
     /// The start of the first call that has timed out since the last answer.
-    unanswered: Mutex<Option<Instant>>,
+    unanswered_since: Mutex<Option<Instant>>,
 }
 
 impl PeerConnection {
-    /// Starts to make a connection. `on_end` learns whether that has worked.
+    /// Starts to connect. `on_result` is told whether the attempt succeeded.
     pub(super) fn open(
         dial: Arc<dyn PeerDialer>,
         callee: ExpectedPeer,
-        on_end: impl FnOnce(bool) + Send + 'static,
+        on_result: impl FnOnce(bool) + Send + 'static,
     ) -> Self {
         let address = callee.address.clone();
         let identity = dial.identity();
-        let (tell, made) = watch::channel(None);
+        let (sender, connected) = watch::channel(None);
         // Connect in a separate task. Connecting takes a few round trips, and a caller's timeout
         // may be shorter than that.
         tokio::spawn(async move {
-            let called = callee.called(&*dial).await.map_err(Arc::new);
-            on_end(called.is_ok());
-            tell.send_replace(Some(called));
+            let result = callee.connect(&*dial).await.map_err(Arc::new);
+            on_result(result.is_ok());
+            sender.send_replace(Some(result));
         });
-        Self { address, identity, made, unanswered: Mutex::default() }
+        Self { address, identity, connected, unanswered_since: Mutex::default() }
     }
 
     /// Whether a call to `address` with the certificate `identity` can use this connection. After a
@@ -185,7 +185,7 @@ impl PeerConnection {
     pub(super) fn leads(&self, address: &str, identity: Option<&Arc<Identity>>) -> bool {
         self.address == address
             && self.identity.as_ref().map(Arc::as_ptr) == identity.map(Arc::as_ptr)
-            && !matches!(*self.made.borrow(), Some(Err(_)))
+            && !matches!(*self.connected.borrow(), Some(Err(_)))
     }
 
     /// Makes a call as soon as there is a connection. `limit` is the timeout of the call. This
@@ -199,29 +199,33 @@ impl PeerConnection {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let client = self.client().await?;
-        let asked = Instant::now();
+        let started = Instant::now();
         tokio::select! {
             answer = call(client) => {
-                *self.unanswered.lock() = None;
+                *self.unanswered_since.lock() = None;
                 answer.map(Response::into_inner).map_err(PeerError::Status)
             }
             waited = limit => {
-                self.unanswered.lock().get_or_insert(asked);
+                self.unanswered_since.lock().get_or_insert(started);
                 Err(PeerError::TimedOut(waited))
             }
         }
     }
 
     async fn client(&self) -> Result<PeerClient<Channel>, PeerError> {
-        let mut made = self.made.clone();
-        let made = made.wait_for(Option::is_some).await;
-        let made = made.ok().and_then(|made| made.clone());
-        let stopping = || Arc::new(PeerConnectError::Stopping { address: self.address.clone() });
-        made.unwrap_or_else(|| Err(stopping())).map_err(PeerError::Connect)
+        let mut connected = self.connected.clone();
+        let result =
+            connected.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+        match result {
+            Some(result) => result.map_err(PeerError::Connect),
+            None => {
+                Err(Arc::new(PeerConnectError::Stopping { address: self.address.clone() }).into())
+            }
+        }
     }
 
     /// Whether the connection counts as dead, because its calls have had no answer for too long.
     pub(super) fn is_silent(&self) -> bool {
-        self.unanswered.lock().is_some_and(|since| since.elapsed() >= SILENCE_TIMEOUT)
+        self.unanswered_since.lock().is_some_and(|since| since.elapsed() >= SILENCE_TIMEOUT)
     }
 }

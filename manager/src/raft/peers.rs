@@ -1,7 +1,7 @@
 //! Keeps the connections to the other managers, and makes Raft's calls on them.
 //!
 //! There are three connections to each manager, so that a long call delays no other: for entries and
-//! commands, for heartbeats, votes and questions, and for snapshots. A connection may take 2 s to
+//! commands, for heartbeats, votes and requests, and for snapshots. A connection may take 2 s to
 //! open, a vote 300 ms, and entries 2 s and one more for each 256 KiB. A snapshot has no limit as long
 //! as some of it arrives every 30 s. A connection is replaced when it breaks, or when no call on it was
 //! answered for a second.
@@ -52,15 +52,15 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a command that is forwarded to the leader. The leader may have to wait for a
 /// majority. The time to connect and to send the command is added.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of a question for the read index. The leader needs one round of heartbeats to answer it.
+/// Timeout of a request for the read index. The leader needs one round of heartbeats to answer it.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of [`Peers::ask`]. The slowest of these calls is a transfer of leadership, which may
 /// take 3 s.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a manager may search its audit.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a manager may search its audit log.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many parts of a snapshot are read from the store before the connection takes them.
-const CHUNKS: usize = 2;
+/// How many chunks of a snapshot are read from the store before the connection takes them.
+const SNAPSHOT_READ_AHEAD: usize = 2;
 
 /// What a connection is used for. Each use has its own connection, so a long call of one kind does
 /// not delay calls of another kind.
@@ -68,9 +68,9 @@ const CHUNKS: usize = 2;
 enum Lane {
     /// Log entries, and commands that are forwarded to the leader.
     Log,
-    /// Heartbeats, votes and questions: small calls that need an answer soon.
+    /// Heartbeats, votes and requests: small calls that need an answer soon.
     Heartbeat,
-    /// Snapshots, and answers from the audit.
+    /// Snapshots, and answers from the audit log.
     Snapshot,
 }
 
@@ -84,7 +84,7 @@ pub struct Peers {
 struct Inner {
     /// Empty until [`Peers::open`] is called. Until then, no connection is made.
     dialer: OnceLock<Dialer>,
-    lines: Mutex<BTreeMap<(u64, Lane), Arc<PeerConnection>>>,
+    connections: Mutex<BTreeMap<(u64, Lane), Arc<PeerConnection>>>,
     removed: watch::Sender<Option<String>>,
     /// The latest known term and the leader of that term. Other members report both when they
     /// answer a pre-vote.
@@ -102,14 +102,14 @@ struct Inner {
 struct PeerAcknowledgement {
     term: u64,
     index: u64,
-    /// Whether the member lacks entries that it had acknowledged before.
+    /// Whether the member is missing entries that it had acknowledged before.
     went_back: bool,
 }
 
 impl PeerAcknowledgement {
     /// Evaluates a member's answer. `Ok(index)` means that the member has the leader's entries up
     /// to `index`. `Err(index)` means that the member does not have the leader's entry at `index`.
-    fn hear(&mut self, term: u64, at: Result<u64, u64>) {
+    fn record(&mut self, term: u64, at: Result<u64, u64>) {
         if self.term != term {
             *self = Self { term, ..Self::default() };
         }
@@ -152,11 +152,11 @@ impl Peers {
         *self.inner.leader.lock()
     }
 
-    fn hear_of_leader(&self, vote: &Vote) {
-        let said = (vote.leader_id.term, vote.leader_id.voted_for);
+    fn record_leader(&self, vote: &Vote) {
+        let reported = (vote.leader_id.term, vote.leader_id.voted_for);
         let mut leader = self.inner.leader.lock();
-        if vote.committed && leader.is_none_or(|known| known.0 < said.0) {
-            *leader = Some(said);
+        if vote.committed && leader.is_none_or(|known| known.0 < reported.0) {
+            *leader = Some(reported);
         }
     }
 
@@ -167,7 +167,11 @@ impl Peers {
     /// gave.
     pub(super) fn went_back(&self) -> Vec<u64> {
         let acknowledged = self.inner.acknowledged.lock();
-        acknowledged.iter().filter(|(_, said)| said.went_back).map(|(member, _)| *member).collect()
+        acknowledged
+            .iter()
+            .filter(|(_, reported)| reported.went_back)
+            .map(|(member, _)| *member)
+            .collect()
     }
 
     /// The managers that do not answer Raft's calls now, by Raft id.
@@ -212,33 +216,34 @@ impl Peers {
         Ok(self.call(leader, peer, Lane::Heartbeat, after(READ_INDEX_TIMEOUT), call).await?.index)
     }
 
-    /// Makes a call that is not one of Raft's own calls. If the kept connection turns out to be
-    /// dead, tries once more. The error is the other manager's status, or `Unavailable` without an answer.
+    /// Makes a call that is not one of Raft's own calls. If the cached connection turns out to be
+    /// dead, tries once more. The error is the other manager's status, or `Unavailable` without an
+    /// answer.
     pub(crate) async fn ask<R, F>(
         &self,
         member: u64,
         peer: &Peer,
-        question: impl Fn(PeerClient<Channel>) -> F,
+        call: impl Fn(PeerClient<Channel>) -> F,
     ) -> Result<R, Status>
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let unavailable = |error: PeerError| Status::unavailable(error.to_string());
-        let mut again = true;
+        let mut may_retry = true;
         loop {
-            let line = self.line(member, peer, Lane::Heartbeat).map_err(unavailable)?;
-            let answer = line.ask(after(QUESTION_TIMEOUT), &question).await;
-            self.drop_if_dead(&line, &answer);
+            let connection = self.connection(member, peer, Lane::Heartbeat).map_err(unavailable)?;
+            let answer = connection.ask(after(REQUEST_TIMEOUT), &call).await;
+            self.drop_if_dead(&connection, &answer);
             match answer {
                 Err(PeerError::Status(status))
-                    if http2::never_sent(&status) && std::mem::take(&mut again) => {}
+                    if http2::never_sent(&status) && std::mem::take(&mut may_retry) => {}
                 Err(PeerError::Status(status)) => return Err(status),
                 answer => return answer.map_err(unavailable),
             }
         }
     }
 
-    /// Lets another manager search its audit. The answer is large and may take long.
+    /// Lets another manager search its audit log. The answer is large and may take long.
     pub(crate) async fn ask_audit(
         &self,
         member: u64,
@@ -246,7 +251,7 @@ impl Peers {
         question: v1::ScopedAuditQuestion,
     ) -> Result<v1::AuditAnswer, Status> {
         // Nobody should wait that long for a manager that is off.
-        let is_there = |mut client: PeerClient<Channel>| async move {
+        let probe = |mut client: PeerClient<Channel>| async move {
             client
                 .sessions(v1::SessionsRequest {
                     run: Some(Default::default()),
@@ -254,7 +259,7 @@ impl Peers {
                 })
                 .await
         };
-        self.ask(member, peer, is_there).await?;
+        self.ask(member, peer, probe).await?;
         let ask = |mut client: PeerClient<Channel>| async move { client.ask_audit(question).await };
         match self.call(member, peer, Lane::Snapshot, after(AUDIT_TIMEOUT), ask).await {
             Err(PeerError::Status(status)) => Err(status),
@@ -273,15 +278,19 @@ impl Peers {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let line = self.line(member, peer, lane)?;
-        let answer = line.ask(limit, call).await;
-        self.drop_if_dead(&line, &answer);
+        let connection = self.connection(member, peer, lane)?;
+        let answer = connection.ask(limit, call).await;
+        self.drop_if_dead(&connection, &answer);
         answer
     }
 
-    /// Returns the connection that is kept for this member and this use. If there is none, starts
-    /// to make one.
-    fn line(&self, member: u64, peer: &Peer, lane: Lane) -> Result<Arc<PeerConnection>, PeerError> {
+    /// Returns the cached connection for this member and lane, or starts a new one.
+    fn connection(
+        &self,
+        member: u64,
+        peer: &Peer,
+        lane: Lane,
+    ) -> Result<Arc<PeerConnection>, PeerError> {
         let Some(Dialer { cluster, live, dial }) = self.inner.dialer.get() else {
             return Err(PeerError::Unready { address: peer.address.clone() });
         };
@@ -289,38 +298,40 @@ impl Peers {
         // the address with which the manager joined.
         let known = live.state().members().get(&member).map(|member| member.address.clone());
         let address = known.unwrap_or_else(|| peer.address.clone());
-        let mut lines = self.inner.lines.lock();
-        let kept = lines.get(&(member, lane));
-        if let Some(line) = kept.filter(|line| line.leads(&address, dial.identity().as_ref())) {
-            return Ok(line.clone());
+        let mut connections = self.inner.connections.lock();
+        let cached = connections.get(&(member, lane));
+        if let Some(connection) =
+            cached.filter(|connection| connection.leads(&address, dial.identity().as_ref()))
+        {
+            return Ok(connection.clone());
         }
         let callee = ExpectedPeer { cluster: *cluster, name: peer.name.clone(), address };
-        // The callers may have given up before the attempt ends, so they cannot note its result.
+        // The callers may have given up before the attempt ends, so they cannot record its result.
         let stalls = self.stalls().clone();
         let began = Instant::now();
-        let on_end = move |is_connected| stalls.note(member, Work::Connect, began, is_connected);
-        let line = Arc::new(PeerConnection::open(dial.clone(), callee, on_end));
-        lines.insert((member, lane), line.clone());
-        Ok(line)
+        let on_result = move |is_connected| stalls.note(member, Work::Connect, began, is_connected);
+        let connection = Arc::new(PeerConnection::open(dial.clone(), callee, on_result));
+        connections.insert((member, lane), connection.clone());
+        Ok(connection)
     }
 
-    /// Drops the connection `line` if it may be dead, so that the next call makes a new connection.
+    /// Drops `connection` if it may be dead, so that the next call reconnects.
     /// A single timeout does not prove that the connection is dead.
     ///
     /// If `answer` says that this manager was removed from the cluster, the reason is kept for
     /// [`Self::removed`].
-    fn drop_if_dead<R>(&self, line: &Arc<PeerConnection>, answer: &Result<R, PeerError>) {
-        let over = match answer {
+    fn drop_if_dead<R>(&self, connection: &Arc<PeerConnection>, answer: &Result<R, PeerError>) {
+        let is_dead = match answer {
             Ok(_) => false,
-            Err(PeerError::TimedOut(_)) => line.is_silent(),
+            Err(PeerError::TimedOut(_)) => connection.is_silent(),
             Err(PeerError::Status(status)) => {
                 !matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument)
             }
             Err(_) => true,
         };
-        if over {
-            // Remove only this connection. A new connection may already have taken its place.
-            self.inner.lines.lock().retain(|_, kept| !Arc::ptr_eq(kept, line));
+        if is_dead {
+            // Remove only this connection. A new connection may already have replaced it.
+            self.inner.connections.lock().retain(|_, cached| !Arc::ptr_eq(cached, connection));
         }
         if let Err(PeerError::Status(status)) = answer
             && is_removal(status)
@@ -333,9 +344,9 @@ impl Peers {
 /// A status with these details tells a manager that it was removed from the cluster.
 const REMOVED: &[u8] = b"removed";
 
-/// The status that refuses a manager for ever, because it was removed from the cluster.
-pub(crate) fn removed(why: String) -> Status {
-    Status::with_details(Code::PermissionDenied, why, Bytes::from_static(REMOVED))
+/// The status that refuses a manager forever, because it was removed from the cluster.
+pub(crate) fn removed(reason: String) -> Status {
+    Status::with_details(Code::PermissionDenied, reason, Bytes::from_static(REMOVED))
 }
 
 fn is_removal(status: &Status) -> bool {
@@ -379,15 +390,15 @@ impl RaftPeer {
         &self,
         parts: impl Stream<Item = v1::SnapshotPart> + Send + 'static,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (parts, standstill) = watched(parts);
+        let (parts, stalled) = watched(parts);
         let call =
             |mut client: PeerClient<Channel>| async move { client.install_snapshot(parts).await };
-        let understand = |reply: v1::SnapshotReply| {
+        let decode = |reply: v1::SnapshotReply| {
             let vote = reply.vote.ok_or_else(|| io::Error::other("an answer without a vote"))?;
             Ok(SnapshotResponse::new(vote_in(vote)?))
         };
         let began = Instant::now();
-        let installed = self.call((self.lane, standstill), call, understand).await;
+        let installed = self.call((self.lane, stalled), call, decode).await;
         self.peers.stalls().note(self.target, Work::Replicate, began, installed.is_ok());
         installed
     }
@@ -396,18 +407,18 @@ impl RaftPeer {
         &self,
         (lane, limit): (Lane, impl Future<Output = Duration>),
         call: impl FnOnce(PeerClient<Channel>) -> F,
-        understand: impl FnOnce(R) -> io::Result<T>,
+        decode: impl FnOnce(R) -> io::Result<T>,
     ) -> Result<T, RPCError<TypeConfig>>
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let answer = self.peers.call(self.target, &self.node, lane, limit, call).await;
-        let understood = answer.and_then(|answer| Ok(understand(answer)?));
+        let decoded = answer.and_then(|answer| Ok(decode(answer)?));
         // Calls with log entries may also fail because the other manager's disk is slow.
         if lane == Lane::Heartbeat {
-            self.peers.inner.failures.note(self.target, &self.node.address, &understood);
+            self.peers.inner.failures.note(self.target, &self.node.address, &decoded);
         }
-        understood.map_err(|error| {
+        decoded.map_err(|error| {
             tracing::debug!(member = self.target, address = %self.node.address, %error, "not reached");
             Unreachable::new(&error).into()
         })
@@ -436,12 +447,12 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             carrying(APPEND_TIMEOUT, request.encoded_len())
         };
         let call = |mut client: PeerClient<Channel>| async move { client.append(request).await };
-        let understand = |reply: v1::AppendReply| {
+        let decode = |reply: v1::AppendReply| {
             self.peers.stalls().note_heartbeat(self.target, reply.cannot_call_leader);
             codec::appended_in(reply)
         };
         let began = Instant::now();
-        let reply = self.call((self.lane, after(within)), call, understand).await;
+        let reply = self.call((self.lane, after(within)), call, decode).await;
         // An empty call that succeeds says nothing about large ones.
         if self.lane == Lane::Log && (has_entries || reply.is_err()) {
             self.peers.stalls().note(self.target, Work::Replicate, began, reply.is_ok());
@@ -454,15 +465,14 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             AppendEntriesResponse::HigherVote(_) => None,
         };
         if let Some(at) = at {
-            let acknowledged = self.peers.inner.acknowledged.lock();
-            let mut acknowledged = acknowledged;
+            let mut acknowledged = self.peers.inner.acknowledged.lock();
             let acknowledged = acknowledged.entry(self.target).or_default();
             // A heartbeat names the last entry that the member has acknowledged. If the member got
             // the entry in a snapshot, only Raft knows that.
             if self.lane == Lane::Heartbeat {
-                acknowledged.hear(term, Ok(before));
+                acknowledged.record(term, Ok(before));
             }
-            acknowledged.hear(term, at);
+            acknowledged.record(term, at);
         }
         Ok(reply)
     }
@@ -486,7 +496,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let call = |mut client: PeerClient<Channel>| async move { client.pre_vote(request).await };
         let limit = after(option.soft_ttl());
         let reply = self.call((Lane::Heartbeat, limit), call, codec::voted_in).await?;
-        self.peers.hear_of_leader(&reply.vote);
+        self.peers.record_leader(&reply.vote);
         Ok(reply)
     }
 
@@ -508,11 +518,11 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (sender, parts) = mpsc::channel(CHUNKS);
+        let (sender, parts) = mpsc::channel(SNAPSHOT_READ_AHEAD);
         let start = self.snapshot_start(&vote);
         // The snapshot is read from the database with blocking calls. They must not run on the
         // threads of async tasks.
-        let reading = tokio::task::spawn_blocking(move || send_parts(start, &snapshot, &sender));
+        let reading = tokio::task::spawn_blocking(move || send_chunks(start, &snapshot, &sender));
         let sending = self.install(ReceiverStream::new(parts));
         let sent = tokio::select! {
             closed = cancel => return Err(closed.into()),
@@ -527,7 +537,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
 
 /// Sends a snapshot in parts. Stops early, without an error, when nobody receives the parts any
 /// more.
-fn send_parts(
+fn send_chunks(
     start: v1::SnapshotStart,
     snapshot: &SnapshotOf<TypeConfig, SnapshotData>,
     to: &mpsc::Sender<v1::SnapshotPart>,

@@ -1,7 +1,8 @@
-//! Notices links that carry heartbeats but no work, as under a wrong MTU or behind a one-way firewall (ADR 6).
+//! Notices links that carry heartbeats but no work, as under a wrong MTU or behind a one-way
+//! firewall (ADR 6).
 //!
-//! Invariant: only calls that failed while heartbeats were flowing count. Each call's time limit grows with its size, so
-//! a link or disk that is merely slow is not stalled.
+//! Invariant: only calls that failed while heartbeats were flowing count. Each call's time limit
+//! grows with its size, so a link or disk that is merely slow is not stalled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,13 +42,13 @@ struct Link {
 struct Failures {
     first_began: Instant,
     last_ended: Instant,
-    /// One call that ran into its time limit may have met a moment's trouble.
+    /// A single timeout may be transient.
     is_repeated: bool,
     expires: Instant,
 }
 
 impl Stalls {
-    /// Notes a heartbeat that `member` has sent or answered.
+    /// Records a heartbeat that `member` has sent or answered.
     pub(super) fn note_heartbeat(&self, member: u64, cannot_call_leader: bool) {
         let now = Instant::now();
         let new = || Link {
@@ -65,20 +66,20 @@ impl Stalls {
         link.cannot_call_leader = cannot_call_leader;
     }
 
-    /// Notes the end of a call. Any answer shows that the link works, even a refusal.
-    pub(super) fn note(&self, member: u64, work: Work, began: Instant, was_answered: bool) {
+    /// Records the result of a call. Any answer shows that the link works, even a refusal.
+    pub(super) fn note(&self, member: u64, kind: Work, began: Instant, was_answered: bool) {
         if !was_answered {
-            self.note_failure(member, work, began);
+            self.record_failure(member, kind, began);
         } else if let Some(link) = self.0.lock().get_mut(&member) {
-            link.failures.remove(&work);
+            link.failures.remove(&kind);
         }
     }
 
-    fn note_failure(&self, member: u64, work: Work, began: Instant) {
+    fn record_failure(&self, member: u64, kind: Work, began: Instant) {
         let mut links = self.0.lock();
         let Some(link) = links.get_mut(&member).filter(|link| link.since <= began) else { return };
         let now = Instant::now();
-        let earlier = link.failures.get(&work).filter(|earlier| now < earlier.expires);
+        let earlier = link.failures.get(&kind).filter(|earlier| now < earlier.expires);
         let failures = Failures {
             first_began: earlier.map_or(began, |earlier| earlier.first_began),
             last_ended: now,
@@ -86,7 +87,7 @@ impl Stalls {
                 .is_some_and(|earlier| earlier.is_repeated || earlier.last_ended <= began),
             expires: now + FAILURE_TIMEOUT + 2 * (now - began),
         };
-        link.failures.insert(work, failures);
+        link.failures.insert(kind, failures);
     }
 
     /// On a follower: whether its calls to the leader keep failing.
@@ -94,14 +95,15 @@ impl Stalls {
         self.0
             .lock()
             .get(&leader)
-            .is_some_and(|link| link.fails(Work::Forward) || link.fails(Work::Connect))
+            .is_some_and(|link| link.is_stalled(Work::Forward) || link.is_stalled(Work::Connect))
     }
 
-    /// On the leader: why a follower is of no use. `is_behind` says whether there is anything to send to it.
+    /// On the leader: why a follower is stalled. `is_behind` says whether there is anything to send
+    /// to it.
     pub(super) fn of_follower(&self, member: u64, is_behind: bool) -> Option<Stall> {
         let links = self.0.lock();
         let link = links.get(&member).filter(|link| link.has_heartbeats())?;
-        if is_behind && link.fails(Work::Replicate) {
+        if is_behind && link.is_stalled(Work::Replicate) {
             return Some(Stall::TakesNoEntries);
         }
         link.cannot_call_leader.then_some(Stall::CannotCallLeader)
@@ -113,8 +115,8 @@ impl Link {
         self.last_heartbeat.elapsed() < REACH_TIMEOUT
     }
 
-    fn fails(&self, work: Work) -> bool {
-        self.failures.get(&work).is_some_and(|failures| {
+    fn is_stalled(&self, kind: Work) -> bool {
+        self.failures.get(&kind).is_some_and(|failures| {
             failures.is_repeated
                 && failures.last_ended - failures.first_began >= STALL_TIMEOUT
                 && Instant::now() < failures.expires
@@ -136,7 +138,7 @@ mod tests {
             advance(Duration::from_secs(1)).await;
             stalls.note_heartbeat(2, false);
         }
-        stalls.note_failure(2, Work::Replicate, began);
+        stalls.record_failure(2, Work::Replicate, began);
     }
 
     #[tokio::test(start_paused = true)]

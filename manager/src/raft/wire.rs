@@ -37,20 +37,23 @@ pub(super) fn entry_out(entry: &Entry) -> v1::LogEntry {
 
 pub(super) fn entry_in(entry: v1::LogEntry) -> io::Result<Entry> {
     use v1::log_entry::Payload;
-    let log_id = entry.log.as_ref().map(log_in);
-    let log_id = log_id.ok_or_else(|| invalid("a log entry has no position".to_owned()))?;
-    let bad = |error: DecodeError| error.of(format_args!("log entry {}", log_id.index));
+    let log_id = entry
+        .log
+        .as_ref()
+        .map(log_in)
+        .ok_or_else(|| invalid("a log entry has no position".to_owned()))?;
+    let entry_error = |error: DecodeError| error.of(format_args!("log entry {}", log_id.index));
     let payload = match entry.payload {
         Some(Payload::Blank(_)) => EntryPayload::Blank,
         Some(Payload::Command(envelope)) => {
-            let envelope = decode_envelope(envelope).map_err(bad)?;
+            let envelope = decode_envelope(envelope).map_err(entry_error)?;
             let envelope = Arc::new(envelope);
             EntryPayload::Normal(LogCommand { envelope, proposal: entry.proposal })
         }
         Some(Payload::Membership(membership)) => {
             EntryPayload::Membership(membership_in(membership)?)
         }
-        None => return Err(bad(DecodeError::missing("payload"))),
+        None => return Err(entry_error(DecodeError::missing("payload"))),
     };
     Ok(Entry { log_id, payload })
 }
@@ -61,22 +64,23 @@ pub(crate) fn entry_bytes(entry: &Entry) -> Vec<u8> {
 
 /// Decodes the entry in `bytes`, and checks that it belongs to the position `at`.
 pub(crate) fn entry_from(at: LogPosition, bytes: bytes::Bytes) -> io::Result<Entry> {
-    let bad = |why: &dyn std::fmt::Display| invalid(format!("log entry {}: {why}", at.index));
+    let entry_error =
+        |reason: &dyn std::fmt::Display| invalid(format!("log entry {}: {reason}", at.index));
     // Decoding a slice copies the fields. Otherwise, the state could keep a whole frame of the log.
-    let entry = v1::LogEntry::decode(&*bytes).map_err(|e| bad(&e))?;
-    if let Some(unknown) = unknown_in(&entry, &bytes) {
+    let entry = v1::LogEntry::decode(&*bytes).map_err(|e| entry_error(&e))?;
+    if let Some(unknown) = unknown_field_error(&entry, &bytes) {
         return Err(unknown.of(format_args!("log entry {}", at.index)));
     }
     let found = entry.log.map(|log| position(&log_in(&log)));
     if found == Some(at) {
         entry_in(entry)
     } else {
-        Err(bad(&"the stored entry belongs to another position"))
+        Err(entry_error(&"the stored entry belongs to another position"))
     }
 }
 
 /// An error with the number of the unknown field, if a newer keyhole wrote the entry.
-fn unknown_in(entry: &v1::LogEntry, bytes: &[u8]) -> Option<DecodeError> {
+fn unknown_field_error(entry: &v1::LogEntry, bytes: &[u8]) -> Option<DecodeError> {
     use v1::log_entry::Payload;
     match &entry.payload {
         None => first_field(bytes, &[1, 5]).map(|kind| DecodeError::unknown("payload", kind)),
@@ -178,16 +182,14 @@ pub(super) fn log_in(log: &v1::LogRef) -> LogId {
 }
 
 fn membership_out(membership: &Membership) -> v1::Membership {
-    let set = |members: &std::collections::BTreeSet<u64>| v1::MemberSet {
-        members: members.iter().copied().collect(),
-    };
-    let node = |(id, peer): (&u64, &Peer)| {
+    let voters = membership
+        .get_joint_config()
+        .iter()
+        .map(|set| v1::MemberSet { members: set.iter().copied().collect() });
+    let nodes = membership.nodes().map(|(id, peer)| {
         (*id, v1::RaftNode { address: peer.address.clone(), name: peer.name.clone() })
-    };
-    v1::Membership {
-        voters: membership.get_joint_config().iter().map(set).collect(),
-        nodes: membership.nodes().map(node).collect(),
-    }
+    });
+    v1::Membership { voters: voters.collect(), nodes: nodes.collect() }
 }
 
 fn membership_in(membership: v1::Membership) -> io::Result<Membership> {
@@ -204,8 +206,8 @@ fn membership_in(membership: v1::Membership) -> io::Result<Membership> {
     Membership::new(voters, nodes).map_err(|e| invalid(format!("membership: {e}")))
 }
 
-pub(crate) fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+pub(crate) fn invalid(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 #[cfg(test)]
@@ -223,7 +225,7 @@ mod tests {
     /// All managers have to be updated before a new command is used. If an operator breaks this
     /// rule, a manager that was not updated fails with the error below.
     #[test]
-    fn what_a_newer_keyhole_wrote_is_named_by_its_number_and_by_this_version() {
+    fn an_unknown_field_is_reported_with_its_number_and_this_version() {
         let log = v1::LogRef { leader: Some(v1::LeaderRef { term: 1, member: 1 }), index: 7 };
         let at = position(&log_in(&log));
         let entry = v1::LogEntry { log: Some(log), payload: None, proposal: 5 }.encode_to_vec();
@@ -231,25 +233,25 @@ mod tests {
         let mut command =
             v1::Envelope { at: 3, actor: Some(actor), via: 1, command: None }.encode_to_vec();
         prost::encoding::string::encode(99, &"new".to_owned(), &mut command);
-        let mut of_command = entry.clone();
-        prost::encoding::bytes::encode(3, &command, &mut of_command);
-        let mut of_entry = entry;
-        prost::encoding::bytes::encode(77, &b"new".to_vec(), &mut of_entry);
+        let mut unknown_command = entry.clone();
+        prost::encoding::bytes::encode(3, &command, &mut unknown_command);
+        let mut unknown_payload = entry;
+        prost::encoding::bytes::encode(77, &b"new".to_vec(), &mut unknown_payload);
         let mut row = Vec::new();
         prost::encoding::string::encode(88, &"new".to_owned(), &mut row);
-        let said = |bytes: Vec<u8>| entry_from(at, bytes.into()).unwrap_err().to_string();
-        for (said, place, kind) in [
-            (said(of_command), "log entry 7: field command:", "kind 99"),
-            (said(of_entry), "log entry 7: field payload:", "kind 77"),
+        let message = |bytes: Vec<u8>| entry_from(at, bytes.into()).unwrap_err().to_string();
+        for (message, location, kind) in [
+            (message(unknown_command), "log entry 7: field command:", "kind 99"),
+            (message(unknown_payload), "log entry 7: field payload:", "kind 77"),
             (crate::codec::row_from_bytes(&row).unwrap_err().to_string(), "field row:", "kind 88"),
         ] {
-            assert!(said.contains(place) && said.contains(kind), "{said}");
-            assert!(said.contains(concat!("keyhole ", env!("CARGO_PKG_VERSION"))), "{said}");
+            assert!(message.contains(location) && message.contains(kind), "{message}");
+            assert!(message.contains(concat!("keyhole ", env!("CARGO_PKG_VERSION"))), "{message}");
         }
     }
 
     #[test]
-    fn votes_entries_and_headers_come_back_as_they_were() {
+    fn votes_entries_and_headers_round_trip() {
         for vote in [Vote::new(3, 2), Vote::new_committed(4, 1)] {
             assert_eq!(vote_from(&vote_bytes(&vote)).unwrap(), vote);
         }

@@ -17,37 +17,37 @@ fn cluster() -> ClusterId {
 }
 
 #[test]
-fn a_member_without_its_acknowledged_entries_has_gone_back() {
-    let mut said = PeerAcknowledgement::default();
-    said.hear(2, Err(40));
-    assert!(!said.went_back, "it has never had it");
-    said.hear(2, Ok(41));
-    said.hear(2, Err(40));
-    said.hear(2, Ok(41));
-    assert!(!said.went_back, "the refusal was from before");
-    said.hear(2, Err(41));
-    said.hear(2, Ok(12));
-    assert!(said.went_back);
-    said.hear(3, Err(41));
-    assert!(!said.went_back, "another leader may have other entries");
+fn losing_acknowledged_entries_is_a_log_reversion() {
+    let mut acknowledged = PeerAcknowledgement::default();
+    acknowledged.record(2, Err(40));
+    assert!(!acknowledged.went_back, "it has never had it");
+    acknowledged.record(2, Ok(41));
+    acknowledged.record(2, Err(40));
+    acknowledged.record(2, Ok(41));
+    assert!(!acknowledged.went_back, "the refusal was from before");
+    acknowledged.record(2, Err(41));
+    acknowledged.record(2, Ok(12));
+    assert!(acknowledged.went_back);
+    acknowledged.record(3, Err(41));
+    assert!(!acknowledged.went_back, "another leader may have other entries");
 }
 
 /// The simulated manager. All clones are the same manager.
 #[derive(Clone)]
-struct Other(Arc<There>);
+struct FakePeer(Arc<FakePeerState>);
 
-struct There {
+struct FakePeerState {
     /// How long it takes to connect to this manager.
-    away: Duration,
+    connect_delay: Duration,
     refuses: AtomicBool,
     silent: AtomicBool,
     dialled: AtomicUsize,
 }
 
-impl Other {
-    fn new(away: Duration) -> Self {
-        Self(Arc::new(There {
-            away,
+impl FakePeer {
+    fn new(connect_delay: Duration) -> Self {
+        Self(Arc::new(FakePeerState {
+            connect_delay,
             refuses: Default::default(),
             silent: Default::default(),
             dialled: Default::default(),
@@ -58,7 +58,7 @@ impl Other {
         self.0.dialled.load(SeqCst)
     }
 
-    fn is_silent(&self, silent: bool) {
+    fn set_silent(&self, silent: bool) {
         self.0.silent.store(silent, SeqCst);
     }
 
@@ -66,7 +66,7 @@ impl Other {
         self.0.refuses.store(refuses, SeqCst);
     }
 
-    /// Makes a [`Peers`] whose connections all lead to this simulated manager.
+    /// Creates a [`Peers`] whose connections all lead to this simulated manager.
     fn peers(&self) -> Peers {
         let peers = Peers::default();
         let live = SharedState::new(State::default(), Arc::new(|_| {}));
@@ -76,14 +76,14 @@ impl Other {
 }
 
 #[tonic::async_trait]
-impl PeerDialer for Other {
+impl PeerDialer for FakePeer {
     fn identity(&self) -> Option<Arc<Identity>> {
         None
     }
 
     async fn dial(&self, address: &str) -> Result<ManagerConnection, ConnectError> {
         self.0.dialled.fetch_add(1, SeqCst);
-        sleep(self.0.away).await;
+        sleep(self.0.connect_delay).await;
         if self.0.refuses.load(SeqCst) {
             return Err(ConnectError::Refused { addr: address.to_owned() });
         }
@@ -109,12 +109,12 @@ impl PeerDialer for Other {
 
 type Reply<T> = Result<Response<T>, Status>;
 
-fn not_here<T>() -> Reply<T> {
+fn unimplemented<T>() -> Reply<T> {
     Err(Status::unimplemented("no part of these tests"))
 }
 
 #[tonic::async_trait]
-impl PeerCalls for Other {
+impl PeerCalls for FakePeer {
     type WatchSessionsStream = ReceiverStream<Result<v1::WatchSessionsReply, Status>>;
 
     async fn append(&self, _request: Request<v1::AppendRequest>) -> Reply<v1::AppendReply> {
@@ -128,11 +128,11 @@ impl PeerCalls for Other {
     }
 
     async fn vote(&self, _request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn pre_vote(&self, _request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn install_snapshot(
@@ -148,15 +148,15 @@ impl PeerCalls for Other {
         &self,
         _request: Request<v1::TransferLeaderRequest>,
     ) -> Reply<v1::TransferLeaderReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn propose(&self, _request: Request<v1::ProposeRequest>) -> Reply<v1::ProposeReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn read_index(&self, _: Request<v1::ReadIndexRequest>) -> Reply<v1::ReadIndexReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn progress(&self, _request: Request<v1::ProgressRequest>) -> Reply<v1::ProgressReply> {
@@ -170,22 +170,22 @@ impl PeerCalls for Other {
         &self,
         _request: Request<v1::ScopedAuditQuestion>,
     ) -> Reply<v1::AuditAnswer> {
-        not_here()
+        unimplemented()
     }
 
     async fn hand_over(&self, _request: Request<v1::HandOverRequest>) -> Reply<v1::HandOverReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn sessions(&self, _request: Request<v1::SessionsRequest>) -> Reply<v1::SessionsReply> {
-        not_here()
+        unimplemented()
     }
 
     async fn watch_sessions(
         &self,
         _request: Request<v1::WatchSessionsRequest>,
     ) -> Reply<Self::WatchSessionsStream> {
-        not_here()
+        unimplemented()
     }
 }
 
@@ -194,12 +194,12 @@ fn peer() -> Peer {
 }
 
 /// Sends a heartbeat, and cancels it after the same time as openraft does.
-async fn heartbeat(line: &mut RaftPeer) -> Result<(), String> {
+async fn heartbeat(client: &mut RaftPeer) -> Result<(), String> {
     let prev_log_id = Default::default();
     let leader_commit = Default::default();
     let entries = Default::default();
     let call = AppendEntriesRequest { vote: Vote::new(3, 1), prev_log_id, leader_commit, entries };
-    let answer = line.append_entries(call, RPCOption::new(HEARTBEAT));
+    let answer = client.append_entries(call, RPCOption::new(HEARTBEAT));
     match timeout(HEARTBEAT, answer).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
@@ -208,7 +208,7 @@ async fn heartbeat(line: &mut RaftPeer) -> Result<(), String> {
 }
 
 #[test]
-fn a_removal_is_told_from_other_refusals() {
+fn a_removal_is_distinguished_from_other_refusals() {
     assert!(is_removal(&removed("gone".to_owned())));
     assert!(!is_removal(&Status::permission_denied("no")), "another refusal");
     let elsewhere = Status::with_details(Code::Unavailable, "x", Bytes::from_static(REMOVED));
@@ -216,27 +216,27 @@ fn a_removal_is_told_from_other_refusals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_is_made_though_each_heartbeat_has_less_time_than_that_takes() {
-    let other = Other::new(HEARTBEAT * 3);
-    let mut line = other.peers().new_heartbeat_client(2, &peer()).await;
+async fn connecting_outlives_the_heartbeat_timeout() {
+    let other = FakePeer::new(HEARTBEAT * 3);
+    let mut client = other.peers().new_heartbeat_client(2, &peer()).await;
     for _ in 0..2 {
-        assert_eq!(heartbeat(&mut line).await, Err("cut".to_owned()));
+        assert_eq!(heartbeat(&mut client).await, Err("cut".to_owned()));
     }
     sleep(HEARTBEAT).await;
-    assert_eq!(heartbeat(&mut line).await, Ok(()));
+    assert_eq!(heartbeat(&mut client).await, Ok(()));
     assert_eq!(other.dialled(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_ends_all_waiting_calls_and_later_calls_try_again() {
-    let other = Other::new(HEARTBEAT / 4);
+async fn a_connect_error_fails_all_waiting_calls_and_later_calls_retry() {
+    let other = FakePeer::new(HEARTBEAT / 4);
     other.refuses(true);
     let peers = other.peers();
-    let mut lines = [
+    let mut clients = [
         peers.clone().new_heartbeat_client(2, &peer()).await,
         peers.clone().new_heartbeat_client(2, &peer()).await,
     ];
-    let [one, another] = &mut lines;
+    let [one, another] = &mut clients;
     let (one, another) = tokio::join!(heartbeat(one), heartbeat(another));
     for refused in [one.unwrap_err(), another.unwrap_err()] {
         assert!(refused.contains("connection refused"), "{refused}");
@@ -244,69 +244,69 @@ async fn a_failure_ends_all_waiting_calls_and_later_calls_try_again() {
     assert_eq!(other.dialled(), 1);
     // This heartbeat is cancelled before the attempt to connect fails. Later heartbeats must not
     // get the error of that attempt.
-    let _ = timeout(HEARTBEAT / 8, heartbeat(&mut lines[0])).await.unwrap_err();
+    let _ = timeout(HEARTBEAT / 8, heartbeat(&mut clients[0])).await.unwrap_err();
     sleep(HEARTBEAT).await;
     other.refuses(false);
-    assert_eq!(heartbeat(&mut lines[0]).await, Ok(()));
+    assert_eq!(heartbeat(&mut clients[0]).await, Ok(()));
     assert_eq!(other.dialled(), 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_is_kept_until_it_was_silent_for_long() {
-    let other = Other::new(Duration::ZERO);
-    let mut line = other.peers().new_heartbeat_client(2, &peer()).await;
+    let other = FakePeer::new(Duration::ZERO);
+    let mut client = other.peers().new_heartbeat_client(2, &peer()).await;
     // Three times, the manager is silent for 0.8 s and then answers. This silence is too short for
     // the connection to count as dead.
     for _ in 0..3 {
-        other.is_silent(true);
+        other.set_silent(true);
         for _ in 0..4 {
-            let late = heartbeat(&mut line).await.unwrap_err();
+            let late = heartbeat(&mut client).await.unwrap_err();
             assert!(late.contains("no answer within 150 ms"), "{late}");
             sleep(HEARTBEAT / 4).await;
         }
-        other.is_silent(false);
-        assert_eq!(heartbeat(&mut line).await, Ok(()));
+        other.set_silent(false);
+        assert_eq!(heartbeat(&mut client).await, Ok(()));
     }
     assert_eq!(other.dialled(), 1);
     // Now the manager is silent for more than a second, so the connection counts as dead.
-    other.is_silent(true);
+    other.set_silent(true);
     for _ in 0..8 {
-        heartbeat(&mut line).await.unwrap_err();
+        heartbeat(&mut client).await.unwrap_err();
     }
-    other.is_silent(false);
-    assert_eq!(heartbeat(&mut line).await, Ok(()));
+    other.set_silent(false);
+    assert_eq!(heartbeat(&mut client).await, Ok(()));
     assert_eq!(other.dialled(), 2);
 }
 
 /// The connection may be alive although the manager does not answer, so the call must have its own
 /// timeout.
 #[tokio::test(start_paused = true)]
-async fn a_question_that_nobody_answers_ends() {
-    let other = Other::new(Duration::ZERO);
+async fn an_unanswered_request_times_out() {
+    let other = FakePeer::new(Duration::ZERO);
     let peers = other.peers();
     let peer = peer();
     let ask = || {
-        let question = |mut client: PeerClient<Channel>| async move {
+        let call = |mut client: PeerClient<Channel>| async move {
             client.progress(v1::ProgressRequest {}).await
         };
-        timeout(2 * QUESTION_TIMEOUT, peers.ask(2, &peer, question))
+        timeout(2 * REQUEST_TIMEOUT, peers.ask(2, &peer, call))
     };
     assert!(ask().await.unwrap().is_ok());
-    other.is_silent(true);
+    other.set_silent(true);
     let silent = ask().await.expect("it ends by itself").unwrap_err();
     assert!(silent.to_string().contains("no answer within 5000 ms"), "{silent}");
     // The connection may be the reason why there was no answer. So the next call makes a new
     // connection.
-    other.is_silent(false);
+    other.set_silent(false);
     assert!(ask().await.unwrap().is_ok());
     assert_eq!(other.dialled(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_has_hours_as_long_as_parts_of_it_are_taken() {
-    let other = Other::new(Duration::ZERO);
-    let line = other.peers().new_snapshot_client(2, &peer()).await;
-    let start = line.snapshot_start(&Vote::new(3, 1));
+async fn a_progressing_snapshot_may_take_hours() {
+    let other = FakePeer::new(Duration::ZERO);
+    let client = other.peers().new_snapshot_client(2, &peer()).await;
+    let start = client.snapshot_start(&Vote::new(3, 1));
     let part = v1::SnapshotPart { part: Some(v1::snapshot_part::Part::Start(start)) };
     let parts = futures::stream::unfold(0, move |sent| {
         let part = part.clone();
@@ -316,6 +316,6 @@ async fn a_snapshot_has_hours_as_long_as_parts_of_it_are_taken() {
         }
     });
     let began = tokio::time::Instant::now();
-    line.install(parts).await.unwrap();
+    client.install(parts).await.unwrap();
     assert!(began.elapsed() > Duration::from_secs(20_000));
 }
