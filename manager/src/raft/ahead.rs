@@ -1,9 +1,9 @@
-//! Stops this manager if it has applied changes that the other managers lack.
+//! Stops this manager if it has applied changes that the other managers do not have.
 //!
-//! Applied entries are committed, so each later leader has them. It lacks them only if most managers
-//! have lost a part of their logs, for example because their disks were restored from old copies. Raft
-//! would replace the entries, but not undo what they did to the state. So two managers would go on with
-//! different secrets.
+//! Applied entries are committed, so each later leader has them. It is missing them only if most
+//! managers have lost a part of their logs, for example because their disks were restored from old
+//! copies. Raft would replace the entries, but not undo what they did to the state. So two managers
+//! would go on with different secrets.
 
 use std::io;
 use std::sync::Arc;
@@ -34,16 +34,16 @@ impl AheadCheck {
     pub(super) fn stop(&self) -> String {
         self.ahead.store(true, Ordering::Relaxed);
         let applied = *self.live.applied().borrow();
-        let why = format!(
+        let reason = format!(
             "this manager has changes that the other managers lack (up to log entry {applied}). Probably, most of them \
              got old copies of their disks. This manager keeps its data folder, which may have the only copy of the \
              newest secrets. Choose which data to keep: see 'Old disks' in docs/MANAGERS.md"
         );
-        (self.on_stop)(why.clone());
-        why
+        (self.on_stop)(reason.clone());
+        reason
     }
 
-    /// Checks that the log keeps all applied entries if it is cut after the entry at `last`.
+    /// Checks that the log keeps all applied entries if it is truncated after the entry at `last`.
     pub(super) fn allow_cut(&self, last: u64) -> io::Result<()> {
         if last < *self.live.applied().borrow() {
             Err(io::Error::other(self.stop()))
@@ -52,22 +52,26 @@ impl AheadCheck {
         }
     }
 
-    /// Checks the log positions that a leader with this vote has sent. `known` has what Raft knows.
+    /// Checks the log positions that a leader with this vote has sent.
     pub(super) fn allow(
         &self,
-        known: &openraft::RaftMetrics<TypeConfig>,
+        metrics: &openraft::RaftMetrics<TypeConfig>,
         vote: &Vote,
         positions: impl IntoIterator<Item = LogId>,
     ) -> Result<(), String> {
         // Entries of a former leader were perhaps never committed.
-        let applied = known.last_applied.filter(|_| *vote >= known.vote);
-        let contradicts = |sent: LogId| applied.is_some_and(|applied| contradicts(&applied, &sent));
-        if positions.into_iter().any(contradicts) { Err(self.stop()) } else { Ok(()) }
+        if let Some(applied) = metrics.last_applied
+            && *vote >= metrics.vote
+            && positions.into_iter().any(|sent| contradicts(&applied, &sent))
+        {
+            return Err(self.stop());
+        }
+        Ok(())
     }
 }
 
 /// Whether a leader with an entry at the position `sent` cannot have the entry at `applied`. In a
-/// log, terms never fall.
+/// log, terms never decrease.
 fn contradicts(applied: &LogId, sent: &LogId) -> bool {
     sent.index <= applied.index && sent > applied || sent.index == applied.index && sent != applied
 }
@@ -82,7 +86,7 @@ mod tests {
     fn a_leader_without_an_applied_entry_is_noticed() {
         let at = |term, index| log_id(LogPosition { term, index });
         let applied = at(3, 100);
-        for (sent, lacks) in [
+        for (sent, expected) in [
             (at(3, 100), false),
             (at(2, 90), false),
             (at(3, 101), false),
@@ -91,7 +95,7 @@ mod tests {
             (at(2, 100), true),
             (at(4, 90), true),
         ] {
-            assert_eq!(contradicts(&applied, &sent), lacks, "{sent:?}");
+            assert_eq!(contradicts(&applied, &sent), expected, "{sent:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 /// For how many of the last log entries a manager knows the digest. Other managers may be this many
 /// entries behind.
-const KEPT: usize = 4096;
+const HISTORY_LEN: usize = 4096;
 
 /// The digest of the state after a log entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct StateDigest {
     pub digest: u64,
 }
 
-/// The digest of the present rows. A changed row costs only the hash of its new content.
+/// The digest of the current rows. A changed row costs only the hash of its new content.
 #[derive(Debug, Default)]
 pub(super) struct RowDigests {
     rows: HashMap<RowKey, u64>,
@@ -31,19 +31,19 @@ pub(super) struct RowDigests {
 }
 
 impl RowDigests {
-    /// Takes the rows with these keys, which were added, changed or removed.
+    /// Rehashes the rows with these keys, which were added, changed or removed.
     pub(super) fn update(&mut self, state: &State, keys: impl Iterator<Item = RowKey>) {
         for key in keys {
-            let now = state.row(key).map(|row| {
+            let new = state.row(key).map(|row| {
                 let bytes = encode_row(&row).encode_to_vec();
                 let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = Sha256::digest(bytes).into();
                 u64::from_le_bytes([a, b, c, d, e, f, g, h])
             });
-            let before = match now {
-                Some(now) => self.rows.insert(key, now),
+            let old = match new {
+                Some(new) => self.rows.insert(key, new),
                 None => self.rows.remove(&key),
             };
-            self.all ^= now.unwrap_or(0) ^ before.unwrap_or(0);
+            self.all ^= new.unwrap_or(0) ^ old.unwrap_or(0);
         }
     }
 
@@ -66,7 +66,7 @@ impl DigestHistory {
     }
 
     pub(super) fn push(&mut self, digest: StateDigest) {
-        if self.0.len() == KEPT {
+        if self.0.len() == HISTORY_LEN {
             self.0.pop_front();
         }
         self.0.push_back(digest);

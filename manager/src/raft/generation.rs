@@ -14,35 +14,38 @@ use keyhole_state::{Row, RowKey};
 use prost::Message;
 use std::sync::Arc;
 
-/// Writes the current state while changes go on. The new log keeps `keep` bytes of applied entries.
+/// Writes the current state without blocking changes, and keeps `keep_bytes` of applied log entries.
 /// `progress` gets the number of written rows, and the number of all rows.
 pub(super) async fn renew(
     store: &Arc<Store>,
     live: &SharedState,
     keys: Option<(Kek, SealedFor)>,
-    keep: u64,
+    keep_bytes: u64,
     progress: impl Fn(usize, usize),
 ) -> Result<(), StoreError> {
     let mut scan = RowScan::begin(live).await;
-    let of = store.clone();
-    let mut draft = store.blocking(move || of.draft(keys)).await?;
+    let handle = store.clone();
+    let mut draft = store.blocking(move || handle.draft(keys)).await?;
     let mut written = 0;
-    let all = live.tip().rows;
+    let total = live.tip().rows;
     loop {
         store.running()?;
-        progress(written.min(all), all);
+        progress(written.min(total), total);
         let rows;
         (rows, draft, scan) =
-            store.blocking(|| Ok((piece(&mut draft, &mut scan)?, draft, scan))).await?;
+            store.blocking(|| Ok((write_frame(&mut draft, &mut scan)?, draft, scan))).await?;
         match rows {
             Some(rows) => written += rows,
-            None => return finish(store, draft, &scan.meta, keep).await,
+            None => return finish(store, draft, &scan.meta, keep_bytes).await,
         }
     }
 }
 
-/// Writes one piece, and returns the number of its rows. `None` at the end of the scan.
-fn piece(draft: &mut DraftGeneration, scan: &mut RowScan) -> Result<Option<usize>, StoreError> {
+/// Writes one frame, and returns the number of its rows. `None` at the end of the scan.
+fn write_frame(
+    draft: &mut DraftGeneration,
+    scan: &mut RowScan,
+) -> Result<Option<usize>, StoreError> {
     draft.leave_room()?;
     for (count, ScannedRow { key, row, again }) in (1..).zip(scan) {
         if draft.put(store::EncodedRow { again, ..stored(key, row.as_ref()) })? {
@@ -53,16 +56,18 @@ fn piece(draft: &mut DraftGeneration, scan: &mut RowScan) -> Result<Option<usize
 }
 
 /// Writes rows that replace the whole state, and returns them. Without these rows, the manager
-/// cannot go on, so they may use the space that is reserved for commits.
+/// cannot continue, so they may use the space that is reserved for commits.
 pub(super) async fn replace(
     store: &Arc<Store>,
     rows: Vec<Row>,
     meta: &SnapshotMeta,
 ) -> Result<Vec<Row>, StoreError> {
-    let of = store.clone();
+    let handle = store.clone();
     let written = store.blocking(move || {
-        let mut draft = of.draft(None)?;
-        rows.iter().try_for_each(|row| draft.put(stored(row.key(), Some(row))).map(drop))?;
+        let mut draft = handle.draft(None)?;
+        for row in &rows {
+            draft.put(stored(row.key(), Some(row)))?;
+        }
         Ok((draft, rows))
     });
     let (draft, rows) = written.await?;
@@ -73,12 +78,12 @@ async fn finish(
     store: &Arc<Store>,
     draft: DraftGeneration,
     meta: &SnapshotMeta,
-    keep: u64,
+    keep_bytes: u64,
 ) -> Result<(), StoreError> {
-    let of = store.clone();
+    let handle = store.clone();
     let applied = meta_bytes(meta);
     let at = meta.last_log_id.as_ref().map(position);
-    let next = store.blocking(move || of.prepare(draft, applied, at, keep)).await?;
+    let next = store.blocking(move || handle.prepare(draft, applied, at, keep_bytes)).await?;
     on_disk(|done| store.switch(next, done)).await
 }
 

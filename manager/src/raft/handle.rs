@@ -1,5 +1,4 @@
-//! The functions with which the rest of the manager uses Raft. They start Raft, propose commands,
-//! read the state, subscribe to changes and stop Raft.
+//! The rest of the manager's interface to Raft: start, propose, read, subscribe and stop.
 //!
 //! Invariant: when [`RaftHandle::propose`] succeeds, a majority has the command on disk, and this
 //! manager has applied it. So the caller's next read sees the change.
@@ -25,7 +24,7 @@ use keyhole_wire::metrics::Counter;
 use openraft::alias::{CommittedLeaderIdOf, WatchReceiverOf};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
-    ClientWriteError, Fatal, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
+    ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
 };
 use openraft::impls::ProgressResponder;
 use openraft::metrics::RaftServerMetrics;
@@ -58,8 +57,8 @@ pub enum ProposeError {
     NotLeader { leader: Option<(u64, Peer)> },
     #[error("the leader refused: {reason}")]
     Refused { reason: String },
-    #[error("{why}; check whether the command was done before you repeat it")]
-    Unknown { why: String },
+    #[error("{reason}; check whether the command was done before you repeat it")]
+    Unknown { reason: String },
     #[error("this manager is stopping: {reason}")]
     Stopped { reason: String },
     #[error(
@@ -81,7 +80,7 @@ fn leader_hint(leader: &Option<(u64, Peer)>) -> String {
 /// its result. An election usually takes about two seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a leader waits until a majority has a command. Without this limit, a leader that has
-/// lost its connections to the other managers could wait for ever.
+/// lost its connections to the other managers could wait forever.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a transfer of leadership may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -90,12 +89,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between two attempts, for example to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A command that is committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommittedCommand {
     /// The command's index in the log.
     pub index: u64,
-    /// The result of applying the command.
     pub result: Result<CommandEffects, Rejection>,
 }
 
@@ -107,12 +104,11 @@ pub struct RaftHandle {
     pub(super) live: SharedState,
     pub(super) options: StartOptions,
     pub(super) trouble: watch::Sender<Option<String>>,
-    /// The connections to the other managers.
     peers: Peers,
     leaders: Counter,
     on_stop: OnStop,
     ahead: AheadCheck,
-    /// Held while the leader changes Raft's membership, and while a command takes a vote away.
+    /// Held while the leader changes Raft's membership, and while a command removes a voter.
     votes: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -169,8 +165,8 @@ impl RaftHandle {
         }
     }
 
-    /// Whether this manager has stopped because it has changes that the other managers lack. They
-    /// may exist nowhere else.
+    /// Whether this manager has stopped because it has changes that the other managers do not have.
+    /// They may exist nowhere else.
     #[must_use]
     pub fn is_ahead(&self) -> bool {
         self.ahead.is_ahead()
@@ -185,7 +181,7 @@ impl RaftHandle {
         self.ahead.allow(&self.raft.metrics().borrow_watched(), vote, positions)
     }
 
-    /// Stops this manager because the leader lacks changes, and returns the reason.
+    /// Stops this manager because the leader is missing changes, and returns the reason.
     pub(super) fn stop_ahead(&self) -> String {
         self.ahead.stop()
     }
@@ -239,11 +235,11 @@ impl RaftHandle {
             return Err(ProposeError::TooLarge { bytes, limit });
         }
         let envelope = Arc::new(envelope);
-        let command = LogCommand { envelope, proposal: fresh_proposal()? };
+        let command = LogCommand { envelope, proposal: new_proposal_id()? };
         let mut leader_retry = self.leader_retry();
         loop {
             match self.propose_once(&command).await {
-                Err(ProposeError::NotLeader { .. }) if leader_retry.once_more().await => {}
+                Err(ProposeError::NotLeader { .. }) if leader_retry.wait_for_retry().await => {}
                 done => return done,
             }
         }
@@ -255,17 +251,16 @@ impl RaftHandle {
     /// `Ok` means that the command is committed. This manager applies the command later, when the
     /// leader can reach this manager again.
     pub async fn propose_unheard(&self, envelope: Envelope) -> Result<(), ProposeError> {
-        let unknown = || ProposeError::NotLeader { leader: None };
-        let (term, leader) = self.peers.leader().ok_or_else(unknown)?;
+        let no_leader = || ProposeError::NotLeader { leader: None };
+        let (term, leader) = self.peers.leader().ok_or_else(no_leader)?;
         let metrics = self.raft.server_metrics();
         let peer =
             metrics.borrow_watched().membership_config.membership().get_node(&leader).cloned();
-        let command = LogCommand { envelope: Arc::new(envelope), proposal: fresh_proposal()? };
-        self.propose_there(term, leader, &peer.ok_or_else(unknown)?, &command).await
+        let command = LogCommand { envelope: Arc::new(envelope), proposal: new_proposal_id()? };
+        self.forward_to_leader(term, leader, &peer.ok_or_else(no_leader)?, &command).await
     }
 
-    /// Waits until no change of the votes is under way. The next change waits until the result is
-    /// dropped.
+    /// Serialises changes to the set of voters.
     pub(super) async fn lock_votes(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.votes.lock().await
     }
@@ -274,29 +269,31 @@ impl RaftHandle {
     /// and never will be, so the caller may propose it again.
     async fn propose_once(&self, command: &LogCommand) -> Result<CommittedCommand, ProposeError> {
         let (term, leader, peer) =
-            self.leading().ok_or(ProposeError::NotLeader { leader: None })?;
+            self.current_leadership().ok_or(ProposeError::NotLeader { leader: None })?;
         let after = *self.live.applied().borrow();
         let sent = SentProposal { proposal: command.proposal, term, after };
-        let told = if leader == self.identity().member {
+        let result = if leader == self.identity().member {
             // Raft gives the result only to this call. After the timeout, nobody receives the
-            // result any more, so `settle` would wait for it in vain.
-            let here = timeout(COMMIT_TIMEOUT, self.propose_here(command.clone(), term)).await;
-            here.map_err(|_elapsed| unknown("most managers did not confirm the command in time"))?
+            // result any more, so `await_outcome` would wait for it in vain.
+            timeout(COMMIT_TIMEOUT, self.propose_here(command.clone(), term))
+                .await
+                .map_err(|_elapsed| unknown("most managers did not confirm the command in time"))?
                 .map(Some)
         } else {
             tokio::select! {
-                told = self.propose_there(term, leader, &peer, command) => told.map(|()| None),
+                result = self.forward_to_leader(term, leader, &peer, command) => result.map(|()| None),
                 // A dead leader never answers, so stop waiting when a later term begins.
-                () = self.until_after(term) => Err(changed()),
+                () = self.until_term_after(term) => Err(leadership_changed()),
             }
         };
-        match told {
+        match result {
             Ok(Some(committed)) => Ok(committed),
             // The command is committed, or may still be committed. This manager learns the result
             // when its own state machine applies the command.
             Ok(None) | Err(ProposeError::Unknown { .. }) => {
-                let late = |_elapsed| unknown("the leader did not answer, and no new leader came");
-                timeout(LEADER_TIMEOUT, self.await_outcome(sent)).await.map_err(late)?
+                timeout(LEADER_TIMEOUT, self.await_outcome(sent)).await.map_err(|_elapsed| {
+                    unknown("the leader did not answer, and no new leader came")
+                })?
             }
             Err(error) => Err(error),
         }
@@ -308,35 +305,33 @@ impl RaftHandle {
         command: LogCommand,
         term: u64,
     ) -> Result<CommittedCommand, ProposeError> {
-        let stopped =
-            |fatal: Fatal<TypeConfig>| ProposeError::Stopped { reason: fatal.to_string() };
         // A change of the membership may be giving this member its vote. If that change came after
         // the command, the operator might have stopped the member already, and its vote would be
         // missing.
-        let takes_vote = matches!(
+        let removes_voter = matches!(
             command.envelope.command,
             keyhole_state::Command::DemoteMember { .. }
                 | keyhole_state::Command::RemoveMember { .. }
         );
-        let _votes = if takes_vote { Some(self.lock_votes().await) } else { None };
+        let _votes = if removes_voter { Some(self.lock_votes().await) } else { None };
         let (responder, answer) = ProgressResponder::complete_only();
         let leader = CommittedLeaderIdOf::<TypeConfig>::new(term);
         let write = self.raft.write(command).with_leader(leader).responder(responder);
-        write.await.map_err(stopped)?;
+        write.await.map_err(|fatal| ProposeError::Stopped { reason: fatal.to_string() })?;
         match answer.await {
             Ok(Ok(written)) => {
                 let index = written.log_id.index;
-                let result = written.data.ok_or_else(changed)?;
+                let result = written.data.ok_or_else(leadership_changed)?;
                 Ok(CommittedCommand { index, result })
             }
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(not_leader(to)),
             // The command may already be in the log, and another leader may still commit it.
-            Ok(Err(_)) | Err(_) => Err(changed()),
+            Ok(Err(_)) | Err(_) => Err(leadership_changed()),
         }
     }
 
     /// Asks the leader of `term` to propose a command.
-    async fn propose_there(
+    async fn forward_to_leader(
         &self,
         term: u64,
         leader: u64,
@@ -351,14 +346,14 @@ impl RaftHandle {
                 Err(if error.not_sent() {
                     ProposeError::NotLeader { leader: Some((leader, peer.clone())) }
                 } else {
-                    changed()
+                    leadership_changed()
                 })
             }
         }
     }
 
     /// Waits until this manager learns of a later term than `term`, or until Raft stops here.
-    async fn until_after(&self, term: u64) {
+    async fn until_term_after(&self, term: u64) {
         let mut metrics = self.raft.server_metrics();
         // An error means that Raft has stopped.
         let _ = metrics.wait_until(|now| now.vote.leader_id.term > term).await;
@@ -375,22 +370,22 @@ impl RaftHandle {
                     return Ok(CommittedCommand { index, result });
                 }
                 ProposalFate::Discarded => return Err(ProposeError::NotLeader { leader: None }),
-                ProposalFate::Forgotten => return Err(changed()),
+                ProposalFate::Forgotten => return Err(leadership_changed()),
                 ProposalFate::Pending => {}
             }
             tokio::select! {
                 _ = applied.changed() => {}
                 running = metrics.changed() => if running.is_err() {
-                    let why = self.raft.metrics().borrow_watched().running_state.clone().err();
-                    let why = why.map_or_else(String::new, |fatal| format!(": {fatal}"));
-                    return Err(unknown(&format!("this manager is stopping{why}")));
+                    let reason = self.raft.metrics().borrow_watched().running_state.clone().err();
+                    let reason = reason.map_or_else(String::new, |fatal| format!(": {fatal}"));
+                    return Err(unknown(&format!("this manager is stopping{reason}")));
                 },
             }
         }
     }
 
     /// The current term, its leader and the leader's address.
-    fn leading(&self) -> Option<(u64, u64, Peer)> {
+    fn current_leadership(&self) -> Option<(u64, u64, Peer)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
@@ -401,13 +396,13 @@ impl RaftHandle {
     fn leader_retry(&self) -> LeaderRetry {
         let metrics = self.raft.server_metrics();
         let leader = metrics.borrow_watched().current_leader;
-        LeaderRetry { metrics, leader, until: Instant::now() + LEADER_TIMEOUT }
+        LeaderRetry { metrics, leader, deadline: Instant::now() + LEADER_TIMEOUT }
     }
 
     /// Reads this manager's copy of the replicated state. On a follower, this copy may be older
     /// than the leader's.
-    pub fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        look(&self.live.state())
+    pub fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+        f(&self.live.state())
     }
 
     /// Waits until this manager's state has everything that was committed in the cluster before
@@ -417,17 +412,17 @@ impl RaftHandle {
         loop {
             let caught_up = match self.read_index().await {
                 Err(ProposeError::NotLeader { leader: Some((leader, peer)) }) => {
-                    let term = self.leading().map_or(u64::MAX, |(term, ..)| term);
+                    let term = self.current_leadership().map_or(u64::MAX, |(term, ..)| term);
                     tokio::select! {
                         caught_up = self.catch_up_with(leader, peer) => caught_up,
                         // A dead leader never answers, so stop waiting when a later term begins.
-                        () = self.until_after(term) => Err(ProposeError::NotLeader { leader: None }),
+                        () = self.until_term_after(term) => Err(ProposeError::NotLeader { leader: None }),
                     }
                 }
-                here => here.map(drop),
+                local => local.map(drop),
             };
             match caught_up {
-                Err(ProposeError::NotLeader { .. }) if leader_retry.once_more().await => {}
+                Err(ProposeError::NotLeader { .. }) if leader_retry.wait_for_retry().await => {}
                 done => return done,
             }
         }
@@ -436,7 +431,7 @@ impl RaftHandle {
     async fn catch_up_with(&self, leader: u64, peer: Peer) -> Result<(), ProposeError> {
         let before = *self.live.applied().borrow();
         match self.peers.read_index(leader, &peer).await {
-            // Everything that was applied here before the question was committed before it.
+            // Everything that was applied here before the request was committed before it.
             Ok(index) if index < before => {
                 return Err(ProposeError::Stopped { reason: self.stop_ahead() });
             }
@@ -450,21 +445,22 @@ impl RaftHandle {
     /// Waits until this manager's state has everything that was committed before this call. Returns
     /// the index of the last of these entries. Fails if this manager does not lead.
     pub async fn read_index(&self) -> Result<u64, ProposeError> {
-        let read = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
-        read.map(|read| read.index()).map_err(|error| match error {
-            RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => not_leader(to),
-            RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
-                ProposeError::NotLeader { leader: None }
-            }
-            other => ProposeError::Stopped { reason: other.to_string() },
-        })
+        self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map(|read| read.index()).map_err(
+            |error| match error {
+                RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => not_leader(to),
+                RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
+                    ProposeError::NotLeader { leader: None }
+                }
+                other => ProposeError::Stopped { reason: other.to_string() },
+            },
+        )
     }
 
     /// Calls [`Self::catch_up`] and then reads the state. So the state has everything that was
     /// committed in the cluster before this call.
-    pub async fn read_latest<R>(&self, look: impl FnOnce(&State) -> R) -> Result<R, ProposeError> {
+    pub async fn read_latest<R>(&self, f: impl FnOnce(&State) -> R) -> Result<R, ProposeError> {
         self.catch_up().await?;
-        Ok(self.read(look))
+        Ok(self.read(f))
     }
 
     /// Subscribes to the changes that are applied from now on.
@@ -488,8 +484,11 @@ impl RaftHandle {
 
     /// Waits until this manager knows a leader. Returns `false` if that takes longer than `within`.
     pub async fn wait_leader(&self, within: Duration) -> bool {
-        let led = |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader.is_some();
-        self.raft.wait(Some(within)).metrics(led, "a leader").await.is_ok()
+        self.raft
+            .wait(Some(within))
+            .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
+            .await
+            .is_ok()
     }
 
     /// The current rows of the state, and the position of the last log entry that was applied to
@@ -501,61 +500,66 @@ impl RaftHandle {
         Ok((last.unwrap_or_default(), SnapshotData::Rows(rows)))
     }
 
-    /// Transfers leadership from this manager to the member `wanted`, and returns the new leader's
-    /// Raft id. If `wanted` is `None`, the voter with the most entries is asked to lead.
+    /// Transfers leadership from this manager to the member `target`, and returns the new leader's
+    /// Raft id. If `target` is `None`, the voter with the most entries is asked to lead.
     ///
     /// Fails if this manager does not lead, or if the transfer does not succeed in time.
-    pub async fn hand_over(&self, wanted: Option<u64>) -> Result<u64, String> {
+    pub async fn hand_over(&self, target: Option<u64>) -> Result<u64, String> {
         let status = self.status();
         if !status.is_leader {
             return Err("this manager does not lead".to_owned());
         }
-        let ready = |(id, progress): &(&u64, &FollowerProgress)| {
-            let votes = status.members.get(id).is_some_and(|(_, voter)| *voter);
-            let reached = progress.silent.is_some_and(|silent| silent < REACH_TIMEOUT);
-            votes && reached && wanted.is_none_or(|to| to == **id)
+        let is_candidate = |(id, progress): &(&u64, &FollowerProgress)| {
+            let is_voter = status.members.get(id).is_some_and(|(_, voter)| *voter);
+            let is_reachable = progress.silent.is_some_and(|silent| silent < REACH_TIMEOUT);
+            is_voter && is_reachable && target.is_none_or(|to| to == **id)
         };
-        let best = status.others.iter().filter(ready).max_by_key(|(_, progress)| progress.matched);
+        let best =
+            status.others.iter().filter(is_candidate).max_by_key(|(_, progress)| progress.matched);
         let Some((&to, _)) = best else {
-            return Err(match wanted {
+            return Err(match target {
                 Some(to) => format!("manager {to} has no vote, or cannot be reached"),
                 None => "no other manager has a vote and can be reached".to_owned(),
             });
         };
-        let stopped = |fatal: Fatal<TypeConfig>| fatal.to_string();
-        self.raft.trigger().transfer_leader(to).await.map_err(stopped)?;
+        self.raft.trigger().transfer_leader(to).await.map_err(|fatal| fatal.to_string())?;
         let own = status.member;
-        let led = |metrics: &RaftMetrics<TypeConfig>| {
+        let has_new_leader = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.current_leader.is_some_and(|leader| leader != own)
         };
-        let moved = self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(led, "another leader").await;
+        let moved =
+            self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(has_new_leader, "another leader").await;
         match moved.ok().and_then(|metrics| metrics.current_leader) {
-            Some(leader) if leader == to || wanted.is_none() => Ok(leader),
+            Some(leader) if leader == to || target.is_none() => Ok(leader),
             Some(leader) => Err(format!("manager {leader} became the leader, not {to}")),
             None => Err(format!("manager {to} did not become the leader in time")),
         }
     }
 
-    /// Waits until `is` returns `true` for Raft's status. Returns `false` if that takes longer than
-    /// `within`.
-    pub async fn wait_status(&self, within: Duration, is: impl Fn(&RaftStatus) -> bool) -> bool {
-        timeout(within, self.until_status(is)).await.is_ok()
+    /// Waits until `predicate` returns `true` for Raft's status. Returns `false` if that takes
+    /// longer than `within`.
+    pub async fn wait_status(
+        &self,
+        within: Duration,
+        predicate: impl Fn(&RaftStatus) -> bool,
+    ) -> bool {
+        timeout(within, self.until_status(predicate)).await.is_ok()
     }
 
-    /// Waits until `is` returns `true` for Raft's status. If Raft stops first, this function never
-    /// returns.
-    pub async fn until_status(&self, is: impl Fn(&RaftStatus) -> bool) {
+    /// Waits until `predicate` returns `true` for Raft's status. If Raft stops first, this function
+    /// never returns.
+    pub async fn until_status(&self, predicate: impl Fn(&RaftStatus) -> bool) {
         let mut metrics = self.raft.metrics();
-        while !is(&status(&metrics.borrow_and_update())) {
+        while !predicate(&status(&metrics.borrow_and_update())) {
             if metrics.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Waits until this manager has no vote and `is` returns `true` for the state. If Raft stops
+    /// Waits until this manager has no vote and `predicate` returns `true` for the state. If Raft stops
     /// first, this function never returns.
-    pub async fn until_without_vote(&self, is: impl Fn(&State) -> bool) {
+    pub async fn until_without_vote(&self, predicate: impl Fn(&State) -> bool) {
         let own = self.identity().member;
         // Do not wait for `raft.metrics()` here, because they change with each tick of Raft's
         // clock.
@@ -565,7 +569,7 @@ impl RaftHandle {
             let votes =
                 server.borrow_and_update().membership_config.voter_ids().any(|id| id == own);
             applied.mark_unchanged();
-            if !votes && self.read(&is) {
+            if !votes && self.read(&predicate) {
                 return;
             }
             let stopped = tokio::select! {
@@ -584,7 +588,6 @@ impl RaftHandle {
         self.status().members.values().any(|(peer, votes)| *votes && peer.name == name)
     }
 
-    /// Raft's status on this manager.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         let mut status = status(&self.raft.metrics().borrow_watched());
@@ -673,14 +676,14 @@ impl RaftHandle {
 struct LeaderRetry {
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     leader: Option<u64>,
-    until: Instant,
+    deadline: Instant,
 }
 
 impl LeaderRetry {
     /// Waits a moment for another leader. After that, the caller may also try the same leader
     /// again. Returns `false` when the caller has to give up.
-    async fn once_more(&mut self) -> bool {
-        if Instant::now() >= self.until {
+    async fn wait_for_retry(&mut self) -> bool {
+        if Instant::now() >= self.deadline {
             return false;
         }
         let another = self.metrics.wait_until(|now| now.current_leader != self.leader);
@@ -693,18 +696,18 @@ impl LeaderRetry {
 
 /// A random number that identifies one proposal. It is never 0, because 0 means that no manager
 /// looks for the result.
-fn fresh_proposal() -> Result<u64, ProposeError> {
+fn new_proposal_id() -> Result<u64, ProposeError> {
     let mut bytes = [0; 8];
-    let filled = getrandom::fill(&mut bytes);
-    filled.map_err(|error| ProposeError::Stopped { reason: error.to_string() })?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| ProposeError::Stopped { reason: error.to_string() })?;
     Ok(u64::from_le_bytes(bytes).max(1))
 }
 
-fn unknown(why: &str) -> ProposeError {
-    ProposeError::Unknown { why: why.to_owned() }
+fn unknown(reason: &str) -> ProposeError {
+    ProposeError::Unknown { reason: reason.to_owned() }
 }
 
-fn changed() -> ProposeError {
+fn leadership_changed() -> ProposeError {
     unknown("leadership changed while the command ran")
 }
 

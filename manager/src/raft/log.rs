@@ -28,7 +28,6 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// The log in `store`.
     #[must_use]
     pub fn new(store: Arc<Store>) -> Self {
         Self { store, leaders: Counter::default(), check: None }
@@ -88,7 +87,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(start..end, READ_BYTES)
     }
 
-    /// Reads the entries piece by piece, so that a long range is never in memory as a whole.
+    /// Reads the entries in batches, so that a long range is never in memory as a whole.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -96,7 +95,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let piece = |(log, range): (Self, Range<u64>)| async move {
+        let read_batch = |(log, range): (Self, Range<u64>)| async move {
             if range.is_empty() {
                 return Ok(None);
             }
@@ -108,8 +107,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 (log, rest),
             )))
         };
-        let pieces = futures::stream::try_unfold((self.clone(), bounds(&range)), piece);
-        Box::pin(futures::TryStreamExt::try_flatten(pieces))
+        let batches = futures::stream::try_unfold((self.clone(), bounds(&range)), read_batch);
+        Box::pin(futures::TryStreamExt::try_flatten(batches))
     }
 }
 
@@ -158,11 +157,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let row = |entry: Entry| LogRow {
-            position: position(&entry.log_id),
-            data: entry_bytes(&entry).into(),
-        };
-        let rows = entries.into_iter().map(row).collect();
+        let rows = entries
+            .into_iter()
+            .map(|entry| LogRow {
+                position: position(&entry.log_id),
+                data: entry_bytes(&entry).into(),
+            })
+            .collect();
         let done = Box::new(|result: Result<(), StoreError>| {
             callback.io_completed(result.map_err(io::Error::from));
         });
@@ -172,7 +173,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let last = last_log_id.map(|id| id.index);
-        self.check.as_ref().map_or(Ok(()), |check| check.allow_cut(last.unwrap_or(0)))?;
+        if let Some(check) = &self.check {
+            check.allow_cut(last.unwrap_or(0))?;
+        }
         Ok(on_disk(|done| self.store.truncate_after(last, done)).await?)
     }
 

@@ -29,11 +29,11 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// After this many entries at the latest, the store notes on disk that they were applied. After a
-/// crash, the audit can compare only a limited number of entries with its lines.
-const NOTED_EVERY: u64 = 4096;
+/// After this many entries at the latest, the store records on disk that they were applied. After a
+/// crash, the audit log can compare only a limited number of entries with its lines.
+const FLUSH_APPLIED_EVERY: u64 = 4096;
 /// At most this many entries are applied together. The first one's caller waits for all of them.
-const AT_ONCE: usize = 32;
+const MAX_APPLY_BATCH: usize = 32;
 
 /// The replicated state on this manager.
 pub struct StateMachine {
@@ -70,17 +70,20 @@ impl StateMachine {
         let rows = rows.into_inner();
         let mut state = State::from_rows(index_of(&meta), rows);
         if let Some(last) = store.applied() {
-            each(&store, next(&meta)..=last, |entry| drop(advance(&mut state, &mut meta, &entry)))?;
+            for_each_entry(&store, next_index(&meta)..=last, |entry| {
+                drop(apply_entry(&mut state, &mut meta, &entry))
+            })?;
         }
         let mut machine =
             Self { store, live: SharedState::new(state, observer), digests: RowDigests::default() };
-        machine.begin_at(meta);
+        machine.reset_to(meta);
         give_back_free_memory();
         Ok(machine)
     }
 
-    /// Applies entries, each with whether a caller on this manager waits for its response. The audit
-    /// gets all records at once, before a subscriber or a snapshot learns of these entries.
+    /// Applies entries, each with whether a caller on this manager waits for its response. The
+    /// audit log gets all records at once, before a subscriber or a snapshot learns of these
+    /// entries.
     pub(super) fn apply_all(&mut self, entries: &[(Entry, bool)]) -> Vec<EntryResult> {
         let mut tip = self.live.tip();
         let mut records = Vec::new();
@@ -88,22 +91,25 @@ impl StateMachine {
         let mut change = StateChange { only_secrets: true, ..StateChange::default() };
         for (entry, _) in entries {
             let index = entry.index();
-            let envelope = command_in(entry).map(|it| &it.envelope);
-            let draft = envelope.and_then(|it| Draft::begin(&self.live.state(), index, it));
-            let response = self.live.change(|state| advance(state, &mut tip.meta, entry));
+            let envelope = command_in(entry).map(|command| &command.envelope);
+            let draft =
+                envelope.and_then(|envelope| Draft::begin(&self.live.state(), index, envelope));
+            let response = self.live.change(|state| apply_entry(state, &mut tip.meta, entry));
             if let (Some(envelope), Some(draft), Some(result)) = (envelope, draft, &response) {
                 records.push(draft.finish(&self.live.state(), &envelope.command, result));
             }
             if let Some(Ok(CommandEffects { rows, nodes, .. })) = &response {
                 self.digests.update(&self.live.state(), rows.iter().copied());
-                tip.changed.iter_mut().for_each(|changed| changed.extend(rows));
+                if let Some(changed) = &mut tip.changed {
+                    changed.extend(rows);
+                }
                 Arc::make_mut(&mut change.nodes).extend(nodes);
-                let is_caller = |key: &_| matches!(key, RowKey::Operator(_) | RowKey::Member(_));
-                let is_secret = |key: &_| {
-                    matches!(key, RowKey::Secret(_) | RowKey::Version(..) | RowKey::Rollout(_))
-                };
-                change.callers |= rows.iter().any(is_caller);
-                change.only_secrets &= !rows.is_empty() && rows.iter().all(is_secret);
+                change.callers |=
+                    rows.iter().any(|key| matches!(key, RowKey::Operator(_) | RowKey::Member(_)));
+                change.only_secrets &= !rows.is_empty()
+                    && rows.iter().all(|key| {
+                        matches!(key, RowKey::Secret(_) | RowKey::Version(..) | RowKey::Rollout(_))
+                    });
             } else {
                 change.only_secrets = false;
             }
@@ -115,8 +121,12 @@ impl StateMachine {
         change.index = index_of(&tip.meta);
         drop(tip);
         for ((entry, awaited), response) in entries.iter().zip(&responses) {
-            let proposal = command_in(entry).map(|it| it.proposal).filter(|n| !awaited && *n != 0);
-            let outcome = proposal.and_then(|proposal| Some((proposal, response.clone()?)));
+            let outcome = match (command_in(entry), response) {
+                (Some(command), Some(result)) if !awaited && command.proposal != 0 => {
+                    Some((command.proposal, result.clone()))
+                }
+                _ => None,
+            };
             self.live.outcomes().applied(position(&entry.log_id), outcome);
         }
         self.live.announce(change);
@@ -126,22 +136,24 @@ impl StateMachine {
     /// Applies the entries of the log up to index `last`, except those that the state already has.
     /// The caller may include uncommitted entries only if no other manager can still discard them.
     pub(super) fn replay(&mut self, last: u64) -> io::Result<()> {
-        let first = next(&self.live.tip().meta);
-        each(&self.store.clone(), first..=last, |entry| drop(self.apply_all(&[(entry, false)])))
+        let first = next_index(&self.live.tip().meta);
+        for_each_entry(&self.store.clone(), first..=last, |entry| {
+            drop(self.apply_all(&[(entry, false)]))
+        })
     }
 
     /// What `entry` would do after all entries of the log. It is tried on a copy of the state.
     pub(super) fn judge(&self, entry: &Entry) -> io::Result<EntryResult> {
         let mut meta = self.live.tip().meta.clone();
         let mut state = self.live.state().clone();
-        each(&self.store, next(&meta)..=u64::MAX, |old| {
-            drop(advance(&mut state, &mut meta, &old))
+        for_each_entry(&self.store, next_index(&meta)..=u64::MAX, |old| {
+            drop(apply_entry(&mut state, &mut meta, &old))
         })?;
-        Ok(advance(&mut state, &mut meta, entry))
+        Ok(apply_entry(&mut state, &mut meta, entry))
     }
 
-    /// Takes note of a state whose rows are all new.
-    fn begin_at(&mut self, meta: SnapshotMeta) {
+    /// Resets the tip and the digests after the whole state was replaced.
+    fn reset_to(&mut self, meta: SnapshotMeta) {
         let mut tip = self.live.tip();
         let state = self.live.state();
         self.digests = RowDigests::default();
@@ -157,7 +169,7 @@ fn command_in(entry: &Entry) -> Option<&LogCommand> {
     if let EntryPayload::Normal(command) = &entry.payload { Some(command) } else { None }
 }
 
-fn advance(state: &mut State, meta: &mut SnapshotMeta, entry: &Entry) -> EntryResult {
+fn apply_entry(state: &mut State, meta: &mut SnapshotMeta, entry: &Entry) -> EntryResult {
     let id = entry.log_id;
     meta.last_log_id = Some(id);
     match &entry.payload {
@@ -175,15 +187,15 @@ pub(super) fn index_of(meta: &SnapshotMeta) -> u64 {
     meta.last_log_id.map_or(0, |id| id.index)
 }
 
-fn next(meta: &SnapshotMeta) -> u64 {
+fn next_index(meta: &SnapshotMeta) -> u64 {
     meta.last_log_id.map_or(0, |last| last.index + 1)
 }
 
-/// Calls `take` for each entry in a range, and reads the log piece by piece.
-fn each(
+/// Calls `visit` for each entry in a range, and reads the log in batches.
+fn for_each_entry(
     store: &Arc<Store>,
     range: RangeInclusive<u64>,
-    mut take: impl FnMut(Entry),
+    mut visit: impl FnMut(Entry),
 ) -> io::Result<()> {
     let log = LogStore::new(store.clone());
     let mut next = *range.start();
@@ -192,7 +204,7 @@ fn each(
         let entries = log.entries(next..end, READ_BYTES)?;
         let Some(last) = entries.last() else { return Ok(()) };
         next = last.log_id.index + 1;
-        entries.into_iter().for_each(&mut take);
+        entries.into_iter().for_each(&mut visit);
     }
 }
 
@@ -209,18 +221,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut batches = entries.try_ready_chunks(AT_ONCE);
+        let mut batches = entries.try_ready_chunks(MAX_APPLY_BATCH);
         while let Some(batch) = batches.try_next().await.map_err(|failed| failed.1)? {
-            let (entries, responders): (Vec<_>, Vec<_>) =
-                batch.into_iter().map(|(entry, to)| ((entry, to.is_some()), to)).unzip();
+            let (entries, responders): (Vec<_>, Vec<_>) = batch
+                .into_iter()
+                .map(|(entry, responder)| ((entry, responder.is_some()), responder))
+                .unzip();
             let responses = self.apply_all(&entries);
             self.store.save_applied(*self.live.applied().borrow());
-            if entries.iter().any(|(entry, _)| (entry.index() + 1).is_multiple_of(NOTED_EVERY)) {
+            if entries
+                .iter()
+                .any(|(entry, _)| (entry.index() + 1).is_multiple_of(FLUSH_APPLIED_EVERY))
+            {
                 self.store.flush(Box::new(drop));
             }
-            let awaited =
-                responders.into_iter().zip(responses).filter_map(|(to, it)| Some((to?, it)));
-            awaited.for_each(|(responder, response)| responder.send(response));
+            for (responder, response) in responders.into_iter().zip(responses) {
+                if let Some(responder) = responder {
+                    responder.send(response);
+                }
+            }
         }
         Ok(())
     }
@@ -239,12 +258,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let _alone = self.live.lock_for_scan().await;
+        let _scan_lock = self.live.lock_for_scan().await;
         let rows = snapshot.into_rows()?;
         let from = index_of(&self.live.tip().meta) + 1;
         let index = index_of(meta);
-        // The audit learns of each change before the store does. If the manager crashes between the
-        // two, the audit may get a line twice, but no line is missing.
+        // The audit log learns of each change before the store does. If the manager crashes between
+        // the two, the audit log may get a line twice, but no line is missing.
         if from <= index {
             self.live.observe(LogEvent::Skipped { from, to: index });
         }
@@ -256,7 +275,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             nodes
         });
         *self.live.outcomes() = ProposalOutcomes::since(index);
-        self.begin_at(meta.clone());
+        self.reset_to(meta.clone());
         self.live.announce(StateChange {
             index,
             nodes: nodes.into(),

@@ -14,8 +14,8 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::time::Duration;
 
-/// A learner (a member without a vote) counts as caught up if it lacks at most this many entries.
-/// It gets the missing entries after it has become a voter.
+/// A learner (a member without a vote) counts as caught up if it is missing at most this many
+/// entries. It gets the missing entries after it has become a voter.
 const CAUGHT_UP_ENTRIES: u64 = 200;
 /// Delay before the next attempt if a step failed, for example because an earlier change is not
 /// committed yet.
@@ -26,14 +26,14 @@ pub async fn keep_membership(replica: RaftHandle) {
     let mut applied = replica.applied();
     let mut metrics = replica.raft().metrics();
     let mut server = replica.raft().server_metrics();
-    let mut known = None;
+    let mut last_seen = None;
     // Raft updates `server` first, and `metrics` a moment later. While `behind` is `true`,
     // `metrics` may be old. Then `status` may be old too, because it is read from `metrics`.
     let mut behind = false;
     loop {
         let now = server.borrow_and_update().clone();
-        behind |= known.as_ref() != Some(&now);
-        known = Some(now);
+        behind |= last_seen.as_ref() != Some(&now);
+        last_seen = Some(now);
         metrics.borrow_and_update();
         applied.borrow_and_update();
         let votes = replica.lock_votes().await;
@@ -43,15 +43,15 @@ pub async fn keep_membership(replica: RaftHandle) {
         } else {
             None
         };
-        // Raft's clock serves heartbeats and elections. A leader without other members needs neither, and
-        // would wake up 25 times a second for nothing.
+        // Raft's clock serves heartbeats and elections. A leader without other members needs
+        // neither, and would wake up 25 times a second for nothing.
         let alone = status.is_leader && status.members.len() == 1 && step.is_none();
         replica.raft().runtime_config().tick(!alone);
         if let Some(step) = step {
-            let done = take(&replica, step).await;
+            let result = apply_step(&replica, step).await;
             drop(votes);
-            if let Err(why) = done {
-                tracing::debug!(why, "cannot change the membership yet");
+            if let Err(reason) = result {
+                tracing::debug!(why = reason, "cannot change the membership yet");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             continue;
@@ -82,31 +82,43 @@ fn members(status: &RaftStatus) -> RaftMembers {
             false => members.learners.insert(*id),
         };
     }
-    let caught_up = |id: &&u64| {
-        let progress = status.others.get(*id);
-        progress.is_some_and(|other| {
-            // An unreachable learner must not get a vote. With one more voter that does not answer,
-            // a majority would be harder to reach.
-            let reached = other.silent.is_some_and(|silent| silent < REACH_TIMEOUT);
-            let near = status.last_log.saturating_sub(other.matched) <= CAUGHT_UP_ENTRIES;
-            other.matched > 0 && near && reached
-        })
-    };
-    members.caught_up = members.learners.iter().filter(caught_up).copied().collect();
-    let silent = |id: &&u64| {
-        let reached = status.others.get(*id).and_then(|other| other.silent);
-        **id != leader && reached.is_none_or(|silent| silent >= REACH_TIMEOUT)
-    };
-    members.unreached = members.voters.iter().filter(silent).copied().collect();
-    let untold = |id: &&u64| status.others[*id].matched < status.membership;
-    members.untold = members.caught_up.iter().filter(untold).copied().collect();
+    members.caught_up =
+        members.learners.iter().copied().filter(|id| is_caught_up(status, *id)).collect();
+    members.unreached = members
+        .voters
+        .iter()
+        .copied()
+        .filter(|id| *id != leader && !is_reachable(status, *id))
+        .collect();
+    members.untold = members
+        .caught_up
+        .iter()
+        .copied()
+        .filter(|id| status.others[id].matched < status.membership)
+        .collect();
     members
 }
 
-async fn take(replica: &RaftHandle, step: MembershipStep) -> Result<(), String> {
+fn is_caught_up(status: &RaftStatus, learner: u64) -> bool {
+    let Some(progress) = status.others.get(&learner) else { return false };
+    let lag = status.last_log.saturating_sub(progress.matched);
+    // An unreachable learner must not get a vote. With one more voter that does not answer, a
+    // majority would be harder to reach.
+    progress.matched > 0 && lag <= CAUGHT_UP_ENTRIES && is_reachable(status, learner)
+}
+
+fn is_reachable(status: &RaftStatus, member: u64) -> bool {
+    status
+        .others
+        .get(&member)
+        .and_then(|progress| progress.silent)
+        .is_some_and(|silent| silent < REACH_TIMEOUT)
+}
+
+async fn apply_step(replica: &RaftHandle, step: MembershipStep) -> Result<(), String> {
     tracing::info!(?step, "changing Raft's membership");
     let raft = replica.raft();
-    let done = match step {
+    let result = match step {
         MembershipStep::HandOver => return replica.hand_over(None).await.map(drop),
         MembershipStep::AddLearner(id) => {
             let peer = replica.read(|state| state.members().get(&id).map(Peer::from));
@@ -115,9 +127,9 @@ async fn take(replica: &RaftHandle, step: MembershipStep) -> Result<(), String> 
         MembershipStep::SetVoters(voters) => {
             raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await
         }
-        MembershipStep::Remove(gone) => {
-            raft.change_membership(ChangeMembers::RemoveNodes(gone), true).await
+        MembershipStep::Remove(removed) => {
+            raft.change_membership(ChangeMembers::RemoveNodes(removed), true).await
         }
     };
-    done.map(drop).map_err(|error| error.to_string())
+    result.map(drop).map_err(|error| error.to_string())
 }

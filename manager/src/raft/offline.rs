@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The snapshot metadata of a state at log position `at`, with `member` as the only member of Raft.
-fn alone(at: LogPosition, member: &Member) -> io::Result<SnapshotMeta> {
+fn single_member_meta(at: LogPosition, member: &Member) -> io::Result<SnapshotMeta> {
     let voters = vec![BTreeSet::from([member.id])];
     let membership = Membership::new(voters, BTreeMap::from([(member.id, Peer::from(member))]));
     let membership = membership.map_err(|e| invalid(format!("membership: {e}")))?;
@@ -32,26 +32,27 @@ fn alone(at: LogPosition, member: &Member) -> io::Result<SnapshotMeta> {
 }
 
 /// Fills the first generation of a store with `state` at log position `at`. `member` becomes the
-/// only member of Raft, and has the secrets `own`.
+/// only member of Raft, and has the secrets `local_secrets`.
 pub(crate) fn fill(
     mut draft: DraftGeneration,
     state: &State,
     at: LogPosition,
     member: &Member,
-    own: Vec<(&str, SecretBytes)>,
+    local_secrets: Vec<(&str, SecretBytes)>,
 ) -> io::Result<PreparedGeneration> {
     for key in state.row_keys_after(None) {
         draft.put(stored(key, state.row(key).as_ref()))?;
     }
     let vote = vote_bytes(&Vote::new(at.term, member.id));
-    Ok(draft.restored(meta_bytes(&alone(at, member)?), at, vote, own)?)
+    Ok(draft.restored(meta_bytes(&single_member_meta(at, member)?), at, vote, local_secrets)?)
 }
 
 /// An existing store and its state, without Raft.
 pub(crate) struct OfflineStore {
     store: Arc<Store>,
     machine: StateMachine,
-    /// How many acknowledged commits the store lacks, as a copy of a running manager's folder does.
+    /// How many acknowledged commits the store is missing, as a copy of a running manager's folder
+    /// does.
     pub(crate) missing: u64,
 }
 
@@ -83,8 +84,8 @@ impl OfflineStore {
     }
 
     /// Reads the replicated state.
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        look(&self.machine.live.state())
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
+        f(&self.machine.live.state())
     }
 
     /// Begins a new cluster with `member` as its only member, and closes the store.
@@ -116,7 +117,7 @@ impl OfflineStore {
         let vote = vote_bytes(&Vote::new(at.term, member.id));
         on_disk(|done| self.store.save_vote(vote, done)).await?;
         let (_, rows) = RowScan::begin(&self.machine.live).await.into_rows();
-        replace(&self.store, rows, &alone(at, member)?).await?;
+        replace(&self.store, rows, &single_member_meta(at, member)?).await?;
         Ok(Ok(()))
     }
 }
@@ -146,7 +147,7 @@ mod tests {
         state
     }
 
-    /// Makes a store of member 1. Its log ends with the commands `tail`, which may not be
+    /// Creates a store of member 1. Its log ends with the commands `tail`, which may not be
     /// committed.
     async fn with_tail(folder: &Path, kek: &Kek, tail: Vec<keyhole_state::Command>) {
         let identity = StoreIdentity {
@@ -182,7 +183,7 @@ mod tests {
         }
     }
 
-    fn alone_by_force() -> Envelope {
+    fn force_command() -> Envelope {
         envelope(keyhole_state::Command::ForceNewCluster { member: 1 })
     }
 
@@ -190,13 +191,13 @@ mod tests {
     /// begin a cluster, and the command is refused. The uncommitted entries must not be applied,
     /// because other managers may still discard them.
     #[tokio::test]
-    async fn a_refused_beginning_leaves_what_is_not_committed_as_it_was() {
+    async fn a_refused_force_leaves_uncommitted_entries_unapplied() {
         let folder = tempfile::tempdir().unwrap();
         let kek = Kek::create(&folder.path().join("kek")).unwrap();
         let demotion = keyhole_state::Command::DemoteMember { id: 1, voters: [].into() };
         with_tail(folder.path(), &kek, vec![secret(), demotion]).await;
         let offline = open(folder.path(), &kek);
-        let refused = offline.begin(alone_by_force(), &member(1)).await.unwrap();
+        let refused = offline.begin(force_command(), &member(1)).await.unwrap();
         assert_eq!(refused, Err(Rejection::NoKeys { id: 1 }));
         let offline = open(folder.path(), &kek);
         offline.read(|state| {
@@ -208,12 +209,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_beginning_takes_all_that_the_log_has_as_decided() {
+    async fn forcing_a_new_cluster_commits_the_whole_log() {
         let folder = tempfile::tempdir().unwrap();
         let kek = Kek::create(&folder.path().join("kek")).unwrap();
         with_tail(folder.path(), &kek, vec![secret()]).await;
         let offline = open(folder.path(), &kek);
-        offline.begin(alone_by_force(), &member(1)).await.unwrap().unwrap();
+        offline.begin(force_command(), &member(1)).await.unwrap().unwrap();
         let offline = open(folder.path(), &kek);
         offline.read(|state| {
             assert!(state.members().keys().eq(&[1]) && state.secrets().len() == 1);

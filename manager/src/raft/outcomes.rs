@@ -9,7 +9,7 @@ use crate::store::LogPosition;
 use std::collections::{HashMap, VecDeque};
 
 /// How many results are kept. When there are more, the oldest result is forgotten.
-const KEPT: usize = 4096;
+const MAX_RESULTS: usize = 4096;
 
 /// A command that was sent to the leader of a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) enum ProposalFate {
 #[derive(Debug)]
 pub(super) struct ProposalOutcomes {
     /// Index and result of each command, by proposal number.
-    kept: HashMap<u64, (u64, CommandResult)>,
+    results: HashMap<u64, (u64, CommandResult)>,
     /// Index and proposal number of each kept command, oldest first.
     order: VecDeque<(u64, u64)>,
     last: LogPosition,
@@ -52,30 +52,30 @@ pub(super) struct ProposalOutcomes {
 impl ProposalOutcomes {
     /// Starts without results. The results of entries up to `index` cannot be known any more.
     pub(super) fn since(index: u64) -> Self {
-        let kept = HashMap::new();
+        let results = HashMap::new();
         let order = VecDeque::new();
-        Self { kept, order, last: LogPosition::default(), forgotten: index }
+        Self { results, order, last: LogPosition::default(), forgotten: index }
     }
 
     /// Remembers that the entry at `at` was applied. If a call may ask for the result later,
     /// `outcome` has the proposal number and the result.
     pub(super) fn applied(&mut self, at: LogPosition, outcome: Option<(u64, CommandResult)>) {
         self.last = at;
-        let Some((proposal, answer)) = outcome else { return };
-        if self.order.len() == KEPT
+        let Some((proposal, result)) = outcome else { return };
+        if self.order.len() == MAX_RESULTS
             && let Some((index, oldest)) = self.order.pop_front()
         {
-            self.kept.remove(&oldest);
+            self.results.remove(&oldest);
             self.forgotten = index;
         }
-        self.kept.insert(proposal, (at.index, answer));
+        self.results.insert(proposal, (at.index, result));
         self.order.push_back((at.index, proposal));
     }
 
     /// What became of a command, as far as this manager knows now.
     pub(super) fn fate(&self, sent: SentProposal) -> ProposalFate {
-        if let Some((index, answer)) = self.kept.get(&sent.proposal) {
-            return ProposalFate::Applied(*index, answer.clone());
+        if let Some((index, result)) = self.results.get(&sent.proposal) {
+            return ProposalFate::Applied(*index, result.clone());
         }
         match (self.forgotten > sent.after, self.last.term > sent.term) {
             (true, _) => ProposalFate::Forgotten,
@@ -92,7 +92,7 @@ mod tests {
 
     const SENT: SentProposal = SentProposal { proposal: 7, term: 2, after: 10 };
 
-    fn answer() -> CommandResult {
+    fn result() -> CommandResult {
         Err(Rejection::NotInitialised)
     }
 
@@ -104,7 +104,7 @@ mod tests {
     fn a_command_is_pending_until_it_or_a_later_term_is_applied() {
         let mut outcomes = ProposalOutcomes::since(10);
         assert_eq!(outcomes.fate(SENT), ProposalFate::Pending);
-        outcomes.applied(at(2, 11), Some((8, answer())));
+        outcomes.applied(at(2, 11), Some((8, result())));
         outcomes.applied(at(2, 12), None);
         assert_eq!(
             outcomes.fate(SENT),
@@ -112,11 +112,11 @@ mod tests {
             "others of its term say nothing of it"
         );
         let mut found = ProposalOutcomes::since(10);
-        found.applied(at(2, 11), Some((7, answer())));
+        found.applied(at(2, 11), Some((7, result())));
         found.applied(at(3, 12), None);
         assert_eq!(
             found.fate(SENT),
-            ProposalFate::Applied(11, answer()),
+            ProposalFate::Applied(11, result()),
             "also once its term is over"
         );
         outcomes.applied(at(3, 13), None);
@@ -124,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_not_said_to_be_discarded() {
+    fn an_unknown_outcome_is_not_reported_as_discarded() {
         let mut outcomes = ProposalOutcomes::since(11);
         outcomes.applied(at(3, 12), None);
         assert_eq!(outcomes.fate(SENT), ProposalFate::Forgotten, "a snapshot covers 11");
         let mut outcomes = ProposalOutcomes::since(10);
-        for index in 0..=KEPT as u64 {
-            outcomes.applied(at(2, 11 + index), Some((100 + index, answer())));
+        for index in 0..=MAX_RESULTS as u64 {
+            outcomes.applied(at(2, 11 + index), Some((100 + index, result())));
         }
         outcomes.applied(at(3, 9999), None);
         assert_eq!(outcomes.fate(SENT), ProposalFate::Forgotten, "there were too many");

@@ -4,7 +4,7 @@ use openraft::{Config, ConfigError, SnapshotPolicy};
 /// Limits for the size of the log. Tests change them.
 #[derive(Debug, Clone, Copy)]
 pub struct StartOptions {
-    /// For the size of the snapshot, the size of the log at which a new generation begins, in bytes.
+    /// Maps the snapshot's size to the log size that triggers a new generation, both in bytes.
     pub log_limit: fn(u64) -> u64,
     /// How many bytes of old entries a new log keeps, for followers that are a little behind.
     pub keep_log_bytes: u64,
@@ -42,8 +42,9 @@ pub(crate) fn raft_config(cluster: &str) -> Result<Config, ConfigError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         allow_log_reversion: Some(false),
-        // A leader may send entries to its followers before they are on its own disk. So it may
-        // lack these entries after a restart. Therefore it must not lead again without an election.
+        // A leader may send entries to its followers before they are on its own disk. So it may be
+        // missing these entries after a restart. Therefore it must not lead again without an
+        // election.
         enable_leader_restore: Some(false),
         ..Config::default()
     }
@@ -58,7 +59,7 @@ mod tests {
 
     /// `docs/MANAGERS.md` promises these limits under "How far apart they may be".
     #[test]
-    fn heartbeats_and_votes_have_time_for_the_longest_lines() {
+    fn heartbeats_and_votes_tolerate_the_documented_latency() {
         let config = raft_config("c").unwrap();
         let answered = |ttl| RPCOption::new(Duration::from_millis(ttl)).soft_ttl();
         assert_eq!(answered(config.heartbeat_interval), Duration::from_millis(150));

@@ -1,6 +1,7 @@
-//! Makes a leader give way that cannot commit or serve, although its heartbeats are answered (ADR 6).
+//! Makes a leader step down if it cannot commit or serve although its heartbeats succeed (ADR 6).
 //!
-//! Invariant: it gives way only if the others could elect a leader without it, and ever more rarely if that does not help.
+//! Invariant: it steps down only if the others could elect a leader without it, and backs off
+//! exponentially if that does not help.
 
 use std::time::Duration;
 
@@ -11,15 +12,15 @@ use super::handle::RaftHandle;
 use super::status::{REACH_TIMEOUT, RaftStatus};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time enough for the leader's lease to end, and for several rounds of an election.
+/// Time enough for the leader's lease to expire, and for several rounds of an election.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after the first resignation, and the longest one.
-const PAUSES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(960)];
+/// The initial and the maximum delay between two resignations.
+const BACKOFF: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(960)];
 
 /// Runs until Raft stops.
 pub async fn resign_when_stalled(replica: RaftHandle) {
-    let [first, longest] = PAUSES;
-    let mut pause = first;
+    let [min_delay, max_delay] = BACKOFF;
+    let mut delay = min_delay;
     let mut server = replica.raft().server_metrics();
     loop {
         let watching_since = Instant::now();
@@ -36,12 +37,12 @@ pub async fn resign_when_stalled(replica: RaftHandle) {
             }
             sleep(CHECK_INTERVAL).await;
         }
-        if watching_since.elapsed() > longest {
-            pause = first;
+        if watching_since.elapsed() > max_delay {
+            delay = min_delay;
         }
         resign(&replica).await;
-        sleep(pause).await;
-        pause = (pause * 2).min(longest);
+        sleep(delay).await;
+        delay = (delay * 2).min(max_delay);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads all rows of the state while changes go on. A copy of a large state would stop all changes
+//! Reads all rows of the state without blocking changes. A copy of a large state would stop all changes
 //! for a tenth of a second.
 //!
 //! Invariant: the last value that a scan returns for each row is its value at one and the same
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use tokio::sync::OwnedMutexGuard;
 
 /// How many keys are listed at once, and how many changed rows are read while changes wait.
-const AT_ONCE: usize = 256;
+const BATCH_ROWS: usize = 256;
 
 /// The content of a row, or `None` if it was removed.
 pub(super) struct ScannedRow {
@@ -27,31 +27,31 @@ pub(super) struct RowScan {
     after: Option<RowKey>,
     /// How many rows the last round had to read again. `None` in the first round.
     again: Option<usize>,
-    last: Option<std::vec::IntoIter<ScannedRow>>,
-    /// At the end: the position of the rows.
+    final_round: Option<std::vec::IntoIter<ScannedRow>>,
+    /// The log position of the rows. Valid once the scan has finished.
     pub(super) meta: SnapshotMeta,
-    _alone: OwnedMutexGuard<()>,
+    _scan_lock: OwnedMutexGuard<()>,
 }
 
 impl RowScan {
     /// Waits until no other scan runs.
     pub(super) async fn begin(live: &SharedState) -> Self {
-        let _alone = live.lock_for_scan().await;
+        let _scan_lock = live.lock_for_scan().await;
         live.tip().changed = Some(BTreeSet::new());
         Self {
             live: live.clone(),
             keys: Default::default(),
             after: None,
             again: None,
-            last: None,
+            final_round: None,
             meta: Default::default(),
-            _alone,
+            _scan_lock,
         }
     }
 
     /// All rows, each once. They share their values with the state.
     pub(super) fn into_rows(mut self) -> (SnapshotMeta, Vec<Row>) {
-        let mut rows = Vec::with_capacity(self.live.tip().rows + AT_ONCE);
+        let mut rows = Vec::with_capacity(self.live.tip().rows + BATCH_ROWS);
         let mut changed = std::collections::BTreeMap::new();
         for ScannedRow { key, row, again } in &mut self {
             if again { drop(changed.insert(key, row)) } else { rows.extend(row) }
@@ -69,12 +69,14 @@ impl RowScan {
         let mut tip = self.live.tip();
         let changed = Vec::from_iter(tip.changed.take().unwrap_or_default());
         // If rows change faster than they are read, the changes have to wait once.
-        let gains = self.again.replace(changed.len()).is_none_or(|before| changed.len() < before);
-        if gains && changed.len() > AT_ONCE {
+        let is_converging =
+            self.again.replace(changed.len()).is_none_or(|before| changed.len() < before);
+        if is_converging && changed.len() > BATCH_ROWS {
             tip.changed = Some(BTreeSet::new());
             self.keys = changed.into_iter();
         } else {
-            self.last = Some(Vec::from_iter(changed.iter().map(|key| self.read(*key))).into_iter());
+            self.final_round =
+                Some(Vec::from_iter(changed.iter().map(|key| self.read(*key))).into_iter());
             self.meta = tip.meta.clone();
         }
     }
@@ -84,11 +86,11 @@ impl Iterator for RowScan {
     type Item = ScannedRow;
 
     fn next(&mut self) -> Option<ScannedRow> {
-        while self.last.is_none() {
+        while self.final_round.is_none() {
             if self.again.is_none() && self.keys.len() == 0 {
                 let state = self.live.state();
                 self.keys =
-                    Vec::from_iter(state.row_keys_after(self.after).take(AT_ONCE)).into_iter();
+                    Vec::from_iter(state.row_keys_after(self.after).take(BATCH_ROWS)).into_iter();
             }
             self.after = self.keys.next();
             match self.after {
@@ -96,7 +98,7 @@ impl Iterator for RowScan {
                 None => self.next_round(),
             }
         }
-        self.last.as_mut()?.next()
+        self.final_round.as_mut()?.next()
     }
 }
 

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 
-/// What has happened to entries of the Raft log on this manager. The audit gets these events.
+/// What has happened to entries of the Raft log on this manager. The audit log gets these events.
 #[derive(Debug, Clone, Copy)]
 pub enum LogEvent<'a> {
     /// The store was opened, and its state has all entries up to this index. The later entries are
@@ -32,13 +32,13 @@ pub enum LogEvent<'a> {
     },
 }
 
-/// Each manager calls its observer for every event, in the order of the log. After a crash, the
-/// last commands may be reported again, with the same indexes.
+/// Each manager calls its observer forevery event, in the order of the log. After a crash, the last
+/// commands may be reported again, with the same indexes.
 pub type LogObserver = Arc<dyn Fn(LogEvent<'_>) + Send + Sync>;
 
 /// Number of changes that a subscriber may be behind. A subscriber that is further behind misses
 /// changes, and has to read the whole state again.
-const CHANGES: usize = 1024;
+const CHANGE_BUFFER: usize = 1024;
 
 /// Tells subscribers that entries were applied to the state.
 #[derive(Debug, Clone, Default)]
@@ -53,7 +53,7 @@ pub struct StateChange {
     pub only_secrets: bool,
 }
 
-/// The position of the state. The state machine holds the lock of this while it applies entries.
+/// The position of the state. The state machine keeps it locked while it applies entries.
 #[derive(Default)]
 pub(super) struct StateTip {
     pub(super) meta: SnapshotMeta,
@@ -66,10 +66,10 @@ pub(super) struct StateTip {
 /// The replicated state and its subscribers. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct SharedState {
-    inner: Arc<LiveInner>,
+    inner: Arc<Inner>,
 }
 
-struct LiveInner {
+struct Inner {
     state: RwLock<State>,
     changes: broadcast::Sender<StateChange>,
     applied: watch::Sender<u64>,
@@ -79,7 +79,7 @@ struct LiveInner {
     outcomes: Mutex<ProposalOutcomes>,
     digests: Mutex<DigestHistory>,
     tip: Mutex<StateTip>,
-    whole: Arc<tokio::sync::Mutex<()>>,
+    scan_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl SharedState {
@@ -87,9 +87,9 @@ impl SharedState {
         observer(LogEvent::Opened(state.index()));
         let applied = watch::channel(state.index()).0;
         let outcomes = Mutex::new(ProposalOutcomes::since(state.index()));
-        let changes = broadcast::channel(CHANGES).0;
+        let changes = broadcast::channel(CHANGE_BUFFER).0;
         Self {
-            inner: Arc::new(LiveInner {
+            inner: Arc::new(Inner {
                 state: RwLock::new(state),
                 changes,
                 applied,
@@ -97,7 +97,7 @@ impl SharedState {
                 outcomes,
                 digests: Mutex::default(),
                 tip: Mutex::default(),
-                whole: Arc::default(),
+                scan_lock: Arc::default(),
             }),
         }
     }
@@ -112,7 +112,7 @@ impl SharedState {
 
     /// Waits until nobody else scans or replaces the whole state.
     pub(super) async fn lock_for_scan(&self) -> OwnedMutexGuard<()> {
-        self.inner.whole.clone().lock_owned().await
+        self.inner.scan_lock.clone().lock_owned().await
     }
 
     pub(crate) fn changes(&self) -> broadcast::Receiver<StateChange> {

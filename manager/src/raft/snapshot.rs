@@ -77,15 +77,19 @@ impl SnapshotData {
         }
     }
 
-    /// Whether the state in this snapshot cannot follow from `state`. Each manager reports the end of
-    /// its audit again and again, and the number of its last line only rises.
+    /// Whether this snapshot cannot be a successor of `state`. Each manager periodically commits the
+    /// head of its audit log, whose sequence number only grows.
     pub(super) fn lacks_reports_of(&self, state: &State) -> bool {
         let Self::Rows(rows) = self else { return false };
-        let Some(Row::Cluster(now)) = rows.iter().find(|row| row.key() == RowKey::Cluster) else {
+        let Some(Row::Cluster(cluster)) = rows.iter().find(|row| row.key() == RowKey::Cluster)
+        else {
             return false;
         };
         let last = |heads: &[AuditHead]| heads.last().map_or(0, |head| head.seq);
-        now.audit_heads.iter().any(|(member, heads)| last(heads) < last(state.audit_heads(*member)))
+        cluster
+            .audit_heads
+            .iter()
+            .any(|(member, heads)| last(heads) < last(state.audit_heads(*member)))
     }
 
     /// All rows, decoded. It is an error if a row is not valid.
@@ -94,7 +98,7 @@ impl SnapshotData {
         match self {
             Self::Rows(all) => rows = all,
             Self::Own(file) => file.for_each(|_, value| {
-                rows.push(checked(v1::Row::decode(value)?)?);
+                rows.push(decode_state_row(v1::Row::decode(value)?)?);
                 Ok(true)
             })?,
         }
@@ -102,7 +106,7 @@ impl SnapshotData {
     }
 }
 
-fn checked(record: v1::Row) -> io::Result<Row> {
+fn decode_state_row(record: v1::Row) -> io::Result<Row> {
     decode_row(record).map_err(|error| error.of("state row"))
 }
 
@@ -121,7 +125,7 @@ impl SnapshotInput {
             (Some(Chunk::Header(header)), None) => self.header = Some(header),
             (Some(Chunk::Rows(batch)), Some(_)) => {
                 for record in batch.rows {
-                    self.rows.push(checked(record)?);
+                    self.rows.push(decode_state_row(record)?);
                 }
             }
             _ => return Err(invalid("a snapshot's chunks are out of order".to_owned())),

@@ -7,18 +7,16 @@ use std::time::Duration;
 
 use openraft::{Instant as _, RaftMetrics};
 
-use super::types::{LogId, Peer, TypeConfig};
+use super::types::{Peer, TypeConfig};
 
 /// Raft's status on this manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The Raft id of this manager.
     pub member: u64,
-    /// The current term.
     pub term: u64,
     /// The leader, if one is known.
     pub leader: Option<u64>,
-    /// Whether this manager leads.
     pub is_leader: bool,
     /// Index of the last entry in the log.
     pub last_log: u64,
@@ -34,7 +32,7 @@ pub struct RaftStatus {
     /// The managers whose votes certainly count. While a change of the voters is not completely
     /// committed, these are the old voters.
     pub voters: BTreeSet<u64>,
-    /// Whether a change of the voters has begun but not ended.
+    /// Whether the membership is in joint consensus.
     pub joint: bool,
     /// On the leader: the progress of each other member.
     pub others: BTreeMap<u64, FollowerProgress>,
@@ -51,15 +49,15 @@ pub struct FollowerProgress {
     /// Whether the member's disk has lost entries that the member had acknowledged. Such a member
     /// gets no more entries, and has to join again.
     pub went_back: bool,
-    /// Why the member does not answer. Empty if it does, or if the reason is not known.
+    /// Why the member does not answer. Empty if it does, or if the reason is unknown.
     pub failure: String,
     /// How long ago the first call to the member failed after its last answer. `None` if it answers.
     pub failing: Option<Duration>,
-    /// Why the member is of no use, although it answers heartbeats.
+    /// Why the member is unusable, although it answers heartbeats.
     pub stall: Option<Stall>,
 }
 
-/// Why a follower that answers heartbeats is of no use.
+/// Why a follower that answers heartbeats is unusable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stall {
     /// Log entries or snapshots do not reach it.
@@ -104,27 +102,27 @@ pub(super) fn status(metrics: &RaftMetrics<TypeConfig>) -> RaftStatus {
             .collect(),
         voters: agreed.cloned().unwrap_or_default(),
         joint: membership.get_joint_config().len() > 1,
-        others: others(metrics),
+        others: follower_progress(metrics),
     }
 }
 
-fn others(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, FollowerProgress> {
-    let heard = metrics.heartbeat.iter().flatten();
-    let heard: BTreeMap<u64, Duration> =
-        heard.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect();
-    let replication = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
-    let progress = |(id, matched): (&u64, &Option<LogId>)| {
-        let matched = matched.as_ref().map_or(0, |matched| matched.index);
-        (
-            *id,
-            FollowerProgress {
-                matched,
-                silent: heard.get(id).copied(),
-                ..FollowerProgress::default()
-            },
-        )
-    };
-    replication.map(progress).collect()
+fn follower_progress(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, FollowerProgress> {
+    let since_contact: BTreeMap<u64, Duration> = metrics
+        .heartbeat
+        .iter()
+        .flatten()
+        .filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed())))
+        .collect();
+    let mut followers = BTreeMap::new();
+    for (id, matched) in metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id) {
+        let progress = FollowerProgress {
+            matched: matched.as_ref().map_or(0, |matched| matched.index),
+            silent: since_contact.get(id).copied(),
+            ..FollowerProgress::default()
+        };
+        followers.insert(*id, progress);
+    }
+    followers
 }
 
 #[cfg(test)]
@@ -142,8 +140,8 @@ mod tests {
         let two = BTreeSet::from([1, 2]);
         let three = BTreeSet::from([1, 2, 3]);
         let membership = |index, sets: Vec<BTreeSet<u64>>| {
-            let peers = three.iter().map(|id| (*id, Peer::default()));
-            let peers: BTreeMap<u64, Peer> = peers.collect();
+            let peers: BTreeMap<u64, Peer> =
+                three.iter().map(|id| (*id, Peer::default())).collect();
             let membership = Membership::new(sets, peers).expect("all are known");
             let at = log_id(LogPosition { term: 1, index });
             Arc::new(StoredMembership::new(Some(at), membership))
