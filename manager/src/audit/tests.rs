@@ -1,4 +1,4 @@
-//! Tests of the audit with files that are intact, full, incomplete or changed.
+//! Tests of the audit log with files that are intact, full, incomplete or changed.
 
 mod old_files;
 
@@ -21,11 +21,11 @@ fn record(index: u64) -> Event {
     }
 }
 
-fn stranger() -> Actor {
+fn unauthenticated() -> Actor {
     Actor::Joiner { address: "unknown".into() }
 }
 
-/// Opens the audit of manager "m" in a folder.
+/// Opens the audit log of manager "m" in a folder.
 fn opened(folder: &Path) -> AuditLog {
     opened_with(folder, &small())
 }
@@ -40,9 +40,9 @@ fn small() -> AuditConfig {
     AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() }
 }
 
-fn begin(audit: &AuditLog, noted: ChainHead) {
+fn begin(audit: &AuditLog, checkpoint: ChainHead) {
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
-    audit.begin(StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 }, noted);
+    audit.begin(StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 }, checkpoint);
 }
 
 /// All lines except those about the files themselves.
@@ -55,16 +55,16 @@ fn lines(folder: &Path) -> Vec<serde_json::Value> {
 }
 
 /// Verifies the files. Returns the problems and the notes, each as `file:line: what`.
-fn verified(folder: &Path, noted: &[Checkpoint]) -> (Vec<String>, Vec<String>) {
-    verified_with(folder, noted, |_| {})
+fn verified(folder: &Path, checkpoints: &[Checkpoint]) -> (Vec<String>, Vec<String>) {
+    verified_with(folder, checkpoints, |_| {})
 }
 
 fn verified_with(
     folder: &Path,
-    noted: &[Checkpoint],
+    checkpoints: &[Checkpoint],
     set: fn(&mut Verifier),
 ) -> (Vec<String>, Vec<String>) {
-    let mut verifier = Verifier::new(Some([("m".to_owned(), noted.to_vec())].into()), true);
+    let mut verifier = Verifier::new(Some([("m".to_owned(), checkpoints.to_vec())].into()), true);
     set(&mut verifier);
     for (_, path) in files(folder).unwrap() {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
@@ -77,9 +77,9 @@ fn verified_with(
     (texts(report.problems), texts(report.notes))
 }
 
-const WHOLE: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
+const INTACT: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
-fn noted(audit: &AuditLog) -> Checkpoint {
+fn checkpoint(audit: &AuditLog) -> Checkpoint {
     audit.tend();
     Checkpoint { head: audit.synced(), at: 1_790_000_000_000_000_000 }
 }
@@ -91,7 +91,7 @@ fn a_replayed_change_has_one_line() {
     let audit = opened(&path);
     audit.applied([&record(5)]);
     audit.applied([&record(5)]);
-    audit.refused(&stranger(), "secret.rm", "no");
+    audit.refused(&unauthenticated(), "secret.rm", "no");
     drop(audit);
     let audit = opened(&path);
     audit.resume_after(4);
@@ -115,7 +115,7 @@ fn a_replayed_change_has_one_line() {
 /// An operator may move the file away while the manager runs. New lines must not go to the file
 /// that was moved.
 #[test]
-fn an_audit_whose_file_was_moved_away_goes_on_in_the_next() {
+fn logging_continues_in_a_new_file_after_a_move() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.applied([&record(5)]);
@@ -128,23 +128,23 @@ fn an_audit_whose_file_was_moved_away_goes_on_in_the_next() {
     assert_eq!(fs::read_to_string(&second).unwrap().lines().count(), 3);
     fs::remove_file(&second).unwrap();
     audit.applied([&record(8)]);
-    let (problems, _) = verified(folder.path(), &[noted(&audit)]);
+    let (problems, _) = verified(folder.path(), &[checkpoint(&audit)]);
     assert!(problems.len() == 1 && problems[0].contains("audit-000002.jsonl are not there"));
 }
 
-/// A problem in a file stays there for ever. So operators may later check only the newer files. The
+/// A problem in a file stays there forever. So operators may later check only the newer files. The
 /// check must still tell them if lines are missing at the end.
 #[test]
-fn named_files_that_end_before_what_was_noted_say_so() {
+fn selected_files_that_end_before_a_checkpoint_get_a_note() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.applied([&record(5)]);
     let file = folder.path().join(file::file_name(1));
     let before = fs::read(&file).unwrap();
     audit.applied([&record(6)]);
-    let noted = noted(&audit);
+    let checkpoint = checkpoint(&audit);
     let verify = |bytes: &[u8]| {
-        let mut verifier = Verifier::new(Some([("m".to_owned(), vec![noted])].into()), false);
+        let mut verifier = Verifier::new(Some([("m".to_owned(), vec![checkpoint])].into()), false);
         verifier.file("copy", bytes).unwrap();
         verifier.finish()
     };
@@ -155,7 +155,7 @@ fn named_files_that_end_before_what_was_noted_say_so() {
 
 /// A newer version of keyhole wrote the file, and then the operator went back to this version.
 #[test]
-fn a_file_of_a_newer_format_is_not_judged_and_is_followed_by_one_of_its_own() {
+fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.applied([&record(5)]);
@@ -166,7 +166,10 @@ fn a_file_of_a_newer_format_is_not_judged_and_is_followed_by_one_of_its_own() {
     let before = text.replacen(",\"format\":1", "", 1);
     fs::write(&first, &before).unwrap();
     let (problems, _) = verified(folder.path(), &[]);
-    assert!(problems.iter().all(|it| !it.contains("format")), "none is the first: {problems:?}");
+    assert!(
+        problems.iter().all(|problem| !problem.contains("format")),
+        "none is the first: {problems:?}"
+    );
     let newer = text.replacen("\"format\":1", "\"format\":2", 1) + "what only it can read\n";
     fs::write(&first, &newer).unwrap();
     let audit = opened(folder.path());
@@ -179,8 +182,8 @@ fn a_file_of_a_newer_format_is_not_judged_and_is_followed_by_one_of_its_own() {
     assert_eq!(second.lines().count(), 2, "the file's and one change's: {second}");
     let (problems, notes) = verified(folder.path(), &[]);
     assert_eq!((problems.len(), notes.len()), (1, 0), "{problems:?}");
-    let said = "audit-000001.jsonl:1: it is of format 2, and this keyhole";
-    assert!(problems[0].starts_with(said) && problems[0].contains("formats up to 1"));
+    let message = "audit-000001.jsonl:1: it is of format 2, and this keyhole";
+    assert!(problems[0].starts_with(message) && problems[0].contains("formats up to 1"));
 }
 
 #[test]
@@ -188,8 +191,8 @@ fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.applied([&record(5)]);
-    // The store lost the changes 4 and 5 in a crash, so the snapshot has them again. The audit has
-    // already handled both, so its new line begins with change 6.
+    // The store lost the changes 4 and 5 in a crash, so the snapshot has them again. The audit log
+    // has already handled both, so its new line begins with change 6.
     audit.skipped(4, 9);
     audit.skipped(4, 5);
     audit.applied([&record(12)]);
@@ -199,7 +202,7 @@ fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
         (&lines[1]["snapshot"]["from"], &lines[1]["snapshot"]["to"]),
         (&6.into(), &9.into())
     );
-    let (problems, notes) = verified(folder.path(), &[noted(&audit)]);
+    let (problems, notes) = verified(folder.path(), &[checkpoint(&audit)]);
     assert!(problems.is_empty(), "{problems:?}");
     assert_eq!(notes.len(), 1, "{notes:?}");
     assert!(notes[0].contains("jsonl:3: the changes of index 6 to 9 came in a snap"), "{notes:?}");
@@ -221,7 +224,7 @@ fn a_torn_last_line_does_not_swallow_the_next() {
     assert_eq!(text.lines().count(), 5, "file, 5, piece, about the piece, 6: {text}");
     let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     assert_eq!((&last["index"], &last["seq"]), (&6.into(), &4.into()));
-    let (problems, notes) = verified(folder.path(), &[noted(&audit)]);
+    let (problems, notes) = verified(folder.path(), &[checkpoint(&audit)]);
     assert!(problems.is_empty(), "{problems:?}");
     assert!(notes.len() == 1 && notes[0].contains("jsonl:3: a piece of a line"), "{notes:?}");
     // The next line has the hash of the piece, so a change of the piece is found.
@@ -238,51 +241,51 @@ fn floods_of_refusals_are_counted_not_written() {
     // The rate limit must not allow more lines during the test, however slow this machine is.
     audit.lock().strangers.filled = Instant::now() + Duration::from_secs(3600);
     for _ in 0..1000 {
-        audit.refused(&stranger(), "secret.rm", "no");
+        audit.refused(&unauthenticated(), "secret.rm", "no");
     }
     assert_eq!(audit.refusals(), 1000);
     let written = lines(folder.path()).len();
     assert_eq!(written, BURST as usize);
-    let told = |lines: &[serde_json::Value]| -> u64 {
-        let of = |line: &serde_json::Value| {
+    let total = |lines: &[serde_json::Value]| -> u64 {
+        let count = |line: &serde_json::Value| {
             let count = line["refused"]["suppressed"].as_u64().map(|count| count + 1);
             count.or(line["suppressed"].as_u64()).unwrap()
         };
-        lines.iter().map(of).sum()
+        lines.iter().map(count).sum()
     };
-    assert_eq!(told(&lines(folder.path())), u64::from(BURST));
+    assert_eq!(total(&lines(folder.path())), u64::from(BURST));
     audit.tend();
     audit.tend();
     let lines = lines(folder.path());
-    assert_eq!((lines.len(), told(&lines)), (written + 1, 1000), "each is told of once");
+    assert_eq!((lines.len(), total(&lines)), (written + 1, 1000), "each is told of once");
     assert!(lines[written]["suppressed"].is_u64(), "{}", lines[written]);
-    assert_eq!(verified(folder.path(), &[noted(&audit)]), WHOLE);
+    assert_eq!(verified(folder.path(), &[checkpoint(&audit)]), INTACT);
 }
 
 /// The rate limit counts lines, not bytes. So each text has a limit too. Otherwise a caller could
 /// fill the disk with lines of 8 MB, for example with the name of a label.
 #[test]
-fn what_a_caller_has_a_part_in_makes_no_long_line() {
+fn caller_controlled_text_is_truncated() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     let long = "ä\0".repeat(1 << 20);
-    let stranger = Actor::Joiner { address: long.clone() };
-    audit.refused(&stranger, "secret.update", &long);
-    audit.refused(&stranger, "secret.update", &long[..750]);
+    let unauthenticated = Actor::Joiner { address: long.clone() };
+    audit.refused(&unauthenticated, "secret.update", &long);
+    audit.refused(&unauthenticated, "secret.update", &long[..750]);
     let lines = lines(folder.path());
-    let why = |line: usize| lines[line]["refused"]["why"].as_str().unwrap();
-    assert_eq!((why(0).chars().count(), why(1).chars().count()), (501, 500));
-    assert!(lines[0].to_string().len() < 8 << 10 && why(0).ends_with('…'));
+    let reason = |line: usize| lines[line]["refused"]["why"].as_str().unwrap();
+    assert_eq!((reason(0).chars().count(), reason(1).chars().count()), (501, 500));
+    assert!(lines[0].to_string().len() < 8 << 10 && reason(0).ends_with('…'));
 }
 
 #[test]
-fn a_flood_of_strangers_hides_no_refusal_of_somebody() {
+fn an_unauthenticated_flood_does_not_hide_other_refusals() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.lock().strangers.filled = Instant::now() + Duration::from_secs(3600);
-    let stranger = Actor::Joiner { address: "10.0.0.9:4000".into() };
+    let unauthenticated = Actor::Joiner { address: "10.0.0.9:4000".into() };
     for _ in 0..1000 {
-        audit.refused(&stranger, "secret.rm", "no");
+        audit.refused(&unauthenticated, "secret.rm", "no");
     }
     let local = Actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
     audit.refused(&local, "secret.rm", "no");
@@ -332,7 +335,7 @@ fn the_first_refusal_after_a_flood_has_a_line_that_counts_the_others() {
 }
 
 #[test]
-fn a_disk_that_refuses_holds_nothing_up_and_gets_the_lines_later() {
+fn failed_writes_do_not_block_and_are_retried() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     *audit.shared.refusing() = true;
@@ -344,11 +347,11 @@ fn a_disk_that_refuses_holds_nothing_up_and_gets_the_lines_later() {
     assert_eq!(lines(folder.path()).len(), 2);
 }
 
-/// Waits for something that the audit's thread does when nobody waits for it.
+/// Waits for something that the audit log's thread does when nobody waits for it.
 #[track_caller]
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !is_so() {
+    while !condition() {
         assert!(began.elapsed() < Duration::from_secs(30), "waited for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -366,14 +369,14 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     audit.tend();
     audit.go_on_after(ChainHead { seq: 1, hash: [0; 32] });
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
-    until("operators to be told", || audit.waits().is_some());
-    let said = audit.waits().unwrap();
-    assert!(said.contains("audit-000001.jsonl has not answered since 20"), "{said}");
+    wait_until("operators to be told", || audit.waits().is_some());
+    let message = audit.waits().unwrap();
+    assert!(message.contains("audit-000001.jsonl has not answered since 20"), "{message}");
     let lost = audit.close().unwrap_err().to_string();
     assert!(began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit (998) could"), "{lost}");
     drop(hanging);
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
-    until("the disk to answer", || audit.waits().is_none());
+    wait_until("the disk to answer", || audit.waits().is_none());
     audit.tend();
     let found = lines(folder.path());
     let indexes: Vec<_> = found.iter().filter_map(|line| line["index"].as_u64()).collect();
@@ -393,16 +396,16 @@ fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
 }
 
 #[test]
-fn what_a_disk_refuses_to_the_end_is_counted_at_the_close() {
+fn close_reports_the_number_of_unwritten_lines() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.applied([&record(1)]);
     audit.close().unwrap();
     refused(&audit, 2..=WAITING as u64 + 6);
-    let said = audit.close().unwrap_err().to_string();
+    let message = audit.close().unwrap_err().to_string();
     let file = folder.path().join(file::file_name(1));
-    assert!(said.contains(&format!("audit ({}) could", WAITING + 5)), "{said}");
-    assert!(said.contains(&format!("{}: ", file.display())), "{said}");
+    assert!(message.contains(&format!("audit ({}) could", WAITING + 5)), "{message}");
+    assert!(message.contains(&format!("{}: ", file.display())), "{message}");
     *audit.shared.refusing() = false;
     audit.close().unwrap();
     assert_eq!(lines(folder.path()).len(), WAITING + 2, "and one that counts the rest");
@@ -417,7 +420,7 @@ fn lines_that_were_too_many_to_keep_are_counted_in_the_chain() {
     audit.close().unwrap();
     let lines = lines(folder.path());
     assert_eq!((lines.len(), &lines[WAITING]["lost"]), (WAITING + 1, &5.into()));
-    assert_eq!(verified(folder.path(), &[noted(&audit)]), WHOLE);
+    assert_eq!(verified(folder.path(), &[checkpoint(&audit)]), INTACT);
 }
 
 #[test]
@@ -429,22 +432,22 @@ fn a_batch_is_split_where_the_queue_is_full() {
     assert_eq!((audit.waiting_lines(), audit.lost_lines()), (WAITING, 3));
 }
 
-/// Writes an audit of several files, and makes a checkpoint after every tenth change. Returns the
-/// checkpoints.
+/// Writes an audit log of several files, and makes a checkpoint after every tenth change. Returns
+/// the checkpoints.
 fn history(folder: &Path) -> Vec<Checkpoint> {
     let audit = opened(folder);
     let mut heads = Vec::new();
     for index in 1..=60 {
         audit.applied([&record(index)]);
         if index % 10 == 0 {
-            heads.push(noted(&audit));
+            heads.push(checkpoint(&audit));
         }
     }
     heads
 }
 
 #[test]
-fn files_are_chained_and_go_on_after_a_restart() {
+fn the_chain_continues_across_files_and_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let mut heads = history(folder.path());
     let before = files(folder.path()).unwrap().len();
@@ -454,16 +457,16 @@ fn files_are_chained_and_go_on_after_a_restart() {
     for index in 31..=120 {
         audit.applied([&record(index)]);
     }
-    heads.push(noted(&audit));
+    heads.push(checkpoint(&audit));
     assert!(files(folder.path()).unwrap().len() > before);
-    assert_eq!(verified(folder.path(), &heads), WHOLE);
+    assert_eq!(verified(folder.path(), &heads), INTACT);
     assert_eq!(lines(folder.path()).len(), 120);
 }
 
-/// Changes the files of an audit, and then verifies them. The first problem must begin with
+/// Changes the files of an audit log, and then verifies them. The first problem must begin with
 /// `first`.
 #[track_caller]
-fn found(change: impl FnOnce(&Path), first: &str) {
+fn assert_detected(change: impl FnOnce(&Path), first: &str) {
     let folder = tempfile::tempdir().unwrap();
     let heads = history(folder.path());
     change(folder.path());
@@ -480,15 +483,15 @@ fn edit(folder: &Path, file: u32, change: impl FnOnce(&mut Vec<String>)) {
 }
 
 #[test]
-fn whatever_is_done_to_the_files_is_found_and_named() {
+fn tampering_is_detected_and_located() {
     let change = |lines: &mut Vec<String>, at: usize| {
         lines[at] = lines[at].replace("secret.create", "secret.rotate");
     };
-    found(|f| edit(f, 2, |l| change(l, 4)), "audit-000002.jsonl:5: it was changed");
-    found(|f| edit(f, 1, |l| change(l, 1)), "audit-000001.jsonl:2: it was changed");
+    assert_detected(|f| edit(f, 2, |l| change(l, 4)), "audit-000002.jsonl:5: it was changed");
+    assert_detected(|f| edit(f, 1, |l| change(l, 1)), "audit-000001.jsonl:2: it was changed");
     // Change only the hash of the line.
     let end = |line: &str, to: &str| format!("{}{to}\"}}", &line[..line.len() - 3]);
-    found(
+    assert_detected(
         |f| {
             edit(f, 2, |l| {
                 let other = if l[4].ends_with("0\"}") { "1" } else { "0" };
@@ -497,38 +500,41 @@ fn whatever_is_done_to_the_files_is_found_and_named() {
         },
         "audit-000002.jsonl:5: it was changed",
     );
-    found(|f| edit(f, 2, |l| drop(l.remove(4))), "audit-000002.jsonl:5: line ");
-    found(|f| edit(f, 2, |l| drop(l.drain(4..7))), "audit-000002.jsonl:5: lines ");
-    found(
+    assert_detected(|f| edit(f, 2, |l| drop(l.remove(4))), "audit-000002.jsonl:5: line ");
+    assert_detected(|f| edit(f, 2, |l| drop(l.drain(4..7))), "audit-000002.jsonl:5: lines ");
+    assert_detected(
         |f| edit(f, 2, |l| l.insert(4, "{\"index\":5}".into())),
         "audit-000002.jsonl:5: not a line",
     );
-    found(|f| edit(f, 2, |l| l.insert(4, "rubbish".into())), "audit-000002.jsonl:5: not a line");
-    found(|f| edit(f, 2, |l| l.insert(4, l[1].clone())), "audit-000002.jsonl:5: line ");
-    found(|f| edit(f, 2, |l| l.swap(4, 5)), "audit-000002.jsonl:5: line ");
+    assert_detected(
+        |f| edit(f, 2, |l| l.insert(4, "rubbish".into())),
+        "audit-000002.jsonl:5: not a line",
+    );
+    assert_detected(|f| edit(f, 2, |l| l.insert(4, l[1].clone())), "audit-000002.jsonl:5: line ");
+    assert_detected(|f| edit(f, 2, |l| l.swap(4, 5)), "audit-000002.jsonl:5: line ");
     let gone = |number| {
         move |folder: &Path| fs::remove_file(folder.join(file::file_name(number))).unwrap()
     };
-    found(gone(1), "audit-000002.jsonl:1: lines 1 to ");
-    found(gone(2), "audit-000003.jsonl:1: lines ");
+    assert_detected(gone(1), "audit-000002.jsonl:1: lines 1 to ");
+    assert_detected(gone(2), "audit-000003.jsonl:1: lines ");
     // Only the checkpoints can show that the last file or the last lines are missing.
     let last = |folder: &Path| files(folder).unwrap().pop().unwrap();
-    found(|f| fs::remove_file(last(f).1).unwrap(), "audit-");
-    found(|f| edit(f, last(f).0, |l| drop(l.pop())), "audit-");
-    found(
+    assert_detected(|f| fs::remove_file(last(f).1).unwrap(), "audit-");
+    assert_detected(|f| edit(f, last(f).0, |l| drop(l.pop())), "audit-");
+    assert_detected(
         |f| files(f).unwrap().iter().for_each(|(_, path)| fs::write(path, "").unwrap()),
         "audit-",
     );
     let folder = tempfile::tempdir().unwrap();
     let heads = history(folder.path());
     edit(folder.path(), last(folder.path()).0, |l| drop(l.pop()));
-    assert_eq!(verified(folder.path(), &heads[..5]), WHOLE, "as far as it was noted");
+    assert_eq!(verified(folder.path(), &heads[..5]), INTACT, "as far as it was noted");
     let (problems, _) = verified(folder.path(), &heads);
     assert!(problems[0].contains("cut off: the files end at line"), "{problems:?}");
 }
 
 #[test]
-fn a_new_chain_is_not_the_noted_one() {
+fn a_recreated_chain_does_not_match_the_checkpoints() {
     let folder = tempfile::tempdir().unwrap();
     let heads = history(folder.path());
     fs::remove_dir_all(folder.path()).unwrap();
@@ -536,7 +542,7 @@ fn a_new_chain_is_not_the_noted_one() {
     let (problems, _) = verified(folder.path(), &heads);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("it is not the line"), "{problems:?}");
-    assert_eq!(verified(folder.path(), &[]), WHOLE, "nothing tells of it but the cluster");
+    assert_eq!(verified(folder.path(), &[]), INTACT, "nothing tells of it but the cluster");
 }
 
 /// Changes lines like an attacker who knows the format. All hashes are computed again, so the chain
@@ -556,13 +562,13 @@ fn rewrite(folder: &Path, from: &str, to: &str) {
 }
 
 #[test]
-fn what_was_rewritten_before_a_start_is_said_once_and_stays_found() {
+fn an_offline_rewrite_is_logged_once_and_stays_detectable() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened_with(folder.path(), &AuditConfig::default());
     (1..9).for_each(|index| audit.applied([&record(index)]));
-    let head = noted(&audit).head;
+    let head = checkpoint(&audit).head;
     drop(audit);
-    let said = || {
+    let rewritten_lines = || {
         let lines = lines(folder.path());
         let found = lines.iter().filter_map(|line| line["rewritten"]["line"].as_u64());
         found.collect::<Vec<_>>()
@@ -574,13 +580,13 @@ fn what_was_rewritten_before_a_start_is_said_once_and_stays_found() {
         audit
     };
     drop(start());
-    assert!(said().is_empty(), "it is as it was");
+    assert!(rewritten_lines().is_empty(), "it is as it was");
     rewrite(folder.path(), "\"index\":3,", "\"index\":4,");
-    assert_eq!(verified(folder.path(), &[]), WHOLE, "all hashes fit");
+    assert_eq!(verified(folder.path(), &[]), INTACT, "all hashes fit");
     let audit = start();
-    assert_eq!(said(), [head.seq]);
+    assert_eq!(rewritten_lines(), [head.seq]);
     audit.applied([&record(9)]);
-    let (problems, _) = verified(folder.path(), &[noted(&audit)]);
+    let (problems, _) = verified(folder.path(), &[checkpoint(&audit)]);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("the files had been rewritten: line 9"), "{problems:?}");
 }
@@ -596,10 +602,10 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         audit.applied([&record(4)]);
         audit.applied([&record(5)]);
         let forged = Event { action: "secret.rm".into(), ..record(index) };
-        let line = noted(&audit).head.extend(&forged.lines()[0]).0;
+        let line = checkpoint(&audit).head.extend(&forged.lines()[0]).0;
         drop(audit);
         edit(folder.path(), 1, |lines| lines.push(line));
-        assert_eq!(verified(folder.path(), &[]), WHOLE, "all hashes fit");
+        assert_eq!(verified(folder.path(), &[]), INTACT, "all hashes fit");
         let audit = opened(folder.path());
         audit.resume_after(applied);
         (applied + 1..9).for_each(|index| audit.applied([&record(index)]));
@@ -610,17 +616,17 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         let lines = lines(folder.path());
         let indexes: Vec<_> = lines.iter().filter_map(|line| line["index"].as_u64()).collect();
         assert_eq!(indexes, [4, 5, index, 6, 7, 8, 9]);
-        let (problems, _) = verified(folder.path(), &[noted(&audit)]);
+        let (problems, _) = verified(folder.path(), &[checkpoint(&audit)]);
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].contains(&format!("not have the change of index {index},")));
     }
 }
 
 /// The other managers can commit a change before it is on this manager's disk. If this manager is
-/// killed at that moment, its audit has the change, but its store does not. So the change is
+/// killed at that moment, its audit log has the change, but its store does not. So the change is
 /// applied again after the restart.
 #[test]
-fn an_audit_that_a_kill_left_ahead_of_the_store_is_whole() {
+fn an_audit_log_ahead_of_the_store_verifies() {
     let folder = tempfile::tempdir().unwrap();
     history(folder.path());
     let files = files(folder.path()).unwrap().len();
@@ -630,11 +636,11 @@ fn an_audit_that_a_kill_left_ahead_of_the_store_is_whole() {
         (21..=seen).for_each(|index| audit.applied([&record(index)]));
     }
     assert!(files > 3 && lines(folder.path()).len() == 80);
-    assert_eq!(verified(folder.path(), &[]), WHOLE);
+    assert_eq!(verified(folder.path(), &[]), INTACT);
 }
 
 #[test]
-fn what_was_cut_before_a_start_stays_missing_for_ever() {
+fn an_offline_truncation_stays_detectable() {
     let folder = tempfile::tempdir().unwrap();
     let heads = history(folder.path());
     let last = files(folder.path()).unwrap().pop().unwrap().0;
@@ -646,13 +652,13 @@ fn what_was_cut_before_a_start_stays_missing_for_ever() {
     audit.go_on_after(heads[5].head);
     *audit.shared.refusing() = false;
     audit.applied([&record(101)]);
-    for noted in [&heads[..], &[]] {
-        let (problems, _) = verified(folder.path(), noted);
+    for checkpoint in [&heads[..], &[]] {
+        let (problems, _) = verified(folder.path(), checkpoint);
         assert!(!problems.is_empty(), "{problems:?}");
     }
     let new_files = files(folder.path()).unwrap().pop().unwrap().0 - last;
     assert_eq!(
-        noted(&audit).head.seq,
+        checkpoint(&audit).head.seq,
         heads[5].head.seq + 3 + u64::from(new_files),
         "that, 100, 101"
     );
@@ -660,7 +666,7 @@ fn what_was_cut_before_a_start_stays_missing_for_ever() {
 
 /// A node keeps only five files. It says so before it removes the oldest one.
 #[test]
-fn a_node_may_remove_the_lines_that_it_has_named_and_no_others() {
+fn a_node_may_remove_only_the_lines_that_it_has_declared() {
     let first = ChainHead { seq: 10, hash: [7; 32] };
     let start = format!(
         "{{\"at\":\"x\",\"event\":\"file\",\"format\":1,\"cluster\":\"c\",\"node\":\"n\",\"follows\":\"{}\"}}",
@@ -685,7 +691,7 @@ fn a_node_may_remove_the_lines_that_it_has_named_and_no_others() {
 
 /// A node must not fill the disk of its manager.
 #[test]
-fn a_node_that_reports_all_the_time_gets_only_some_lines() {
+fn node_checkpoints_are_rate_limited() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     let [often, once] = [1, 2].map(|n| NodeId::from_entropy([n; 16]));
@@ -694,9 +700,9 @@ fn a_node_that_reports_all_the_time_gets_only_some_lines() {
     }
     audit.node_reported(once, &ChainHead { seq: 9, hash: [2; 32] });
     let lines = lines(folder.path());
-    let of =
+    let count =
         |node: NodeId| lines.iter().filter(|l| l["node_audit"]["node"] == node.as_str()).count();
-    assert_eq!([of(often), of(once)], [BURST as usize, 1]);
+    assert_eq!([count(often), count(once)], [BURST as usize, 1]);
     assert_eq!(lines.last().unwrap()["node_audit"]["line"], 9);
 }
 

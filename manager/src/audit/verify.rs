@@ -1,4 +1,4 @@
-//! Finds what was changed, removed, inserted or cut off in the files of an audit.
+//! Finds what was changed, removed, inserted or cut off in the files of an audit log.
 //!
 //! Invariant: a problem is reported at the first line that shows the problem. Correct lines after
 //! it are still recognised as correct.
@@ -13,7 +13,7 @@ use super::file::file_name;
 use super::line::{FORMAT, FileStart, OfItself, UnchainedLine};
 use super::read::next_line;
 
-/// A checkpoint: the last line that an audit had at a certain time, as reported to the cluster.
+/// A checkpoint: the last line that an audit log had at a certain time, as reported to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The last line at that time.
@@ -25,18 +25,16 @@ pub struct Checkpoint {
 /// Something that was found in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The file's name.
     pub file: String,
     /// The line in the file, counted from 1. 0 means the whole file.
     pub line: u64,
-    /// What was found.
     pub what: String,
 }
 
-/// The result of verifying an audit.
+/// The result of verifying an audit log.
 #[derive(Debug, Default)]
 pub struct VerifyReport {
-    /// The id of the manager or node that wrote the audit.
+    /// The id of the manager or node that wrote the audit log.
     pub writer: String,
     /// How many files were read.
     pub files: usize,
@@ -54,15 +52,15 @@ pub struct VerifyReport {
     pub notes: Vec<Finding>,
 }
 
-/// Verifies the files of an audit, which must be given from the oldest to the newest.
+/// Verifies the files of an audit log, which must be given from the oldest to the newest.
 pub struct Verifier {
     /// "manager" or "node".
     kind: &'static str,
     /// The checkpoints by the id of the manager or node. `None` if only the chain itself is checked.
-    noted: Option<BTreeMap<String, Vec<Checkpoint>>>,
-    /// Whether the caller gives all files of the audit. If so, it is a problem when the first or
-    /// the last lines are missing.
-    all: bool,
+    checkpoints: Option<BTreeMap<String, Vec<Checkpoint>>>,
+    /// Whether the caller gives all files of the audit log. If so, it is a problem when the first
+    /// or the last lines are missing.
+    has_all_files: bool,
     /// The checkpoints of this manager that were not compared with a line yet, by line number.
     heads: BTreeMap<u64, Checkpoint>,
     first: Option<u64>,
@@ -72,7 +70,7 @@ pub struct Verifier {
     removed: u64,
     /// Whether this is expected.
     allows_removal: bool,
-    before: Option<Before>,
+    previous: Option<PreviousLine>,
     /// The number of the last file, as its first line gives it.
     number: u32,
     stray: Option<Stray>,
@@ -80,21 +78,21 @@ pub struct Verifier {
     rewritten: bool,
     /// Whether the current file has a newer format, so that its lines are not checked.
     newer: bool,
-    place: (String, u64),
+    location: (String, u64),
     report: VerifyReport,
 }
 
 /// The previous line.
-struct Before {
+struct PreviousLine {
     seq: u64,
     /// The hash in the line, and the hash that was computed for the line. If only the line or only
-    /// its hash was changed, one of the two hashes fits the next line.
+    /// its hash was changed, one of the two hashes matches the next line.
     hashes: [[u8; 32]; 2],
 }
 
 /// Missing lines before the first line. Only a later line can say whether the manager has removed them.
 struct Gap {
-    place: (String, u64),
+    location: (String, u64),
     /// The number of the last missing line.
     to: u64,
     /// The number of the first file.
@@ -105,50 +103,57 @@ struct Gap {
 
 /// Bytes that are not part of the chain.
 struct Stray {
-    place: (String, u64),
+    location: (String, u64),
     bytes: u64,
     hash: Sha256,
-    ended: bool,
+    has_newline: bool,
 }
 
 impl Verifier {
-    /// `noted` has the checkpoints of each manager, by the manager's id. Without `noted`, only the
-    /// chain itself is checked. `all` says whether the caller gives all files of the audit. If so,
-    /// it is a problem when the first or the last lines are missing.
+    /// `checkpoints` has the checkpoints of each manager, by the manager's id. Without
+    /// `checkpoints`, only the chain itself is checked. `has_all_files` says whether the caller
+    /// gives all files of the audit log. If so, it is a problem when the first or the last lines
+    /// are missing.
     #[must_use]
-    pub fn new(noted: Option<BTreeMap<String, Vec<Checkpoint>>>, all: bool) -> Self {
+    pub fn new(
+        checkpoints: Option<BTreeMap<String, Vec<Checkpoint>>>,
+        has_all_files: bool,
+    ) -> Self {
         Self {
             kind: "manager",
-            noted,
-            all,
+            checkpoints,
+            has_all_files,
             heads: BTreeMap::new(),
             first: None,
             gap: None,
             removed: 0,
             allows_removal: false,
-            before: None,
+            previous: None,
             number: 0,
             stray: None,
             rewritten: false,
             newer: false,
-            place: (String::new(), 0),
+            location: (String::new(), 0),
             report: VerifyReport::default(),
         }
     }
 
-    /// As [`Self::new`], for the audit of a node. A node keeps only a few files, and says so when it
-    /// removes one.
+    /// As [`Self::new`], for the audit log of a node. A node keeps only a few files, and says so
+    /// when it removes one.
     #[must_use]
-    pub fn of_node(noted: Option<BTreeMap<String, Vec<Checkpoint>>>, all: bool) -> Self {
-        Self { kind: "node", allows_removal: true, ..Self::new(noted, all) }
+    pub fn of_node(
+        checkpoints: Option<BTreeMap<String, Vec<Checkpoint>>>,
+        has_all_files: bool,
+    ) -> Self {
+        Self { kind: "node", allows_removal: true, ..Self::new(checkpoints, has_all_files) }
     }
 
     fn is_node(&self) -> bool {
         self.kind == "node"
     }
 
-    /// Accepts that `--audit-keep` has removed old files. Otherwise this is a problem, because an attacker
-    /// who controls the manager can write the same line and remove the files.
+    /// Accepts that `--audit-keep` has removed old files. Otherwise this is a problem, because an
+    /// attacker who controls the manager can write the same line and remove the files.
     pub fn allow_removal(&mut self) {
         self.allows_removal = true;
     }
@@ -159,9 +164,9 @@ impl Verifier {
     /// The file cannot be read.
     pub fn file(&mut self, name: &str, mut reader: impl BufRead) -> io::Result<()> {
         if !self.may_precede_chain() {
-            self.stray_is_a_problem();
+            self.report_stray();
         }
-        self.place = (name.to_owned(), 0);
+        self.location = (name.to_owned(), 0);
         self.newer = false;
         self.report.files += 1;
         let mut line = Vec::new();
@@ -170,7 +175,7 @@ impl Verifier {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    self.stray_is_a_problem();
+                    self.report_stray();
                     self.problem(format!(
                         "the compressed file cannot be read after this line, because it was changed or cut off: {error}"
                     ));
@@ -178,11 +183,11 @@ impl Verifier {
                 }
                 Err(error) => return Err(error),
             }
-            self.place.1 += 1;
+            self.location.1 += 1;
             match line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
-                Some(chained) => self.chained(&chained),
+                Some(chained) => self.check_line(&chained),
                 None if self.newer => {}
-                None => self.stray(&line),
+                None => self.add_stray(&line),
             }
         }
     }
@@ -191,7 +196,7 @@ impl Verifier {
     #[must_use]
     pub fn finish(mut self) -> VerifyReport {
         match &self.stray {
-            Some(stray) if !stray.ended => {
+            Some(stray) if !stray.has_newline => {
                 let stray = self.stray.take();
                 self.note_stray(
                     stray,
@@ -201,28 +206,29 @@ impl Verifier {
                     ),
                 );
             }
-            _ => self.stray_is_a_problem(),
+            _ => self.report_stray(),
         }
         if self.first.is_none() {
             self.problem("there is no line of an audit in it");
         }
-        self.compare();
-        if self.is_node() && self.noted.is_some() && self.report.matching == 0 {
-            self.place.1 = 0;
+        self.check_truncation();
+        if self.is_node() && self.checkpoints.is_some() && self.report.matching == 0 {
+            self.location.1 = 0;
             self.problem("no checkpoint is about these lines; the managers to which the node was connected have them");
         }
-        self.judge_gap();
+        self.report_gap();
         self.report
     }
 
-    fn judge_gap(&mut self) {
-        let Some(Gap { place: (file, line), to, file: number, after }) = self.gap.take() else {
+    fn report_gap(&mut self) {
+        let Some(Gap { location: (file, line), to, file: number, after }) = self.gap.take() else {
             return;
         };
         if to <= self.removed {
-            let why = if self.is_node() { "to make room for new ones" } else { "(--audit-keep)" };
+            let reason =
+                if self.is_node() { "to make room for new ones" } else { "(--audit-keep)" };
             let what = format!(
-                "by its own account, the {} has removed lines 1 to {to} of the chain {why}",
+                "by its own account, the {} has removed lines 1 to {to} of the chain {reason}",
                 self.kind
             );
             if self.allows_removal {
@@ -234,31 +240,31 @@ impl Verifier {
         } else {
             // Without a line about removed files, the first file must be there.
             let expected = if self.removed == 0 { 1 } else { number };
-            let what = missing(self.removed + 1, to, expected, number);
+            let what = describe_missing(self.removed + 1, to, expected, number);
             self.report.problems.insert(after, Finding { file, line, what });
         }
     }
 
     fn problem(&mut self, what: impl Into<String>) {
-        let (file, line) = self.place.clone();
+        let (file, line) = self.location.clone();
         self.report.problems.push(Finding { file, line, what: what.into() });
     }
 
-    fn stray(&mut self, bytes: &[u8]) {
+    fn add_stray(&mut self, bytes: &[u8]) {
         let stray = self.stray.get_or_insert_with(|| Stray {
-            place: self.place.clone(),
+            location: self.location.clone(),
             bytes: 0,
             hash: Sha256::new(),
-            ended: true,
+            has_newline: true,
         });
         stray.bytes += bytes.len() as u64;
         stray.hash.update(bytes);
-        stray.ended = bytes.ends_with(b"\n");
+        stray.has_newline = bytes.ends_with(b"\n");
     }
 
-    fn stray_is_a_problem(&mut self) {
+    fn report_stray(&mut self) {
         if let Some(stray) = self.stray.take() {
-            let (file, line) = stray.place;
+            let (file, line) = stray.location;
             let or =
                 if self.is_node() { ", or an earlier version of Keyhole wrote it" } else { "" };
             let what = format!("not a line of the chain: it was changed or inserted{or}");
@@ -267,16 +273,16 @@ impl Verifier {
     }
 
     fn note_stray(&mut self, stray: Option<Stray>, what: &str) {
-        self.report.notes.extend(stray.map(|stray| {
-            let (file, line) = stray.place;
-            Finding { file, line, what: what.to_owned() }
-        }));
+        if let Some(Stray { location: (file, line), .. }) = stray {
+            self.report.notes.push(Finding { file, line, what: what.to_owned() });
+        }
     }
 
-    fn chained(&mut self, line: &ChainedLine<'_>) {
+    fn check_line(&mut self, line: &ChainedLine<'_>) {
         self.report.lines += 1;
-        let of_itself = OfItself::read(line.body);
-        if let Some(OfItself::File(start)) = of_itself.as_ref().filter(|_| !self.newer)
+        let meta = OfItself::read(line.body);
+        if !self.newer
+            && let Some(OfItself::File(start)) = &meta
             && start.is_newer()
         {
             self.newer = true;
@@ -290,14 +296,26 @@ impl Verifier {
         if self.newer {
             // This version may know the format of the next file. Keep this line for that case,
             // because the first line of the next file is checked against it.
-            self.before = Some(Before { seq: line.head.seq, hashes: [line.head.hash; 2] });
+            self.previous = Some(PreviousLine { seq: line.head.seq, hashes: [line.head.hash; 2] });
             self.first.get_or_insert(line.head.seq);
             self.report.last = line.head;
             return;
         }
-        match &of_itself {
-            Some(OfItself::Unchained(said)) => match self.stray.take() {
-                Some(stray) if UnchainedLine::new(stray.bytes, stray.hash.clone()) == *said => {
+        self.check_meta(line, meta.as_ref());
+        if let Some(OfItself::File(start)) = &meta {
+            self.check_file_start(start);
+            self.check_link(line, Some(start));
+            self.number = start.number;
+        } else {
+            self.check_link(line, None);
+        }
+    }
+
+    /// Reports what a line says about the log itself, and any stray bytes that it does not explain.
+    fn check_meta(&mut self, line: &ChainedLine<'_>, meta: Option<&OfItself>) {
+        match meta {
+            Some(OfItself::Unchained(recorded)) => match self.stray.take() {
+                Some(stray) if UnchainedLine::new(stray.bytes, stray.hash.clone()) == *recorded => {
                     self.note_stray(
                         Some(stray),
                         &format!(
@@ -308,21 +326,21 @@ impl Verifier {
                 }
                 other => {
                     self.stray = other;
-                    self.stray_is_a_problem();
+                    self.report_stray();
                     self.problem(
                         "it reports a piece of a line before it, which is missing or was changed",
                     );
                 }
             },
             Some(OfItself::Rewritten(rewritten)) => {
-                self.stray_is_a_problem();
+                self.report_stray();
                 self.problem(format!(
                     "the manager found here that the files had been rewritten: line {} of the chain was different",
                     rewritten.line
                 ));
             }
             Some(OfItself::Unknown(unknown)) => {
-                self.stray_is_a_problem();
+                self.report_stray();
                 self.problem(format!(
                     "the manager found here that its store does not have the change of index {}, which has an earlier \
                      line: somebody inserted that line, or restored an older store",
@@ -330,8 +348,8 @@ impl Verifier {
                 ));
             }
             Some(OfItself::Snapshot(skipped)) => {
-                self.stray_is_a_problem();
-                let (file, line) = self.place.clone();
+                self.report_stray();
+                let (file, line) = self.location.clone();
                 let what = format!(
                     "the changes of index {} to {} came in a snapshot: other managers' audits have them",
                     skipped.from, skipped.to
@@ -339,49 +357,45 @@ impl Verifier {
                 self.report.notes.push(Finding { file, line, what });
             }
             Some(OfItself::Removed(removed)) => {
-                self.stray_is_a_problem();
+                self.report_stray();
                 self.removed = self.removed.max(removed.line);
             }
             Some(OfItself::File(_)) if line.head.seq == 1 && self.may_precede_chain() => {
                 let stray = self.stray.take();
                 self.note_stray(stray, "lines without hashes, from an earlier version of Keyhole");
             }
-            // The file may begin with a piece of a line. Do not report this piece yet, because the
+            // The file may begin with a torn line. Do not report it yet, because the
             // line that explains it comes only after this line.
             Some(OfItself::File(_)) => {}
-            _ => self.stray_is_a_problem(),
-        }
-        let start = match of_itself {
-            Some(OfItself::File(start)) => Some(start),
-            _ => None,
-        };
-        if let Some(start) = &start {
-            self.starts(start);
-        }
-        self.follow(line, start.as_ref());
-        if let Some(start) = start {
-            self.number = start.number;
+            _ => self.report_stray(),
         }
     }
 
     /// Whether lines without hashes may be from the time before the chain. Only nodes had such a time.
     fn may_precede_chain(&self) -> bool {
-        self.is_node() && self.before.is_none()
+        self.is_node() && self.previous.is_none()
     }
 
-    fn starts(&mut self, start: &FileStart) {
+    fn check_file_start(&mut self, start: &FileStart) {
         if self.is_node() {
             // A node that joined another cluster continues the chain under its new id.
-            let noted = self.noted.as_mut().and_then(|noted| noted.remove(&start.manager));
-            let heads = noted.into_iter().flatten().map(|noted| (noted.head.seq, noted));
+            let checkpoints = self
+                .checkpoints
+                .as_mut()
+                .and_then(|checkpoints| checkpoints.remove(&start.manager));
+            let heads = checkpoints
+                .into_iter()
+                .flatten()
+                .map(|checkpoint| (checkpoint.head.seq, checkpoint));
             self.heads.extend(heads);
             self.report.writer.clone_from(&start.manager);
         } else if self.report.writer.is_empty() {
             self.report.writer.clone_from(&start.manager);
-            let noted = self.noted.as_ref().map(|noted| noted.get(&start.manager));
-            match noted {
+            let checkpoints =
+                self.checkpoints.as_ref().map(|checkpoints| checkpoints.get(&start.manager));
+            match checkpoints {
                 Some(Some(heads)) => {
-                    self.heads = heads.iter().map(|noted| (noted.head.seq, *noted)).collect();
+                    self.heads = heads.iter().map(|checkpoint| (checkpoint.head.seq, *checkpoint)).collect();
                 }
                 Some(None) => self.problem(format!(
                     "the cluster that was asked does not know manager {} of cluster {}; use --offline to check \
@@ -399,22 +413,22 @@ impl Verifier {
     }
 
     /// Checks a line against the previous line.
-    fn follow(&mut self, line: &ChainedLine<'_>, start: Option<&FileStart>) {
+    fn check_link(&mut self, line: &ChainedLine<'_>, start: Option<&FileStart>) {
         let ChainHead { seq, hash } = line.head;
         let mut computed = hash;
-        match self.before.take() {
+        match self.previous.take() {
             None => {
-                let before = start.and_then(FileStart::follows);
-                if seq > 1 && self.all {
+                let previous = start.and_then(FileStart::follows);
+                if seq > 1 && self.has_all_files {
                     self.gap = Some(Gap {
-                        place: self.place.clone(),
+                        location: self.location.clone(),
                         to: seq - 1,
                         file: start.map_or(1, |start| start.number),
                         after: self.report.problems.len(),
                     });
                 }
-                match before {
-                    Some(before) => computed = line.hash_after(&before),
+                match previous {
+                    Some(previous) => computed = line.hash_after(&previous),
                     None => self.problem(
                         "the first line does not name the previous line, so it cannot be verified",
                     ),
@@ -423,43 +437,45 @@ impl Verifier {
                     self.problem("it was changed: its hash does not match");
                 }
             }
-            Some(before) if seq <= before.seq => {
+            Some(previous) if seq <= previous.seq => {
                 self.problem(format!(
                     "line {seq} of the chain comes after line {}: it was inserted or moved",
-                    before.seq
+                    previous.seq
                 ));
-                self.before = Some(before);
+                self.previous = Some(previous);
                 return;
             }
-            Some(before) if seq > before.seq + 1 => {
+            Some(previous) if seq > previous.seq + 1 => {
                 let next = self.number.saturating_add(1);
                 let file = start.map_or(next, |start| start.number);
-                self.problem(missing(before.seq + 1, seq - 1, next, file));
+                self.problem(describe_missing(previous.seq + 1, seq - 1, next, file));
             }
-            Some(before) => {
-                let fits = before.hashes.iter().any(|before| line.hash_after(before) == hash);
-                if !fits {
-                    computed = before.hashes.first().map_or(hash, |before| line.hash_after(before));
+            Some(previous) => {
+                let is_linked =
+                    previous.hashes.iter().any(|previous| line.hash_after(previous) == hash);
+                if !is_linked {
+                    computed =
+                        previous.hashes.first().map_or(hash, |previous| line.hash_after(previous));
                     self.problem(
                         "it was changed, or the line before it was: its hash does not match",
                     );
                 }
             }
         }
-        self.before = Some(Before { seq, hashes: [hash, computed] });
+        self.previous = Some(PreviousLine { seq, hashes: [hash, computed] });
         self.first.get_or_insert(seq);
         self.report.last = line.head;
-        self.matches(line.head);
+        self.check_checkpoint(line.head);
     }
 
     /// Compares a line with its checkpoint, if it has one.
-    fn matches(&mut self, head: ChainHead) {
+    fn check_checkpoint(&mut self, head: ChainHead) {
         match self.heads.remove(&head.seq) {
-            Some(noted) if noted.head == head => {
+            Some(checkpoint) if checkpoint.head == head => {
                 self.report.matching += 1;
-                self.report.newest = Some(noted);
+                self.report.newest = Some(checkpoint);
             }
-            Some(noted) if !self.rewritten => {
+            Some(checkpoint) if !self.rewritten => {
                 self.rewritten = true;
                 let since = match &self.report.newest {
                     Some(good) => format!("after line {} of the chain", good.head.seq),
@@ -467,8 +483,8 @@ impl Verifier {
                 };
                 self.problem(format!(
                     "it is not the line {} that was there at {}: the files were rewritten {since}",
-                    noted.head.seq,
-                    moment(noted.at)
+                    checkpoint.head.seq,
+                    format_time(checkpoint.at)
                 ));
             }
             _ => {}
@@ -477,13 +493,14 @@ impl Verifier {
 
     /// Reports that lines were cut off at the end of the files. A checkpoint shows this if its line
     /// number is higher than that of the last line.
-    fn compare(&mut self) {
+    fn check_truncation(&mut self) {
         let last = self.report.last.seq;
-        let Some((seq, noted)) = self.heads.last_key_value().filter(|(seq, _)| **seq > last) else {
+        let Some((seq, checkpoint)) = self.heads.last_key_value().filter(|(seq, _)| **seq > last)
+        else {
             return;
         };
-        let at = moment(noted.at);
-        if self.all {
+        let at = format_time(checkpoint.at);
+        if self.has_all_files {
             let what = "cut off: the files end";
             self.problem(format!(
                 "{what} at line {last} of the chain, and line {seq} was there at {at}"
@@ -494,7 +511,7 @@ impl Verifier {
                 "these files end at line {last} of the chain, and line {seq} was there at {at}: if no later file is left \
                  out, they were cut off"
             );
-            let (file, line) = self.place.clone();
+            let (file, line) = self.location.clone();
             self.report.notes.push(Finding { file, line, what });
         }
     }
@@ -502,7 +519,7 @@ impl Verifier {
 
 /// Says that lines are missing before a line in the file with the number `file`, where the file
 /// `expected` should be.
-fn missing(from: u64, to: u64, expected: u32, file: u32) -> String {
+fn describe_missing(from: u64, to: u64, expected: u32, file: u32) -> String {
     let lines = if from == to {
         format!("line {from} of the chain is")
     } else {
@@ -517,7 +534,7 @@ fn missing(from: u64, to: u64, expected: u32, file: u32) -> String {
     format!("{lines} missing before it{files}")
 }
 
-fn moment(nanos: u64) -> String {
+fn format_time(nanos: u64) -> String {
     use std::time::{Duration, UNIX_EPOCH};
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string()
 }

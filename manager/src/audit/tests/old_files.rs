@@ -12,7 +12,7 @@ fn config(keep: Option<Duration>) -> AuditConfig {
     AuditConfig { file_bytes: 64 << 10, keep, ..AuditConfig::default() }
 }
 
-/// Writes an audit of three files, the last of which is current.
+/// Writes an audit log of three files, the last of which is current.
 fn three_files(audit: &AuditLog, folder: &Path) -> Vec<Checkpoint> {
     let mut index = 0;
     let mut heads = Vec::new();
@@ -20,10 +20,10 @@ fn three_files(audit: &AuditLog, folder: &Path) -> Vec<Checkpoint> {
         index += 1;
         audit.applied([&record(index)]);
         if index.is_multiple_of(100) {
-            heads.push(noted(audit));
+            heads.push(checkpoint(audit));
         }
     }
-    heads.push(noted(audit));
+    heads.push(checkpoint(audit));
     heads
 }
 
@@ -35,27 +35,28 @@ fn names(folder: &Path) -> Vec<String> {
     names
 }
 
-const PACKED: [&str; 3] = ["audit-000001.jsonl.gz", "audit-000002.jsonl.gz", "audit-000003.jsonl"];
+const COMPRESSED: [&str; 3] =
+    ["audit-000001.jsonl.gz", "audit-000002.jsonl.gz", "audit-000003.jsonl"];
 
-fn until_packed(folder: &Path) {
-    until("two compressed files", || names(folder) == PACKED);
+fn wait_until_compressed(folder: &Path) {
+    wait_until("two compressed files", || names(folder) == COMPRESSED);
 }
 
-fn packed() -> (tempfile::TempDir, Vec<Checkpoint>) {
+fn compressed_log() -> (tempfile::TempDir, Vec<Checkpoint>) {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened_with(folder.path(), &config(None));
     let heads = three_files(&audit, folder.path());
-    until_packed(folder.path());
+    wait_until_compressed(folder.path());
     drop(audit);
     (folder, heads)
 }
 
 #[test]
 fn old_files_are_compressed_and_stay_part_of_the_audit() {
-    let (folder, heads) = packed();
+    let (folder, heads) = compressed_log();
     let folder = folder.path();
-    assert_eq!(verified(folder, &heads), WHOLE);
-    let first = folder.join(PACKED[0]);
+    assert_eq!(verified(folder, &heads), INTACT);
+    let first = folder.join(COMPRESSED[0]);
     let size = fs::metadata(&first).unwrap();
     assert!(size.len() < 16 << 10, "{}", size.len());
     assert_eq!(size.permissions().mode() & 0o777, 0o600);
@@ -67,51 +68,51 @@ fn old_files_are_compressed_and_stay_part_of_the_audit() {
     audit.resume_after(5);
     (6..=before as u64 + 1).for_each(|index| audit.applied([&record(index)]));
     assert_eq!(lines(folder).len(), before + 1);
-    assert_eq!(verified(folder, &heads), WHOLE);
+    assert_eq!(verified(folder, &heads), INTACT);
 }
 
 /// A crash can leave the compressed file beside the original, and a file without its final name.
 #[test]
 fn a_crash_while_compressing_leaves_no_line_twice() {
-    let (folder, heads) = packed();
+    let (folder, heads) = compressed_log();
     let folder = folder.path();
-    let original = io::read_to_string(open(&folder.join(PACKED[0])).unwrap()).unwrap();
+    let original = io::read_to_string(open(&folder.join(COMPRESSED[0])).unwrap()).unwrap();
     fs::write(folder.join(file::file_name(1)), original).unwrap();
     fs::write(folder.join("audit-000002.jsonl.gz.new"), "half").unwrap();
-    assert_eq!(verified(folder, &heads), WHOLE);
+    assert_eq!(verified(folder, &heads), INTACT);
     fs::remove_file(folder.join("audit-000002.jsonl.gz.new")).unwrap();
     let audit = opened_with(folder, &config(None));
     audit.applied([&record(10_000)]);
-    until_packed(folder);
-    assert_eq!(verified(folder, &heads), WHOLE);
+    wait_until_compressed(folder);
+    assert_eq!(verified(folder, &heads), INTACT);
 }
 
 #[test]
-fn a_damaged_compressed_file_is_found_and_stops_no_start() {
-    let (folder, heads) = packed();
+fn a_damaged_compressed_file_is_detected_and_does_not_prevent_a_start() {
+    let (folder, heads) = compressed_log();
     let folder = folder.path();
-    let second = folder.join(PACKED[1]);
+    let second = folder.join(COMPRESSED[1]);
     let good = fs::read(&second).unwrap();
     let mut flipped = good.clone();
     flipped[good.len() / 2] ^= 1;
     for bad in [&good[..good.len() / 2], &flipped, &[&good[..], b"more"].concat()] {
         fs::write(&second, bad).unwrap();
         let (problems, _) = verified(folder, &heads);
-        assert!(problems[0].starts_with(PACKED[1]), "{problems:?}");
+        assert!(problems[0].starts_with(COMPRESSED[1]), "{problems:?}");
         drop(opened_with(folder, &config(None)));
     }
     // Without the current file, the manager continues after the compressed ones.
-    fs::remove_file(folder.join(PACKED[2])).unwrap();
+    fs::remove_file(folder.join(COMPRESSED[2])).unwrap();
     let audit = opened_with(folder, &config(None));
     audit.applied([&record(10_000)]);
-    assert_eq!(names(folder), PACKED);
+    assert_eq!(names(folder), COMPRESSED);
 }
 
 /// A small compressed file can contain a line of any length.
 #[test]
-fn a_file_that_unpacks_to_one_endless_line_is_read_in_pieces() {
+fn a_decompression_bomb_is_read_in_bounded_chunks() {
     let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join(PACKED[0]);
+    let path = folder.path().join(COMPRESSED[0]);
     let mut file = GzEncoder::new(fs::File::create(&path).unwrap(), Compression::best());
     (0..100).for_each(|_| file.write_all(&vec![b'x'; 1 << 20]).unwrap());
     file.finish().unwrap();
@@ -135,26 +136,26 @@ fn files_that_are_too_old_are_removed_and_the_audit_says_so() {
     let audit = opened_with(folder, &config(None));
     let copy = copy.path();
     let mut heads = three_files(&audit, folder);
-    until_packed(folder);
+    wait_until_compressed(folder);
     drop(audit);
-    for name in PACKED {
+    for name in COMPRESSED {
         fs::copy(folder.join(name), copy.join(name)).unwrap();
     }
     let keep = Duration::from_secs(60);
-    let aged = |path: PathBuf| {
+    let backdate = |path: PathBuf| {
         let file = fs::File::options().write(true).open(path).unwrap();
         file.set_modified(std::time::SystemTime::now() - keep * 2).unwrap();
     };
-    aged(folder.join(PACKED[0]));
+    backdate(folder.join(COMPRESSED[0]));
     let begun = Instant::now();
     let audit = opened_with(folder, &config(Some(keep)));
     audit.applied([&record(10_000)]);
-    until("the first file to be removed", || {
+    wait_until("the first file to be removed", || {
         audit.tend();
-        names(folder) == PACKED[1..]
+        names(folder) == COMPRESSED[1..]
     });
     assert!(begun.elapsed() >= keep / 24, "the clock may have been wrong for a moment");
-    heads.push(noted(&audit));
+    heads.push(checkpoint(&audit));
     // An attacker could have written the same line, so an operator has to allow it.
     let (problems, notes) = verified(folder, &heads);
     assert!(problems.len() == 1 && notes.is_empty(), "{problems:?} {notes:?}");
@@ -163,11 +164,11 @@ fn files_that_are_too_old_are_removed_and_the_audit_says_so() {
     assert!(problems.is_empty() && notes.len() == 1, "{problems:?} {notes:?}");
     assert!(notes[0].starts_with("audit-000002.jsonl.gz:1: "), "{notes:?}");
     // The machine crashed after the line about the removal, and before the removal.
-    fs::copy(copy.join(PACKED[0]), folder.join(PACKED[0])).unwrap();
-    assert_eq!(verified(folder, &heads), WHOLE);
-    fs::remove_file(folder.join(PACKED[0])).unwrap();
+    fs::copy(copy.join(COMPRESSED[0]), folder.join(COMPRESSED[0])).unwrap();
+    assert_eq!(verified(folder, &heads), INTACT);
+    fs::remove_file(folder.join(COMPRESSED[0])).unwrap();
     // Somebody else removes the next file.
-    fs::remove_file(folder.join(PACKED[1])).unwrap();
+    fs::remove_file(folder.join(COMPRESSED[1])).unwrap();
     let (problems, _) = verified_with(folder, &heads, Verifier::allow_removal);
     assert!(problems.len() == 1 && problems[0].contains(" are missing before it"), "{problems:?}");
 }
