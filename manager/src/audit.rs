@@ -1,16 +1,17 @@
-//! The audit of a manager, in the files `DATA/audit/audit-NNNNNN.jsonl`. It has one line of JSON
-//! for each change and each refusal. If there are too many refusals, some are only counted.
+//! The audit log of a manager, in the files `DATA/audit/audit-NNNNNN.jsonl`. It has one line of
+//! JSON for each change and each refusal. If there are too many refusals, some are only counted.
 //!
-//! Invariant: if the audit cannot be written, this never prevents a change, and a disk that hangs
-//! delays only the first one, by [`DISK_TIMEOUT`]. The new lines wait in memory and are written later.
-//! Operators see the problem in `keyhole cluster status`. One thread does all I/O (`keeper`).
+//! Invariant: if the audit log cannot be written, this never prevents a change, and a disk that
+//! hangs delays only the first one, by [`DISK_TIMEOUT`]. The new lines wait in memory and are
+//! written later. Operators see the problem in `keyhole cluster status`. One thread does all I/O
+//! (`writer`).
 //!
 //! A change is recorded only once, even if it is applied again after a restart. Lines have the names of
 //! secrets, but never their values.
 //!
-//! Each line has a hash, which depends on the line before it ([`keyhole_wire::chain`]). The cluster regularly
-//! stores the hash of the last line (`background/audit_head.rs`). With these hashes, [`Verifier`]
-//! finds lines that were changed, left out or cut off.
+//! Each line has a hash, which depends on the line before it ([`keyhole_wire::chain`]). The cluster
+//! regularly stores the hash of the last line (`background/audit_head.rs`). With these hashes,
+//! [`Verifier`] finds lines that were changed, left out or cut off.
 
 mod file;
 mod keeper;
@@ -28,6 +29,7 @@ mod verify;
 
 use std::collections::HashMap;
 use std::io;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,12 +71,12 @@ const WAITING: usize = 10_000;
 /// How long a line waits for a disk that does not answer. After that, no line waits until the disk
 /// answers again.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this time without an answer from the disk, operators are told. A busy disk may need some
+/// After this time without an answer from the disk, operators are warned. A busy disk may need some
 /// seconds for a sync.
 const DISK_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// How long a manager that stops waits for a disk that does not answer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A manager that starts waits for the disk for ever. After each such period, the log says so.
+/// A manager that starts waits for the disk forever. After each such period, the log says so.
 const START_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How many refusals in a short time each get a line. Further refusals are only counted, and a
 /// later line has their number.
@@ -82,27 +84,26 @@ const BURST: u32 = 50;
 /// After [`BURST`] refusals, only one refusal gets a line in each period of this length. This limit
 /// is for callers on this machine and for callers with a certificate.
 const KNOWN_CALLER_INTERVAL: Duration = Duration::from_millis(100);
-/// The same as [`KNOWN_CALLER_INTERVAL`], but for all other callers. Anybody who can reach the port can cause such
-/// refusals, and must not fill the disk with them. With this limit, their lines take about 2 MB a
-/// day. The lines with the number of further refusals take more (docs/AUDIT.md).
+/// The same as [`KNOWN_CALLER_INTERVAL`], but for all other callers. Anybody who can reach the port
+/// can cause such refusals, and must not fill the disk with them. With this limit, their lines take
+/// about 2 MB a day. The lines with the number of further refusals take more (docs/AUDIT.md).
 const STRANGER_INTERVAL: Duration = Duration::from_secs(10);
-/// The same as [`KNOWN_CALLER_INTERVAL`], for the lines about a node's audit. A node reports once an hour, and when it
-/// starts or ends.
+/// The same as [`KNOWN_CALLER_INTERVAL`], for the lines about a node's audit log. A node reports
+/// once an hour, and when it starts or stops.
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// So many names and versions fit into one line.
 const SAME_VALUES_PER_LINE: usize = 4_000;
-/// How many reads of one node get their lines at once.
+/// How many reads of one node are logged in a burst.
 const READ_BURST: u32 = 100_000;
-/// After these, one more gets a line in each such period, which is about 30 MB a day.
+/// After a burst, one read is logged per interval, which is about 30 MB a day.
 const READ_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The options of an audit.
 #[derive(Debug, Clone)]
 pub struct AuditConfig {
-    /// The audit starts a new file when the current one has this many bytes.
+    /// The audit log starts a new file when the current one has this many bytes.
     pub file_bytes: u64,
-    /// How long a complete file is kept after its last line. `None`: for ever.
+    /// How long a complete file is kept after its last line. `None`: forever.
     pub keep: Option<Duration>,
     /// The socket of the machine's syslog, which gets a copy of each line.
     pub syslog: Option<PathBuf>,
@@ -114,20 +115,20 @@ impl Default for AuditConfig {
     }
 }
 
-/// Why the last lines of an audit may be missing on the disk.
+/// Why the last lines of an audit log may be missing on the disk.
 #[derive(Debug, thiserror::Error)]
 pub enum Unwritten {
     #[error(
-        "the last lines of the audit ({lines}) could not be written to {file}: {why}; make room there, or fix the disk"
+        "the last lines of the audit ({lines}) could not be written to {file}: {reason}; make room there, or fix the disk"
     )]
-    Lines { lines: u64, file: String, why: io::Error },
+    Lines { lines: u64, file: String, reason: io::Error },
     #[error(
-        "the last lines of the audit may not be on the disk, because {file} could not be synced: {why}; check the disk"
+        "the last lines of the audit may not be on the disk, because {file} could not be synced: {reason}; check the disk"
     )]
-    Sync { file: String, why: io::Error },
+    Sync { file: String, reason: io::Error },
 }
 
-/// The audit of one manager.
+/// The audit log of one manager.
 #[derive(Debug)]
 pub struct AuditLog {
     shared: Arc<AuditQueue>,
@@ -138,38 +139,37 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// Opens the audit in `folder`, and creates this folder if it is missing. New lines follow the
-    /// last line there. If the disk does not answer, this waits for it and says so in the log.
+    /// Opens the audit log in `folder`, and creates this folder if it is missing. New lines follow
+    /// the last line there. If the disk does not answer, this waits for it and says so in the log.
     pub fn open(folder: &Path, config: &AuditConfig) -> io::Result<Self> {
         let syslog = config.syslog.as_deref().map(Syslog::new).transpose()?;
         let shared = Arc::new(AuditQueue::new(folder.display().to_string(), syslog));
         let (sender, opened) = mpsc::channel();
-        let of_thread = shared.clone();
-        let place = folder.to_owned();
+        let queue = shared.clone();
+        let dir = folder.to_owned();
         let limit = config.file_bytes;
         let old = OldFiles::new(config.keep);
-        let work = move || match AuditFile::open(&place, limit) {
+        let work = move || match AuditFile::open(&dir, limit) {
             Ok(file) => {
-                of_thread.lock().file = file.name();
+                queue.lock().file = file.name();
                 let _ = sender.send(Ok(()));
-                AuditKeeper::new(of_thread, file, old).run();
+                AuditKeeper::new(queue, file, old).run();
             }
             Err(error) => drop(sender.send(Err(error))),
         };
         std::thread::Builder::new().name("audit".to_owned()).spawn(work)?;
         loop {
             match opened.recv_timeout(START_WARNING_INTERVAL) {
-                Ok(opened) => {
-                    let refused = AtomicU64::new(0);
-                    let folder = folder.to_owned();
-                    return opened.map(|()| Self {
+                Ok(result) => {
+                    result?;
+                    return Ok(Self {
                         shared,
-                        refused,
-                        folder,
+                        refused: AtomicU64::new(0),
+                        folder: folder.to_owned(),
                         operators: Mutex::default(),
                     });
                 }
-                Err(RecvTimeoutError::Timeout) => waits_for_disk(&folder.display()),
+                Err(RecvTimeoutError::Timeout) => warn_disk_unresponsive(&folder.display()),
                 Err(RecvTimeoutError::Disconnected) => {
                     return Err(io::Error::other("the thread of the audit ended unexpectedly"));
                 }
@@ -178,11 +178,11 @@ impl AuditLog {
     }
 
     /// Starts to write lines. Before this call, lines wait in memory, because the manager's
-    /// identity is not known yet. `noted` is the last line that was reported to the cluster.
-    pub fn begin(&self, writer: StoreIdentity, noted: ChainHead) {
+    /// identity is unknown yet. `checkpoint` is the last line that was reported to the cluster.
+    pub fn begin(&self, identity: StoreIdentity, checkpoint: ChainHead) {
         let mut inner = self.lock();
-        inner.writer = Some(writer);
-        inner.compare(noted);
+        inner.writer = Some(identity);
+        inner.compare(checkpoint);
         drop(self.shared.ask(inner));
     }
 
@@ -198,7 +198,7 @@ impl AuditLog {
             if inner.silent_for() >= START_WARNING_INTERVAL {
                 let file = inner.file.clone();
                 drop(inner);
-                waits_for_disk(&file);
+                warn_disk_unresponsive(&file);
                 inner = self.lock();
             }
         }
@@ -221,8 +221,9 @@ impl AuditLog {
                 match inner.again.pop_front() {
                     None => {}
                     Some(known) if known == line.as_bytes() => continue,
-                    // The old lines must have the same changes in the same order. If one differs, it and
-                    // all old lines after it are not trusted, and all changes from here on get new lines.
+                    // The old lines must have the same changes in the same order. If one differs,
+                    // it and all old lines after it are not trusted, and all changes from here on
+                    // get new lines.
                     Some(other) => {
                         inner.again.clear();
                         let index = line::index(&other).unwrap_or_default();
@@ -244,7 +245,7 @@ impl AuditLog {
     pub(crate) fn skipped(&self, from: u64, to: u64) {
         let mut inner = self.lock();
         // Leave out the changes that have a line already. No change from before the snapshot is
-        // applied again, so `again` is no longer needed.
+        // applied again, so `already_logged` is no longer needed.
         let from = from.max(inner.last.saturating_add(1));
         inner.again.clear();
         if from <= to {
@@ -254,16 +255,21 @@ impl AuditLog {
 
     /// Counts a refusal and writes a line about it. If there were too many refusals just now, it is
     /// only counted.
-    pub(crate) fn refused(&self, actor: &Actor, action: &'static str, why: &str) {
-        self.refuse(actor, 0, action, why);
+    pub(crate) fn refused(&self, actor: &Actor, action: &'static str, reason: &str) {
+        self.refuse(actor, None, action, reason);
     }
 
     /// As [`Self::refused`], for a command that another manager forwarded.
-    pub(crate) fn refused_forwarded(&self, passed_on: &Envelope, action: &'static str, why: &str) {
-        self.refuse(&passed_on.actor, passed_on.via, action, why);
+    pub(crate) fn refused_forwarded(
+        &self,
+        envelope: &Envelope,
+        action: &'static str,
+        reason: &str,
+    ) {
+        self.refuse(&envelope.actor, NonZero::new(envelope.via), action, reason);
     }
 
-    fn refuse(&self, actor: &Actor, via: u64, action: &'static str, why: &str) {
+    fn refuse(&self, actor: &Actor, via: Option<NonZero<u64>>, action: &'static str, reason: &str) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mut inner = self.lock();
         let bucket = match actor {
@@ -272,7 +278,7 @@ impl AuditLog {
         };
         if let Some(suppressed) = bucket.take(Instant::now()) {
             self.shared
-                .write(inner, [line::refusal(self.who(actor), via, action, why, suppressed)]);
+                .write(inner, [line::refusal(self.who(actor), via, action, reason, suppressed)]);
         }
     }
 
@@ -284,14 +290,14 @@ impl AuditLog {
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
     pub(crate) fn same_values(&self, by: &Actor, action: &'static str, values: &[Value]) {
-        let lines = values
+        let lines: Vec<String> = values
             .chunks(SAME_VALUES_PER_LINE)
-            .map(|values| line::same_values(self.who(by), action, values));
-        let lines: Vec<String> = lines.collect();
+            .map(|values| line::same_values(self.who(by), action, values))
+            .collect();
         self.shared.write(self.lock(), lines);
     }
 
-    /// Writes the last line of a node's audit, so that nobody can later rewrite the node's file
+    /// Writes the last line of a node's audit log, so that nobody can later rewrite the node's file
     /// unnoticed. A node that reports too often gets no line, because it must not fill the disk.
     pub(crate) fn node_reported(&self, node: NodeId, last: &ChainHead) {
         let mut inner = self.lock();
@@ -303,11 +309,13 @@ impl AuditLog {
         }
     }
 
-    /// Writes the reads that a node reports, and returns whether it has. They must neither push out the lines of
-    /// changes nor fill the disk, and the node keeps what is refused here.
+    /// Logs the reads that a node reports, and returns whether they were accepted. They must neither
+    /// displace the lines of changes nor fill the disk. The node keeps refused reads.
     pub(crate) fn reads_reported(&self, node: NodeId, reads: &[Read], lost: u64) -> bool {
-        let lost = (lost > 0).then(|| line::lost_reads(node.as_str(), lost));
-        let lines: Vec<String> = reads.iter().map(line::read).chain(lost).collect();
+        let mut lines: Vec<String> = reads.iter().map(line::read).collect();
+        if lost > 0 {
+            lines.push(line::lost_reads(node.as_str(), lost));
+        }
         let mut inner = self.lock();
         if inner.failing.is_some() || inner.waiting.len() + lines.len() > WAITING / 2 {
             return false;
@@ -323,7 +331,7 @@ impl AuditLog {
         true
     }
 
-    /// Writes a line about a node whose new stream has needed no command.
+    /// Logs a node that has reconnected without needing a command.
     pub(crate) fn node_returned(&self, node: NodeId, address: &str) {
         self.shared.write(self.lock(), [line::returned(node.as_str(), address)]);
     }
@@ -333,7 +341,7 @@ impl AuditLog {
         self.shared.write(self.lock(), [line::lost_reads(node.as_str(), 0)]);
     }
 
-    /// Lets later lines about an operator have its name.
+    /// Remembers an operator's name for later lines.
     pub(crate) fn name_operator(&self, id: NodeId, name: String) {
         self.operators.lock().insert(id, name);
     }
@@ -348,8 +356,8 @@ impl AuditLog {
         &self.folder
     }
 
-    /// Writes a line about a backup before its first byte is sent. The audits of the other managers
-    /// get a line only when the client has stored the backup.
+    /// Writes a line about a backup before its first byte is sent. The audit logs of the other
+    /// managers get a line only when the client has stored the backup.
     pub(crate) fn backup_begins(&self, by: &Actor, recipients: &[String]) {
         self.shared.write(self.lock(), [line::backup(self.who(by), recipients)]);
     }
@@ -373,7 +381,7 @@ impl AuditLog {
     /// Retries lines that could not be written, writes how many refusals have no line, and syncs
     /// the file. Called regularly.
     pub fn tend(&self) {
-        let inner = self.shared.ask(self.ordered_to_tend());
+        let inner = self.shared.ask(self.request_sync());
         if !inner.is_answered() {
             self.shared.copy_waiting(inner);
         }
@@ -385,26 +393,26 @@ impl AuditLog {
     /// As [`Self::tend`], for the last time. Lines that cannot be written now are lost. If the disk
     /// does not answer, this gives up after [`CLOSE_TIMEOUT`].
     pub(crate) fn close(&self) -> Result<(), Unwritten> {
-        let mut inner = self.shared.ask_within(self.ordered_to_tend(), CLOSE_TIMEOUT);
+        let mut inner = self.shared.ask_within(self.request_sync(), CLOSE_TIMEOUT);
         let file = inner.file.clone();
         let lines = inner.waiting.len() as u64 + inner.lost;
         let failing = inner.failing.take();
         let unsynced = inner.unsynced.take();
         if !inner.is_answered() {
-            let why = io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer");
+            let reason = io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer");
             return Err(match lines {
-                0 => Unwritten::Sync { file, why },
-                _ => Unwritten::Lines { lines, file, why },
+                0 => Unwritten::Sync { file, reason },
+                _ => Unwritten::Lines { lines, file, reason },
             });
         }
         match (failing, unsynced) {
-            (Some(why), _) => Err(Unwritten::Lines { lines, file, why }),
-            (None, Some(why)) => Err(Unwritten::Sync { file, why }),
+            (Some(reason), _) => Err(Unwritten::Lines { lines, file, reason }),
+            (None, Some(reason)) => Err(Unwritten::Sync { file, reason }),
             (None, None) => Ok(()),
         }
     }
 
-    fn ordered_to_tend(&self) -> MutexGuard<'_, QueueState> {
+    fn request_sync(&self) -> MutexGuard<'_, QueueState> {
         let mut inner = self.lock();
         inner.count_refusals();
         inner.orders.tend = true;
@@ -416,11 +424,11 @@ impl AuditLog {
         self.lock().synced
     }
 
-    /// Compares the files with `noted`, the last line that was reported to the cluster.
+    /// Compares the files with `checkpoint`, the last line that was reported to the cluster.
     /// [`Self::begin`] does this too.
-    pub(crate) fn go_on_after(&self, noted: ChainHead) {
+    pub(crate) fn go_on_after(&self, checkpoint: ChainHead) {
         let mut inner = self.lock();
-        if inner.compare(noted) {
+        if inner.compare(checkpoint) {
             drop(self.shared.ask(inner));
         }
     }
@@ -457,14 +465,14 @@ impl Drop for AuditLog {
     }
 }
 
-/// The last line of a manager's audit that was reported to the cluster.
+/// The last line of a manager's audit log that was reported to the cluster.
 pub(crate) fn noted(state: &State, member: u64) -> ChainHead {
     let last = state.audit_heads(member).last();
     last.map_or_else(ChainHead::default, |head| ChainHead { seq: head.seq, hash: head.hash })
 }
 
-fn waits_for_disk(place: &impl std::fmt::Display) {
-    tracing::warn!(%place, "the disk of the audit does not answer; the manager waits for it before it starts");
+fn warn_disk_unresponsive(path: &impl std::fmt::Display) {
+    tracing::warn!(place = %path, "the disk of the audit does not answer; the manager waits for it before it starts");
 }
 
 /// Limits how many refusals get a line. This is a token bucket: each line takes a token, and new

@@ -1,8 +1,8 @@
-//! The audit's files. Lines are only appended. When a file is large enough, the next line begins a
-//! new file.
+//! The audit log's files. Lines are only appended. When a file is large enough, the next line
+//! begins a new file.
 //!
-//! Invariant: each line of the chain is complete. A crash may leave a piece of a line. This piece
-//! stays in the file, and the next line records its length and hash.
+//! Invariant: each line of the chain is complete. A crash may leave a torn line, which stays in the
+//! file. The next line records its length and hash.
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -22,14 +22,14 @@ use crate::store::{StoreIdentity, leave_room};
 pub(super) struct AuditFile {
     folder: PathBuf,
     /// Whether the folder is on the same disk as its parent folder, where the store is.
-    beside_store: bool,
+    shares_store_disk: bool,
     number: u32,
     file: Arc<File>,
     /// When the file has at least this many bytes, the next line begins a new file.
     limit: u64,
     /// Length of the file up to the end of the last line of the chain.
-    whole: u64,
-    /// Whether the file may have a piece of a line after `whole` bytes.
+    chained_len: u64,
+    /// Whether the file may have a torn line after `chained_len` bytes.
     torn: bool,
     /// The number and the hash of the last line.
     head: ChainHead,
@@ -43,37 +43,38 @@ impl AuditFile {
         let mut newest = None;
         let mut head = None;
         for (_, path) in files.iter().rev() {
-            let found = Ends::of(path)?;
+            let found = FileSummary::scan(path)?;
             head = found.head;
-            let is_closed = found.newer || path.extension().is_some_and(|end| end == "gz");
-            newest.get_or_insert((found.whole, is_closed));
+            let is_closed =
+                found.newer || path.extension().is_some_and(|extension| extension == "gz");
+            newest.get_or_insert((found.chained_len, is_closed));
             if head.is_some() {
                 break;
             }
         }
         let number = files.last().map_or(1, |(number, _)| *number);
-        let (number, whole) = match newest.unwrap_or((0, false)) {
+        let (number, chained_len) = match newest.unwrap_or((0, false)) {
             // Do not append to a compressed file, or to a file that a newer version of keyhole wrote.
             // In the second, readers expect only lines of the newer format.
             (_, true) => (number.saturating_add(1), 0),
-            (whole, false) => (number, whole),
+            (chained_len, false) => (number, chained_len),
         };
         let file = append_to(folder, number)?;
         let parent = match folder.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
-        for made in [folder, parent] {
-            File::open(made)?.sync_all()?;
+        for dir in [folder, parent] {
+            File::open(dir)?.sync_all()?;
         }
         Ok(Self {
             folder: folder.to_owned(),
-            beside_store: file.metadata()?.dev() == parent.metadata()?.dev(),
+            shares_store_disk: file.metadata()?.dev() == parent.metadata()?.dev(),
             number,
-            torn: file.metadata()?.len() > whole,
+            torn: file.metadata()?.len() > chained_len,
             file: Arc::new(file),
             limit,
-            whole,
+            chained_len,
             head: head.unwrap_or_default(),
         })
     }
@@ -99,12 +100,12 @@ impl AuditFile {
 
     /// Whether the file that is written now has no line yet.
     pub(super) fn is_empty(&self) -> bool {
-        self.whole == 0
+        self.chained_len == 0
     }
 
     /// Fails if the rest of the disk is reserved for the store.
     pub(super) fn leave_room(&self) -> io::Result<()> {
-        if self.beside_store { leave_room(&self.file) } else { Ok(()) }
+        if self.shares_store_disk { leave_room(&self.file) } else { Ok(()) }
     }
 
     /// The last line, and the file with this line. All earlier files are already synced to disk.
@@ -117,9 +118,11 @@ impl AuditFile {
         for (_, path) in files(&self.folder)?.iter().rev() {
             let mut first = None;
             let mut found = None;
-            each_line(path, |ChainedLine { head, .. }, _| {
+            for_each_line(path, |ChainedLine { head, .. }, _| {
                 first = first.or(Some(head));
-                found = found.or(Some(head).filter(|head| head.seq == seq));
+                if found.is_none() && head.seq == seq {
+                    found = Some(head);
+                }
             })?;
             if found.is_some() || first.is_some_and(|first| first.seq < seq) {
                 return Ok(found);
@@ -129,22 +132,22 @@ impl AuditFile {
     }
 
     /// The records of the changes after the log index `index`, in the order of the files. If there
-    /// are more than `most`, returns only the first `most` of them.
-    pub(super) fn changes_after(&self, index: u64, most: usize) -> io::Result<VecDeque<Vec<u8>>> {
+    /// are more than `limit`, returns only the first `limit` of them.
+    pub(super) fn changes_after(&self, index: u64, limit: usize) -> io::Result<VecDeque<Vec<u8>>> {
         let mut changes = VecDeque::new();
         for (_, path) in files(&self.folder)?.iter().rev() {
             let mut after = VecDeque::new();
             let mut reached = false;
-            each_line(path, |line, _| match line::index(line.body) {
+            for_each_line(path, |line, _| match line::index(line.body) {
                 Some(found) if found <= index => {
                     after.clear();
                     reached = true;
                 }
-                Some(_) if after.len() < most => after.push_back(line.record()),
+                Some(_) if after.len() < limit => after.push_back(line.record()),
                 _ => {}
             })?;
             after.append(&mut changes);
-            after.truncate(most);
+            after.truncate(limit);
             changes = after;
             if reached {
                 break;
@@ -166,26 +169,27 @@ impl AuditFile {
         record: &str,
     ) -> io::Result<Vec<String>> {
         self.leave_room()?;
-        // Do not use `metadata`, which also reads the file's times. Since Linux 6.13, that makes the next write
-        // to every file change its time, and so a flush of the log may have to write its inode, too.
+        // Do not use `metadata`, which also reads the file's times. Since Linux 6.13, that makes
+        // the next write to every file change its time, and so a flush of the log may have to write
+        // its inode, too.
         if statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK)?.stx_nlink == 0 {
-            self.leave()?;
+            self.abandon_file()?;
         }
         // Readers go through one file at a time, so the parts of a change stay together.
-        let is_full = self.whole >= self.limit && !line::continues_change(record);
+        let is_full = self.chained_len >= self.limit && !line::continues_change(record);
         if is_full && !self.torn && self.number < u32::MAX {
             self.next_file()?;
         }
-        let piece = self.piece()?;
+        let torn_tail = self.torn_tail()?;
         let mut records = Vec::new();
-        if self.whole == 0 {
+        if self.chained_len == 0 {
             records.push(line::file(self.number, writer, &self.head));
         }
-        if !piece.is_empty() {
-            records.push(line::unchained(&piece));
+        if !torn_tail.is_empty() {
+            records.push(line::unchained(&torn_tail));
         }
         records.push(record.to_owned());
-        let start = if piece.is_empty() { "" } else { "\n" };
+        let start = if torn_tail.is_empty() { "" } else { "\n" };
         let mut text = start.to_owned();
         let mut head = self.head;
         let mut lines = Vec::new();
@@ -198,24 +202,24 @@ impl AuditFile {
         }
         let before = (&*self.file).seek(SeekFrom::End(0))?;
         if let Err(error) = (&*self.file).write_all(text.as_bytes()) {
-            // The failed write may have left a piece of a line. If the piece cannot be cut off, it
+            // The failed write may have left a torn line. If it cannot be truncated, it
             // stays, and the next line records its length and hash.
             self.torn = self.file.set_len(before).is_err() || self.torn;
             return Err(error);
         }
         self.head = head;
         self.torn = false;
-        self.whole = before + text.len() as u64;
+        self.chained_len = before + text.len() as u64;
         Ok(lines)
     }
 
-    /// Continues in a new file if the present file was removed, moved away or replaced. In the old
+    /// Continues in a new file if the current file was removed, moved away or replaced. In the old
     /// file, nobody would look for new lines.
     pub(super) fn stay(&mut self) -> io::Result<()> {
-        if self.is_gone() { self.leave() } else { Ok(()) }
+        if self.is_gone() { self.abandon_file() } else { Ok(()) }
     }
 
-    fn leave(&mut self) -> io::Result<()> {
+    fn abandon_file(&mut self) -> io::Result<()> {
         let file = self.name();
         tracing::error!(
             file,
@@ -225,25 +229,24 @@ impl AuditFile {
     }
 
     fn is_gone(&self) -> bool {
-        let place = |file: &fs::Metadata| (file.dev(), file.ino());
-        let there = fs::metadata(path(&self.folder, self.number)).map(|file| place(&file));
-        let open = self.file.metadata().map(|file| place(&file));
-        matches!((there, open), (there, Ok(open)) if there.as_ref().ok() != Some(&open))
+        let on_disk = fs::metadata(self.path());
+        let Ok(open) = self.file.metadata() else { return false };
+        !on_disk.is_ok_and(|file| (file.dev(), file.ino()) == (open.dev(), open.ino()))
     }
 
     /// The bytes after the last line of the chain, with a line break at the end. Empty if there are
     /// no such bytes.
-    fn piece(&self) -> io::Result<Vec<u8>> {
-        let mut piece = Vec::new();
+    fn torn_tail(&self) -> io::Result<Vec<u8>> {
+        let mut torn_tail = Vec::new();
         if self.torn {
-            let length = self.file.metadata()?.len().saturating_sub(self.whole);
-            piece.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
-            self.file.read_exact_at(&mut piece, self.whole)?;
-            if !piece.is_empty() {
-                piece.push(b'\n');
+            let length = self.file.metadata()?.len().saturating_sub(self.chained_len);
+            torn_tail.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
+            self.file.read_exact_at(&mut torn_tail, self.chained_len)?;
+            if !torn_tail.is_empty() {
+                torn_tail.push(b'\n');
             }
         }
-        Ok(piece)
+        Ok(torn_tail)
     }
 
     fn next_file(&mut self) -> io::Result<()> {
@@ -252,16 +255,16 @@ impl AuditFile {
         File::open(&self.folder)?.sync_all()?;
         self.number += 1;
         // The new file may exist already, if an earlier write to it failed or the folder could not
-        // be synced. Then it may have a piece of a line.
+        // be synced. Then it may have a torn line.
         self.torn = file.metadata()?.len() > 0;
         self.file = Arc::new(file);
-        self.whole = 0;
+        self.chained_len = 0;
         Ok(())
     }
 }
 
-/// The audit's files in a folder, with their numbers, oldest first. Some may be compressed. If a crash
-/// has left both forms of a file, this returns only the original.
+/// The audit log's files in a folder, with their numbers, oldest first. Some may be compressed. If
+/// a crash has left both forms of a file, this returns only the original.
 ///
 /// # Errors
 /// The folder cannot be read.
@@ -269,21 +272,18 @@ pub fn files(folder: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        let number: Option<u32> = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| {
-                name.strip_suffix(".gz")
-                    .unwrap_or(name)
-                    .strip_prefix("audit-")?
-                    .strip_suffix(".jsonl")
-            })
-            .and_then(|number| number.parse().ok());
-        files.extend(number.map(|number| (number, entry.path())));
+        if let Some(number) = entry.file_name().to_str().and_then(file_number) {
+            files.push((number, entry.path()));
+        }
     }
     files.sort_unstable();
     files.dedup_by_key(|(number, _)| *number);
     Ok(files)
+}
+
+fn file_number(name: &str) -> Option<u32> {
+    let name = name.strip_suffix(".gz").unwrap_or(name);
+    name.strip_prefix("audit-")?.strip_suffix(".jsonl")?.parse().ok()
 }
 
 pub(super) fn file_name(number: u32) -> String {
@@ -301,35 +301,35 @@ fn append_to(folder: &Path, number: u32) -> io::Result<File> {
 
 /// Where the lines of a file end.
 #[derive(Default)]
-struct Ends {
+struct FileSummary {
     /// The last line of the chain.
     head: Option<ChainHead>,
     /// Length of the file up to the end of that line.
-    whole: u64,
+    chained_len: u64,
     /// Whether a newer version of keyhole wrote the file.
     newer: bool,
 }
 
-impl Ends {
-    fn of(path: &Path) -> io::Result<Self> {
-        let mut ends = Self::default();
-        let read = each_line(path, |line, end| {
-            ends.head = Some(line.head);
-            ends.whole = end;
+impl FileSummary {
+    fn scan(path: &Path) -> io::Result<Self> {
+        let mut summary = Self::default();
+        let read = for_each_line(path, |line, end| {
+            summary.head = Some(line.head);
+            summary.chained_len = end;
             if let Some(OfItself::File(start)) = OfItself::read(line.body) {
-                ends.newer |= start.is_newer();
+                summary.newer |= start.is_newer();
             }
         });
         match read {
             // `audit verify` reports that the rest of this compressed file cannot be read.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(ends),
-            read => read.map(|()| ends),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(summary),
+            read => read.map(|()| summary),
         }
     }
 }
 
 /// Calls `visit` with each line of the chain in a file, and with the offset of the line's end.
-fn each_line(path: &Path, mut visit: impl FnMut(ChainedLine<'_>, u64)) -> io::Result<()> {
+fn for_each_line(path: &Path, mut visit: impl FnMut(ChainedLine<'_>, u64)) -> io::Result<()> {
     let mut reader = read::open(path)?;
     let mut line = Vec::new();
     let mut end = 0;

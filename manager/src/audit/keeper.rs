@@ -1,7 +1,7 @@
-//! The thread that does all work on the audit's files.
+//! The writer thread, which does all I/O on the audit log's files.
 //!
-//! Invariant: this thread never holds the lock of [`QueueState`] while it waits for the disk. So a disk that
-//! hangs stops only this thread, and the new lines wait in memory.
+//! Invariant: this thread never holds the lock of [`QueueState`] while it waits for the disk. So a
+//! disk that hangs stops only this thread, and the new lines wait in memory.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,7 +26,7 @@ pub(super) struct AuditKeeper {
 /// What the thread does next.
 pub(super) enum KeeperWork {
     /// Somebody waits for this.
-    Asked(KeeperOrders),
+    Request(KeeperOrders),
     /// Nobody waits, so there is time for the old files.
     OldFiles,
 }
@@ -38,10 +38,10 @@ impl AuditKeeper {
 
     /// Works until the [`AuditLog`](super::AuditLog) is dropped.
     pub(super) fn run(mut self) {
-        while let Some(work) = self.shared.next(self.old.has_work(self.file.number())) {
+        while let Some(work) = self.shared.next_work(self.old.has_work(self.file.number())) {
             match work {
-                KeeperWork::Asked(orders) => self.serve(&orders),
-                KeeperWork::OldFiles => self.tend_old_files(),
+                KeeperWork::Request(orders) => self.serve(&orders),
+                KeeperWork::OldFiles => self.maintain_old_files(),
             }
         }
         drop(self.file);
@@ -53,8 +53,8 @@ impl AuditKeeper {
         if let Some(index) = orders.changes_after {
             self.find_changes_after(index);
         }
-        if let Some(noted) = orders.compare {
-            self.compare(noted);
+        if let Some(checkpoint) = orders.compare {
+            self.verify_checkpoint(checkpoint);
         }
         if orders.tend
             && let Err(error) = self.file.stay()
@@ -83,27 +83,26 @@ impl AuditKeeper {
         }
     }
 
-    /// Compares the files with `noted`, the last line that was reported to the cluster. If this
+    /// Compares the files with `checkpoint`, the last line that was reported to the cluster. If this
     /// line has changed, or if lines are missing, a new line says so. The numbers of missing lines
     /// are not used again, so that the gap can still be seen later.
-    fn compare(&mut self, noted: ChainHead) {
-        let hash = noted.hash;
-        let noted = noted.seq;
+    fn verify_checkpoint(&mut self, checkpoint: ChainHead) {
+        let ChainHead { seq, hash } = checkpoint;
         let last = self.file.end().0.seq;
-        if last < noted {
+        if last < seq {
             tracing::error!(
                 last,
-                noted,
+                noted = seq,
                 "lines of the audit are missing: its files were cut, or restored from an old copy"
             );
-            self.file.skip_to(noted);
-            self.shared.lock().waiting.push_front(line::missing(last + 1, noted).into());
+            self.file.skip_to(seq);
+            self.shared.lock().waiting.push_front(line::missing(last + 1, seq).into());
             return;
         }
-        match self.file.line(noted) {
+        match self.file.line(seq) {
             Ok(Some(line)) if line.hash != hash => {
-                tracing::error!(line = noted, "lines of the audit have been changed");
-                self.shared.lock().waiting.push_front(line::rewritten(noted).into());
+                tracing::error!(line = seq, "lines of the audit have been changed");
+                self.shared.lock().waiting.push_front(line::rewritten(seq).into());
             }
             Ok(_) => {}
             Err(error) => {
@@ -115,18 +114,18 @@ impl AuditKeeper {
 
     /// Writes the lines that wait now. Lines that come meanwhile are written in the next round.
     fn flush(&mut self) {
-        let (writer, mut left) = {
+        let (identity, pending) = {
             let inner = self.shared.lock();
-            let Some(writer) = inner.writer.clone() else { return };
-            (writer, inner.waiting.len())
+            let Some(identity) = inner.writer.clone() else { return };
+            (identity, inner.waiting.len())
         };
-        while left > 0 {
+        for _ in 0..pending {
             let record = self.shared.lock().waiting.front().map(|line| line.record.clone());
             let Some(record) = record else { break };
-            match self.append(&writer, &record) {
+            match self.append(&identity, &record) {
                 Ok(mut lines) => {
                     let mut inner = self.shared.lock();
-                    inner.shows_life();
+                    inner.record_progress();
                     let copied = inner.waiting.pop_front().is_some_and(|line| line.copied);
                     drop(inner);
                     if copied {
@@ -134,9 +133,8 @@ impl AuditKeeper {
                     }
                     self.shared.copy(&lines);
                 }
-                Err(error) => return self.failed(error),
+                Err(error) => return self.record_failure(error),
             }
-            left -= 1;
         }
         let (lost, failed) = {
             let mut inner = self.shared.lock();
@@ -154,15 +152,15 @@ impl AuditKeeper {
         }
     }
 
-    fn append(&mut self, writer: &StoreIdentity, record: &str) -> io::Result<Vec<String>> {
+    fn append(&mut self, identity: &StoreIdentity, record: &str) -> io::Result<Vec<String>> {
         #[cfg(test)]
         if *self.shared.refusing() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.file.append(writer, record)
+        self.file.append(identity, record)
     }
 
-    fn failed(&self, error: io::Error) {
+    fn record_failure(&self, error: io::Error) {
         if self.shared.lock().failing.is_none() {
             let file = self.file.name();
             tracing::error!(%error, file, "cannot write the audit; its lines wait in memory");
@@ -189,7 +187,7 @@ impl AuditKeeper {
         inner.unsynced = synced.err();
     }
 
-    fn tend_old_files(&mut self) {
+    fn maintain_old_files(&mut self) {
         let done = match self.old.step(&self.file) {
             Ok(Some(expired)) => self.remove(&expired),
             other => other.map(drop),
@@ -203,8 +201,8 @@ impl AuditKeeper {
     /// Removes files that are too old. Before that, a line says so. Otherwise it would look as if
     /// somebody else had removed them.
     fn remove(&mut self, expired: &ExpiredFiles) -> io::Result<()> {
-        let Some(writer) = self.shared.lock().writer.clone() else { return Ok(()) };
-        let lines = self.append(&writer, &line::removed(expired.last_line))?;
+        let Some(identity) = self.shared.lock().writer.clone() else { return Ok(()) };
+        let lines = self.append(&identity, &line::removed(expired.last_line))?;
         self.shared.copy(&lines);
         self.file.end().1.sync_data()?;
         for file in &expired.files {
@@ -223,15 +221,15 @@ impl AuditKeeper {
 }
 
 impl AuditQueue {
-    /// Waits until there is something to do. `None` when the audit is dropped and all lines were
-    /// handled.
-    fn next(&self, old_files: bool) -> Option<KeeperWork> {
+    /// Waits until there is something to do. `None` when the audit log is dropped and all lines
+    /// were handled.
+    fn next_work(&self, old_files: bool) -> Option<KeeperWork> {
         let mut inner = self.lock();
         loop {
             if inner.answered < inner.asked {
-                inner.shows_life();
+                inner.record_progress();
                 let ticket = inner.asked;
-                return Some(KeeperWork::Asked(KeeperOrders {
+                return Some(KeeperWork::Request(KeeperOrders {
                     ticket,
                     ..std::mem::take(&mut inner.orders)
                 }));
@@ -241,7 +239,7 @@ impl AuditQueue {
             }
             // Removing files needs a line, which only a known manager can write.
             if old_files && inner.writer.is_some() {
-                inner.shows_life();
+                inner.record_progress();
                 return Some(KeeperWork::OldFiles);
             }
             inner.busy_since = None;
@@ -251,8 +249,8 @@ impl AuditQueue {
 }
 
 impl QueueState {
-    /// Notes that the disk has just answered.
-    fn shows_life(&mut self) {
+    /// Records that the disk has just answered.
+    fn record_progress(&mut self) {
         self.busy_since = Some(std::time::Instant::now());
     }
 }

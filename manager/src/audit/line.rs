@@ -62,7 +62,7 @@ enum Event<'a> {
     },
 }
 
-/// The last line of a node's audit at a certain time.
+/// The last line of a node's audit log at a certain time.
 #[derive(Serialize, Deserialize)]
 struct NodeHead<'a> {
     at: &'a str,
@@ -121,8 +121,7 @@ impl FileStart {
     }
 }
 
-/// Says that the bytes before this line are only a piece of a line. A crash has left this piece. It
-/// is not part of the chain.
+/// Says that the bytes before this line are a torn line, left by a crash and not part of the chain.
 #[derive(Serialize, Deserialize, PartialEq, Eq)]
 pub(super) struct UnchainedLine {
     pub(super) bytes: u64,
@@ -171,7 +170,7 @@ pub(super) struct RemovedLines {
     at: String,
 }
 
-/// A line about the audit itself, and not about a change or a refusal.
+/// A line about the audit log itself, and not about a change or a refusal.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum OfItself {
@@ -204,10 +203,16 @@ pub(super) fn continues_change(line: &str) -> bool {
     number.is_some_and(|number| !number.starts_with("1,"))
 }
 
-pub(super) fn refusal(actor: Who, via: u64, action: &str, why: &str, suppressed: u64) -> String {
+pub(super) fn refusal(
+    actor: Who,
+    via: Option<NonZero<u64>>,
+    action: &str,
+    reason: &str,
+    suppressed: u64,
+) -> String {
     let at = time(clock::now());
-    let why = &shortened(why, MAX_REASON_CHARS);
-    json(&Event::Refused { at, actor, via: NonZero::new(via), action, why, suppressed })
+    let reason = &shortened(reason, MAX_REASON_CHARS);
+    json(&Event::Refused { at, actor, via, action, why: reason, suppressed })
 }
 
 pub(super) fn unlocked(actor: Who, program: Option<&str>) -> String {
@@ -241,7 +246,7 @@ pub(super) fn node_audit(node: &str, head: &ChainHead) -> String {
     json(&Event::NodeAudit(NodeHead { at, node, line: head.seq, hash }))
 }
 
-/// Reads a line that [`node_audit`] has written: the node's id, and the last line of its audit.
+/// Reads a line that [`node_audit`] has written: the node's id, and the last line of its audit log.
 pub(super) fn node_head(body: &[u8]) -> Option<(String, Checkpoint)> {
     #[derive(Deserialize)]
     struct Line<'a> {
@@ -315,7 +320,7 @@ impl UnchainedLine {
 }
 
 impl OfItself {
-    fn of_node(event: &str, line: &[u8]) -> Option<Self> {
+    fn parse_node_line(event: &str, line: &[u8]) -> Option<Self> {
         match event {
             "file" => serde_json::from_slice(line).ok().map(Self::File),
             "unchained" => serde_json::from_slice(line).ok().map(Self::Unchained),
@@ -324,7 +329,8 @@ impl OfItself {
         }
     }
 
-    /// Parses a line without its hash. Returns `None` if the line is not about the audit itself.
+    /// Parses a line without its hash. Returns `None` if the line is not about the audit log
+    /// itself.
     pub(super) fn read(body: &[u8]) -> Option<Self> {
         /// A line of this kind, which may also have other fields.
         #[derive(Deserialize)]
@@ -333,11 +339,13 @@ impl OfItself {
             of: OfItself,
         }
         if let Some(event) = event(body) {
-            return Self::of_node(event, &[body, b"}"].concat());
+            return Self::parse_node_line(event, &[body, b"}"].concat());
         }
         let known = ["file", "unchained", "missing", "rewritten", "unknown", "snapshot", "removed"];
         let first = body.strip_prefix(b"{\"")?.split(|byte| *byte == b'"').next()?;
-        known.iter().find(|word| word.as_bytes() == first)?;
+        if !known.iter().any(|key| key.as_bytes() == first) {
+            return None;
+        }
         serde_json::from_slice::<Line>(&[body, b"}"].concat()).ok().map(|line| line.of)
     }
 }
@@ -345,8 +353,10 @@ impl OfItself {
 /// The `event` in a node's line. `None` for the lines of managers.
 fn event(body: &[u8]) -> Option<&str> {
     let mut strings = body.strip_prefix(b"{\"at\":\"")?.splitn(6, |byte| *byte == b'"');
-    let is_event = strings.nth(2) == Some(b"event");
-    strings.nth(1).filter(|_| is_event).and_then(|event| std::str::from_utf8(event).ok())
+    if strings.nth(2)? != b"event" {
+        return None;
+    }
+    std::str::from_utf8(strings.nth(1)?).ok()
 }
 
 /// The log index in the line of a change; `None` for other lines.

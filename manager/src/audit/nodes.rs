@@ -1,7 +1,7 @@
-//! Finds what managers know about the audits of nodes.
+//! Finds what managers know about the audit logs of nodes.
 //!
-//! Each node regularly tells its manager the last line of its audit, and the manager writes this line
-//! into its own audit. So these lines are the checkpoints of the node's audit.
+//! Each node periodically sends its manager the last line of its audit log, and the manager writes
+//! this line into its own audit log. So these lines are the checkpoints of the node's audit log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,8 +13,8 @@ use super::line::{self, OfItself};
 use super::read::{next_line, open};
 use super::verify::Checkpoint;
 
-/// The checkpoints of a node's audit, by the node's id. `files` are the files of this audit, and
-/// `managers` are files of managers' audits.
+/// The checkpoints of a node's audit log, by the node's id. `files` are the files of this audit
+/// log, and `managers` are files of managers' audit logs.
 ///
 /// # Errors
 /// A file cannot be read.
@@ -24,33 +24,33 @@ pub fn node_checkpoints(
 ) -> io::Result<BTreeMap<String, Vec<Checkpoint>>> {
     let mut nodes = BTreeSet::new();
     for file in files {
-        each_line(file, |body| {
+        for_each_line(file, |body| {
             if let Some(OfItself::File(start)) = OfItself::read(body) {
                 nodes.insert(start.manager);
             }
         })?;
     }
-    let mut found: BTreeMap<String, Vec<Checkpoint>> = BTreeMap::new();
+    let mut checkpoints: BTreeMap<String, Vec<Checkpoint>> = BTreeMap::new();
     for file in managers {
-        each_line(file, |body| {
-            if let Some((node, noted)) =
-                line::node_head(body).filter(|(node, _)| nodes.contains(node))
+        for_each_line(file, |body| {
+            if let Some((node, checkpoint)) = line::node_head(body)
+                && nodes.contains(&node)
             {
-                found.entry(node).or_default().push(noted);
+                checkpoints.entry(node).or_default().push(checkpoint);
             }
         })?;
     }
-    Ok(found)
+    Ok(checkpoints)
 }
 
-fn each_line(file: &Path, mut take: impl FnMut(&[u8])) -> io::Result<()> {
-    let named =
+fn for_each_line(file: &Path, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+    let with_path =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
-    let mut reader = open(file).map_err(named)?;
+    let mut reader = open(file).map_err(with_path)?;
     let mut line = Vec::new();
-    while next_line(&mut reader, &mut line).map_err(named)? {
+    while next_line(&mut reader, &mut line).map_err(with_path)? {
         if let Some(chained) = line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
-            take(chained.body);
+            visit(chained.body);
         }
     }
     Ok(())

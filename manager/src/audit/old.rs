@@ -1,4 +1,4 @@
-//! What happens to the audit's old files: they are compressed, and removed when they are too old.
+//! Compresses the audit log's old files, and removes them when they expire.
 //!
 //! Invariant: the lines of a file are always in at least one complete file. After a crash, there may
 //! be two, and the next start compresses the original again.
@@ -19,24 +19,24 @@ use super::read;
 use crate::clock::{CLOCK_DOUBT_DELAY, DueDate};
 
 /// Smaller files stay as they are, because compressing them saves hardly any disk space.
-const LEAST_PACKED_BYTES: u64 = 64 << 10;
+const MIN_COMPRESS_BYTES: u64 = 64 << 10;
 /// How many bytes are compressed in one step. New lines wait for the end of a step, which takes one or
 /// two milliseconds.
 const STEP_BYTES: u64 = 64 << 10;
-/// Time between two looks for files that have become too old.
+/// How often to check for expired files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The work on old files that is left to do.
 #[derive(Debug)]
 pub(super) struct OldFiles {
-    /// How long a file is kept after its last line. `None`: for ever.
+    /// How long a file is kept after its last line. `None`: forever.
     keep: Option<Duration>,
     /// When the folder was last read, and the number of the current file at that time.
-    looked: Option<(Instant, u32)>,
+    last_sweep: Option<(Instant, u32)>,
     /// Whether there are files that are too old.
     expired: DueDate,
-    to_pack: VecDeque<PathBuf>,
-    packing: Option<FileCompression>,
+    to_compress: VecDeque<PathBuf>,
+    compressing: Option<FileCompression>,
 }
 
 /// Files that are older than `--audit-keep`.
@@ -51,49 +51,48 @@ impl OldFiles {
     pub(super) fn new(keep: Option<Duration>) -> Self {
         Self {
             keep,
-            looked: None,
+            last_sweep: None,
             expired: Default::default(),
-            to_pack: Default::default(),
-            packing: None,
+            to_compress: Default::default(),
+            compressing: None,
         }
     }
 
     /// Whether [`Self::step`] has something to do.
     pub(super) fn has_work(&self, current: u32) -> bool {
-        let pause = CHECK_INTERVAL.min(self.doubt());
-        let looked = self.looked.is_some_and(|(at, of)| of == current && at.elapsed() < pause);
-        self.packing.is_some() || !self.to_pack.is_empty() || !looked
+        let interval = CHECK_INTERVAL.min(self.removal_delay());
+        let is_sweep_due = self
+            .last_sweep
+            .is_none_or(|(at, number)| number != current || at.elapsed() >= interval);
+        self.compressing.is_some() || !self.to_compress.is_empty() || is_sweep_due
     }
 
-    /// How long files have to be too old before they are removed.
-    fn doubt(&self) -> Duration {
+    /// How long files must stay expired before they are removed, in case the clock is wrong.
+    fn removal_delay(&self) -> Duration {
         self.keep.map_or(CLOCK_DOUBT_DELAY, |keep| CLOCK_DOUBT_DELAY.min(keep / 24))
     }
 
     /// Does a small part of the work. Returns the files that the caller has to remove. After an error,
-    /// the work begins again with the next look at the folder.
+    /// the work begins again with the next sweep.
     pub(super) fn step(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
-        let done = match self.packing.take() {
-            Some(packing) => current.leave_room().and_then(|()| packing.step()).map(|left| {
-                self.packing = left;
-                None
-            }),
-            None => match self.to_pack.pop_front() {
-                Some(path) => FileCompression::begin(path).map(|begun| {
-                    self.packing = Some(begun);
-                    None
-                }),
-                None => self.sweep(current),
-            },
-        };
-        if done.is_err() {
-            self.to_pack.clear();
+        self.try_step(current).inspect_err(|_| self.to_compress.clear())
+    }
+
+    fn try_step(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
+        if let Some(compression) = self.compressing.take() {
+            current.leave_room()?;
+            self.compressing = compression.step()?;
+            Ok(None)
+        } else if let Some(path) = self.to_compress.pop_front() {
+            self.compressing = Some(FileCompression::begin(path)?);
+            Ok(None)
+        } else {
+            self.sweep(current)
         }
-        done
     }
 
     fn sweep(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
-        self.looked = Some((Instant::now(), current.number()));
+        self.last_sweep = Some((Instant::now(), current.number()));
         // While the current file is empty, a start needs the last line of an older file. Earlier
         // versions find this line only if the file is not compressed.
         if current.is_empty() {
@@ -112,15 +111,15 @@ impl OldFiles {
                 expired += 1;
             }
         }
-        let doubt = self.doubt();
-        if !self.expired.is_certain(expired > 0, doubt) {
+        let removal_delay = self.removal_delay();
+        if !self.expired.is_certain(expired > 0, removal_delay) {
             expired = 0;
         }
         let kept = files.split_off(expired);
         for (_, path) in &kept {
-            let is_plain = path.extension().is_some_and(|end| end == "jsonl");
-            if is_plain && fs::metadata(path)?.len() >= LEAST_PACKED_BYTES {
-                self.to_pack.push_back(path.clone());
+            let is_plain = path.extension().is_some_and(|extension| extension == "jsonl");
+            if is_plain && fs::metadata(path)?.len() >= MIN_COMPRESS_BYTES {
+                self.to_compress.push_back(path.clone());
             }
         }
         if files.is_empty() {
@@ -128,7 +127,8 @@ impl OldFiles {
         }
         let next = kept.first().map_or_else(|| current.path(), |(_, path)| path.clone());
         let files = files.into_iter().map(|(_, path)| path).collect();
-        // Do not remove files if the next one does not continue them: somebody has changed the audit.
+        // Do not remove files if the next one does not continue them: somebody has changed the
+        // audit log.
         Ok(first_line(&next)?.map(|first| ExpiredFiles { files, last_line: first - 1 }))
     }
 }
@@ -147,20 +147,20 @@ struct FileCompression {
     path: PathBuf,
     from: File,
     /// The compressed file, which does not have its name yet.
-    new: NewFile,
+    new: TempFile,
     to: GzEncoder<File>,
 }
 
 impl FileCompression {
     fn begin(path: PathBuf) -> io::Result<Self> {
         let from = File::open(&path)?;
-        let new = NewFile(path.with_added_extension("gz.new"));
+        let new = TempFile(path.with_added_extension("gz.new"));
         let mut options = OpenOptions::new();
         let to = options.write(true).create(true).truncate(true).mode(0o600).open(&new.0)?;
         Ok(Self { path, from, new, to: GzEncoder::new(to, Compression::default()) })
     }
 
-    /// Compresses the next piece. Returns `None` when the compressed file has replaced the original.
+    /// Compresses the next chunk. Returns `None` when the compressed file has replaced the original.
     fn step(mut self) -> io::Result<Option<Self>> {
         if io::copy(&mut (&self.from).take(STEP_BYTES), &mut self.to)? > 0 {
             return Ok(Some(self));
@@ -170,11 +170,11 @@ impl FileCompression {
         to.set_modified(from.modified()?)?;
         to.sync_all()?;
         // If an operator has moved the file away, it must not appear again.
-        if !fs::metadata(&self.path).is_ok_and(|there| there.ino() == from.ino()) {
+        if !fs::metadata(&self.path).is_ok_and(|current| current.ino() == from.ino()) {
             return Ok(None);
         }
         fs::rename(&self.new.0, self.path.with_added_extension("gz"))?;
-        sync_folder(&self.path)?;
+        sync_parent_dir(&self.path)?;
         fs::remove_file(&self.path)?;
         Ok(None)
     }
@@ -182,14 +182,14 @@ impl FileCompression {
 
 /// Removes the file when it is dropped. This does nothing after the file was renamed.
 #[derive(Debug)]
-struct NewFile(PathBuf);
+struct TempFile(PathBuf);
 
-impl Drop for NewFile {
+impl Drop for TempFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
 }
 
-fn sync_folder(of: &Path) -> io::Result<()> {
-    of.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+fn sync_parent_dir(file: &Path) -> io::Result<()> {
+    file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }

@@ -1,4 +1,4 @@
-//! The lines that wait for the audit's thread, and how their writers wait for it.
+//! The queue between the writer thread and the callers that log lines.
 //!
 //! Invariant: the lock of [`QueueState`] is never held during I/O.
 
@@ -15,10 +15,12 @@ use super::syslog::Syslog;
 use super::{Bucket, DISK_TIMEOUT, KNOWN_CALLER_INTERVAL, STRANGER_INTERVAL, WAITING, line};
 use crate::store::StoreIdentity;
 
-/// How long a writer spins before it sleeps. The audit's thread usually answers sooner than a sleeper wakes up.
+/// How long a caller spins before it sleeps. The writer usually finishes sooner than a sleeping
+/// thread wakes up.
 const SPIN_TIMEOUT: Duration = Duration::from_micros(80);
 
-/// What the [`AuditKeeper`](super::keeper::AuditKeeper)'s thread shares with everybody who writes lines.
+/// What the [`AuditKeeper`](super::keeper::AuditKeeper)'s thread shares with everybody who writes
+/// lines.
 #[derive(Debug)]
 pub(super) struct AuditQueue {
     /// Never locked during I/O.
@@ -50,20 +52,21 @@ pub(super) struct QueueState {
     /// Changes up to this log index get no new line. They have a line already, or they were applied
     /// before this process started.
     pub(super) last: u64,
-    /// After a crash, the store may lack changes that already have a line in the audit files. These
-    /// are their lines. The changes are applied again, but must not get a second line.
+    /// After a crash, the store may be missing changes that already have a line in the audit files.
+    /// These are their lines. The changes are applied again, but must not get a second line.
     pub(super) again: VecDeque<Vec<u8>>,
     pub(super) waiting: VecDeque<WaitingLine>,
-    /// The lost lines that no line of the audit counts yet, and all of this process.
+    /// The lost lines that the log does not account for yet.
     pub(super) lost: u64,
+    /// All lines lost since this process started.
     pub(super) lost_in_all: u64,
     /// Why lines cannot be written now. `None` if they can.
     pub(super) failing: Option<io::Error>,
     pub(super) known: Bucket,
     pub(super) strangers: Bucket,
-    /// Limits the lines about each node's audit.
+    /// Limits the lines about each node's audit log.
     pub(super) nodes: HashMap<NodeId, Bucket>,
-    /// Limits the lines about each node's reads: each one moves this time on.
+    /// Limits the lines about each node's reads: each one advances this time.
     pub(super) reads_paid_until: HashMap<NodeId, Instant>,
     /// What the thread has to do besides writing the waiting lines.
     pub(super) orders: KeeperOrders,
@@ -74,7 +77,7 @@ pub(super) struct QueueState {
     pub(super) busy_since: Option<Instant>,
     /// [`DISK_TIMEOUT`], except in tests, which must also pass on a slow disk.
     pub(super) disk_timeout: Duration,
-    /// Whether the thread has to end, and whether it has ended.
+    /// Whether the thread must exit, and whether it has.
     pub(super) closing: bool,
     pub(super) ended: bool,
 }
@@ -107,7 +110,7 @@ impl From<String> for WaitingLine {
 }
 
 impl AuditQueue {
-    /// `file` names the audit in messages until its thread has opened a file.
+    /// `file` names the audit log in messages until its thread has opened a file.
     pub(super) fn new(file: String, syslog: Option<Syslog>) -> Self {
         let now = Instant::now();
         Self {
@@ -167,8 +170,8 @@ impl AuditQueue {
         inner
     }
 
-    /// Asks the thread to write the waiting lines and to do `QueueState::orders`, and waits for it. While
-    /// the disk does not answer, nobody waits.
+    /// Asks the thread to write the waiting lines and to do `QueueState::orders`, and waits for it.
+    /// While the disk does not answer, nobody waits.
     pub(super) fn ask<'a>(
         &'a self,
         inner: MutexGuard<'a, QueueState>,
@@ -226,7 +229,9 @@ impl AuditQueue {
     pub(super) fn copy(&self, lines: &[String]) {
         if let Some(syslog) = &self.syslog {
             let mut syslog = syslog.lock();
-            lines.iter().for_each(|line| syslog.send(line));
+            for line in lines {
+                syslog.send(line);
+            }
         }
     }
 
@@ -257,11 +262,11 @@ impl QueueState {
         self.answered == self.asked
     }
 
-    /// Orders to compare the files with `noted`, unless this was done already.
-    pub(super) fn compare(&mut self, noted: ChainHead) -> bool {
-        let is_new = std::mem::replace(&mut self.told, noted) != noted;
+    /// Asks the writer to compare the files with `checkpoint`, unless this was done already.
+    pub(super) fn compare(&mut self, checkpoint: ChainHead) -> bool {
+        let is_new = std::mem::replace(&mut self.told, checkpoint) != checkpoint;
         if is_new {
-            self.orders.compare = Some(noted);
+            self.orders.compare = Some(checkpoint);
         }
         is_new
     }
@@ -269,10 +274,10 @@ impl QueueState {
     /// Adds a line with the number of refusals that have no line. Usually, the line of the next
     /// refusal has this number. But after a flood of refusals, there may be no next refusal.
     pub(super) fn count_refusals(&mut self) {
-        let of = |bucket: &mut Bucket| std::mem::take(&mut bucket.suppressed);
-        match of(&mut self.known) + of(&mut self.strangers) {
-            0 => {}
-            refusals => self.waiting.push_back(line::suppressed(refusals).into()),
+        let refusals = std::mem::take(&mut self.known.suppressed)
+            + std::mem::take(&mut self.strangers.suppressed);
+        if refusals > 0 {
+            self.waiting.push_back(line::suppressed(refusals).into());
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Reads the files of an audit, also compressed ones.
+//! Reads the files of an audit log, also compressed ones.
 //!
-//! Invariant: a file cannot make its reader use more memory than [`LONGEST_OLD_CHANGE`] and a few buffers,
-//! however much a compressed file contains.
+//! Invariant: a file cannot make its reader use more memory than [`MAX_LEGACY_LINE_BYTES`] and a
+//! few buffers, however much a compressed file contains.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -10,13 +10,14 @@ use std::path::Path;
 use flate2::bufread::MultiGzDecoder;
 use keyhole_evidence::audit::CHANGE_START;
 
-/// The longest piece of a line that is read at once, in bytes. The audit writes no line of this length.
+/// The longest piece of a line that is read at once, in bytes. The audit log writes no line of this
+/// length.
 pub const LONGEST_LINE: usize = 16 << 20;
 /// Release 0.3 wrote each change into one line, however long that was.
-const LONGEST_OLD_CHANGE: u64 = 1 << 30;
+const MAX_LEGACY_LINE_BYTES: u64 = 1 << 30;
 const BUFFER_BYTES: usize = 1 << 16;
 /// The first bytes of each gzip file. No line begins with them.
-const GZIP: &[u8] = &[0x1f, 0x8b];
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 
 /// Opens an audit file for reading. If it is compressed, the reader returns the original lines. If
 /// the manager has just compressed the file, this opens the compressed one.
@@ -32,9 +33,9 @@ pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
         opened => opened?,
     };
     let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
-    if file.fill_buf()?.starts_with(GZIP) {
-        let unpacked = UnpackedFile(MultiGzDecoder::new(file));
-        return Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, unpacked)));
+    if file.fill_buf()?.starts_with(GZIP_MAGIC) {
+        let decoder = GzipReader(MultiGzDecoder::new(file));
+        return Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder)));
     }
     Ok(Box::new(file))
 }
@@ -51,14 +52,14 @@ pub fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bo
         && line.starts_with(CHANGE_START.as_bytes())
         && !line.ends_with(b"\n")
     {
-        reader.take(LONGEST_OLD_CHANGE - LONGEST_LINE as u64).read_until(b'\n', line)?;
+        reader.take(MAX_LEGACY_LINE_BYTES - LONGEST_LINE as u64).read_until(b'\n', line)?;
     }
     Ok(!line.is_empty())
 }
 
-struct UnpackedFile<R>(MultiGzDecoder<R>);
+struct GzipReader<R>(MultiGzDecoder<R>);
 
-impl<R: BufRead> Read for UnpackedFile<R> {
+impl<R: BufRead> Read for GzipReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
         self.0.read(buffer).map_err(|error| match error.kind() {

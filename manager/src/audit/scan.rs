@@ -21,9 +21,9 @@ impl Log for AuditFiles {
         &self,
         since: u64,
         needs: Needs,
-        most: usize,
+        limit: usize,
         mut pick: impl FnMut(Entry) -> Option<T>,
-        mut take: impl FnMut(T) -> ControlFlow<()>,
+        mut visit: impl FnMut(T) -> ControlFlow<()>,
     ) -> io::Result<()> {
         let mut files = files(&self.0)?;
         // Until then, a line that cannot be read may be from any time.
@@ -33,17 +33,20 @@ impl Log for AuditFiles {
             let mut picked = VecDeque::new();
             let mut keep = |entry| {
                 picked.extend(pick(entry));
-                picked.drain(..picked.len().saturating_sub(most));
+                picked.drain(..picked.len().saturating_sub(limit));
             };
             began = scan_file(&path, Decoder::new(needs), since, began, &mut keep)?;
-            if picked.into_iter().rev().try_for_each(&mut take).is_break() || began < since {
+            if picked.into_iter().rev().try_for_each(&mut visit).is_break() || began < since {
                 return Ok(());
             }
             expected = expected.saturating_sub(1);
         }
         if expected > 0 {
-            pick(Entry::Gap(Gap::new(began, Missing::All, "no longer has its older files")))
-                .map(take);
+            let gap = Gap::new(began, Missing::All, "no longer has its older files");
+            if let Some(item) = pick(Entry::Gap(gap)) {
+                // The scan is over, whatever the visitor returns.
+                let _ = visit(item);
+            }
         }
         Ok(())
     }
@@ -61,8 +64,8 @@ fn scan_file(
     let mut reader = open(path)?;
     let mut bytes = Vec::new();
     let mut began = None;
-    // The clocks of the managers differ. So all lines count that follow one of the period.
-    let mut is_inside = false;
+    // Managers' clocks differ, so every line after the first one in the period counts.
+    let mut is_in_period = false;
     let mut is_damaged = false;
     let mut previous = None;
     loop {
@@ -76,7 +79,7 @@ fn scan_file(
             }
             Err(error) => return Err(error),
         }
-        // A crash has left half a line, and the change has got a whole one afterwards.
+        // A crash has left a torn line, and the change was logged again afterwards.
         is_damaged &= !bytes.starts_with(b"{\"unchained\":");
         if let Some(ChainedLine { head, .. }) = ChainedLine::parse(bytes.trim_ascii_end()) {
             is_damaged |=
@@ -87,11 +90,11 @@ fn scan_file(
         is_damaged |= decoded.is_damaged;
         let Some(at) = decoded.at else { continue };
         began.get_or_insert(at);
-        is_inside |= at >= since;
-        if std::mem::take(&mut is_damaged) && is_inside {
+        is_in_period |= at >= since;
+        if std::mem::take(&mut is_damaged) && is_in_period {
             keep(damaged(at));
         }
-        if is_inside {
+        if is_in_period {
             decoded.entries.into_iter().flatten().for_each(&mut *keep);
         }
     }

@@ -1,4 +1,4 @@
-//! Sends copies of the audit's lines to the machine's syslog, as datagrams in the format of RFC
+//! Sends copies of the audit log's lines to the machine's syslog, as datagrams in the format of RFC
 //! 5424.
 //!
 //! Invariant: nothing waits for syslog. If syslog does not accept a line at once, the line is

@@ -1,4 +1,4 @@
-//! The last lines of the audit, for a caller on another machine.
+//! The last lines of the audit log, for a caller on another machine.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,16 +14,16 @@ use super::{files, next_line, open};
 /// The most lines in one answer.
 const MAX_LINES: usize = 10_000;
 
-/// The visible lines after the question's cursor, or else the last ones.
+/// The visible lines after the query's cursor, or else the last ones.
 pub(crate) fn tail(
     directory: &Path,
-    question: &v1::AuditQuestion,
+    query: &v1::AuditQuestion,
     scope: &Scope,
 ) -> io::Result<v1::AuditAnswer> {
     let files = files(directory)?;
-    let mut answer = v1::AuditAnswer { cursor: question.cursor, ..Default::default() };
+    let mut answer = v1::AuditAnswer { cursor: query.cursor, ..Default::default() };
     let mut lines = VecDeque::new();
-    if let Some(cursor) = question.cursor {
+    if let Some(cursor) = query.cursor {
         for (file, path) in files.iter().filter(|(file, _)| *file >= cursor.file) {
             let offset = if *file == cursor.file { cursor.offset } else { 0 };
             let offset = read_from(path, offset, scope, |line| {
@@ -36,7 +36,7 @@ pub(crate) fn tail(
             }
         }
     } else {
-        let wanted = (question.lines as usize).min(MAX_LINES);
+        let wanted = (query.lines as usize).min(MAX_LINES);
         for (file, path) in files.iter().rev() {
             let mut older = VecDeque::new();
             let offset = read_from(path, 0, scope, |line| {
@@ -57,18 +57,18 @@ pub(crate) fn tail(
     Ok(answer)
 }
 
-/// Gives `take` the visible lines for as long as it wants more. Returns where the next line begins.
+/// Gives `visit` the visible lines for as long as it wants more. Returns where the next line begins.
 fn read_from(
     path: &Path,
     mut offset: u64,
     scope: &Scope,
-    mut take: impl FnMut(String) -> bool,
+    mut visit: impl FnMut(String) -> bool,
 ) -> io::Result<u64> {
     let mut reader = open_at(path, offset)?;
     let mut line = Vec::new();
     while next_line(&mut reader, &mut line)? && line.ends_with(b"\n") {
         offset += line.len() as u64;
-        if is_line_visible(&line, scope) && !take(String::from_utf8_lossy(&line).into_owned()) {
+        if is_line_visible(&line, scope) && !visit(String::from_utf8_lossy(&line).into_owned()) {
             break;
         }
     }
@@ -76,7 +76,7 @@ fn read_from(
 }
 
 fn open_at(path: &Path, offset: u64) -> io::Result<Box<dyn BufRead + Send>> {
-    let is_plain = path.extension().is_some_and(|end| end == "jsonl");
+    let is_plain = path.extension().is_some_and(|extension| extension == "jsonl");
     if is_plain && let Ok(mut file) = File::open(path) {
         file.seek(SeekFrom::Start(offset))?;
         return Ok(Box::new(BufReader::new(file)));
