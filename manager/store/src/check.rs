@@ -1,7 +1,8 @@
 //! Checks that the files of a running store would open again.
 //!
-//! A manager works from memory and from open files. It would not notice that they were removed, replaced or damaged.
-//! While a new generation takes over, a check can fail for a moment.
+//! A manager works from memory and from open files. It would not notice that they were removed,
+//! replaced or damaged. While a new generation replaces the current one, a check can fail for a
+//! moment.
 
 use std::fs::{File, Metadata};
 use std::path::Path;
@@ -14,8 +15,8 @@ use super::{Store, StoreError};
 const LOG_STEP_BYTES: u64 = 4 << 20;
 
 impl Store {
-    /// Checks that the data directory still has the files that this store uses. Returns when the snapshot was last
-    /// changed, which only its own writing should do.
+    /// Checks that the data directory still has the files that this store uses. Returns the snapshot's
+    /// modification time, which should never change once it is written.
     pub fn check_names(&self) -> Result<Option<SystemTime>, StoreError> {
         let memory = self.shared.lock();
         let disk = memory.disk()?;
@@ -32,7 +33,7 @@ impl Store {
         Ok(metadata(&snapshot.name)?.modified().ok())
     }
 
-    /// Reads and authenticates the snapshot and the log, and blocks meanwhile.
+    /// Reads and authenticates the snapshot and the log. Blocks.
     pub fn check_content(&self) -> Result<(), StoreError> {
         let snapshot = self.snapshot();
         let log = self.shared.lock().log_file.clone();
@@ -50,6 +51,10 @@ impl Store {
 
 /// Opens the file as a start would, so that its mode counts too.
 fn metadata(file: &str) -> Result<Metadata, StoreError> {
-    let opened = File::options().read(true).write(true).open(Path::new(file));
-    opened.and_then(|file| file.metadata()).map_err(|error| StoreError::io("open", file, &error))
+    File::options()
+        .read(true)
+        .write(true)
+        .open(Path::new(file))
+        .and_then(|file| file.metadata())
+        .map_err(|error| StoreError::io("open", file, &error))
 }

@@ -26,28 +26,29 @@ pub use wire::WireForm;
 
 /// The field of a record that could not be decoded, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("field {field}: {why}")]
+#[error("field {field}: {reason}")]
 pub struct DecodeError {
     field: &'static str,
-    why: String,
+    reason: String,
     newer: bool,
 }
 
 impl DecodeError {
-    fn new(field: &'static str, why: impl ToString) -> Self {
-        Self { field, why: why.to_string(), newer: false }
+    fn new(field: &'static str, reason: impl ToString) -> Self {
+        Self { field, reason: reason.to_string(), newer: false }
     }
 
     pub fn missing(field: &'static str) -> Self {
         Self::newer(field, format!("missing, or of a newer keyhole than this one, {VERSION}"))
     }
 
-    fn newer(field: &'static str, why: String) -> Self {
-        Self { field, why, newer: true }
+    fn newer(field: &'static str, reason: String) -> Self {
+        Self { field, reason, newer: true }
     }
 
-    /// The error as one about `record`. Its kind is [`io::ErrorKind::Unsupported`] if a newer version
-    /// of keyhole wrote the record, and [`io::ErrorKind::InvalidData`] if the record is damaged.
+    /// Converts this into an error about `record`. Its kind is [`io::ErrorKind::Unsupported`] if a
+    /// newer version of keyhole wrote the record, and [`io::ErrorKind::InvalidData`] if the record
+    /// is damaged.
     pub fn of(&self, record: impl std::fmt::Display) -> io::Error {
         let kind = if self.newer { io::ErrorKind::Unsupported } else { io::ErrorKind::InvalidData };
         io::Error::new(kind, format!("{record}: {self}"))
@@ -56,15 +57,14 @@ impl DecodeError {
     /// The error for a field that is present, but of an unknown kind. A newer version of keyhole
     /// wrote this field.
     pub fn unknown(field: &'static str, kind: u32) -> Self {
-        let why = format!(
+        let reason = format!(
             "it is of kind {kind}, which this keyhole {VERSION} does not know: a newer one wrote it; start that \
              version here"
         );
-        Self::newer(field, why)
+        Self::newer(field, reason)
     }
 }
 
-/// The version of this program.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The number of the first field in a record. The fields with the numbers in `except` do not count. If
@@ -96,11 +96,11 @@ fn level_in(level: u32) -> Result<u32> {
     if level <= NEWEST_LEVEL {
         return Ok(level);
     }
-    let why = format!(
+    let reason = format!(
         "the cluster is at level {level}, and this keyhole {VERSION} knows levels up to {NEWEST_LEVEL}; start a newer \
          version here"
     );
-    Err(DecodeError::newer("level", why))
+    Err(DecodeError::newer("level", reason))
 }
 
 /// A line of `keyhole status` as a message.

@@ -1,4 +1,4 @@
-//! The data folder, as the store uses it. Tests and the simulation put a disk in memory in its place.
+//! The store's interface to its data directory. Tests and the simulation use an in-memory disk.
 use super::StoreError;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -10,23 +10,22 @@ use std::sync::Arc;
 /// Free space on a store's disk that only the store's commits may use, in bytes. Without this
 /// reserve, a full disk could stop an operator from revoking access to a secret. On a disk of less
 /// than 512 MiB, an eighth of the disk is reserved.
-const LEFT_TO_COMMITS: u64 = 64 << 20;
-/// What even the smallest snapshot leaves of this reserve, in bytes.
-const LEFT_BY_SNAPSHOTS: u64 = 4 << 20;
+const COMMIT_RESERVE_BYTES: u64 = 64 << 20;
+/// The part of the reserve that even a small snapshot must leave free.
+const MIN_RESERVE_BYTES: u64 = 4 << 20;
 
-/// One folder. A power failure may undo any change of a name since the last [`Disk::sync`].
+/// A directory. A power failure may undo any change to its entries since the last [`Disk::sync`].
 pub trait Disk: Send + Sync {
     /// The folder's path, for messages.
     fn path(&self) -> &Path;
-    /// The names in the folder.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens a file for reading and writing. With `create`, the file must not exist yet.
     fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn DiskFile>>;
     /// Renames a file, and replaces the file `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a name. A file that is open stays readable.
+    /// Unlinks a file. It stays readable while it is open.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Flushes the names.
+    /// Flushes the directory's entries.
     fn sync(&self) -> io::Result<()>;
     /// Fails if a snapshot of `written` bytes has to stop, to leave room for commits.
     fn leave_room(&self, written: u64) -> io::Result<()>;
@@ -44,7 +43,7 @@ pub trait DiskFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// Tries to extend the file with zeros to `size` bytes. This only makes later flushes faster.
     fn reserve(&self, size: u64);
-    /// Whether `found` describes this very file, and not a copy.
+    /// Whether `metadata` describes this very file, and not a copy.
     fn is_same(&self, _found: &fs::Metadata) -> bool {
         true
     }
@@ -126,9 +125,10 @@ impl Disk for Folder {
     }
 
     fn leave_room(&self, written: u64) -> io::Result<()> {
-        // A small snapshot may use half of the reserve. Otherwise a log that has filled the disk could never go.
+        // A small snapshot may use half of the reserve. Otherwise a log that has filled the disk
+        // could never be compacted.
         let disk = rustix::fs::fstatvfs(&self.handle)?;
-        let is_small = written + LEFT_BY_SNAPSHOTS <= disk.f_bavail.saturating_mul(disk.f_frsize);
+        let is_small = written + MIN_RESERVE_BYTES <= disk.f_bavail.saturating_mul(disk.f_frsize);
         if is_small { Ok(()) } else { leave_room(&self.handle) }
     }
 }
@@ -157,8 +157,10 @@ impl DiskFile for RealFile {
         let _ = fallocate(&self.0, FallocateFlags::empty(), 0, size);
     }
 
-    fn is_same(&self, found: &fs::Metadata) -> bool {
-        self.0.metadata().is_ok_and(|own| (own.dev(), own.ino()) == (found.dev(), found.ino()))
+    fn is_same(&self, metadata: &fs::Metadata) -> bool {
+        self.0
+            .metadata()
+            .is_ok_and(|own| (own.dev(), own.ino()) == (metadata.dev(), metadata.ino()))
     }
 }
 
@@ -167,8 +169,11 @@ impl Drop for RealFile {
     /// log would wait for that. So a thread frees them in steps.
     fn drop(&mut self) {
         const STEP: u64 = 2 << 20;
-        let removed = self.0.metadata().ok().filter(|file| file.nlink() == 0 && file.len() > STEP);
-        let Some(steps) = removed.map(|file| file.len() / STEP) else { return };
+        let Ok(metadata) = self.0.metadata() else { return };
+        if metadata.nlink() != 0 || metadata.len() <= STEP {
+            return;
+        }
+        let steps = metadata.len() / STEP;
         let file = self.0.clone();
         let free = move || (0..steps).rev().try_for_each(|step| file.set_len(step * STEP));
         let _ = std::thread::Builder::new().name("store-remover".to_owned()).spawn(free);
@@ -179,13 +184,13 @@ pub(super) fn names_in(folder: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
 }
 
-/// Fails with `StorageFull` if only the reserved space is left on the disk of the file `beside`.
-pub fn leave_room(beside: &File) -> io::Result<()> {
-    let disk = rustix::fs::fstatvfs(beside)?;
-    let [free, all] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
-    if free < LEFT_TO_COMMITS.min(all / 8) {
-        let why = format!("the last {free} bytes of its disk are reserved for the store");
-        return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+/// Fails with `StorageFull` if only the reserved space is left on the filesystem of `file`.
+pub fn leave_room(file: &File) -> io::Result<()> {
+    let disk = rustix::fs::fstatvfs(file)?;
+    let [free, total] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
+    if free < COMMIT_RESERVE_BYTES.min(total / 8) {
+        let reason = format!("the last {free} bytes of its disk are reserved for the store");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
     }
     Ok(())
 }

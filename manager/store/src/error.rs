@@ -88,7 +88,7 @@ impl StoreError {
         Self::Damaged { file: file.to_owned(), what: what.into() }
     }
 
-    /// A key could not be made or used, or there were no random bytes.
+    /// A key could not be generated or used, or there were no random bytes.
     pub(crate) fn keys(doing: &'static str, reason: impl std::fmt::Display) -> Self {
         Self::Keys { doing, reason: reason.to_string() }
     }

@@ -1,11 +1,11 @@
-//! The form that snapshot, log and mark share: a header, and then sealed frames.
+//! The file format that snapshot, log and mark share: a header, and then sealed frames.
 //!
 //! ```text
 //! magic 4 | length of the frame 4 | number 8 | salt 16 | sealed(previous tag 16 | message) | tag 16
 //! ```
 //!
-//! Invariant: a frame counts only in its own file, and only behind the frame that it was written
-//! behind. Its seal covers the file's header, whose digest is the previous tag of the first frame.
+//! Invariant: a frame is valid only in its own file, and only after its original predecessor. Its seal
+//! covers the file's header, whose digest serves as the previous tag of the first frame.
 use super::StoreError;
 use super::disk::{Disk, DiskFile};
 use super::header::SealedStore;
@@ -17,11 +17,11 @@ use prost::Message;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A frame takes no more rows or entries when it has this many bytes.
+/// A frame accepts no more rows or entries when it has this many bytes.
 pub(super) const FRAME_BYTES: usize = 1 << 20;
 const MAGIC: &[u8; 4] = b"KHFR";
 const HEAD_LEN: usize = 16;
-const MESSAGE_AT: usize = HEAD_LEN + SALT_LEN + TAG_LEN;
+const MESSAGE_OFFSET: usize = HEAD_LEN + SALT_LEN + TAG_LEN;
 
 /// One file of a generation.
 pub(super) struct FrameFile {
@@ -93,7 +93,7 @@ impl FrameFile {
         end: FrameEnd,
         message: &impl Message,
     ) -> Result<FrameEnd, StoreError> {
-        let len = MESSAGE_AT + message.encoded_len() + TAG_LEN;
+        let len = MESSAGE_OFFSET + message.encoded_len() + TAG_LEN;
         let number = end.number + 1;
         let length = u32::try_from(len).map_err(|e| StoreError::keys("seal", e))?.to_le_bytes();
         let mut frame = Vec::with_capacity(len);
@@ -108,42 +108,42 @@ impl FrameFile {
         Ok(FrameEnd { at: end.at + len as u64, number, tag: last_tag(&frame) })
     }
 
-    /// The place of the frame that seems to begin at `at`, in a file of `size` bytes.
+    /// The byte range of the frame that seems to begin at `at`, in a file of `size` bytes.
     pub(super) fn frame_at(&self, at: u64, size: u64) -> Result<Option<Range<u64>>, StoreError> {
-        let least = (MESSAGE_AT + TAG_LEN) as u64;
-        if at + least > size {
+        let min_len = (MESSAGE_OFFSET + TAG_LEN) as u64;
+        if at + min_len > size {
             return Ok(None);
         }
         let head = self.bytes(at..at + 8)?;
         let len = head.strip_prefix(MAGIC).map_or(0, |mut rest| rest.get_u32_le().into());
-        Ok((least..=size - at).contains(&len).then_some(at..at + len))
+        Ok((min_len..=size - at).contains(&len).then_some(at..at + len))
     }
 
-    /// Reads a frame. `None` if its seal does not open. It is an error if the frame opens but has
-    /// lost the frame before it.
+    /// Reads a frame. `None` if it fails authentication. An authentic frame that does not follow its
+    /// original predecessor is an error.
     pub(super) fn try_read<M: Message + Default>(
         &self,
-        place: &Range<u64>,
+        range: &Range<u64>,
     ) -> Result<Option<(M, FrameEnd)>, StoreError> {
-        let mut bytes = self.bytes(place.start - TAG_LEN as u64..place.end)?;
+        let mut bytes = self.bytes(range.start - TAG_LEN as u64..range.end)?;
         let (previous, frame) = bytes.split_at_mut(TAG_LEN);
         let (head, sealed) = frame.split_at_mut(HEAD_LEN);
         let end =
-            FrameEnd { at: place.end, number: (&head[8..]).get_u64_le(), tag: last_tag(sealed) };
+            FrameEnd { at: range.end, number: (&head[8..]).get_u64_le(), tag: last_tag(sealed) };
         let Some(content) = self.key.open(&[&self.header, &*head].concat(), sealed) else {
             return Ok(None);
         };
         if !content.starts_with(previous) {
             return Err(self.damaged(format!("frame {} has lost the frame before it", end.number)));
         }
-        let message = TAG_LEN + MESSAGE_AT..bytes.len() - TAG_LEN;
+        let message = TAG_LEN + MESSAGE_OFFSET..bytes.len() - TAG_LEN;
         let message = M::decode(Bytes::from(bytes).slice(message));
         Ok(Some((message.map_err(|e| self.damaged(e.to_string()))?, end)))
     }
 
     /// Reads a frame that has to be there.
-    pub(super) fn read<M: Message + Default>(&self, place: &Range<u64>) -> Result<M, StoreError> {
-        Ok(self.try_read(place)?.ok_or_else(|| self.broken_at(place.start))?.0)
+    pub(super) fn read<M: Message + Default>(&self, range: &Range<u64>) -> Result<M, StoreError> {
+        Ok(self.try_read(range)?.ok_or_else(|| self.broken_at(range.start))?.0)
     }
 
     /// Whether a frame opens anywhere in `rest`, which is the end of the file.
@@ -156,10 +156,10 @@ impl FrameFile {
                 continue;
             }
             for (at, _) in
-                (from..).zip(bytes.windows(MAGIC.len())).filter(|(_, four)| four == MAGIC)
+                (from..).zip(bytes.windows(MAGIC.len())).filter(|(_, window)| window == MAGIC)
             {
-                if let Some(place) = self.frame_at(at, rest.end)?
-                    && self.try_read::<()>(&place)?.is_some()
+                if let Some(range) = self.frame_at(at, rest.end)?
+                    && self.try_read::<()>(&range)?.is_some()
                 {
                     return Ok(true);
                 }
@@ -168,10 +168,10 @@ impl FrameFile {
         Ok(false)
     }
 
-    pub(super) fn bytes(&self, place: Range<u64>) -> Result<Vec<u8>, StoreError> {
-        let mut bytes = vec![0; (place.end - place.start) as usize];
+    pub(super) fn bytes(&self, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
         self.file
-            .read(place.start, &mut bytes)
+            .read(range.start, &mut bytes)
             .map_err(|e| StoreError::io("read", &self.name, &e))?;
         Ok(bytes)
     }

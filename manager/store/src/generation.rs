@@ -21,8 +21,8 @@ pub struct DraftGeneration {
     snapshot: Arc<FrameFile>,
     end: FrameEnd,
     /// The rows that are not written yet, and their size in bytes.
-    piece: SnapshotPiece,
-    piece_bytes: usize,
+    chunk: SnapshotPiece,
+    chunk_bytes: usize,
     rows: u64,
 }
 
@@ -38,12 +38,12 @@ pub struct PreparedGeneration {
     pub(super) next: u64,
 }
 
-/// Removes the files of a generation that was given up.
+/// Removes the files of an abandoned generation on drop.
 pub(super) struct DraftFiles {
     disk: Arc<dyn Disk>,
     number: u64,
     keep: bool,
-    /// Shows the store that this generation is under way.
+    /// Prevents another generation from starting.
     _busy: Option<OwnedMutexGuard<()>>,
 }
 
@@ -59,24 +59,24 @@ impl DraftGeneration {
         let snapshot = FrameFile::create(&*files.disk, FileKind::Snapshot, &Arc::new(key))?;
         files.disk.flush()?;
         let end = snapshot.start();
-        Ok(Self { files, snapshot, end, piece: SnapshotPiece::default(), piece_bytes: 0, rows: 0 })
+        Ok(Self { files, snapshot, end, chunk: SnapshotPiece::default(), chunk_bytes: 0, rows: 0 })
     }
 
-    /// Adds a row to the snapshot. Returns whether a piece was written.
+    /// Adds a row to the snapshot. Returns whether a frame was written.
     pub fn put(&mut self, row: EncodedRow) -> Result<bool, StoreError> {
         self.rows += 1;
-        self.piece_bytes += row.encoded_len();
-        self.piece.rows.push(row);
-        if self.piece_bytes < FRAME_BYTES {
+        self.chunk_bytes += row.encoded_len();
+        self.chunk.rows.push(row);
+        if self.chunk_bytes < FRAME_BYTES {
             return Ok(false);
         }
-        self.piece_bytes = 0;
-        self.end = self.snapshot.append(self.end, &std::mem::take(&mut self.piece))?;
+        self.chunk_bytes = 0;
+        self.end = self.snapshot.append(self.end, &std::mem::take(&mut self.chunk))?;
         // One large flush at the end would delay the flushes of the log.
         self.snapshot.sync().map(|()| true)
     }
 
-    /// Fails if only the space is left that is reserved for commits.
+    /// Fails if only the space reserved for commits is left.
     pub fn leave_room(&self) -> Result<(), StoreError> {
         self.files
             .disk
@@ -100,21 +100,23 @@ impl DraftGeneration {
         )
     }
 
-    /// Ends the snapshot, and begins the log with `changes`.
+    /// Finishes the snapshot, and begins the log with `changes`.
     pub(super) fn complete(
         self,
         applied: Option<Vec<u8>>,
         own: &OwnSecrets,
         changes: Vec<LogChange>,
     ) -> Result<PreparedGeneration, StoreError> {
-        let Self { files, snapshot, end, piece, rows, .. } = self;
+        let Self { files, snapshot, end, chunk, rows, .. } = self;
         let summary = Some(SnapshotSummary { rows, applied, own: snapshot.key.seal_secrets(own)? });
-        snapshot
-            .append(snapshot.append(end, &piece)?, &SnapshotPiece { rows: Vec::new(), summary })?;
+        let end = snapshot.append(end, &chunk)?;
+        snapshot.append(end, &SnapshotPiece { rows: Vec::new(), summary })?;
         let create = |kind| FrameFile::create(&*files.disk, kind, &snapshot.key);
         let mut log = Log::new(create(FileKind::Log)?, create(FileKind::Mark)?);
         let frames = log.commit(changes)?;
-        [&snapshot, &log.file, &log.mark.0].into_iter().try_for_each(|file| file.finish())?;
+        snapshot.finish()?;
+        log.file.finish()?;
+        log.mark.0.finish()?;
         files.disk.flush()?;
         Ok(PreparedGeneration {
             files,
@@ -137,8 +139,8 @@ impl PreparedGeneration {
 }
 
 impl DraftFiles {
-    /// Makes these files the store, and removes the previous generation. After an error, nobody
-    /// knows which of the two the next start will find.
+    /// Makes this generation current, and removes the previous one. After an error, the next start may
+    /// find either.
     pub(super) fn become_store(&mut self) -> Result<(), StoreError> {
         self.keep = true;
         self.disk.replace(&unfinished(self.number), &FileKind::Snapshot.name(self.number))?;

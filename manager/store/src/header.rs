@@ -19,7 +19,6 @@ const MAGIC: &[u8; 7] = b"KEYHOLE";
 /// The manager that a store belongs to.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct StoreIdentity {
-    /// The cluster's id.
     #[prost(string, tag = "1")]
     pub cluster: String,
     /// The manager's id (its certificate's common name).
@@ -30,10 +29,10 @@ pub struct StoreIdentity {
     pub member: u64,
 }
 
-/// Says which key opens a store. The cluster can demand new store keys, and numbers these demands.
+/// Identifies the key that opens a store. The cluster numbers its requests for new store keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SealedFor {
-    /// The number of the last demand that the store has met. 0 means that there was none.
+    /// The last request that the store has fulfilled, or 0.
     pub number: u64,
     /// Whether the operators' unlock key opens the store, instead of a key file.
     pub locked: bool,
@@ -91,7 +90,7 @@ impl SealedStore {
 
     /// The first bytes of a file of this kind.
     pub(super) fn bytes(&self, kind: FileKind) -> Vec<u8> {
-        enclose(kind, &self.encode_to_vec())
+        encode_header(kind, &self.encode_to_vec())
     }
 
     pub(super) fn read(
@@ -99,15 +98,15 @@ impl SealedStore {
         kind: FileKind,
         name: &str,
     ) -> Result<Self, StoreError> {
-        let failed = |e| StoreError::io("read", name, &e);
+        let read_error = |e| StoreError::io("read", name, &e);
         let mut start = [0; MAGIC.len() + 3];
-        file.read(0, &mut start).map_err(failed)?;
+        file.read(0, &mut start).map_err(read_error)?;
         let [.., low, high] = start;
         let len = usize::from(u16::from_le_bytes([low, high]));
         let mut bytes = vec![0; start.len() + len + TAG_LEN];
-        file.read(0, &mut bytes).map_err(failed)?;
+        file.read(0, &mut bytes).map_err(read_error)?;
         let message = &bytes[start.len()..][..len];
-        if bytes != enclose(kind, message) {
+        if bytes != encode_header(kind, message) {
             return Err(StoreError::damaged(name, "its header is not readable"));
         }
         Self::parse(message, name)
@@ -125,7 +124,7 @@ impl SealedStore {
     }
 }
 
-fn enclose(kind: FileKind, message: &[u8]) -> Vec<u8> {
+fn encode_header(kind: FileKind, message: &[u8]) -> Vec<u8> {
     let bytes =
         [&MAGIC[..], &[kind as u8], &(message.len() as u16).to_le_bytes(), message].concat();
     [&bytes, &Sha256::digest(&bytes)[..TAG_LEN]].concat()

@@ -40,8 +40,9 @@ impl GenerationKey {
         SealedFor { number: demand, locked }: SealedFor,
     ) -> Result<Self, StoreError> {
         let dek = Key32::generate().map_err(|e| StoreError::keys("make the store's key", e))?;
-        let wrapped = kek.wrap(&dek, &identity.bytes());
-        let wrapped_dek = wrapped.map_err(|e| StoreError::keys("wrap the store's key", e))?;
+        let wrapped_dek = kek
+            .wrap(&dek, &identity.bytes())
+            .map_err(|e| StoreError::keys("wrap the store's key", e))?;
         let header =
             SealedStore { format: FORMAT, identity, wrapped_dek, locked, generation, demand };
         Ok(Self { header, kek: kek.clone(), dek })
@@ -52,29 +53,29 @@ impl GenerationKey {
     }
 
     /// Seals in place. `bytes` is room for the salt, then the content, then room for the tag.
-    pub(super) fn seal(&self, place: &[u8], bytes: &mut [u8]) -> Result<(), StoreError> {
+    pub(super) fn seal(&self, aad: &[u8], bytes: &mut [u8]) -> Result<(), StoreError> {
         let (salt, rest) = bytes.split_at_mut(SALT_LEN);
         let (content, tag) = rest.split_at_mut(rest.len() - TAG_LEN);
         getrandom::fill(salt).map_err(|e| StoreError::keys("draw a salt", e))?;
-        let sealed = self.cipher(salt).seal(&[0; NONCE_LEN], place, content);
+        let sealed = self.cipher(salt).seal(&[0; NONCE_LEN], aad, content);
         tag.copy_from_slice(&sealed.map_err(|e| StoreError::keys("seal", e))?);
         Ok(())
     }
 
-    /// Opens in place, and returns the content. `None` if a byte or the place is another one.
-    pub(super) fn open<'b>(&self, place: &[u8], bytes: &'b mut [u8]) -> Option<&'b [u8]> {
+    /// Opens in place, and returns the content. `None` if authentication fails.
+    pub(super) fn open<'b>(&self, aad: &[u8], bytes: &'b mut [u8]) -> Option<&'b [u8]> {
         let (salt, rest) = bytes.split_at_mut_checked(SALT_LEN)?;
         let (content, tag) = rest.split_last_chunk_mut()?;
-        self.cipher(salt).open(&[0; NONCE_LEN], place, content, tag).ok()?;
+        self.cipher(salt).open(&[0; NONCE_LEN], aad, content, tag).ok()?;
         Some(content)
     }
 
     pub(super) fn seal_secrets(&self, own: &OwnSecrets) -> Result<SealedSecrets, StoreError> {
         let mut secrets = BTreeMap::new();
         for (name, secret) in own {
-            let mut room = locked_copy(&[&[0; SALT_LEN], secret.as_slice(), &[0; TAG_LEN]])?;
-            self.seal(name.as_bytes(), room.as_mut_slice())?;
-            secrets.insert(name.clone(), room.as_slice().to_vec());
+            let mut buffer = locked_copy(&[&[0; SALT_LEN], secret.as_slice(), &[0; TAG_LEN]])?;
+            self.seal(name.as_bytes(), buffer.as_mut_slice())?;
+            secrets.insert(name.clone(), buffer.as_slice().to_vec());
         }
         Ok(SealedSecrets { secrets })
     }
@@ -82,8 +83,8 @@ impl GenerationKey {
     pub(super) fn open_secrets(&self, sealed: &SealedSecrets) -> Result<OwnSecrets, StoreError> {
         let mut own = OwnSecrets::new();
         for (name, bytes) in &sealed.secrets {
-            let mut room = locked_copy(&[bytes])?;
-            let secret = self.open(name.as_bytes(), room.as_mut_slice());
+            let mut buffer = locked_copy(&[bytes])?;
+            let secret = self.open(name.as_bytes(), buffer.as_mut_slice());
             let secret =
                 secret.ok_or_else(|| StoreError::keys("open the manager's own secret", name))?;
             own.insert(name.clone(), Arc::new(locked_copy(&[secret])?));

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use zeroize::Zeroizing;
 
 const PREFIX: &str = "KH-KEK-1-";
-const HEX: usize = 64;
+const HEX_DIGITS: usize = 64;
 const WRAP_FORMAT: u8 = 1;
 
 /// The user of the packaged manager, and the name of its unit.
 pub const USER: &str = "keyhole-manager";
 
-/// Why a key could not be made, read or used.
+/// Why a key could not be generated, read or used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     #[error("cannot {doing} the key file {file}: {source}")]
@@ -32,7 +32,7 @@ pub enum KeyError {
          readable by its owner only (chmod 600)"
     )]
     Exposed { file: String, mode: u32, uid: u32 },
-    #[error("{file} is not a key file: it must hold {PREFIX} and {HEX} hexadecimal digits")]
+    #[error("{file} is not a key file: it must hold {PREFIX} and {HEX_DIGITS} hexadecimal digits")]
     Malformed { file: String },
     #[error("the wrapped key does not open")]
     Wrong,
@@ -48,9 +48,9 @@ pub struct Kek {
 }
 
 impl Kek {
-    /// Makes a new key and writes it to `file`, which must not exist.
+    /// Generates a new key and writes it to `file`, which must not exist.
     pub fn create(file: &Path) -> Result<Self, KeyError> {
-        let key = Key32::generate().map_err(locked)?;
+        let key = Key32::generate().map_err(lock_error)?;
         let name = file.display().to_string();
         let text = key_text(&key);
         write_private(file, &text).map_err(|source| KeyError::Io {
@@ -70,16 +70,13 @@ impl Kek {
         let meta = handle.metadata().map_err(io)?;
         let mode = meta.mode() & 0o7777;
         let uid = meta.uid();
-        let is_packaged =
-            || User::from_name(USER).is_ok_and(|it| it.is_some_and(|it| it.uid.as_raw() == uid));
-        let is_trusted = uid == 0 || uid == rustix::process::geteuid().as_raw() || is_packaged();
-        if mode & 0o077 != 0 || !is_trusted {
+        if mode & 0o077 != 0 || !is_trusted_owner(uid) {
             return Err(KeyError::Exposed { file: name, mode, uid });
         }
         let malformed = || KeyError::Malformed { file: name.clone() };
         let text = SecretBytes::read_from(handle.as_fd(), 1024).map_err(|_| malformed())?;
         let mut bytes = parse_key(text.as_slice()).ok_or_else(malformed)?;
-        let key = Key32::from_bytes(&mut bytes).map_err(locked)?;
+        let key = Key32::from_bytes(&mut bytes).map_err(lock_error)?;
         Ok(Self { key: Arc::new(key), name })
     }
 
@@ -109,7 +106,7 @@ impl Kek {
     /// only with this key and for the same identity.
     pub fn wrap(&self, dek: &Key32, store: &[u8]) -> Result<Vec<u8>, KeyError> {
         let mut nonce = [0; NONCE_LEN];
-        getrandom::fill(&mut nonce).map_err(locked)?;
+        getrandom::fill(&mut nonce).map_err(lock_error)?;
         let mut sealed = Zeroizing::new(*dek.expose());
         let tag = self
             .cipher()
@@ -132,12 +129,18 @@ impl Kek {
         self.cipher()
             .open(nonce, &wrap_aad(store), key.as_mut_slice(), tag)
             .map_err(|_| KeyError::Wrong)?;
-        Key32::from_bytes(&mut key).map_err(locked)
+        Key32::from_bytes(&mut key).map_err(lock_error)
     }
 
     fn cipher(&self) -> Cipher {
         Cipher::new(self.key.expose())
     }
+}
+
+fn is_trusted_owner(uid: u32) -> bool {
+    uid == 0
+        || uid == rustix::process::geteuid().as_raw()
+        || matches!(User::from_name(USER), Ok(Some(user)) if user.uid.as_raw() == uid)
 }
 
 fn wrap_aad(store: &[u8]) -> Vec<u8> {
@@ -148,7 +151,7 @@ fn wrap_aad(store: &[u8]) -> Vec<u8> {
 
 fn key_text(key: &Key32) -> Zeroizing<Vec<u8>> {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let mut text = Zeroizing::new(Vec::with_capacity(PREFIX.len() + HEX + 1));
+    let mut text = Zeroizing::new(Vec::with_capacity(PREFIX.len() + HEX_DIGITS + 1));
     text.extend_from_slice(PREFIX.as_bytes());
     for byte in key.expose() {
         text.push(DIGITS[usize::from(byte >> 4)]);
@@ -160,7 +163,7 @@ fn key_text(key: &Key32) -> Zeroizing<Vec<u8>> {
 
 fn parse_key(text: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
     let digits = strip_bom(text).strip_prefix(PREFIX.as_bytes())?.trim_ascii_end();
-    if digits.len() != HEX {
+    if digits.len() != HEX_DIGITS {
         return None;
     }
     let mut bytes = Zeroizing::new([0; 32]);
@@ -176,7 +179,7 @@ fn write_private(file: &Path, content: &[u8]) -> io::Result<()> {
     let mut draft = file.as_os_str().to_owned();
     draft.push(".new");
     let draft = Path::new(&draft);
-    let _ = fs::remove_file(draft); // what a creation that was cut short left
+    let _ = fs::remove_file(draft); // left by an interrupted creation
     let mut handle = OpenOptions::new().write(true).create_new(true).mode(0o600).open(draft)?;
     handle.write_all(content)?;
     handle.sync_all()?;
@@ -189,7 +192,7 @@ fn write_private(file: &Path, content: &[u8]) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-fn locked(error: impl std::fmt::Display) -> KeyError {
+fn lock_error(error: impl std::fmt::Display) -> KeyError {
     KeyError::Lock { reason: error.to_string() }
 }
 
@@ -202,13 +205,13 @@ mod tests {
     const STORE: &[u8] = b"one store";
 
     #[test]
-    fn a_key_file_is_private_and_comes_back() {
+    fn a_key_file_is_private_and_round_trips() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("kek");
         let made = Kek::open_or_create(&file).unwrap();
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o7777, 0o600);
         let text = fs::read_to_string(&file).unwrap();
-        assert!(text.starts_with(PREFIX) && text.len() == PREFIX.len() + HEX + 1);
+        assert!(text.starts_with(PREFIX) && text.len() == PREFIX.len() + HEX_DIGITS + 1);
         let read = Kek::open_or_create(&file).unwrap();
         assert!(made.key == read.key);
         let again = Kek::create(&file).map(|_| ()).unwrap_err();
@@ -225,7 +228,8 @@ mod tests {
         fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
         let error = Kek::open(&file).map(|_| ()).unwrap_err();
         assert!(matches!(error, KeyError::Exposed { mode: 0o640, .. }), "{error}");
-        for text in ["", "KH-KEK-1-00", "KH-KEK-2-", &format!("{PREFIX}{}", "g".repeat(HEX))] {
+        for text in ["", "KH-KEK-1-00", "KH-KEK-2-", &format!("{PREFIX}{}", "g".repeat(HEX_DIGITS))]
+        {
             fs::write(&file, text).unwrap();
             fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
             let error = Kek::open(&file).map(|_| ()).unwrap_err();

@@ -63,13 +63,13 @@ struct SharedStore {
     memory: Mutex<Memory>,
     /// Wakes the writer.
     work: Condvar,
-    /// Held by the generation that is under way, and with it the lock on the folder.
+    /// Held while a generation is being written, which also keeps the directory locked.
     busy: Arc<tokio::sync::Mutex<()>>,
     commits: Histogram,
     speed: speed::DiskSpeed,
 }
 
-/// The store after all changes so far, also those in the queue.
+/// The store's in-memory state, including queued changes.
 struct Memory {
     /// `None` once the store is stopped.
     disk: Option<Arc<dyn Disk>>,
@@ -105,7 +105,10 @@ impl SharedStore {
 impl Memory {
     /// The disk, unless the store has failed or was stopped.
     fn disk(&self) -> Result<Arc<dyn Disk>, StoreError> {
-        self.failure.clone().map_or_else(|| self.disk.clone().ok_or(StoreError::Stopped), Err)
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        self.disk.clone().ok_or(StoreError::Stopped)
     }
 }
 
@@ -136,10 +139,10 @@ impl Store {
         self.snapshot().file.key.header.clone()
     }
 
-    /// The key that opens this store, and the demand that it belongs to.
+    /// The key that opens this store, and the key request that it belongs to.
     pub fn keys(&self) -> (SealedFor, Kek) {
-        let now = &self.snapshot().file.key;
-        (now.header.sealed_for(), now.kek.clone())
+        let current = &self.snapshot().file.key;
+        (current.header.sealed_for(), current.kek.clone())
     }
 
     /// The snapshot of the current generation.
@@ -187,7 +190,7 @@ impl Store {
         self.shared.lock().vote.clone()
     }
 
-    /// Notes how far the cluster has committed the log. This is written with the next change.
+    /// Records how far the cluster has committed the log. This is written with the next change.
     pub fn save_committed(&self, position: Option<LogPosition>) {
         self.shared.lock().reached.committed = position;
     }
@@ -198,7 +201,7 @@ impl Store {
         self.shared.lock().reached.committed
     }
 
-    /// Notes the index of the last applied entry. This is written with the next change.
+    /// Records the index of the last applied entry. This is written with the next change.
     pub fn save_applied(&self, index: u64) {
         self.shared.lock().reached.applied = Some(index);
     }
@@ -243,8 +246,10 @@ impl Store {
     pub fn local_put(&self, name: &str, secret: Option<SecretBytes>, done: OnWritten) {
         self.change(done, |memory| {
             let own = Arc::make_mut(&mut memory.own);
-            own.remove(name);
-            own.extend(secret.map(|secret| (name.to_owned(), Arc::new(secret))));
+            match secret {
+                Some(secret) => own.insert(name.to_owned(), Arc::new(secret)),
+                None => own.remove(name),
+            };
             memory.queue.own_changed = true;
             Ok(())
         });
@@ -256,53 +261,53 @@ impl Store {
         own.get(name).map(|secret| locked_copy(&[secret.as_slice()])).transpose()
     }
 
-    /// Begins the next generation, and blocks meanwhile. Without `keys`, the same key opens the
-    /// store afterwards. Fails if another generation is under way.
+    /// Begins the next generation, under the current key unless `keys` is given. Blocks. Fails if
+    /// another generation is in progress.
     pub fn draft(&self, keys: Option<(Kek, SealedFor)>) -> Result<DraftGeneration, StoreError> {
-        let running = |_| StoreError::keys("rewrite the store", "a rewrite is already running");
-        let busy = Some(self.shared.busy.clone().try_lock_owned().map_err(running)?);
+        let busy =
+            self.shared.busy.clone().try_lock_owned().map_err(|_| {
+                StoreError::keys("rewrite the store", "a rewrite is already running")
+            })?;
         let disk = self.shared.lock().disk()?;
-        let now = &self.snapshot().file.key;
-        let (kek, sealed_for) = keys.unwrap_or_else(|| (now.kek.clone(), now.header.sealed_for()));
-        let number = now.header.generation + 1;
-        DraftGeneration::new(
-            disk,
-            GenerationKey::new(self.identity.clone(), number, &kek, sealed_for)?,
-            busy,
-        )
+        let current = &self.snapshot().file.key;
+        let (kek, sealed_for) =
+            keys.unwrap_or_else(|| (current.kek.clone(), current.header.sealed_for()));
+        let number = current.header.generation + 1;
+        let key = GenerationKey::new(self.identity.clone(), number, &kek, sealed_for)?;
+        DraftGeneration::new(disk, key, Some(busy))
     }
 
-    /// Ends the snapshot of `draft`, whose rows have all entries up to `at`, and blocks meanwhile.
-    /// Of these entries, the new log gets only those among the last `keep` bytes.
+    /// Finishes the snapshot of `draft`, which covers all entries up to `at`. The new log retains only
+    /// those among the last `keep_bytes` of the log. Blocks.
     pub fn prepare(
         &self,
         draft: DraftGeneration,
         applied: Vec<u8>,
         at: Option<LogPosition>,
-        keep: u64,
+        keep_bytes: u64,
     ) -> Result<PreparedGeneration, StoreError> {
-        let after =
+        let next_index =
             |position: Option<LogPosition>| position.map_or(0, |position| position.index + 1);
         let memory = self.shared.lock();
         let log = &memory.log;
         // A snapshot from another manager is ahead of the log, or contradicts it.
-        let in_log = log.before(after(at)) == at;
-        let purged = if in_log { at.min(log.before(log.first_of_last(keep))) } else { at };
+        let in_log = log.before(next_index(at)) == at;
+        let purged = if in_log { at.min(log.before(log.first_of_last(keep_bytes))) } else { at };
         let purged = purged.max(memory.dropped);
         // Applied entries never change. So they are copied now, while no change has to wait.
-        let entries = log.plan(after(purged)..after(at), u64::MAX);
+        let entries = log.plan(next_index(purged)..next_index(at), u64::MAX);
         let own = memory.own.clone();
         drop(memory);
         let entries = entries.read()?.into_iter().map(LogChange::Entry).collect();
         Ok(PreparedGeneration {
             purged,
-            next: after(at),
+            next: next_index(at),
             ..draft.complete(Some(applied), &own, entries)?
         })
     }
 
     /// Makes `next` the store, and deletes the current generation. If `next` cannot be written, the
-    /// store goes on as it is.
+    /// store is unchanged.
     pub fn switch(&self, next: PreparedGeneration, done: OnWritten) {
         let mut next = Some((next, done));
         self.change(Box::new(drop), |memory| {
@@ -328,7 +333,7 @@ impl Store {
 
     /// Commits everything in the queue, and unlocks the folder. Later changes fail.
     pub fn stop(&self) {
-        let _locked = self.shared.lock().disk.take();
+        let _dir_lock = self.shared.lock().disk.take();
         self.shared.work.notify_one();
         if let Some(thread) = self.writer.as_ref().and_then(|thread| thread.lock().take()) {
             // A panic of the writer has been reported already.
@@ -336,7 +341,7 @@ impl Store {
         }
     }
 
-    /// Waits until no generation is under way.
+    /// Waits until no generation is in progress.
     pub async fn idle(&self) {
         drop(self.shared.busy.lock().await);
     }

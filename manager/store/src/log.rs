@@ -15,13 +15,15 @@ use std::sync::Arc;
 
 /// The file grows in steps of this many bytes, because a flush takes twice as long if the size of
 /// the file has changed.
-const GROWTH: u64 = 8 << 20;
-/// How many bytes are filled with zeros ahead of a single caller, because the first flush into an unwritten
-/// block takes twice as long. Several callers share that cost, so their blocks are not written twice.
-const ZEROS: u64 = 64 << 10;
-/// A caller counts as alone after this many frames in a row with one entry at most.
-const ALONE_AFTER: u64 = 16;
-const PAGE: usize = 4096;
+const PREALLOCATE_BYTES: u64 = 8 << 20;
+/// How many bytes are filled with zeros ahead of a single caller, because the first flush into an
+/// unwritten block takes twice as long. Several callers share that cost, so their blocks are not
+/// written twice.
+const ZERO_FILL_BYTES: u64 = 64 << 10;
+/// Writes count as coming from a single caller after this many consecutive frames with at most one
+/// entry.
+const SERIAL_THRESHOLD: u64 = 16;
+const PAGE_BYTES: usize = 4096;
 
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
@@ -29,7 +31,6 @@ pub struct LogPosition {
     /// The term of the leader that wrote the entry.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// The index in the log.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
@@ -37,7 +38,6 @@ pub struct LogPosition {
 /// A log entry: its position and its bytes.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LogRow {
-    /// Term and index.
     #[prost(message, required, tag = "1")]
     pub position: LogPosition,
     /// The entry, as the caller encoded it.
@@ -94,9 +94,9 @@ impl Batch {
         })
     }
 
-    fn frame(&self, file: &Arc<FrameFile>, place: Range<u64>) -> Option<Frame> {
+    fn frame(&self, file: &Arc<FrameFile>, span: Range<u64>) -> Option<Frame> {
         let first = self.entries().map(|row| row.position.index).min()?;
-        Some(Frame { first, file: file.clone(), place })
+        Some(Frame { first, file: file.clone(), span })
     }
 }
 
@@ -105,14 +105,14 @@ impl Batch {
 pub(super) struct Frame {
     pub(super) first: u64,
     file: Arc<FrameFile>,
-    place: Range<u64>,
+    span: Range<u64>,
 }
 
-/// Reads the entries of `range`. If `frames` have an index twice, the later entry counts.
+/// Reads the entries of `range`. If `frames` have an index twice, the later entry wins.
 pub(super) fn read(frames: &[Frame], range: Range<u64>) -> Result<Vec<LogRow>, StoreError> {
     let mut rows = BTreeMap::new();
     for frame in frames {
-        let batch: Batch = frame.file.read(&frame.place)?;
+        let batch: Batch = frame.file.read(&frame.span)?;
         let wanted = batch.entries().filter(|row| range.contains(&row.position.index));
         rows.extend(wanted.map(|row| (row.position.index, row.clone())));
     }
@@ -128,12 +128,12 @@ pub(super) struct ReplayedLog {
     pub(super) own: Option<SealedSecrets>,
 }
 
-/// What to do with a log that lacks acknowledged frames at its end.
+/// What to do with a log that is missing acknowledged frames at its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShortLog {
     Refused,
-    /// Only for a store that is about to begin a new cluster. Until it has a new generation, it is still refused
-    /// at each normal start.
+    /// Only for a store that is about to begin a new cluster. Until it has a new generation, it is
+    /// still refused at each normal start.
     Taken,
 }
 
@@ -144,41 +144,48 @@ pub(super) struct Log {
     pub(super) end: FrameEnd,
     reserved: u64,
     /// How many frames in a row have had one entry at most.
-    alone: u64,
-    /// How many acknowledged frames this log lacks. The mark goes on saying so.
+    serial_frames: u64,
+    /// How many acknowledged frames are missing from this log. The mark keeps recording the deficit.
     pub(super) missing: u64,
 }
 
 impl Log {
     pub(super) fn new(file: Arc<FrameFile>, mark: Arc<FrameFile>) -> Self {
-        Self { end: file.start(), file, mark: Mark(mark), reserved: 0, alone: 0, missing: 0 }
+        Self {
+            end: file.start(),
+            file,
+            mark: Mark(mark),
+            reserved: 0,
+            serial_frames: 0,
+            missing: 0,
+        }
     }
 
-    /// Reads and checks all frames. A last frame that was cut short is left out.
+    /// Reads and checks all frames. A torn last frame is ignored.
     pub(super) fn replay(&mut self, short: ShortLog) -> Result<ReplayedLog, StoreError> {
         let file = &self.file;
         let size = self.file.size()?;
         let acknowledged = self.mark.read()?;
-        let mut found = ReplayedLog::default();
+        let mut replayed = ReplayedLog::default();
         let mut last = 0..0;
-        while let Some(place) = file.frame_at(self.end.at, size)?
-            && let Some((batch, end)) = file.try_read::<Batch>(&place)?
+        while let Some(span) = file.frame_at(self.end.at, size)?
+            && let Some((batch, end)) = file.try_read::<Batch>(&span)?
         {
-            found.index.written(batch.frame(file, place.clone()));
+            replayed.index.written(batch.frame(file, span.clone()));
             for record in batch.records {
                 match record.change.ok_or_else(|| file.damaged("it has an unknown change"))? {
                     LogChange::Entry(row) => {
-                        found.index.push(&row).map_err(|e| file.damaged(e.to_string()))?
+                        replayed.index.push(&row).map_err(|e| file.damaged(e.to_string()))?
                     }
-                    LogChange::Vote(vote) => found.vote = Some(vote),
-                    LogChange::Reached(reached) => found.reached = reached,
-                    LogChange::Truncate(from) => found.index.truncate(from),
-                    LogChange::Purge(upto) => found.index.purge(upto),
-                    LogChange::Own(own) => found.own = Some(own),
+                    LogChange::Vote(vote) => replayed.vote = Some(vote),
+                    LogChange::Reached(reached) => replayed.reached = reached,
+                    LogChange::Truncate(from) => replayed.index.truncate(from),
+                    LogChange::Purge(upto) => replayed.index.purge(upto),
+                    LogChange::Own(own) => replayed.own = Some(own),
                 }
             }
             self.end = end;
-            last = place;
+            last = span;
         }
         let FrameEnd { at, number, .. } = self.end;
         self.missing = acknowledged.saturating_sub(number);
@@ -200,7 +207,7 @@ impl Log {
             file.sync()?;
             self.mark.write(number)?;
         }
-        Ok(found)
+        Ok(replayed)
     }
 
     /// Writes and flushes the changes, and then writes the mark. Returns the frames with entries.
@@ -219,15 +226,21 @@ impl Log {
             let at = self.end.at;
             self.end = self.file.append(self.end, &batch)?;
             if self.end.at > self.reserved {
-                self.reserved = self.end.at.next_multiple_of(GROWTH);
+                self.reserved = self.end.at.next_multiple_of(PREALLOCATE_BYTES);
                 self.file.file.reserve(self.reserved);
             }
-            self.alone = if batch.entries().nth(1).is_some() { 0 } else { self.alone + 1 };
-            if self.alone >= ALONE_AFTER && at / ZEROS < self.end.at / ZEROS {
-                // After one large write, the kernel would count all of it as written again for each frame.
-                let [from, to] =
-                    [PAGE as u64, ZEROS].map(|step| (self.end.at + 1).next_multiple_of(step));
-                (from..to).step_by(PAGE).try_for_each(|page| self.file.write(page, &[0; PAGE]))?;
+            self.serial_frames =
+                if batch.entries().nth(1).is_some() { 0 } else { self.serial_frames + 1 };
+            if self.serial_frames >= SERIAL_THRESHOLD
+                && at / ZERO_FILL_BYTES < self.end.at / ZERO_FILL_BYTES
+            {
+                // After one large write, the kernel would count all of it as written again for each
+                // frame.
+                let [from, to] = [PAGE_BYTES as u64, ZERO_FILL_BYTES]
+                    .map(|step| (self.end.at + 1).next_multiple_of(step));
+                for page in (from..to).step_by(PAGE_BYTES) {
+                    self.file.write(page, &[0; PAGE_BYTES])?;
+                }
             }
             self.file.sync()?;
             frames.extend(batch.frame(&self.file, at..self.end.at));

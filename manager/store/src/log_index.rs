@@ -58,10 +58,12 @@ impl LogIndex {
 
     /// Adds an entry that is not in the file yet.
     pub(super) fn append(&mut self, row: &LogRow) -> Result<(), StoreError> {
-        self.push(row).map(|()| self.tail.push_back(row.clone()))
+        self.push(row)?;
+        self.tail.push_back(row.clone());
+        Ok(())
     }
 
-    /// Learns of new frames. They replace all frames with the same or later entries.
+    /// Registers new frames. They replace all frames with the same or later entries.
     pub(super) fn written(&mut self, frames: impl IntoIterator<Item = Frame>) {
         for frame in frames {
             self.frames.truncate(self.frames.partition_point(|old| old.first < frame.first));
@@ -69,7 +71,7 @@ impl LogIndex {
         }
     }
 
-    /// Lets old entries leave memory. The last `unwritten` entries stay in any case.
+    /// Evicts old entries from memory. The last `unwritten` entries stay in any case.
     pub(super) fn trim(&mut self, unwritten: usize) {
         let keep = unwritten.max((self.end() - self.first_of_last(TAIL_BYTES)) as usize);
         self.tail.drain(..self.tail.len().saturating_sub(keep));
@@ -113,17 +115,18 @@ impl LogIndex {
         ReadPlan { in_file, frames, in_memory: self.tail.range(from..to).cloned().collect() }
     }
 
-    /// The position of the entry before `index`. If the log lacks it, the last purged entry.
+    /// The position of the entry before `index`. If the log is missing it, the last purged entry.
     pub(super) fn before(&self, index: u64) -> Option<LogPosition> {
-        let slot = self.slot_before(index);
-        slot.map(|slot| LogPosition { term: slot.term, index: index - 1 }).or(self.purged)
+        self.slot_before(index)
+            .map(|slot| LogPosition { term: slot.term, index: index - 1 })
+            .or(self.purged)
     }
 
     pub(super) fn last(&self) -> Option<LogPosition> {
         self.before(self.end())
     }
 
-    /// The first index of the longest end of the log that has at most `bytes` bytes.
+    /// The first index of the longest suffix of the log that has at most `bytes` bytes.
     pub(super) fn first_of_last(&self, bytes: u64) -> u64 {
         let until = self.bytes_before(self.end()).saturating_sub(bytes);
         let skipped = self.slots.partition_point(|slot| slot.end < until);

@@ -7,7 +7,7 @@ use super::disk::Disk;
 
 const UNFINISHED: &str = ".next";
 
-/// The three files of a generation. The letter stands in the file's header.
+/// The three files of a generation. The letter is stored in the file's header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum FileKind {
@@ -31,7 +31,7 @@ pub(super) fn unfinished(generation: u64) -> String {
     FileKind::Snapshot.name(generation) + UNFINISHED
 }
 
-/// The generation that a file belongs to. `None` if the store makes no such file.
+/// The generation that a file belongs to. `None` if the store creates no such file.
 pub(super) fn generation_of(name: &str) -> Option<u64> {
     let number = name.split(['-', '.']).nth(1)?.parse().ok()?;
     let ours = [FileKind::Snapshot, FileKind::Log, FileKind::Mark].map(|kind| kind.name(number));
@@ -40,10 +40,13 @@ pub(super) fn generation_of(name: &str) -> Option<u64> {
 
 /// The number of the generation that is the store, and the name of one of its files.
 pub(super) fn current(names: &[String]) -> Option<(u64, &String)> {
-    let files = names.iter().filter_map(|name| Some((generation_of(name)?, name)));
-    let finished =
-        |n| names.contains(&FileKind::Snapshot.name(n)) || !names.contains(&unfinished(n));
-    files.filter(|(number, _)| finished(*number)).max()
+    names
+        .iter()
+        .filter_map(|name| Some((generation_of(name)?, name)))
+        .filter(|&(number, _)| {
+            names.contains(&FileKind::Snapshot.name(number)) || !names.contains(&unfinished(number))
+        })
+        .max()
 }
 
 /// Removes the files of all generations except `keep`.

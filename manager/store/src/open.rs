@@ -28,7 +28,7 @@ impl Store {
         names_in(folder).is_ok_and(|names| has_store(&names))
     }
 
-    /// Whether a file with this name is left when the creation of a store was cut short.
+    /// Whether a file with this name may remain from an interrupted creation.
     pub fn is_leftover(name: &str) -> bool {
         names::generation_of(name) == Some(1) || old::LEFTOVERS.contains(&name)
     }
@@ -65,15 +65,18 @@ impl Store {
     /// Reads the header of the store in `folder`.
     pub fn sealed(folder: &Path) -> Result<SealedStore, StoreError> {
         let disk = Folder::lock(folder)?;
-        old::find(&*disk)?.map_or_else(|| current(&*disk), Ok)
+        match old::find(&*disk)? {
+            Some(header) => Ok(header),
+            None => current_header(&*disk),
+        }
     }
 
     /// Reads the header of a complete generation that never became the store, because the manager
     /// was killed.
     #[must_use]
-    pub fn sealed_next(folder: &Path, present: &SealedStore) -> Option<SealedStore> {
+    pub fn sealed_next(folder: &Path, current: &SealedStore) -> Option<SealedStore> {
         let disk = Folder::lock(folder).ok()?;
-        let name = names::unfinished(present.generation + 1);
+        let name = names::unfinished(current.generation + 1);
         old::rewritten(&*disk).or_else(|| header(&*disk, &name).ok())
     }
 
@@ -99,8 +102,8 @@ impl Store {
         store.with_writer(writer, &*disk)
     }
 
-    /// Like [`Self::open`], but takes a copy that was made while its manager ran. Also returns how many commits
-    /// the copy lacks.
+    /// Like [`Self::open`], but accepts a copy that was made while its manager ran. Also returns
+    /// how many commits the copy is missing.
     pub fn open_copy(
         folder: &Path,
         kek: &Kek,
@@ -114,9 +117,10 @@ impl Store {
     }
 
     fn with_writer(mut self, writer: StoreWriter, disk: &dyn Disk) -> Result<Self, StoreError> {
-        let thread = thread::Builder::new().name("store-writer".to_owned()).spawn(|| writer.run());
-        let thread =
-            thread.map_err(|e| StoreError::io("start the writer of", &disk.folder(), &e))?;
+        let thread = thread::Builder::new()
+            .name("store-writer".to_owned())
+            .spawn(|| writer.run())
+            .map_err(|e| StoreError::io("start the writer of", &disk.folder(), &e))?;
         self.writer = Some(Mutex::new(Some(thread)));
         Ok(self)
     }
@@ -143,7 +147,7 @@ impl Store {
             old::take_over(&disk, kek, load)?;
             load = &|_, _| Ok(());
         }
-        let header = current(&*disk)?;
+        let header = current_header(&*disk)?;
         let number = header.generation;
         let identity = header.identity.clone();
         let key =
@@ -151,10 +155,10 @@ impl Store {
         let open = |kind| FrameFile::open(&*disk, kind, &key);
         let snapshot = Arc::new(Snapshot::open(open(FileKind::Snapshot)?)?);
         let mut log = Log::new(open(FileKind::Log)?, open(FileKind::Mark)?);
-        let found = thread::scope(|scope| {
-            let replay = thread::Builder::new().spawn_scoped(scope, || log.replay(short));
-            let replay =
-                replay.map_err(|e| StoreError::io("start a thread to read", &disk.folder(), &e))?;
+        let replayed = thread::scope(|scope| {
+            let replay = thread::Builder::new()
+                .spawn_scoped(scope, || log.replay(short))
+                .map_err(|e| StoreError::io("start a thread to read", &disk.folder(), &e))?;
             snapshot.for_each(|key, value| load(key, value).map(|()| true))?;
             replay.join().unwrap_or(Err(StoreError::Stopped))
         })?;
@@ -163,20 +167,22 @@ impl Store {
         names::remove_others(&*disk, number)?;
         let shared = Arc::new(SharedStore::new(Memory {
             disk: Some(disk),
-            own: Arc::new(key.open_secrets(found.own.as_ref().unwrap_or(&snapshot.summary.own))?),
+            own: Arc::new(
+                key.open_secrets(replayed.own.as_ref().unwrap_or(&snapshot.summary.own))?,
+            ),
             snapshot,
-            dropped: found.index.purged,
-            log: found.index,
+            dropped: replayed.index.purged,
+            log: replayed.index,
             log_file: log.file.clone(),
             log_size: log.end.at,
-            vote: found.vote,
-            reached: found.reached,
+            vote: replayed.vote,
+            reached: replayed.reached,
             queue: Default::default(),
             failure: None,
         }));
         let store = Self { identity, shared: shared.clone(), writer: None };
         let on_fatal = Some(on_fatal);
-        let reached = found.reached;
+        let reached = replayed.reached;
         Ok((store, StoreWriter { shared, log, on_fatal, reached, marked: None }))
     }
 }
@@ -186,7 +192,7 @@ fn has_store(names: &[String]) -> bool {
 }
 
 /// The header of the generation that is the store.
-fn current(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
+fn current_header(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
     let names = disk.names()?;
     let Some((number, other)) = names::current(&names) else {
         return Err(StoreError::NotInitialised { folder: disk.folder() });
@@ -214,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_to_a_short_copy_do_not_make_it_look_whole() {
+    fn writes_to_a_truncated_copy_do_not_hide_the_truncation() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let kek = Kek::create(&folder.join("kek")).unwrap();

@@ -1,5 +1,5 @@
-//! `snapshot-N` has the rows of the state, in pieces. The state changes while the pieces are
-//! written, so the last pieces have some rows again.
+//! `snapshot-N` holds the rows of the state, in frames. The state changes while the frames are
+//! written, so the last frames repeat some rows.
 //!
 //! Invariant: the last value of each row is its value at the snapshot's position in the log.
 use super::StoreError;
@@ -15,7 +15,6 @@ use std::sync::Arc;
 /// A row of the state, as the caller encoded it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct EncodedRow {
-    /// The row's key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     /// `None` if the row was removed.
@@ -37,7 +36,7 @@ pub(super) struct SnapshotPiece {
 
 #[derive(Message)]
 pub(super) struct SnapshotSummary {
-    /// The number of rows in all pieces.
+    /// The number of rows in all frames.
     #[prost(uint64, tag = "1")]
     pub(super) rows: u64,
     #[prost(bytes = "vec", optional, tag = "2")]
@@ -50,25 +49,25 @@ pub(super) struct SnapshotSummary {
 pub struct Snapshot {
     pub(super) file: Arc<FrameFile>,
     pub(super) summary: SnapshotSummary,
-    pieces: Vec<Range<u64>>,
+    frames: Vec<Range<u64>>,
     size: u64,
 }
 
 impl Snapshot {
-    /// Finds the pieces and reads the summary. Only [`Self::for_each`] checks the rest.
+    /// Finds the frames and reads the summary. Only [`Self::for_each`] checks the rest.
     pub(super) fn open(file: Arc<FrameFile>) -> Result<Self, StoreError> {
         let mut at = file.start().at;
         let size = file.size()?;
-        let mut pieces = Vec::new();
+        let mut frames = Vec::new();
         while at < size {
-            let place = file.frame_at(at, size)?.ok_or_else(|| file.broken_at(at))?;
-            at = place.end;
-            pieces.push(place);
+            let range = file.frame_at(at, size)?.ok_or_else(|| file.broken_at(at))?;
+            at = range.end;
+            frames.push(range);
         }
-        let last = pieces.pop().map(|place| file.read::<SnapshotPiece>(&place)).transpose()?;
-        let summary = last.and_then(|piece| piece.summary);
+        let last = frames.pop().map(|range| file.read::<SnapshotPiece>(&range)).transpose()?;
+        let summary = last.and_then(|frame| frame.summary);
         let summary = summary.ok_or_else(|| file.damaged("its end is missing"))?;
-        Ok(Self { file, summary, pieces, size })
+        Ok(Self { file, summary, frames, size })
     }
 
     /// The position in the log and the membership there, as the caller encoded them.
@@ -91,10 +90,11 @@ impl Snapshot {
         // Read from the end, so that only the keys of repeated rows have to be remembered.
         let mut replaced = BTreeSet::new();
         let mut count = 0;
-        for place in self.pieces.iter().rev() {
-            for row in self.file.read::<SnapshotPiece>(place)?.rows.into_iter().rev() {
+        for range in self.frames.iter().rev() {
+            for row in self.file.read::<SnapshotPiece>(range)?.rows.into_iter().rev() {
                 count += 1;
-                if let Some(value) = row.value.filter(|_| !replaced.contains(&*row.key))
+                if let Some(value) = row.value
+                    && !replaced.contains(&*row.key)
                     && !visit(&row.key, &value)
                         .map_err(|e| StoreError::io("read", &self.file.name, &e))?
                 {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 const SLOW_COMMIT_DELAY: Duration = Duration::from_secs(1);
 /// So many commits in a row have to be slow. A single one may have had much to write, or may have
 /// waited for a backup of the machine.
-const IN_A_ROW: u32 = 3;
+const MIN_SLOW_COMMITS: u32 = 3;
 /// A commit that is not done after this time counts as several slow ones.
 const STUCK_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A disk that was slow this long ago may be fast again.
@@ -20,8 +20,8 @@ pub(crate) struct DiskSpeed(Mutex<Commits>);
 
 #[derive(Debug, Default)]
 struct Commits {
-    /// When the commit began that is not done yet.
-    begun: Option<Instant>,
+    /// When the commit in progress started.
+    started: Option<Instant>,
     slow_in_a_row: u32,
     /// When the last commit ended, and how long it took.
     last: Option<(Instant, Duration)>,
@@ -29,13 +29,13 @@ struct Commits {
 
 impl DiskSpeed {
     pub(crate) fn commit_begins(&self) {
-        self.0.lock().begun = Some(Instant::now());
+        self.0.lock().started = Some(Instant::now());
     }
 
     /// Returns how long the commit has taken.
     pub(crate) fn commit_ends(&self) -> Duration {
         let mut commits = self.0.lock();
-        let took = commits.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
+        let took = commits.started.take().map_or(Duration::ZERO, |started| started.elapsed());
         commits.slow_in_a_row =
             if took < SLOW_COMMIT_DELAY { 0 } else { commits.slow_in_a_row + 1 };
         commits.last = Some((Instant::now(), took));
@@ -45,12 +45,14 @@ impl DiskSpeed {
     /// How long a write takes, if the disk is slow.
     pub(crate) fn is_slow(&self) -> Option<Duration> {
         let commits = self.0.lock();
-        let stuck = commits
-            .begun
-            .map(|begun| begun.elapsed())
-            .filter(|since| *since >= STUCK_COMMIT_TIMEOUT);
-        let last =
-            commits.last.filter(|(at, _)| at.elapsed() < SLOWNESS_TIMEOUT).map(|(_, took)| took);
-        stuck.or(last.filter(|_| commits.slow_in_a_row >= IN_A_ROW))
+        if let Some(elapsed) = commits.started.map(|started| started.elapsed())
+            && elapsed >= STUCK_COMMIT_TIMEOUT
+        {
+            return Some(elapsed);
+        }
+        let (finished, took) = commits.last?;
+        let is_slow =
+            finished.elapsed() < SLOWNESS_TIMEOUT && commits.slow_in_a_row >= MIN_SLOW_COMMITS;
+        is_slow.then_some(took)
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// The mark is flushed when nothing was written for this long.
 const MARK_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
-/// The work for the writer's next turn.
+/// The work for the writer's next step.
 #[derive(Default)]
 pub(super) struct WriteQueue {
     pub(super) changes: Vec<LogChange>,
@@ -28,7 +28,7 @@ pub struct StoreWriter {
     pub(super) shared: Arc<SharedStore>,
     pub(super) log: Log,
     pub(super) on_fatal: Option<OnFatal>,
-    /// What the log says.
+    /// The progress as last written to the log.
     pub(super) reached: LogProgress,
     /// When the mark was written, unless it was flushed since.
     pub(super) marked: Option<Instant>,
@@ -50,8 +50,8 @@ impl StoreWriter {
     /// Commits what is in the queue. Returns `false` when the store has stopped or failed.
     pub fn turn(&mut self) -> bool {
         let mut waiting = Vec::new();
-        let error = match self.try_turn(&mut waiting) {
-            Ok(goes_on) => return goes_on,
+        let error = match self.try_step(&mut waiting) {
+            Ok(is_running) => return is_running,
             Err(error) => error,
         };
         tracing::error!(%error, "the store has failed; nothing more is acknowledged");
@@ -62,26 +62,28 @@ impl StoreWriter {
         }
         self.shared.lock().failure = Some(error.clone());
         let later = std::mem::take(&mut self.shared.lock().queue);
-        let all = waiting.into_iter().chain(later.waiting).chain(later.next.map(|(_, done)| done));
-        all.for_each(|done| done(Err(error.clone())));
+        let switching = later.next.map(|(_, done)| done);
+        for done in waiting.into_iter().chain(later.waiting).chain(switching) {
+            done(Err(error.clone()));
+        }
         false
     }
 
     /// After an error, `waiting` has the callers that got no answer.
-    fn try_turn(&mut self, waiting: &mut Vec<OnWritten>) -> Result<bool, StoreError> {
+    fn try_step(&mut self, waiting: &mut Vec<OnWritten>) -> Result<bool, StoreError> {
         let mut memory = self.shared.lock();
-        let goes_on = memory.disk.is_some();
+        let is_running = memory.disk.is_some();
         if memory.failure.is_some() {
             return Ok(false);
         }
-        if memory.queue.waiting.is_empty() && (goes_on || memory.reached == self.reached) {
+        if memory.queue.waiting.is_empty() && (is_running || memory.reached == self.reached) {
             drop(memory);
-            if self.marked.take_if(|at| !goes_on || at.elapsed() >= MARK_FLUSH_DELAY).is_some() {
+            if self.marked.take_if(|at| !is_running || at.elapsed() >= MARK_FLUSH_DELAY).is_some() {
                 self.log.mark.0.sync()?;
             }
-            return Ok(goes_on);
+            return Ok(is_running);
         }
-        // Under this lock, the memory is exactly what the log will say after this turn.
+        // Under this lock, the memory is exactly what the log will say after this step.
         let mut queue = std::mem::take(&mut memory.queue);
         let callers = queue.waiting.len();
         waiting.append(&mut queue.waiting);

@@ -29,32 +29,34 @@ pub fn decode_row(row: v1::Row) -> Result<Row> {
 /// says so.
 pub fn row_from_bytes(bytes: &[u8]) -> Result<Row> {
     let row = v1::Row::decode(bytes).map_err(|error| DecodeError::new("row", error))?;
-    match first_field(bytes, &[]).filter(|_| row.row.is_none()) {
-        Some(kind) => Err(DecodeError::unknown("row", kind)),
-        None => decode_row(row),
+    if row.row.is_none()
+        && let Some(kind) = first_field(bytes, &[])
+    {
+        return Err(DecodeError::unknown("row", kind));
     }
+    decode_row(row)
 }
 
 oneof!(Row as row::Row,
     fields {}
     records { Cluster Member Secret Service Task Node Operator Rotation Template Rollout }
     to_wire {
-        Row::Version(id, number, kept) => row::Row::Version(v1::VersionRow {
+        Row::Version(id, number, version) => row::Row::Version(v1::VersionRow {
             secret: id.to_wire(),
             version: number.get(),
-            created_at: kept.created_at.0,
-            index: kept.index,
-            after: kept.after.to_wire(),
-            inputs: kept.inputs.to_wire(),
-            value: kept.value.to_wire(),
-            author: kept.author.to_string(),
-            has_failed: kept.has_failed,
+            created_at: version.created_at.0,
+            index: version.index,
+            after: version.after.to_wire(),
+            inputs: version.inputs.to_wire(),
+            value: version.value.to_wire(),
+            author: version.author.to_string(),
+            has_failed: version.has_failed,
         }),
         Row::Level(level) => row::Row::Level(v1::LevelRow { level: *level }),
     }
     from_wire {
         row::Row::Version(row) => {
-            let kept = SecretVersion {
+            let version = SecretVersion {
                 created_at: Timestamp(row.created_at),
                 index: row.index,
                 after: Version::new(row.after),
@@ -64,7 +66,7 @@ oneof!(Row as row::Row,
                 has_failed: row.has_failed,
             };
             let id = WireForm::from_wire(row.secret, "version.secret")?;
-            Row::Version(id, WireForm::from_wire(row.version, "version.version")?, kept)
+            Row::Version(id, WireForm::from_wire(row.version, "version.version")?, version)
         }
         row::Row::Level(row) => Row::Level(level_in(row.level)?),
     }
@@ -116,7 +118,10 @@ convert!(Vec<AuditHead> as v1::AuditHeads,
 /// not change when it is decoded and encoded again.
 impl WireForm<Option<v1::StoreKeys>> for StoreKeys {
     fn to_wire(&self) -> Option<v1::StoreKeys> {
-        (*self != Self::default()).then(|| v1::StoreKeys {
+        if *self == Self::default() {
+            return None;
+        }
+        Some(v1::StoreKeys {
             number: self.number,
             unlock: self.unlock.to_wire(),
             written: self.written.to_wire(),
@@ -167,31 +172,37 @@ impl WireForm<store_keys::Shred> for Shred {
 
 impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
     fn to_wire(&self) -> Vec<rotation_row::Credential> {
-        let all = self.iter().map(|(version, credential)| rotation_row::Credential {
-            version: version.get(),
-            id: credential.id.clone(),
-            run: credential.run,
-            ending: matches!(credential.life, CredentialLife::Ending { .. }),
-            now: matches!(credential.life, CredentialLife::Ending { now: true }),
-            ended: match credential.life {
-                CredentialLife::Ended(at) => at.0,
-                CredentialLife::Living | CredentialLife::Ending { .. } => 0,
-            },
-            warnings: credential.warnings.clone(),
-        });
-        all.collect()
+        self.iter()
+            .map(|(version, credential)| rotation_row::Credential {
+                version: version.get(),
+                id: credential.id.clone(),
+                run: credential.run,
+                ending: matches!(credential.life, CredentialLife::Ending { .. }),
+                now: matches!(credential.life, CredentialLife::Ending { now: true }),
+                ended: match credential.life {
+                    CredentialLife::Ended(at) => at.0,
+                    CredentialLife::Living | CredentialLife::Ending { .. } => 0,
+                },
+                warnings: credential.warnings.clone(),
+            })
+            .collect()
     }
 
-    fn from_wire(all: Vec<rotation_row::Credential>, _: &'static str) -> Result<Self> {
-        let all = all.into_iter().map(|one| {
-            let life = match (one.ended, one.ending) {
-                (0, false) => CredentialLife::Living,
-                (0, true) => CredentialLife::Ending { now: one.now },
-                (at, _) => CredentialLife::Ended(Timestamp(at)),
-            };
-            let version = WireForm::from_wire(one.version, "credential.version")?;
-            Ok((version, Credential { id: one.id, run: one.run, life, warnings: one.warnings }))
-        });
-        all.collect()
+    fn from_wire(records: Vec<rotation_row::Credential>, _: &'static str) -> Result<Self> {
+        records
+            .into_iter()
+            .map(|record| {
+                let life = match (record.ended, record.ending) {
+                    (0, false) => CredentialLife::Living,
+                    (0, true) => CredentialLife::Ending { now: record.now },
+                    (at, _) => CredentialLife::Ended(Timestamp(at)),
+                };
+                let version = WireForm::from_wire(record.version, "credential.version")?;
+                Ok((
+                    version,
+                    Credential { id: record.id, run: record.run, life, warnings: record.warnings },
+                ))
+            })
+            .collect()
     }
 }

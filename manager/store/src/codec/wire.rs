@@ -1,6 +1,6 @@
 //! How a type of the state becomes a field of a Protobuf message, and back.
 //!
-//! Invariant: the macros name each field once, and take both types apart without `..`. So a field
+//! Invariant: the macros name each field once, and destructure both types without `..`. So a field
 //! that only one side has does not compile.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ macro_rules! convert {
     };
 }
 
-/// Lets a field that holds this message refuse to be absent.
+/// Makes decoding fail if a field that holds this message is absent.
 macro_rules! mandatory {
     ($state:ty as $wire:ty) => {
         convert!(
@@ -166,11 +166,11 @@ convert!(where [W, T: WireForm<W>] Option<T> as Option<W>,
     |value| value.as_ref().map(T::to_wire),
     |wire, field| wire.map(|wire| T::from_wire(wire, field)).transpose());
 convert!(where [W, T: WireForm<W>] Vec<T> as Vec<W>,
-    |all| all.iter().map(T::to_wire).collect(),
-    |all, field| all.into_iter().map(|wire| T::from_wire(wire, field)).collect());
+    |items| items.iter().map(T::to_wire).collect(),
+    |items, field| items.into_iter().map(|wire| T::from_wire(wire, field)).collect());
 convert!(where [W, T: WireForm<W> + Ord] BTreeSet<T> as Vec<W>,
-    |all| all.iter().map(T::to_wire).collect(),
-    |all, field| all.into_iter().map(|wire| T::from_wire(wire, field)).collect());
+    |items| items.iter().map(T::to_wire).collect(),
+    |items, field| items.into_iter().map(|wire| T::from_wire(wire, field)).collect());
 convert!(where [K: Ord + Copy, W, T: WireForm<W>] BTreeMap<K, T> as BTreeMap<K, W>,
-    |all| all.iter().map(|(key, value)| (*key, value.to_wire())).collect(),
-    |all, field| all.into_iter().map(|(key, wire)| Ok((key, T::from_wire(wire, field)?))).collect());
+    |items| items.iter().map(|(key, value)| (*key, value.to_wire())).collect(),
+    |items, field| items.into_iter().map(|(key, wire)| Ok((key, T::from_wire(wire, field)?))).collect());

@@ -32,9 +32,9 @@ impl OldCipher {
         let (content, tag) = rest.split_last_chunk_mut()?;
         let mut nonce = [0; NONCE_LEN];
         nonce[8..].copy_from_slice(&u32::from_le_bytes(*counter).to_be_bytes());
-        let place = [&self.identity, &fields([kind.as_bytes(), key]), &term[..]].concat();
+        let aad = [&self.identity, &length_prefixed([kind.as_bytes(), key]), &term[..]].concat();
         let cipher = Cipher::derived(self.dek.expose(), salt, b"keyhole store batch v1");
-        cipher.open(&nonce, &place, content, tag).ok()?;
+        cipher.open(&nonce, &aad, content, tag).ok()?;
         Some((u64::from_le_bytes(*term), content))
     }
 
@@ -62,11 +62,11 @@ impl OldCipher {
         let mut key = Zeroizing::new([0; 32]);
         Hkdf::<Sha256>::new(None, self.dek.expose()).expand(purpose, &mut *key).ok()?;
         let mut mac = Hmac::<Sha256>::new_from_slice(&*key).ok()?;
-        mac.update(&fields(parts));
+        mac.update(&length_prefixed(parts));
         Some(mac.finalize().into_bytes().into())
     }
 }
 
-fn fields(parts: [&[u8]; 2]) -> Vec<u8> {
+fn length_prefixed(parts: [&[u8]; 2]) -> Vec<u8> {
     parts.map(|part| [&(part.len() as u64).to_le_bytes(), part].concat()).concat()
 }

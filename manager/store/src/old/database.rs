@@ -17,7 +17,7 @@ pub(super) type Table<K> = TableDefinition<'static, K, &'static [u8]>;
 /// Has the header, which is not encrypted, and the sealed tip.
 const META: Table<&str> = TableDefinition::new("meta");
 const HEADER: &str = "header";
-/// The first bytes of every redb file. They are checked because redb would take an empty file, or a
+/// The first bytes of every redb file. They are checked because redb would mistake an empty file, or a
 /// file full of zeros, for a new store.
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 const CACHE_BYTES: usize = 8 << 20;
@@ -47,7 +47,7 @@ impl OldDatabase {
             .set_cache_size(CACHE_BYTES)
             .set_check_integrity_on_open(check)
             .create_with_backend(Overlay(Arc::new(Mutex::new(content))));
-        Ok(Self { db: db.map_err(|e| failed(&name, e))?, name })
+        Ok(Self { db: db.map_err(|e| redb_error(&name, e))?, name })
     }
 
     pub(super) fn header(&self) -> Result<SealedStore, StoreError> {
@@ -60,7 +60,7 @@ impl OldDatabase {
     }
 
     pub(super) fn meta(&self, key: &str) -> Result<Vec<u8>, StoreError> {
-        let row = self.table(META)?.get(key).map_err(|e| failed(&self.name, e))?;
+        let row = self.table(META)?.get(key).map_err(|e| redb_error(&self.name, e))?;
         Ok(row.ok_or_else(|| self.damaged(format!("its {key} is missing")))?.value().to_vec())
     }
 
@@ -72,8 +72,8 @@ impl OldDatabase {
         mut visit: impl FnMut(K::SelfType<'_>, &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let mut found = 0;
-        for row in self.table(table)?.iter().map_err(|e| failed(&self.name, e))? {
-            let (key, value) = row.map_err(|e| failed(&self.name, e))?;
+        for row in self.table(table)?.iter().map_err(|e| redb_error(&self.name, e))? {
+            let (key, value) = row.map_err(|e| redb_error(&self.name, e))?;
             visit(key.value(), value.value())?;
             found += 1;
         }
@@ -90,8 +90,8 @@ impl OldDatabase {
         &self,
         table: Table<K>,
     ) -> Result<redb::ReadOnlyTable<K, &'static [u8]>, StoreError> {
-        let reading = self.db.begin_read().map_err(|e| failed(&self.name, e))?;
-        reading.open_table(table).map_err(|e| failed(&self.name, e))
+        let transaction = self.db.begin_read().map_err(|e| redb_error(&self.name, e))?;
+        transaction.open_table(table).map_err(|e| redb_error(&self.name, e))
     }
 
     pub(super) fn damaged(&self, what: impl Into<String>) -> StoreError {
@@ -110,9 +110,9 @@ pub(super) fn notice() -> io::Result<Vec<u8>> {
 
 fn fill_notice(file: Overlay) -> Result<(), redb::Error> {
     let mut db = Database::builder().create_with_backend(file)?;
-    let writing = db.begin_write()?;
-    writing.open_table(META)?.insert(HEADER, &*FORMAT.encode_to_vec())?;
-    writing.commit()?;
+    let transaction = db.begin_write()?;
+    transaction.open_table(META)?.insert(HEADER, &*FORMAT.encode_to_vec())?;
+    transaction.commit()?;
     db.compact()?;
     Ok(())
 }
@@ -122,11 +122,11 @@ pub(super) fn guard<T>(
     file: &str,
     work: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    let damaged = |panic| StoreError::damaged(file, format!("{panic} (while trying to open it)"));
-    harden::contained(work).map_err(damaged)?
+    harden::contained(work)
+        .map_err(|panic| StoreError::damaged(file, format!("{panic} (while trying to open it)")))?
 }
 
-fn failed(file: &str, error: impl Into<redb::Error>) -> StoreError {
+fn redb_error(file: &str, error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
         redb::Error::Io(error) => StoreError::io("read", file, &error),
         other => StoreError::damaged(file, other.to_string()),
@@ -165,12 +165,16 @@ impl StorageBackend for Overlay {
 
     fn read(&self, start: u64, out: &mut [u8]) -> io::Result<()> {
         let content = self.lock();
-        let end = start.checked_add(out.len() as u64).filter(|end| *end <= content.size);
-        let end = end.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let end = start
+            .checked_add(out.len() as u64)
+            .filter(|end| *end <= content.size)
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         let (stored, grown) =
             out.split_at_mut((content.in_file.clamp(start, end) - start) as usize);
         grown.fill(0);
-        if let Some(file) = content.file.as_ref().filter(|_| !stored.is_empty()) {
+        if !stored.is_empty()
+            && let Some(file) = &content.file
+        {
             file.read(start, stored)?;
         }
         for (at, bytes) in &content.writes {

@@ -1,5 +1,5 @@
-//! Takes over a store of format 1, which is the database `store.redb` with `store.mark`. Only this
-//! module uses redb. It can go when no supported release writes that format.
+//! Migrates a store of format 1, which is the database `store.redb` with `store.mark`. Only this
+//! module uses redb. It can be removed when no supported release writes that format.
 //!
 //! Afterwards, `store.redb` is a *notice*: a database that only says "format 2". Older programs then
 //! ask for a newer keyhole. A new folder gets the notice, too.
@@ -22,39 +22,40 @@ const UNFINISHED: &str = "store.redb.init";
 const NOTICE: &str = "store.redb.notice";
 const NEXT_STORE: &str = "store.redb.next";
 const NEXT_MARK: &str = "store.mark.next";
-/// What a creation that was cut short may have left.
+/// The files that an interrupted creation may leave behind.
 pub(super) const LEFTOVERS: [&str; 4] = [MARK, "store.mark.init", UNFINISHED, NOTICE];
 
-fn has(names: &[String], file: &str) -> bool {
+fn contains(names: &[String], file: &str) -> bool {
     names.iter().any(|name| name == file)
 }
 
 /// Whether a folder with these names has, or had, an old store or a notice.
 pub(super) fn is_among(names: &[String]) -> bool {
-    has(names, STORE) || has(names, MARK) && !has(names, UNFINISHED)
+    contains(names, STORE) || contains(names, MARK) && !contains(names, UNFINISHED)
 }
 
-/// The header of the store, if it has format 1. Completes a take-over that was cut short after the
-/// notice was in its place.
+/// The header of the store, if it has format 1. Completes a migration that was interrupted after the
+/// notice was installed.
 pub(super) fn find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
     let names = disk.names()?;
     let missing =
         |file, other| StoreError::Missing { file: disk.name(file), other: disk.name(other) };
     if let Some((_, file)) = names::current(&names) {
         // No crash leaves both. Somebody has put an old store back, and may have used it since.
-        if has(&names, MARK) && header(disk, STORE).is_ok_and(|header| header.format < FORMAT) {
+        if contains(&names, MARK) && header(disk, STORE).is_ok_and(|header| header.format < FORMAT)
+        {
             return Err(StoreError::TwoStores { old: disk.name(STORE), new: disk.name(file) });
         }
         return Ok(None);
     }
-    if !has(&names, STORE) {
+    if !contains(&names, STORE) {
         return if is_among(&names) { Err(missing(STORE, MARK)) } else { Ok(None) };
     }
     let header = header(disk, STORE)?;
     if header.format < FORMAT {
-        return if has(&names, MARK) { Ok(Some(header)) } else { Err(missing(MARK, STORE)) };
+        return if contains(&names, MARK) { Ok(Some(header)) } else { Err(missing(MARK, STORE)) };
     }
-    if !has(&names, &names::unfinished(1)) {
+    if !contains(&names, &names::unfinished(1)) {
         return Err(missing("snapshot-N", STORE));
     }
     disk.flush()?;
@@ -70,9 +71,9 @@ fn header(disk: &dyn Disk, file: &str) -> Result<SealedStore, StoreError> {
     guard(&disk.name(file), || OldDatabase::open(disk, file, false)?.header())
 }
 
-/// Writes the notice under a name of its own.
+/// Writes the notice under a temporary name.
 pub(super) fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
-    if has(&disk.names()?, NOTICE) {
+    if contains(&disk.names()?, NOTICE) {
         disk.delete(NOTICE)?;
     }
     let written = database::notice().and_then(|notice| {
@@ -95,7 +96,7 @@ pub(super) fn replace_by_notice(disk: &dyn Disk) -> Result<(), StoreError> {
 fn finish(disk: &dyn Disk) -> Result<(), StoreError> {
     let names = disk.names()?;
     for file in LEFTOVERS.into_iter().chain([NEXT_STORE, NEXT_MARK]) {
-        if has(&names, file) {
+        if contains(&names, file) {
             disk.delete(file)?;
             disk.flush()?;
         }

@@ -78,14 +78,15 @@ fn copy(
         return Err(StoreError::RolledBack { file: db.name, found: tip.seq, acknowledged });
     }
     let changes = read_log(&db, &cipher, &tip)?;
-    let own = read_own(&db, &cipher, &tip)?;
+    let own = read_local_secrets(&db, &cipher, &tip)?;
     let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
     let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
     let mut draft = DraftGeneration::new(disk.clone(), key, None)?;
     db.each(ROWS, tip.rows, |hash, sealed| {
         let mut sealed = sealed.to_vec();
-        let opened = cipher.open_named("row", &hash, &mut sealed);
-        let (key, value) = opened.ok_or_else(|| db.damaged("a state row does not open"))?;
+        let (key, value) = cipher
+            .open_named("row", &hash, &mut sealed)
+            .ok_or_else(|| db.damaged("a state row does not open"))?;
         load(key, value).map_err(|error| StoreError::io("read", &db.name, &error))?;
         let [key, value] = [key, value].map(Bytes::copy_from_slice);
         draft.put(EncodedRow { key, value: Some(value), again: false }).map(drop)
@@ -95,10 +96,10 @@ fn copy(
 
 fn read_mark(disk: &dyn Disk, file: &str, cipher: &OldCipher) -> Result<u64, StoreError> {
     let name = disk.name(file);
-    let failed = |error| StoreError::io("read", &name, &error);
-    let file = disk.open(file, false).map_err(failed)?;
-    let mut bytes = vec![0; file.size().map_err(failed)?.min(512) as usize];
-    file.read(0, &mut bytes).map_err(failed)?;
+    let read_error = |error| StoreError::io("read", &name, &error);
+    let file = disk.open(file, false).map_err(read_error)?;
+    let mut bytes = vec![0; file.size().map_err(read_error)?.min(512) as usize];
+    file.read(0, &mut bytes).map_err(read_error)?;
     cipher
         .open_mark(&bytes)
         .ok_or_else(|| StoreError::damaged(&name, "its number is not authentic"))
@@ -109,9 +110,9 @@ fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<LogCh
     let mut expected = tip.log_first..;
     db.each(LOG, tip.log_len, |index, sealed| {
         let mut sealed = sealed.to_vec();
-        let opened = cipher.open("log", &index.to_le_bytes(), &mut sealed);
-        let (term, data) =
-            opened.ok_or_else(|| db.damaged(format!("log entry {index} does not open")))?;
+        let (term, data) = cipher
+            .open("log", &index.to_le_bytes(), &mut sealed)
+            .ok_or_else(|| db.damaged(format!("log entry {index} does not open")))?;
         if expected.next() != Some(index) {
             return Err(db.damaged(format!("log entry {index} is out of place")));
         }
@@ -125,12 +126,17 @@ fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<LogCh
     Ok(changes)
 }
 
-fn read_own(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<OwnSecrets, StoreError> {
+fn read_local_secrets(
+    db: &OldDatabase,
+    cipher: &OldCipher,
+    tip: &Tip,
+) -> Result<OwnSecrets, StoreError> {
     let mut own = OwnSecrets::new();
     db.each(LOCALS, tip.locals, |hash, sealed| {
         let mut sealed = locked_copy(&[sealed])?;
-        let opened = cipher.open_named("local", &hash, sealed.as_mut_slice());
-        let (name, secret) = opened.ok_or_else(|| db.damaged("a local row does not open"))?;
+        let (name, secret) = cipher
+            .open_named("local", &hash, sealed.as_mut_slice())
+            .ok_or_else(|| db.damaged("a local row does not open"))?;
         own.insert(String::from_utf8_lossy(name).into_owned(), Arc::new(locked_copy(&[secret])?));
         Ok(())
     })?;

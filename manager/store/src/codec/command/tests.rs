@@ -79,7 +79,7 @@ fn history() -> Vec<Command> {
     let fourth = Member { id: 4, node: NodeId::from_entropy([12; 16]), ..second.clone() };
     let constraints = vec!["node.labels.k==v".parse().unwrap()];
     let name = || "web".parse().unwrap();
-    let mut all = vec![
+    let mut commands = vec![
         Command::Init(Box::new(InitCluster {
             id: keyhole_domain::ClusterId::from_entropy([8; 16]),
             ca_certificate: vec![1, 2, 3],
@@ -273,12 +273,12 @@ fn history() -> Vec<Command> {
             mismatches: Vec::new(),
         },
     ];
-    let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
-    all.extend(rotation(secret, run));
+    let run = Revision { incarnation: 3, index: commands.len() as u64 + 1 };
+    commands.extend(rotation(secret, run));
     let client = ServiceId::from_entropy([13; 16]);
     let each_use =
         |grant| GrantRequest { pinned: None, reads: keyhole_domain::ReadPattern::EachUse, ..grant };
-    all.extend([
+    commands.extend([
         Command::RaiseLevel { level: 2, members: [3].into() },
         Command::CreateService {
             id: client,
@@ -292,7 +292,7 @@ fn history() -> Vec<Command> {
             },
         },
     ]);
-    let created = all.len() as u64;
+    let created = commands.len() as u64;
     let update = |expected, running| Command::UpdateService {
         id: client,
         expected,
@@ -306,7 +306,7 @@ fn history() -> Vec<Command> {
         },
     };
     let task = TaskId::from_entropy([14; 16]);
-    all.extend([
+    commands.extend([
         Command::ChangeCluster(ClusterChange {
             unconstrained: Some(UnconstrainedPolicy::Allow),
             ..ClusterChange::default()
@@ -323,14 +323,14 @@ fn history() -> Vec<Command> {
         update(created, RunningTasks::Keep),
         update(created + 3, RunningTasks::Follow { revoked: [keyhole_domain::GrantId(1)].into() }),
     ]);
-    let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
-    all.extend(rotation_with_warning(secret, run));
-    all.extend(pod_on_its_machine());
-    let index = all.len() as u64;
-    all.extend(templates(index));
+    let run = Revision { incarnation: 3, index: commands.len() as u64 + 1 };
+    commands.extend(rotation_with_warning(secret, run));
+    commands.extend(pod_on_its_machine());
+    let index = commands.len() as u64;
+    commands.extend(templates(index));
     let availability = Some(Availability::Pause);
     let id = TaskId::from_entropy([22; 16]);
-    all.extend([
+    commands.extend([
         Command::NoteNodeCertificate { node, not_before: 5 },
         Command::ShowToken { role: TokenRole::Manager, is_lasting: true },
         Command::ChangeNode {
@@ -359,13 +359,13 @@ fn history() -> Vec<Command> {
             pods: None,
         })),
     ]);
-    all.extend(external_store(all.len() as u64));
-    all.extend(trial());
-    all.push(Command::RaiseLevel { level: 3, members: [3].into() });
-    all.extend(revocation());
-    all.push(Command::RemoveNode { id: node, is_forced: true });
-    all.extend(rollout::commands(all.len() as u64));
-    all
+    commands.extend(external_store(commands.len() as u64));
+    commands.extend(canary_rotation());
+    commands.push(Command::RaiseLevel { level: 3, members: [3].into() });
+    commands.extend(revocation());
+    commands.push(Command::RemoveNode { id: node, is_forced: true });
+    commands.extend(rollout::commands(commands.len() as u64));
+    commands
 }
 
 /// `index` is that of the command before these.
@@ -477,7 +477,7 @@ fn external_store(index: u64) -> Vec<Command> {
     ]
 }
 
-/// It needs the node and the template of `trial`.
+/// It needs the node and the template of `canary_rotation`.
 fn revocation() -> Vec<Command> {
     let node = NodeId::from_entropy([35; 16]);
     let service = ServiceId::from_entropy([39; 16]);
@@ -509,7 +509,7 @@ fn revocation() -> Vec<Command> {
 }
 
 /// It needs the secrets of `external_store`.
-fn trial() -> Vec<Command> {
+fn canary_rotation() -> Vec<Command> {
     let [user, result] = [30, 34].map(|n| SecretId::from_entropy([n; 16]));
     let node = NodeId::from_entropy([35; 16]);
     let service = ServiceId::from_entropy([36; 16]);
@@ -694,7 +694,7 @@ fn every_command_and_every_row_round_trips() {
 
 /// The bytes of each command of [`history`]. After each command come the rows that the state then
 /// has. Each record has the cluster level at which it was written, and the name of its message.
-fn formats() -> Vec<(u32, &'static str, Vec<u8>)> {
+fn encoded_records() -> Vec<(u32, &'static str, Vec<u8>)> {
     let mut records = Vec::new();
     let mut state = State::default();
     for (at, command) in history().into_iter().enumerate() {
@@ -714,14 +714,16 @@ fn formats() -> Vec<(u32, &'static str, Vec<u8>)> {
     records
 }
 
-/// The records of [`formats`], each as a line of hexadecimal digits.
+/// The records of [`encoded_records`], each as a line of hexadecimal digits.
 fn lines() -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
-    let line = |(_, name, bytes): (u32, &str, Vec<u8>)| {
-        let kind = if name == "Row" { "row" } else { "command" };
-        format!("{kind} {}\n", hex(&bytes))
-    };
-    formats().into_iter().map(line).collect()
+    encoded_records()
+        .into_iter()
+        .map(|(_, name, bytes)| {
+            let kind = if name == "Row" { "row" } else { "command" };
+            format!("{kind} {}\n", hex(&bytes))
+        })
+        .collect()
 }
 
 /// Every format that was ever written to a disk must stay readable. When you add a field, run this
@@ -742,7 +744,7 @@ fn the_format_on_disk_is_the_golden_one() {
 
 /// `golden-former.txt` has the records that earlier builds wrote in another form.
 #[test]
-fn what_earlier_builds_wrote_is_read() {
+fn records_of_earlier_builds_still_decode() {
     for line in include_str!("../golden-former.txt").lines() {
         let (kind, hex) = line.split_once(' ').unwrap();
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
@@ -755,7 +757,7 @@ fn what_earlier_builds_wrote_is_read() {
 }
 
 #[test]
-fn what_a_newer_version_wrote_is_refused() {
+fn records_of_a_newer_version_are_refused() {
     assert!(decode_envelope(v1::Envelope::default()).is_err());
     assert!(decode_row(v1::Row::default()).is_err());
 }

@@ -11,7 +11,7 @@ use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value,
 };
 
-use super::formats;
+use super::encoded_records;
 
 /// The messages of each released cluster level, beginning with level 0.
 const RELEASED: [&str; 3] = [
@@ -33,16 +33,16 @@ fn message(pool: &DescriptorPool, record: &(u32, &'static str, Vec<u8>)) -> Dyna
 
 /// Calls `visit` for a message and for all messages in it.
 fn walk(message: &DynamicMessage, visit: &mut impl FnMut(&DynamicMessage)) {
-    fn inside(value: &Value, visit: &mut impl FnMut(&DynamicMessage)) {
+    fn walk_value(value: &Value, visit: &mut impl FnMut(&DynamicMessage)) {
         match value {
             Value::Message(message) => walk(message, visit),
-            Value::List(list) => list.iter().for_each(|value| inside(value, visit)),
-            Value::Map(map) => map.values().for_each(|value| inside(value, visit)),
+            Value::List(list) => list.iter().for_each(|value| walk_value(value, visit)),
+            Value::Map(map) => map.values().for_each(|value| walk_value(value, visit)),
             _ => {}
         }
     }
     visit(message);
-    message.fields().for_each(|(_, value)| inside(value, visit));
+    message.fields().for_each(|(_, value)| walk_value(value, visit));
 }
 
 /// The fields and enum values that a message does not know.
@@ -68,7 +68,7 @@ fn unknown(message: &DynamicMessage) -> Vec<String> {
 fn managers_of_a_released_level_know_all_that_is_written_at_this_level() {
     for (level, file) in (0..).zip(RELEASED) {
         let pool = pool(file);
-        for record in formats().iter().filter(|record| record.0 == level) {
+        for record in encoded_records().iter().filter(|record| record.0 == level) {
             let found = unknown(&message(&pool, record));
             assert_eq!(found, [""; 0], "written at level {level}, and released managers drop it");
         }
@@ -79,20 +79,21 @@ fn managers_of_a_released_level_know_all_that_is_written_at_this_level() {
 #[test]
 fn each_new_field_belongs_to_a_level() {
     let released = pool(RELEASED[RELEASED.len() - 1]);
-    let now = pool("../../proto/keyhole/v1/store.proto");
+    let current = pool("../../proto/keyhole/v1/store.proto");
     let is_new = |field: &FieldDescriptor| {
         let before = released.get_message_by_name(field.parent_message().full_name());
         before.is_none_or(|before| before.get_field(field.number()).is_none())
     };
     // The fields of a map's entry are no fields of their own.
-    let all = now
+    let mut new: BTreeSet<String> = current
         .all_messages()
         .filter(|message| !message.is_map_entry())
         .flat_map(|message| fields(&message))
-        .filter(is_new);
-    let mut new: BTreeSet<String> = all.map(|field| field.full_name().to_owned()).collect();
-    for record in formats() {
-        walk(&message(&now, &record), &mut |message| {
+        .filter(is_new)
+        .map(|field| field.full_name().to_owned())
+        .collect();
+    for record in encoded_records() {
+        walk(&message(&current, &record), &mut |message| {
             for (field, _) in message.fields() {
                 new.remove(field.full_name());
             }

@@ -9,7 +9,7 @@ use keyhole_state::{
     RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, StoreItem,
 };
 
-/// It needs the service of `trial`. `index` is that of the command before these.
+/// It needs the service of `canary_rotation`. `index` is that of the command before these.
 pub(super) fn commands(index: u64) -> Vec<Command> {
     let [user, result] = [30, 34].map(|n| SecretId::from_entropy([n; 16]));
     let task = TaskId::from_entropy([38; 16]);
