@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The operations since the last call.
-fn traced(disk: &MemDisk) -> Vec<String> {
+fn take_trace(disk: &MemDisk) -> Vec<String> {
     disk.state().trace.replace(Vec::new()).unwrap_or_default()
 }
 
 #[test]
-fn everything_comes_back_after_a_restart() {
+fn everything_survives_a_restart() {
     let disk = new_disk();
     let before = content(&filled(&disk)).unwrap();
     assert_eq!((before.log.len(), before.rows.len(), before.committed), (3, 3, Some(at(1, 5))));
@@ -25,7 +25,7 @@ fn everything_comes_back_after_a_restart() {
     assert_eq!((content(&store).unwrap(), store.identity()), (before, &identity()));
     renew(&store, &Rows::new(), Some(at(1, 5))).unwrap();
     wait(|done| store.local_put(LOCAL, None, done)).unwrap();
-    assert_eq!(found(&disk.after_kill()).unwrap().local, None, "although the snapshot has it");
+    assert_eq!(reopen(&disk.after_kill()).unwrap().local, None, "although the snapshot has it");
 }
 
 #[test]
@@ -48,15 +48,15 @@ fn truncated_entries_never_come_back() {
 }
 
 #[test]
-fn a_long_log_is_read_back_from_the_file_in_capped_pieces() {
+fn a_long_log_is_read_in_bounded_batches() {
     let disk = new_disk();
     let store = open(&disk).unwrap();
     let rows: Vec<_> = (1..=40).map(|n| row(1, n, &vec![n as u8; 500_000])).collect();
     for row in &rows {
         append(&store, vec![row.clone()]).unwrap();
     }
-    let piece = store.read_log(1..41, 2 << 20).unwrap();
-    assert_eq!(piece, rows[..4], "at most 2 MiB");
+    let batch = store.read_log(1..41, 2 << 20).unwrap();
+    assert_eq!(batch, rows[..4], "at most 2 MiB");
     assert_eq!(store.read_log(7..8, 1).unwrap(), rows[6..7], "at least one");
     assert_eq!(store.read_log(1..41, u64::MAX).unwrap(), rows);
 }
@@ -66,16 +66,16 @@ fn a_batch_is_one_write_and_one_flush_before_any_answer() {
     let disk = new_disk();
     let (store, mut writer) =
         Store::open_by_turns(disk.shared(), &kek(), Box::new(|_| ()), &|_, _| Ok(())).unwrap();
-    traced(&disk);
+    take_trace(&disk);
     store.save_committed(Some(at(1, 0)));
     store.save_applied(0);
     writer.turn();
-    assert!(traced(&disk).is_empty(), "positions wait for the next change");
+    assert!(take_trace(&disk).is_empty(), "positions wait for the next change");
     let seen = Arc::new(Mutex::new(Vec::new()));
     for n in 1..=32 {
         let disk = disk.clone();
         let seen = seen.clone();
-        let done = Box::new(move |_| seen.lock().unwrap().push(traced(&disk)));
+        let done = Box::new(move |_| seen.lock().unwrap().push(take_trace(&disk)));
         store.append(vec![row(1, n, b"x")], done);
     }
     writer.turn();
@@ -86,7 +86,7 @@ fn a_batch_is_one_write_and_one_flush_before_any_answer() {
 
 /// Zeros ahead of the log make the next flushes faster. They must never reach a frame.
 #[test]
-fn only_a_caller_who_is_alone_gets_zeros_ahead() {
+fn the_log_is_zero_filled_only_for_serial_writes() {
     for (entries, expected) in [(1, true), (2, false)] {
         let disk = new_disk();
         let mut rows = Vec::new();
@@ -95,15 +95,15 @@ fn only_a_caller_who_is_alone_gets_zeros_ahead() {
         for frame in 0..40 {
             let indexes = frame * entries + 1..=(frame + 1) * entries;
             let new = Vec::from_iter(indexes.map(|n| row(1, n, &[7; 5000])));
-            traced(&disk);
+            take_trace(&disk);
             append(&store, new.clone()).unwrap();
-            let operations = traced(&disk);
-            assert_eq!(operations.iter().filter(|it| *it == "sync log-1").count(), 1);
-            zeros |= operations.iter().filter(|it| *it == "write log-1").count() > 1;
+            let operations = take_trace(&disk);
+            assert_eq!(operations.iter().filter(|operation| *operation == "sync log-1").count(), 1);
+            zeros |= operations.iter().filter(|operation| *operation == "write log-1").count() > 1;
             rows.extend(new);
         }
         assert_eq!(zeros, expected);
-        assert!(found(&disk.after_power_loss(|| false)).unwrap().log == rows);
+        assert!(reopen(&disk.after_power_loss(|| false)).unwrap().log == rows);
     }
 }
 
@@ -117,15 +117,15 @@ fn entries_are_readable_before_they_are_written() {
     };
     let expected = [rows(1, 1..3), rows(2, 3..20)].concat();
     append(&store, rows(1, 1..20)).unwrap();
-    let stands_still = disk.state();
+    let frozen = disk.state();
     store.truncate_after(Some(2), Box::new(drop));
     store.append(rows(2, 3..20), Box::new(drop));
     let early = store.read_log(0..99, u64::MAX);
-    drop(stands_still);
+    drop(frozen);
     assert!(early.unwrap() == expected);
     wait(|done| store.flush(done)).unwrap();
     assert!(content(&store).unwrap().log == expected);
-    assert!(found(&disk.after_kill()).unwrap().log == expected);
+    assert!(reopen(&disk.after_kill()).unwrap().log == expected);
 }
 
 #[test]
@@ -146,11 +146,11 @@ fn a_frame_without_changes_is_not_the_end_of_the_log() {
     let store = open(&disk).unwrap();
     wait(|done| store.flush(done)).unwrap();
     append(&store, vec![row(1, 1, b"x")]).unwrap();
-    assert_eq!(found(&disk.after_power_loss(|| false)).unwrap().log.len(), 1);
+    assert_eq!(reopen(&disk.after_power_loss(|| false)).unwrap().log.len(), 1);
 }
 
 #[test]
-fn answers_come_in_the_order_of_the_jobs() {
+fn callbacks_run_in_submission_order() {
     let disk = new_disk();
     let store = open(&disk).unwrap();
     let order = Arc::new(Mutex::new(Vec::new()));
@@ -167,7 +167,7 @@ fn answers_come_in_the_order_of_the_jobs() {
 }
 
 #[test]
-fn a_failed_write_ends_the_store_for_good() {
+fn a_failed_write_is_fatal() {
     for (after, fault) in [(0, Fault::Full), (0, Fault::Io), (1, Fault::Io)] {
         let disk = new_disk();
         append(&open(&disk).unwrap(), vec![row(1, 1, b"kept")]).unwrap();
@@ -181,14 +181,14 @@ fn a_failed_write_ends_the_store_for_good() {
         let error = append(&store, vec![row(1, 2, b"lost")]).unwrap_err();
         assert_eq!(matches!(error, StoreError::Full { .. }), fault == Fault::Full, "{error}");
         assert!(error.to_string().contains("/data/log-1"), "{error}");
-        traced(&disk);
+        take_trace(&disk);
         assert!(append(&store, vec![row(1, 3, b"late")]).is_err(), "acknowledged after a failure");
         assert!(wait(|done| store.save_vote(vec![1], done)).is_err());
         assert_eq!(store.running(), Err(error));
         assert_eq!(calls.load(Ordering::SeqCst), 1);
         drop(store);
-        assert!(traced(&disk).is_empty(), "nothing is tried again");
-        assert_eq!(found(&disk.after_power_loss(|| false)).unwrap().log, vec![row(1, 1, b"kept")]);
+        assert!(take_trace(&disk).is_empty(), "nothing is tried again");
+        assert_eq!(reopen(&disk.after_power_loss(|| false)).unwrap().log, vec![row(1, 1, b"kept")]);
     }
 }
 
@@ -247,7 +247,7 @@ fn a_folder_is_opened_by_one_manager_only() {
 }
 
 #[test]
-fn creation_never_replaces_a_store_and_survives_being_cut_short() {
+fn creation_never_replaces_a_store_and_survives_interruption() {
     let folder = tempfile::tempdir().unwrap();
     let kek = kek();
     let missing = open_folder(folder.path(), &kek).map(|_| ()).unwrap_err();
@@ -268,7 +268,7 @@ fn creation_never_replaces_a_store_and_survives_being_cut_short() {
 }
 
 #[test]
-fn a_wrong_key_is_named() {
+fn a_wrong_key_is_reported_by_path() {
     let other = Kek::from_key(Key32::generate().unwrap(), "/keys/other");
     let error = open_with(&new_disk(), &other).map(drop).unwrap_err().to_string();
     assert!(error.contains("/keys/other") && error.contains("/data/snapshot-1"), "{error}");

@@ -46,7 +46,7 @@ fn every_flipped_bit_is_refused() {
 }
 
 #[test]
-fn every_cut_is_refused() {
+fn every_truncation_is_refused() {
     let files = image();
     for name in FILES {
         for len in 0..used(&files[name]) {
@@ -61,7 +61,7 @@ fn every_cut_is_refused() {
     refused(&changed(&files, FILES[0], |bytes| bytes.push(0)), FILES[0], "grown");
 }
 
-/// A power failure has taken the mark back, so only later frames reveal the damage.
+/// A power failure has reverted the mark, so only later frames reveal the damage.
 #[test]
 fn without_the_mark_only_the_last_frame_may_be_left_out() {
     let disk = new_disk();
@@ -75,7 +75,7 @@ fn without_the_mark_only_the_last_frame_may_be_left_out() {
         if at < last.start {
             refused(&disk, "log-1", &format!("byte {at}"));
         } else {
-            assert_eq!(found(&disk).unwrap().log.len(), if at < last.end { 3 } else { 4 });
+            assert_eq!(reopen(&disk).unwrap().log.len(), if at < last.end { 3 } else { 4 });
         }
     }
 }
@@ -92,19 +92,19 @@ fn a_missing_moved_or_foreign_frame_is_refused() {
     let files = large();
     let other = large();
     for name in &FILES[..2] {
-        let places = frames(&files[*name]);
-        assert_eq!(places.len(), 4);
-        for place in places.iter().cloned() {
+        let ranges = frames(&files[*name]);
+        assert_eq!(ranges.len(), 4);
+        for range in ranges.iter().cloned() {
             let replaced = |new: &[u8]| {
                 changed(&files, name, |bytes| {
-                    *bytes = [&bytes[..place.start], new, &bytes[place.end..]].concat()
+                    *bytes = [&bytes[..range.start], new, &bytes[range.end..]].concat()
                 })
             };
             refused(&replaced(&[]), name, "missing");
-            refused(&replaced(&files[*name][place.clone()].repeat(2)), name, "twice");
-            refused(&replaced(&other[*name][place.clone()]), name, "foreign");
+            refused(&replaced(&files[*name][range.clone()].repeat(2)), name, "twice");
+            refused(&replaced(&other[*name][range.clone()]), name, "foreign");
         }
-        for pair in places.windows(2) {
+        for pair in ranges.windows(2) {
             let swap =
                 |bytes: &mut Vec<u8>| bytes[pair[0].start..pair[1].end].rotate_left(pair[0].len());
             refused(&changed(&files, name, swap), name, "swapped");
@@ -113,7 +113,7 @@ fn a_missing_moved_or_foreign_frame_is_refused() {
 }
 
 #[test]
-fn a_missing_or_foreign_file_is_named() {
+fn a_missing_or_foreign_file_is_reported() {
     let files = image();
     let other = image();
     for name in FILES {

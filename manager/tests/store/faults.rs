@@ -17,28 +17,28 @@ struct Model {
 
 impl Model {
     /// Makes a random change to the store and to the model.
-    fn step(&mut self, dice: &mut Dice, store: &Store) -> Result<(), StoreError> {
+    fn step(&mut self, rng: &mut Rng, store: &Store) -> Result<(), StoreError> {
         let content = &mut self.tried;
         let last =
             content.log.last().map(|row| row.position).or(content.purged).unwrap_or_default();
-        let some = dice.below(content.log.len() as u64 + 1) as usize;
-        let before = content.log[..some].last().map(|row| row.position).or(content.purged);
-        match dice.below(10) {
+        let prefix_len = rng.below(content.log.len() as u64 + 1) as usize;
+        let before = content.log[..prefix_len].last().map(|row| row.position).or(content.purged);
+        match rng.below(10) {
             0..4 => {
-                let term = last.term + dice.below(2);
-                let rows = Vec::from_iter((1..=1 + dice.below(3)).map(|n| {
-                    let len = [10, 300, 2000][dice.below(3) as usize];
-                    row(term, last.index + n, &dice.bytes(len))
+                let term = last.term + rng.below(2);
+                let rows = Vec::from_iter((1..=1 + rng.below(3)).map(|n| {
+                    let len = [10, 300, 2000][rng.below(3) as usize];
+                    row(term, last.index + n, &rng.bytes(len))
                 }));
                 content.log.extend(rows.clone());
                 append(store, rows)
             }
-            4 => wait(|done| store.save_vote(content.vote.insert(dice.bytes(8)).clone(), done)),
+            4 => wait(|done| store.save_vote(content.vote.insert(rng.bytes(8)).clone(), done)),
             5 => wait(|done| {
-                store.local_put(LOCAL, Some(secret(content.local.insert(dice.bytes(8)))), done)
+                store.local_put(LOCAL, Some(secret(content.local.insert(rng.bytes(8)))), done)
             }),
             6 => {
-                content.log.truncate(some);
+                content.log.truncate(prefix_len);
                 wait(|done| store.truncate_after(before.map(|last| last.index), done))
             }
             kind => {
@@ -46,8 +46,7 @@ impl Model {
                 content.purged =
                     if kind == 7 { Some(at(last.term, last.index + 5)) } else { before };
                 content.log.retain(|row| Some(row.position) > content.purged);
-                content.rows =
-                    (0..dice.below(5)).map(|n| (vec![n as u8], dice.bytes(300))).collect();
+                content.rows = (0..rng.below(5)).map(|n| (vec![n as u8], rng.bytes(300))).collect();
                 content.applied = Some(APPLIED.to_vec());
                 self.generations += 1;
                 renew(store, &content.rows, content.purged)?;
@@ -58,13 +57,13 @@ impl Model {
 
     /// Runs the script, with a restart in the middle, until the store fails.
     fn run(&mut self, disk: &MemDisk, seed: u64) -> Result<(), StoreError> {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         for _ in 0..2 {
             let store = open(disk)?;
             for _ in 0..10 {
-                match self.step(&mut dice, &store) {
+                match self.step(&mut rng, &store) {
                     Ok(()) => self.acknowledged = self.tried.clone(),
-                    // A generation was given up, and the store goes on.
+                    // A generation was abandoned, and the store keeps running.
                     Err(_) if store.running().is_ok() => self.tried = self.acknowledged.clone(),
                     Err(error) => {
                         assert_eq!(wait(|done| store.flush(done)), Err(error.clone()));
@@ -78,15 +77,16 @@ impl Model {
     }
 }
 
-/// The ends that a process can come to, with the disk after each.
-pub(crate) fn ends(disk: &MemDisk, seed: u64) -> Vec<(&'static str, MemDisk)> {
-    let mut dice = Dice(seed);
-    let mut ends = vec![("only flushed data", disk.after_power_loss(|| false))];
-    ends.extend((0..6).map(|_| ("some sectors", disk.after_power_loss(|| dice.below(3) > 0))));
+/// The ways in which the process can die, each with the resulting disk.
+pub(crate) fn crash_images(disk: &MemDisk, seed: u64) -> Vec<(&'static str, MemDisk)> {
+    let mut rng = Rng(seed);
+    let mut crash_images = vec![("only flushed data", disk.after_power_loss(|| false))];
+    crash_images
+        .extend((0..6).map(|_| ("some sectors", disk.after_power_loss(|| rng.below(3) > 0))));
     // The page cache stays, so the next process may read what is not on the disk.
     disk.state().fault = None;
-    ends.push(("killed", disk.clone()));
-    ends
+    crash_images.push(("killed", disk.clone()));
+    crash_images
 }
 
 /// Returns `false` if the script has too few operations.
@@ -96,8 +96,8 @@ fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
     if let Err(error) = model.run(disk, seed) {
         assert!(disk.state().struck && error.to_string().contains("/data"), "{error}");
     }
-    for (end, image) in ends(disk, after) {
-        let what = format!("script {seed}, {fault:?} after {after} operations, {end}");
+    for (crash, image) in crash_images(disk, after) {
+        let what = format!("script {seed}, {fault:?} after {after} operations, {crash}");
         let store = match open(&image) {
             Ok(store) => store,
             // A real disk does not write half a sector.
@@ -111,7 +111,7 @@ fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
         assert_eq!(names(&image).len(), 4, "{what}: {:?}", names(&image));
         // What the store has shown once must survive the next power failure.
         wait(|done| store.flush(done)).unwrap();
-        assert!(found(&image.after_power_loss(|| false)) == Ok(now), "{what}: lost later");
+        assert!(reopen(&image.after_power_loss(|| false)) == Ok(now), "{what}: lost later");
     }
     let struck = disk.state().struck;
     assert!(struck || seed > 1 || model.generations >= 3, "the script has few generations");
@@ -135,7 +135,7 @@ fn each_operation_that_fails_loses_nothing() {
 }
 
 #[test]
-fn each_operation_that_is_done_by_half_loses_nothing() {
+fn a_torn_operation_loses_nothing() {
     each_operation(Fault::Half);
 }
 
@@ -145,17 +145,17 @@ fn a_kill_or_a_power_failure_after_any_operation_loses_nothing() {
 }
 
 #[test]
-fn a_creation_that_was_cut_short_is_whole_or_can_be_repeated() {
+fn an_interrupted_creation_is_complete_or_can_be_repeated() {
     for after in 0.. {
         let disk = MemDisk::default();
         disk.state().fault = Some((after, Fault::Dead));
         let created = Store::create_on(disk.shared(), &identity(), &kek());
-        for (end, image) in ends(&disk, after) {
+        for (crash, image) in crash_images(&disk, after) {
             if let Err(StoreError::NotInitialised { .. }) = open(&image) {
                 assert!(created.is_err());
                 Store::create_on(image.shared(), &identity(), &kek()).unwrap();
             }
-            assert_eq!(found(&image), Ok(Content::default()), "{after}, {end}");
+            assert_eq!(reopen(&image), Ok(Content::default()), "{after}, {crash}");
         }
         if created.is_ok() {
             break;

@@ -4,7 +4,7 @@ use keyhole_manager::keys::Kek;
 use keyhole_manager::store::{SealedFor, Store, StoreError};
 use keyhole_secmem::Key32;
 
-const DEMAND: SealedFor = SealedFor { number: 3, locked: true };
+const NEW_KEYS: SealedFor = SealedFor { number: 3, locked: true };
 
 fn new_kek() -> Kek {
     Kek::from_key(Key32::from_bytes(&mut [4; 32]).unwrap(), "/keys/next")
@@ -26,7 +26,7 @@ fn changes_until_the_switch_are_in_the_new_log() {
     store.save_committed(Some(at(2, 6)));
     wait(|done| store.switch(next, done)).unwrap();
     assert_eq!(names(&disk), ["log-3", "mark-3", "snapshot-3", "store.redb"]);
-    let now = found(&disk.after_power_loss(|| false)).unwrap();
+    let now = reopen(&disk.after_power_loss(|| false)).unwrap();
     assert_eq!(now, content(&store).unwrap());
     assert_eq!((indexes(&now), now.vote.unwrap()), (vec![5, 6], b"new vote".to_vec()));
     // The old log had acknowledged these changes, so the new one must not lose them silently.
@@ -37,7 +37,7 @@ fn changes_until_the_switch_are_in_the_new_log() {
 }
 
 #[test]
-fn the_last_value_of_a_row_counts() {
+fn the_last_value_of_a_row_wins() {
     let disk = new_disk();
     let store = open(&disk).unwrap();
     let mut draft = store.draft(None).unwrap();
@@ -52,7 +52,7 @@ fn the_last_value_of_a_row_counts() {
     let next = store.prepare(draft, Vec::new(), None, 0).unwrap();
     wait(|done| store.switch(next, done)).unwrap();
     let expected = [("a".into(), "3".into()), ("c".into(), vec![1; 600_000]), ("d".into(), vec![])];
-    assert!(found(&disk.after_kill()).unwrap().rows == expected.into());
+    assert!(reopen(&disk.after_kill()).unwrap().rows == expected.into());
 }
 
 /// Raft may still be sending entries and the previous snapshot to a follower.
@@ -65,7 +65,7 @@ fn what_a_generation_drops_stays_readable_but_never_returns_to_the_disk() {
     for (keep, on_disk) in [(30, vec![6, 7]), (0, vec![]), (u64::MAX, vec![])] {
         let next = prepare(&store, None, &Rows::new(), Some(at(1, 7)), keep).unwrap();
         wait(|done| store.switch(next, done)).unwrap();
-        assert_eq!(indexes(&found(&disk.after_kill()).unwrap()), on_disk);
+        assert_eq!(indexes(&reopen(&disk.after_kill()).unwrap()), on_disk);
         assert_eq!(indexes(&content(&store).unwrap()), [5, 6, 7]);
     }
     previous.for_each(|_, _| Ok(true)).unwrap();
@@ -75,13 +75,13 @@ fn what_a_generation_drops_stays_readable_but_never_returns_to_the_disk() {
 fn later_generations_stay_under_the_new_keys() {
     let disk = new_disk();
     let store = open(&disk).unwrap();
-    let next = prepare(&store, Some((new_kek(), DEMAND)), &Rows::new(), None, 0).unwrap();
+    let next = prepare(&store, Some((new_kek(), NEW_KEYS)), &Rows::new(), None, 0).unwrap();
     assert!(open(&disk.after_kill()).is_ok(), "until the switch, the old key opens the store");
     wait(|done| store.switch(next, done)).unwrap();
     renew(&store, &Rows::new(), None).unwrap();
     drop(store);
     assert!(matches!(open(&disk), Err(StoreError::WrongKey { .. })));
-    assert_eq!(open_with(&disk, &new_kek()).unwrap().as_sealed().sealed_for(), DEMAND);
+    assert_eq!(open_with(&disk, &new_kek()).unwrap().as_sealed().sealed_for(), NEW_KEYS);
 }
 
 #[test]
@@ -89,9 +89,9 @@ fn each_generation_has_a_key_of_its_own() {
     let disk = new_disk();
     let key_of = |name: &str| {
         let field = |text: &str| [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat();
-        let mut place = ["keyhole store v1", "cluster", "manager"].map(field).concat();
-        place.extend(1_u64.to_le_bytes());
-        let key = disk.files()[name].windows(61).find_map(|bytes| kek().unwrap(bytes, &place).ok());
+        let mut aad = ["keyhole store v1", "cluster", "manager"].map(field).concat();
+        aad.extend(1_u64.to_le_bytes());
+        let key = disk.files()[name].windows(61).find_map(|bytes| kek().unwrap(bytes, &aad).ok());
         *key.unwrap().expose()
     };
     let first = key_of("snapshot-1");
@@ -101,11 +101,11 @@ fn each_generation_has_a_key_of_its_own() {
 
 /// The next attempt may use the same key file, after a value was removed and has to be shredded.
 #[test]
-fn no_key_opens_a_snapshot_that_was_given_up() {
+fn no_key_opens_an_abandoned_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     Store::create(folder.path(), &identity(), &kek()).unwrap();
     let store = open_folder(folder.path(), &kek()).unwrap();
-    let mut draft = store.draft(Some((new_kek(), DEMAND))).unwrap();
+    let mut draft = store.draft(Some((new_kek(), NEW_KEYS))).unwrap();
     assert!(draft.put(state_row(b"k", Some(&vec![1; 1 << 20]), false)).unwrap());
     let file = folder.path().join("snapshot-2.next");
     assert_eq!(std::fs::read(&file).unwrap()[..100], [0; 100], "the header has the wrapped key");

@@ -1,5 +1,5 @@
-//! Tests of the take-over of a store of format 1, which a release has written.
-use crate::faults::ends;
+//! Tests of the migration of a store of format 1, which a release has written.
+use crate::faults::crash_images;
 use crate::support::*;
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::StoreError;
@@ -32,15 +32,15 @@ fn old_files() -> (Files, Kek, Content) {
 }
 
 #[test]
-fn a_take_over_that_ends_at_any_step_loses_nothing() {
+fn an_interrupted_migration_loses_nothing() {
     let (files, kek, expected) = old_files();
     for fault in [Fault::Dead, Fault::Full, Fault::Half] {
         for after in 0.. {
             let disk = MemDisk::with(files.clone());
             disk.state().fault = Some((after, fault));
             drop(open_with(&disk, &kek));
-            for (end, image) in ends(&disk, after) {
-                let what = format!("{fault:?} after {after} operations, {end}");
+            for (crash, image) in crash_images(&disk, after) {
+                let what = format!("{fault:?} after {after} operations, {crash}");
                 let left = image.files();
                 if left["store.redb"].len() == files["store.redb"].len() {
                     let whole = files.iter().all(|(name, bytes)| left.get(name) == Some(bytes));
@@ -138,7 +138,7 @@ fn a_missing_or_moved_row_is_refused() {
 }
 
 #[test]
-fn a_missing_file_of_the_two_is_named() {
+fn a_missing_file_is_reported() {
     for gone in ["store.mark", "store.redb"] {
         let (folder, kek) = old_folder();
         fs::remove_file(folder.path().join(gone)).unwrap();

@@ -26,14 +26,14 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct OnDisk;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let folder = new_folder();
-        let (store, machine) = StateMachine::open(folder.path(), &kek(), nobody()).unwrap();
+        let (store, machine) = StateMachine::open(folder.path(), &kek(), no_observer()).unwrap();
         Ok((folder, LogStore::new(store), machine))
     }
 }
@@ -43,12 +43,12 @@ async fn openrafts_storage_suite_passes() {
     Suite::test_all(OnDisk).await.unwrap();
 }
 
-/// Seed 410 of the simulation's `mistakes` gets here: after old disks, a leader announces a commit that
-/// it lacks itself.
+/// Seed 410 of the simulation's `mistakes` gets here: after old disks, a leader announces a commit
+/// that it does not have.
 #[tokio::test]
 async fn a_commit_beyond_the_log_is_refused() {
     let folder = new_folder();
-    let (store, _machine) = StateMachine::open(folder.path(), &kek(), nobody()).unwrap();
+    let (store, _machine) = StateMachine::open(folder.path(), &kek(), no_observer()).unwrap();
     let mut log = LogStore::new(store);
     let at = |index| openraft::testing::log_id::<TypeConfig>(5, 1, index);
     log.purge(at(215)).await.unwrap();
@@ -59,7 +59,7 @@ async fn a_commit_beyond_the_log_is_refused() {
 }
 
 /// An observer that ignores all events.
-fn nobody() -> LogObserver {
+fn no_observer() -> LogObserver {
     Arc::new(|_| ())
 }
 
@@ -110,7 +110,7 @@ async fn start_with(folder: &Path, options: StartOptions, observer: LogObserver)
         .await
         .unwrap();
     raft.bootstrap(peer()).await.unwrap();
-    assert!(raft.wait_leader(SOON).await, "no leader");
+    assert!(raft.wait_leader(TIMEOUT).await, "no leader");
     raft
 }
 
@@ -121,15 +121,14 @@ async fn start_on(disk: &MemDisk, observer: LogObserver) -> RaftHandle {
     };
     let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
     let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
-    let raft = RaftHandle::start(open, Peers::default(), options, observer, on_stop).await;
-    let raft = raft.unwrap();
+    let raft = RaftHandle::start(open, Peers::default(), options, observer, on_stop).await.unwrap();
     raft.bootstrap(peer()).await.unwrap();
-    assert!(raft.wait_leader(SOON).await, "no leader");
+    assert!(raft.wait_leader(TIMEOUT).await, "no leader");
     raft
 }
 
 async fn start(folder: &Path) -> RaftHandle {
-    start_with(folder, StartOptions::default(), nobody()).await
+    start_with(folder, StartOptions::default(), no_observer()).await
 }
 
 fn state(raft: &RaftHandle) -> State {
@@ -148,7 +147,7 @@ fn assert_same(left: &State, right: &State) {
 }
 
 /// Creates the cluster and `count` secrets.
-async fn fill(raft: &RaftHandle, count: usize, size: usize) {
+async fn populate(raft: &RaftHandle, count: usize, size: usize) {
     raft.propose(init()).await.unwrap().result.unwrap();
     for number in 1..=count {
         raft.propose(secret(number, size)).await.unwrap().result.unwrap();
@@ -156,10 +155,10 @@ async fn fill(raft: &RaftHandle, count: usize, size: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_proposed_is_there_after_a_restart() {
+async fn committed_commands_survive_a_restart() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
-    fill(&raft, 20, 100).await;
+    populate(&raft, 20, 100).await;
     let refused = raft.propose(secret(3, 100)).await.unwrap();
     assert!(matches!(refused.result, Err(Rejection::Exists { .. } | Rejection::IdTaken { .. })));
     let before = state(&raft);
@@ -182,7 +181,7 @@ async fn what_was_proposed_is_there_after_a_restart() {
 async fn a_killed_manager_replays_the_tail_over_its_rows() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
-    fill(&raft, 30, 2000).await;
+    populate(&raft, 30, 2000).await;
     let before = state(&raft);
     // This copy is like the files after a kill. It has every acknowledged entry, but does not
     // say that the last one was applied.
@@ -191,7 +190,7 @@ async fn a_killed_manager_replays_the_tail_over_its_rows() {
         fs::copy(folder.path().join(name), copy.path().join(name)).unwrap();
     }
     raft.shutdown().await.unwrap();
-    let (store, mut machine) = StateMachine::open(copy.path(), &kek(), nobody()).unwrap();
+    let (store, mut machine) = StateMachine::open(copy.path(), &kek(), no_observer()).unwrap();
     let (applied, _) = machine.applied_state().await.unwrap();
     let last = store.log_bounds().last.unwrap().index;
     assert!(applied.map_or(0, |id| id.index) < last, "the copy has a tail to replay");
@@ -209,7 +208,7 @@ async fn concurrent_proposals_are_all_applied_once() {
     let observer: LogObserver = Arc::new(move |observed| match observed {
         LogEvent::Opened(index) => assert_eq!(index, 0),
         LogEvent::Applied(records) => {
-            seen.lock().unwrap().push(Vec::from_iter(records.iter().map(|it| it.index)))
+            seen.lock().unwrap().push(Vec::from_iter(records.iter().map(|record| record.index)))
         }
         skipped @ LogEvent::Skipped { .. } => panic!("{skipped:?}"),
     });
@@ -231,7 +230,7 @@ async fn concurrent_proposals_are_all_applied_once() {
     let last = *indexes.last().unwrap();
     indexes.dedup();
     assert_eq!(indexes.len(), 200);
-    assert!(raft.wait_applied(last, SOON).await);
+    assert!(raft.wait_applied(last, TIMEOUT).await);
     assert!(!raft.wait_applied(last + 1, Duration::from_millis(10)).await);
     let batches = records.lock().unwrap().clone();
     let records = batches.concat();
@@ -249,7 +248,8 @@ async fn concurrent_proposals_are_all_applied_once() {
     raft.shutdown().await.unwrap();
 }
 
-/// A follower answers its caller when it sees the entry applied. The audit must have the line by then.
+/// A follower answers its caller when it sees the entry applied. The audit log must have the line
+/// by then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_audit_gets_a_batch_at_once_and_before_subscribers() {
     let announced = Arc::new(OnceLock::<watch::Receiver<u64>>::new());
@@ -261,7 +261,7 @@ async fn the_audit_gets_a_batch_at_once_and_before_subscribers() {
         }
     });
     let raft = start_on(&new_disk(), observer).await;
-    fill(&raft, 0, 0).await;
+    populate(&raft, 0, 0).await;
     announced.set(raft.applied()).unwrap();
     futures::future::join_all((1..=100).map(|number| raft.propose(secret(number, 10)))).await;
     let (sizes, early): (Vec<usize>, Vec<bool>) = batches.try_iter().unzip();
@@ -273,8 +273,8 @@ async fn the_audit_gets_a_batch_at_once_and_before_subscribers() {
 /// The background work sleeps during such changes, so it would miss one that is marked wrongly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_learn_whether_only_secrets_have_changed() {
-    let raft = start_on(&new_disk(), nobody()).await;
-    fill(&raft, 0, 0).await;
+    let raft = start_on(&new_disk(), no_observer()).await;
+    populate(&raft, 0, 0).await;
     let mut changes = raft.subscribe();
     let shred = || envelope(Command::Shred);
     for (commands, expected) in [
@@ -282,7 +282,7 @@ async fn subscribers_learn_whether_only_secrets_have_changed() {
         (vec![secret(1, 10)], false),
         (vec![secret(3, 10), shred(), secret(4, 10)], false),
     ] {
-        futures::future::join_all(commands.into_iter().map(|it| raft.propose(it))).await;
+        futures::future::join_all(commands.into_iter().map(|command| raft.propose(command))).await;
         let all = Vec::from_iter(std::iter::from_fn(|| changes.try_recv().ok()));
         assert_eq!(all.iter().all(|change| change.only_secrets), expected, "{all:?}");
     }
@@ -293,8 +293,8 @@ async fn subscribers_learn_whether_only_secrets_have_changed() {
 async fn a_long_log_becomes_a_snapshot_and_is_purged() {
     let folder = new_folder();
     let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
-    let raft = start_with(folder.path(), options, nobody()).await;
-    fill(&raft, 120, 10_000).await;
+    let raft = start_with(folder.path(), options, no_observer()).await;
+    populate(&raft, 120, 10_000).await;
     let mut applied = raft.applied();
     let mut number = 121;
     while raft.status().snapshot.is_none_or(|index| index < 100) {
@@ -304,18 +304,18 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
     }
     let before = state(&raft);
     raft.shutdown().await.unwrap();
-    let (store, machine) = StateMachine::open(folder.path(), &kek(), nobody()).unwrap();
+    let (store, machine) = StateMachine::open(folder.path(), &kek(), no_observer()).unwrap();
     let bounds = store.log_bounds();
     assert!(bounds.purged.is_some_and(|purged| purged.index > 50), "{bounds:?}");
     drop((machine, store));
-    let raft = start_with(folder.path(), options, nobody()).await;
+    let raft = start_with(folder.path(), options, no_observer()).await;
     assert_same(&raft.read_latest(State::clone).await.unwrap(), &before);
     raft.propose(secret(9999, 10)).await.unwrap().result.unwrap();
     raft.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_waits_until_a_generation_has_let_go_of_the_folder() {
+async fn shutdown_waits_for_a_generation_to_release_the_directory() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
     let draft = raft.store().draft(None).unwrap();
@@ -331,14 +331,14 @@ async fn a_stop_waits_until_a_generation_has_let_go_of_the_folder() {
 /// see that the new snapshot is done, and would never start another. So the manager has to wait for
 /// an applied entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_go_on_after_more_than_the_limit_was_in_flight() {
+async fn snapshots_continue_after_more_than_the_limit_was_in_flight() {
     let disk = new_disk();
-    let raft = start_on(&disk, nobody()).await;
-    fill(&raft, 5, 10_000).await;
+    let raft = start_on(&disk, no_observer()).await;
+    populate(&raft, 5, 10_000).await;
     let applied = *raft.applied().borrow();
     raft.renew_store(None, false, |_, _| ()).await.unwrap();
     let wait = |within| raft.raft().wait(Some(within));
-    let at = wait(SOON)
+    let at = wait(TIMEOUT)
         .metrics(|now| now.snapshot.is_some_and(|id| id.index == applied), "all in a snapshot")
         .await;
     assert_eq!(at.unwrap().last_applied.map(|id| id.index), Some(applied));
@@ -347,7 +347,7 @@ async fn snapshots_go_on_after_more_than_the_limit_was_in_flight() {
         let (release, released) = std::sync::mpsc::channel::<()>();
         let disk = disk.clone();
         let holder = std::thread::spawn(move || {
-            let _the_disk_stands_still = disk.state();
+            let _frozen = disk.state();
             held.send(()).unwrap();
             let _ = released.recv();
         });
@@ -357,7 +357,7 @@ async fn snapshots_go_on_after_more_than_the_limit_was_in_flight() {
             tokio::spawn(async move { raft.propose(secret(number, 10_000)).await })
         };
         let writes = (100..130).map(propose).collect();
-        let taken = wait(SOON)
+        let taken = wait(TIMEOUT)
             .metrics(|now| now.last_log_index >= Some(applied + 30), "all of it in the log")
             .await;
         assert_eq!(taken.unwrap().last_applied.map(|id| id.index), Some(applied), "on its way");
@@ -368,20 +368,20 @@ async fn snapshots_go_on_after_more_than_the_limit_was_in_flight() {
     for write in writes {
         write.await.unwrap().unwrap().result.unwrap();
     }
-    let more = wait(SOON)
+    let more = wait(TIMEOUT)
         .metrics(|now| now.snapshot.is_some_and(|id| id.index > applied), "another snapshot")
         .await;
     more.unwrap();
     raft.shutdown().await.unwrap();
 }
 
-/// After each piece, secrets are removed and added, before and behind the place of the scan. More
+/// After each frame, secrets are removed and added on both sides of the scan's cursor. More
 /// rows change than the scan reads while changes wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_that_change_during_a_generation_are_written_again() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
-    fill(&raft, 400, 8000).await;
+    populate(&raft, 400, 8000).await;
     let rounds = Mutex::new(0..4);
     let change = async |round: usize| {
         for number in (1 + round..=400).step_by(8) {
@@ -390,11 +390,11 @@ async fn rows_that_change_during_a_generation_are_written_again() {
             raft.propose(secret(1000 + number, 10)).await.unwrap().result.unwrap();
         }
     };
-    let between_pieces = |_, _| {
+    let between_frames = |_, _| {
         let Some(round) = rounds.lock().unwrap().next() else { return };
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(change(round)));
     };
-    raft.renew_store(None, true, between_pieces).await.unwrap();
+    raft.renew_store(None, true, between_frames).await.unwrap();
     assert!(rounds.lock().unwrap().start >= 3, "there were too few pieces");
     let before = state(&raft);
     assert_eq!(raft.status().snapshot, Some(before.index()), "the log has nothing to add");
@@ -406,12 +406,12 @@ async fn rows_that_change_during_a_generation_are_written_again() {
     raft.shutdown().await.unwrap();
 }
 
-/// The audit may have removed the lines of these entries long ago, and would write them again.
+/// The audit log may have removed the lines of these entries long ago, and would write them again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_of_before_a_restart_are_not_observed_again() {
+async fn entries_from_before_a_restart_are_not_observed_again() {
     let disk = new_disk();
-    let raft = start_on(&disk, nobody()).await;
-    fill(&raft, 30, 10).await;
+    let raft = start_on(&disk, no_observer()).await;
+    populate(&raft, 30, 10).await;
     let last = state(&raft).index();
     let killed = disk.after_kill();
     raft.shutdown().await.unwrap();
@@ -430,17 +430,17 @@ async fn entries_of_before_a_restart_are_not_observed_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_generation_without_room_is_given_up_and_the_log_goes_on() {
+async fn a_full_disk_aborts_compaction_but_not_commits() {
     let disk = new_disk();
     disk.state().nearly_full = true;
-    let raft = start_on(&disk, nobody()).await;
-    fill(&raft, 30, 10_000).await;
-    assert!(raft.wait_status(SOON, |_| raft.store_trouble().is_some()).await);
+    let raft = start_on(&disk, no_observer()).await;
+    populate(&raft, 30, 10_000).await;
+    assert!(raft.wait_status(TIMEOUT, |_| raft.store_trouble().is_some()).await);
     assert!(raft.store_trouble().unwrap().contains("no space left to write /data/snapshot-2"));
     raft.propose(secret(99, 10)).await.unwrap().result.unwrap();
     assert!(names(&disk).contains(&"log-1".to_owned()) && raft.status().snapshot.is_none());
     disk.state().nearly_full = false;
-    assert!(raft.wait_status(SOON, |_| raft.store_trouble().is_none()).await);
+    assert!(raft.wait_status(TIMEOUT, |_| raft.store_trouble().is_none()).await);
     assert_eq!(names(&disk), ["log-2", "mark-2", "snapshot-2", "store.redb"]);
     raft.shutdown().await.unwrap();
 }
@@ -448,10 +448,10 @@ async fn a_generation_without_room_is_given_up_and_the_log_goes_on() {
 /// A snapshot of a filled manager, in chunks.
 async fn snapshot_chunks(folder: &Path) -> (State, Vec<v1::SnapshotChunk>) {
     let raft = start(folder).await;
-    fill(&raft, 40, 100_000).await;
+    populate(&raft, 40, 100_000).await;
     let before = state(&raft);
     raft.shutdown().await.unwrap();
-    let (_store, mut machine) = StateMachine::open(folder, &kek(), nobody()).unwrap();
+    let (_store, mut machine) = StateMachine::open(folder, &kek(), no_observer()).unwrap();
     let snapshot =
         machine.try_create_snapshot_builder(true).await.unwrap().build_snapshot().await.unwrap();
     let mut chunks = Vec::new();
@@ -486,9 +486,9 @@ async fn a_snapshot_travels_in_chunks_and_replaces_everything() {
     let other = new_folder();
     {
         let skipped = Arc::new(Mutex::new(Vec::new()));
-        let told = skipped.clone();
+        let sink = skipped.clone();
         let observer: LogObserver = Arc::new(move |observed| match observed {
-            LogEvent::Skipped { from, to } => told.lock().unwrap().push((from, to)),
+            LogEvent::Skipped { from, to } => sink.lock().unwrap().push((from, to)),
             LogEvent::Opened(index) => assert_eq!(index, 0),
             applied @ LogEvent::Applied(_) => panic!("{applied:?}"),
         });
@@ -529,29 +529,35 @@ async fn the_members_own_secrets_are_kept_beside_the_state() {
 }
 
 #[tokio::test]
-async fn an_unreached_peer_grants_nothing_and_is_named() {
+async fn an_unreachable_peer_grants_no_vote_and_is_reported() {
     let peer = Peer { address: "10.1.2.3:7000".into(), name: id::<NodeId>(5).to_string() };
     let mut client = Peers::default().new_client(2, &peer).await;
     let request = VoteRequest::new(Vote::new(3, 1), None);
-    let error = client.pre_vote(request, RPCOption::new(SOON)).await.unwrap_err();
+    let error = client.pre_vote(request, RPCOption::new(TIMEOUT)).await.unwrap_err();
     assert!(matches!(error, RPCError::Unreachable(_)), "{error}");
     assert!(error.to_string().contains("10.1.2.3:7000"), "{error}");
 }
 
-/// A newer version has raised the cluster level. This program does not know the rules of that level, so it
-/// stops, and leaves everything as it is.
+/// A newer version has raised the cluster level. This program does not know the rules of that
+/// level, so it stops, and leaves everything as it is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     let level = keyhole_domain::NEWEST_LEVEL + 1;
     let folder = new_folder();
     let reasons = Arc::new(Mutex::new(Vec::new()));
-    let told = reasons.clone();
-    let on_stop = Arc::new(move |reason: String| told.lock().unwrap().push(reason));
+    let sink = reasons.clone();
+    let on_stop = Arc::new(move |reason: String| sink.lock().unwrap().push(reason));
     let options = StartOptions::default();
     let peers = Peers::default();
     let key = kek();
     let start = || {
-        RaftHandle::start(opener(folder.path()), peers.clone(), options, nobody(), on_stop.clone())
+        RaftHandle::start(
+            opener(folder.path()),
+            peers.clone(),
+            options,
+            no_observer(),
+            on_stop.clone(),
+        )
     };
     let raft = start().await.unwrap();
     let raise = v1::envelope::RaiseLevel { level, members: vec![1] };
@@ -572,25 +578,25 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     };
     PeerCalls::new(raft.clone()).append(call).await.unwrap_err();
     let reason = reasons.lock().unwrap().pop().unwrap();
-    let why = format!("the cluster is at level {level}");
-    assert!(reason.contains("too old for its cluster") && reason.contains(&why), "{reason}");
+    let expected = format!("the cluster is at level {level}");
+    assert!(reason.contains("too old for its cluster") && reason.contains(&expected), "{reason}");
     raft.shutdown().await.unwrap();
     drop(raft);
 
-    let (store, machine) = StateMachine::open(folder.path(), &key, nobody()).unwrap();
+    let (store, machine) = StateMachine::open(folder.path(), &key, no_observer()).unwrap();
     let row = v1::Row { row: Some(v1::row::Row::Level(v1::LevelRow { level })) };
     renew(&store, &[(b"level".to_vec(), row.encode_to_vec())].into(), None).unwrap();
     drop((machine, store));
     let refused = start().await.err().unwrap().to_string();
-    assert!(refused.contains("Nothing is lost") && refused.contains(&why), "{refused}");
+    assert!(refused.contains("Nothing is lost") && refused.contains(&expected), "{refused}");
     assert!(!refused.contains("damaged"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_no_call_could_carry_never_enters_the_log() {
+async fn an_oversized_command_never_enters_the_log() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
-    fill(&raft, 1, 100).await;
+    populate(&raft, 1, 100).await;
     let before = raft.applied().borrow().to_owned();
     assert!(matches!(raft.propose(secret(2, 20 << 20)).await, Err(ProposeError::TooLarge { .. })));
     assert_eq!(raft.propose(secret(3, 100)).await.unwrap().index, before + 1);

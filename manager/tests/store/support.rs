@@ -13,9 +13,9 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 
 /// A small generator of test data. The same seed always gives the same data.
-pub(crate) struct Dice(pub(crate) u64);
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn next(&mut self) -> u64 {
         // The algorithm is splitmix64.
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -70,16 +70,17 @@ pub(crate) fn at(term: u64, index: u64) -> LogPosition {
     LogPosition { term, index }
 }
 
-/// The places of the frames in a file. The format must not change, so this does not use the store's code.
+/// The byte ranges of the frames in a file. The format must not change, so this does not use the
+/// store's code.
 pub(crate) fn frames(file: &[u8]) -> Vec<Range<usize>> {
     let mut at = 10 + usize::from(u16::from_le_bytes([file[8], file[9]])) + 16;
-    let mut places = Vec::new();
+    let mut ranges = Vec::new();
     while file[at..].starts_with(b"KHFR") {
         let len = u32::from_le_bytes(file[at + 4..at + 8].try_into().unwrap()) as usize;
-        places.push(at..at + len);
+        ranges.push(at..at + len);
         at += len;
     }
-    places
+    ranges
 }
 
 pub(crate) fn state_row(key: &[u8], value: Option<&[u8]>, again: bool) -> EncodedRow {
@@ -106,7 +107,9 @@ pub(crate) fn prepare(
 pub(crate) fn renew(store: &Store, rows: &Rows, at: Option<LogPosition>) -> Result<(), StoreError> {
     let next = prepare(store, None, rows, at, 0)?;
     wait(|done| store.switch(next, done))?;
-    at.into_iter().for_each(|at| store.purge(at));
+    if let Some(at) = at {
+        store.purge(at);
+    }
     Ok(())
 }
 
@@ -179,6 +182,6 @@ pub(crate) fn content(store: &Store) -> Result<Content, StoreError> {
 }
 
 /// What the next start finds on a disk.
-pub(crate) fn found(disk: &MemDisk) -> Result<Content, StoreError> {
+pub(crate) fn reopen(disk: &MemDisk) -> Result<Content, StoreError> {
     content(&open(disk)?)
 }

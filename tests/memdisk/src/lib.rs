@@ -29,20 +29,20 @@ pub enum Fault {
     Io,
     /// It fails because the disk is full.
     Full,
-    /// It reports an error, but a write is done by half, and a change of a name is done.
+    /// It reports an error, but half of a write is applied, and a directory change takes effect.
     Half,
     /// It and all later operations have no effect, as if the process had been killed before it.
     Dead,
 }
 
-/// What a test may look at or set.
+/// What a test may inspect or set.
 #[derive(Default)]
 pub struct State {
     /// After this many more operations, one fails.
     pub fault: Option<(u64, Fault)>,
     /// Whether an operation has failed.
     pub struck: bool,
-    /// Whether only the space is left that is reserved for commits.
+    /// Whether only the space reserved for commits is left.
     pub nearly_full: bool,
     /// Each operation so far, such as `sync log-1`, if this is `Some`.
     pub trace: Option<Vec<String>>,
@@ -73,7 +73,7 @@ impl NameChange {
 }
 
 /// Avoids `Vec::resize`, which is slow in a build without optimisation.
-fn put(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+fn write_at(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     image.extend_from_slice(&vec![0; (at + bytes.len()).saturating_sub(image.len())]);
     image[at..][..bytes.len()].copy_from_slice(bytes);
 }
@@ -89,12 +89,11 @@ impl MemDisk {
         Self(Arc::new(Mutex::new(State { flushed: names.clone(), names, ..State::default() })))
     }
 
-    /// The disk as the store takes it.
     pub fn shared(&self) -> Arc<dyn Disk> {
         Arc::new(self.clone())
     }
 
-    /// While the result is held, the disk stands still.
+    /// All disk operations block while the guard is held.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
@@ -117,7 +116,11 @@ impl MemDisk {
     pub fn after_power_loss(&self, mut survives: impl FnMut() -> bool) -> Self {
         let state = self.state();
         let mut names = state.flushed.clone();
-        state.unflushed.iter().filter(|_| survives()).for_each(|change| change.apply(&mut names));
+        for change in &state.unflushed {
+            if survives() {
+                change.apply(&mut names);
+            }
+        }
         let mut files = Files::new();
         for (name, file) in names {
             let file = file.lock();
@@ -128,7 +131,7 @@ impl MemDisk {
                 while at < end {
                     let next = (at + 1).next_multiple_of(SECTOR).min(end);
                     if survives() {
-                        put(&mut image, at, &bytes[at - start..next - start]);
+                        write_at(&mut image, at, &bytes[at - start..next - start]);
                     }
                     at = next;
                 }
@@ -146,7 +149,9 @@ impl MemDisk {
         work: impl FnOnce(&mut State, Option<Fault>),
     ) -> io::Result<()> {
         let state = &mut *self.state();
-        state.trace.iter_mut().for_each(|trace| trace.push(format!("{verb} {name}")));
+        if let Some(trace) = &mut state.trace {
+            trace.push(format!("{verb} {name}"));
+        }
         let fault = match &mut state.fault {
             Some((0, Fault::Dead)) => Some(Fault::Dead),
             Some((0, _)) => state.fault.take().map(|(_, fault)| fault),
@@ -253,7 +258,7 @@ impl DiskFile for MemFile {
                 Some(_) => return,
             };
             let mut content = self.content.lock();
-            put(&mut content.live, at as usize, bytes);
+            write_at(&mut content.live, at as usize, bytes);
             content.unflushed.push((at as usize, bytes.to_vec()));
         })
     }
@@ -262,7 +267,7 @@ impl DiskFile for MemFile {
         self.disk.operate("sync", &self.name, |_, fault| {
             let Content { flushed, unflushed, .. } = &mut *self.content.lock();
             match fault {
-                None => unflushed.drain(..).for_each(|(at, bytes)| put(flushed, at, &bytes)),
+                None => unflushed.drain(..).for_each(|(at, bytes)| write_at(flushed, at, &bytes)),
                 Some(Fault::Dead) => {}
                 Some(_) => unflushed.clear(),
             }
@@ -274,7 +279,7 @@ impl DiskFile for MemFile {
     fn reserve(&self, size: u64) {
         let mut content = self.content.lock();
         let end = (content.live.len() + 2 * SECTOR).min(size as usize);
-        put(&mut content.live, end, &[]);
+        write_at(&mut content.live, end, &[]);
         content.unflushed.push((end, Vec::new()));
     }
 }
