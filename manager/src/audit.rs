@@ -52,11 +52,12 @@ use crate::store::StoreIdentity;
 
 pub use file::files;
 pub use keyhole_wire::chain::ChainHead;
+pub use line::Checkpoint;
 pub use nodes::node_checkpoints;
 pub use read::{LONGEST_LINE, next_line, open};
 pub use scan::AuditFiles;
 pub(crate) use tail::tail;
-pub use verify::{Checkpoint, Finding, Verifier, VerifyReport};
+pub use verify::{Finding, Verifier, VerifyReport};
 
 /// The default size of an audit file, in bytes. When a file has reached this size, the next line
 /// begins a new file.

@@ -8,9 +8,17 @@ use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::Checkpoint;
 use crate::clock;
 use crate::store::StoreIdentity;
+
+/// A checkpoint: the last line that an audit log had at a certain time, as reported to the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// The last line at that time.
+    pub head: ChainHead,
+    /// The time, in nanoseconds since 1970.
+    pub at: u64,
+}
 
 /// What has happened without a change of the replicated state.
 #[derive(Serialize)]

@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 
 use keyhole_wire::chain::ChainedLine;
 
-use super::line::{self, OfItself};
+use super::line::{self, Checkpoint, OfItself};
 use super::read::{next_line, open};
-use super::verify::Checkpoint;
 
 /// The checkpoints of a node's audit log, by the node's id. `files` are the files of this audit
 /// log, and `managers` are files of managers' audit logs.

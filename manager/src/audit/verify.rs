@@ -10,17 +10,8 @@ use keyhole_wire::chain::{ChainHead, ChainedLine};
 use sha2::{Digest, Sha256};
 
 use super::file::file_name;
-use super::line::{FORMAT, FileStart, OfItself, UnchainedLine};
+use super::line::{Checkpoint, FORMAT, FileStart, OfItself, UnchainedLine};
 use super::read::next_line;
-
-/// A checkpoint: the last line that an audit log had at a certain time, as reported to the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checkpoint {
-    /// The last line at that time.
-    pub head: ChainHead,
-    /// The time, in nanoseconds since 1970.
-    pub at: u64,
-}
 
 /// Something that was found in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]

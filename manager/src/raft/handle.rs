@@ -4,6 +4,7 @@
 //! manager has applied it. So the caller's next read sees the change.
 use super::ahead::AheadCheck;
 use super::digest::StateDigest;
+use super::error::{ProposeError, StartError};
 use super::log::{LogStore, on_disk};
 use super::machine::StateMachine;
 use super::outcomes::{ProposalFate, SentProposal};
@@ -37,44 +38,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, timeout};
-
-/// Why Raft did not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The store could not be opened.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error("{0}")]
-    Content(#[from] std::io::Error),
-    #[error("Raft does not start: {0}")]
-    Raft(String),
-}
-
-/// Why a proposal or a read failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
-    #[error("this manager does not lead the cluster{}", leader_hint(.leader))]
-    NotLeader { leader: Option<(u64, Peer)> },
-    #[error("the leader refused: {reason}")]
-    Refused { reason: String },
-    #[error("{reason}; check whether the command was done before you repeat it")]
-    Unknown { reason: String },
-    #[error("this manager is stopping: {reason}")]
-    Stopped { reason: String },
-    #[error(
-        "the change has {bytes} bytes as the managers store it, and the limit is {limit}; split it into several commands"
-    )]
-    TooLarge { bytes: usize, limit: usize },
-}
-
-fn leader_hint(leader: &Option<(u64, Peer)>) -> String {
-    match leader {
-        Some((_, peer)) => format!("; the leader at {} cannot be reached", peer.address),
-        None => {
-            "; there is no leader: do most managers run, and reach each other? Try again".to_owned()
-        }
-    }
-}
 
 /// How long a command or a read waits for a leader. A forwarded command also waits this long for
 /// its result. An election usually takes about two seconds.

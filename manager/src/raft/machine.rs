@@ -3,8 +3,8 @@
 //!
 //! Invariant: the state gets each entry exactly once, in the order of the log. If a task waits for
 //! an index, it continues only after the state has the entry at this index.
-use super::StartError;
 use super::digest::{DigestHistory, RowDigests, StateDigest};
+use super::error::StartError;
 use super::generation::replace;
 use super::log::{LogStore, READ_BYTES};
 use super::outcomes::ProposalOutcomes;

@@ -7,6 +7,7 @@
 mod ahead;
 pub mod decoders;
 mod digest;
+mod error;
 mod failures;
 mod generation;
 mod handle;
@@ -32,8 +33,9 @@ mod types;
 mod wire;
 
 pub use digest::StateDigest;
+pub use error::{ProposeError, StartError};
 pub use failures::PeerFailure;
-pub use handle::{CommittedCommand, ProposeError, RaftHandle, StartError};
+pub use handle::{CommittedCommand, RaftHandle};
 pub use log::LogStore;
 pub use machine::StateMachine;
 pub use membership::keep_membership;

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the new cluster's log begins with a higher term and a higher index than the old log
 //! ever had. So no old entry is used again, even if this process is killed halfway.
+use super::error::StartError;
 use super::generation::{replace, stored};
-use super::handle::StartError;
 use super::log::on_disk;
 use super::machine::StateMachine;
 use super::scan::RowScan;

@@ -2,7 +2,8 @@
 //!
 //! Invariant: votes, entries and snapshots that are meant for another member are refused. Each
 //! message is checked completely before openraft sees any of it.
-use super::handle::{ProposeError, RaftHandle};
+use super::error::ProposeError;
+use super::handle::RaftHandle;
 use super::peer_codec as codec;
 use super::snapshot::SnapshotInput;
 use super::types::{LogCommand, TypeConfig};
