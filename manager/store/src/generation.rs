@@ -6,10 +6,11 @@
 use super::disk::Disk;
 use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
 use super::key::{GenerationKey, OwnSecrets};
-use super::log::{Frame, Log, LogChange};
+use super::log::Log;
+use super::log_record::{Frame, LogChange};
 use super::names::{FileKind, remove_others, unfinished};
 use super::snapshot::{EncodedRow, Snapshot, SnapshotPiece, SnapshotSummary};
-use super::{LogPosition, StoreError, old};
+use super::{LogPosition, StoreError};
 use keyhole_secmem::SecretBytes;
 use prost::Message;
 use std::sync::Arc;
@@ -40,9 +41,9 @@ pub struct PreparedGeneration {
 
 /// Removes the files of an abandoned generation on drop.
 pub(super) struct DraftFiles {
-    disk: Arc<dyn Disk>,
+    pub(super) disk: Arc<dyn Disk>,
     number: u64,
-    keep: bool,
+    pub(super) keep: bool,
     /// Prevents another generation from starting.
     _busy: Option<OwnedMutexGuard<()>>,
 }
@@ -126,15 +127,6 @@ impl DraftGeneration {
             purged: None,
             next: 0,
         })
-    }
-}
-
-impl PreparedGeneration {
-    /// Makes the first generation of a folder the store.
-    pub fn begin_store(mut self) -> Result<(), StoreError> {
-        old::write_notice(&*self.files.disk)?;
-        self.files.keep = true;
-        old::replace_by_notice(&*self.files.disk)
     }
 }
 

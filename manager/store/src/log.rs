@@ -6,11 +6,8 @@ use super::StoreError;
 use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
 use super::key::SealedSecrets;
 use super::log_index::LogIndex;
+use super::log_record::{Batch, Frame, LogChange, LogProgress, Record};
 use super::mark::Mark;
-use bytes::Bytes;
-use prost::{Message, Oneof};
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 
 /// The file grows in steps of this many bytes, because a flush takes twice as long if the size of
@@ -24,100 +21,6 @@ const ZERO_FILL_BYTES: u64 = 64 << 10;
 /// entry.
 const SERIAL_THRESHOLD: u64 = 16;
 const PAGE_BYTES: usize = 4096;
-
-/// The position of an entry in the Raft log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
-pub struct LogPosition {
-    /// The term of the leader that wrote the entry.
-    #[prost(uint64, tag = "1")]
-    pub term: u64,
-    #[prost(uint64, tag = "2")]
-    pub index: u64,
-}
-
-/// A log entry: its position and its bytes.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct LogRow {
-    #[prost(message, required, tag = "1")]
-    pub position: LogPosition,
-    /// The entry, as the caller encoded it.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub data: Bytes,
-}
-
-/// How far the log is committed and applied. This needs no frame of its own, because Raft finds it
-/// out again after a crash.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct LogProgress {
-    #[prost(message, optional, tag = "1")]
-    pub(super) committed: Option<LogPosition>,
-    #[prost(uint64, optional, tag = "2")]
-    pub(super) applied: Option<u64>,
-}
-
-#[derive(Oneof)]
-pub(super) enum LogChange {
-    #[prost(message, tag = "1")]
-    Entry(LogRow),
-    #[prost(bytes = "vec", tag = "2")]
-    Vote(Vec<u8>),
-    #[prost(message, tag = "3")]
-    Reached(LogProgress),
-    /// Removes the entry with this index, and all later ones.
-    #[prost(uint64, tag = "4")]
-    Truncate(u64),
-    /// Removes this entry, and all earlier ones.
-    #[prost(message, tag = "5")]
-    Purge(LogPosition),
-    /// Replaces all of the manager's own secrets.
-    #[prost(message, tag = "6")]
-    Own(SealedSecrets),
-}
-
-#[derive(Message)]
-struct Record {
-    #[prost(oneof = "LogChange", tags = "1, 2, 3, 4, 5, 6")]
-    change: Option<LogChange>,
-}
-
-#[derive(Message)]
-struct Batch {
-    #[prost(message, repeated, tag = "1")]
-    records: Vec<Record>,
-}
-
-impl Batch {
-    fn entries(&self) -> impl Iterator<Item = &LogRow> {
-        self.records.iter().filter_map(|record| match &record.change {
-            Some(LogChange::Entry(row)) => Some(row),
-            _ => None,
-        })
-    }
-
-    fn frame(&self, file: &Arc<FrameFile>, span: Range<u64>) -> Option<Frame> {
-        let first = self.entries().map(|row| row.position.index).min()?;
-        Some(Frame { first, file: file.clone(), span })
-    }
-}
-
-/// A frame with entries, of which `first` is the lowest index.
-#[derive(Clone)]
-pub(super) struct Frame {
-    pub(super) first: u64,
-    file: Arc<FrameFile>,
-    span: Range<u64>,
-}
-
-/// Reads the entries of `range`. If `frames` have an index twice, the later entry wins.
-pub(super) fn read(frames: &[Frame], range: Range<u64>) -> Result<Vec<LogRow>, StoreError> {
-    let mut rows = BTreeMap::new();
-    for frame in frames {
-        let batch: Batch = frame.file.read(&frame.span)?;
-        let wanted = batch.entries().filter(|row| range.contains(&row.position.index));
-        rows.extend(wanted.map(|row| (row.position.index, row.clone())));
-    }
-    Ok(rows.into_values().collect())
-}
 
 /// The result of all changes in a log.
 #[derive(Default)]

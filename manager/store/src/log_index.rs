@@ -3,7 +3,7 @@
 //!
 //! Invariant: an entry can be read from the moment when it is appended until it is purged. For that,
 //! it may keep the deleted log of an earlier generation open.
-use super::log::{self, Frame};
+use super::log_record::{self, Frame};
 use super::{LogPosition, LogRow, StoreError};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -39,7 +39,10 @@ pub(super) struct ReadPlan {
 
 impl ReadPlan {
     pub(super) fn read(self) -> Result<Vec<LogRow>, StoreError> {
-        Ok(log::read(&self.frames, self.in_file)?.into_iter().chain(self.in_memory).collect())
+        Ok(log_record::read(&self.frames, self.in_file)?
+            .into_iter()
+            .chain(self.in_memory)
+            .collect())
     }
 }
 

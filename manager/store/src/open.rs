@@ -8,7 +8,8 @@ use super::key::{GenerationKey, OwnSecrets};
 use super::log::{Log, ShortLog};
 use super::names::{self, FileKind};
 use super::{
-    DraftGeneration, Memory, OnFatal, SealedFor, SealedStore, SharedStore, Snapshot, Store,
+    DraftGeneration, Memory, OnFatal, RowLoader, SealedFor, SealedStore, SharedStore, Snapshot,
+    Store,
 };
 use super::{StoreError, StoreIdentity, StoreWriter, old};
 use crate::keys::Kek;
@@ -16,10 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use std::{io, thread};
-
-/// Gets the key and the value of each row of the snapshot. If it fails, the store is refused.
-pub type RowLoader<'l> = &'l (dyn Fn(&[u8], &[u8]) -> io::Result<()> + Sync);
+use std::thread;
 
 impl Store {
     /// Whether `folder` holds a store, even a damaged one.

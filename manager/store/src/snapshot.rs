@@ -12,6 +12,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+/// Gets the key and the value of each row of the snapshot. If it fails, the store is refused.
+pub type RowLoader<'l> = &'l (dyn Fn(&[u8], &[u8]) -> io::Result<()> + Sync);
+
 /// A row of the state, as the caller encoded it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct EncodedRow {

@@ -5,8 +5,9 @@
 //! failed write or flush, nothing is written, flushed or acknowledged any more.
 use super::generation::PreparedGeneration;
 use super::key::OwnSecrets;
-use super::log::{Log, LogChange, LogProgress};
+use super::log::Log;
 use super::log_index::ReadPlan;
+use super::log_record::{LogChange, LogProgress};
 use super::{OnFatal, OnWritten, SharedStore, StoreError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

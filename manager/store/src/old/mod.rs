@@ -13,7 +13,7 @@ pub(super) use reader::take_over;
 
 use super::disk::Disk;
 use super::names::{self, FileKind};
-use super::{FORMAT, SealedStore, StoreError};
+use super::{FORMAT, PreparedGeneration, SealedStore, StoreError};
 use database::{OldDatabase, guard};
 
 const STORE: &str = "store.redb";
@@ -71,8 +71,17 @@ fn header(disk: &dyn Disk, file: &str) -> Result<SealedStore, StoreError> {
     guard(&disk.name(file), || OldDatabase::open(disk, file, false)?.header())
 }
 
+impl PreparedGeneration {
+    /// Makes the first generation of a folder the store.
+    pub fn begin_store(mut self) -> Result<(), StoreError> {
+        write_notice(&*self.files.disk)?;
+        self.files.keep = true;
+        replace_by_notice(&*self.files.disk)
+    }
+}
+
 /// Writes the notice under a temporary name.
-pub(super) fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
+fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
     if contains(&disk.names()?, NOTICE) {
         disk.delete(NOTICE)?;
     }
@@ -88,7 +97,7 @@ pub(super) fn write_notice(disk: &dyn Disk) -> Result<(), StoreError> {
 }
 
 /// Makes the complete first generation the store.
-pub(super) fn replace_by_notice(disk: &dyn Disk) -> Result<(), StoreError> {
+fn replace_by_notice(disk: &dyn Disk) -> Result<(), StoreError> {
     disk.replace(NOTICE, STORE)?;
     finish(disk)
 }

@@ -7,7 +7,7 @@ use super::database::{OldDatabase, Table, guard};
 use super::{MARK, NEXT_MARK, STORE};
 use crate::key::{GenerationKey, OwnSecrets, locked_copy};
 use crate::keys::Kek;
-use crate::log::{LogChange, LogProgress};
+use crate::log_record::{LogChange, LogProgress};
 use crate::{
     Disk, DraftGeneration, EncodedRow, LogPosition, LogRow, PreparedGeneration, RowLoader,
     SealedFor, StoreError,
