@@ -14,18 +14,18 @@
 //! [`Verifier`] finds lines that were changed, left out or cut off.
 
 mod file;
-mod keeper;
 mod line;
 mod nodes;
-mod old;
 mod queue;
 mod read;
+mod retention;
 mod scan;
 mod syslog;
 mod tail;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod writer;
 
 use std::collections::HashMap;
 use std::io;
@@ -42,10 +42,10 @@ use keyhole_state::{Actor, Envelope, State};
 use parking_lot::{Mutex, MutexGuard};
 
 use file::AuditFile;
-use keeper::AuditKeeper;
-use old::OldFiles;
 use queue::{AuditQueue, QueueState};
+use retention::OldFiles;
 use syslog::Syslog;
+use writer::AuditKeeper;
 
 use crate::clock;
 use crate::store::StoreIdentity;

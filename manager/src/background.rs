@@ -2,11 +2,11 @@
 
 pub(crate) mod audit_head;
 pub(crate) mod certificate;
-pub(crate) mod contact;
 pub(crate) mod kubernetes;
 pub(crate) mod kubernetes_problems;
 pub(crate) mod next_start;
 pub(crate) mod quorum;
+pub(crate) mod reachability;
 pub(crate) mod rollouts;
 pub(crate) mod root_ca;
 pub(crate) mod state_digest;

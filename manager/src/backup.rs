@@ -5,12 +5,12 @@
 //! Invariant: keys leave this process only encrypted with `age`. A file that was cut off or changed
 //! is never accepted as a backup. The same holds for a file of another kind.
 
-mod parts;
+mod chunks;
 mod passphrase;
 mod read;
 mod write;
 
-pub(crate) use parts::PartWriter;
+pub(crate) use chunks::PartWriter;
 pub use passphrase::only_line;
 pub use read::{BackupError, BackupKey, BackupReader};
 pub(crate) use write::{PendingBackup, SealTo};

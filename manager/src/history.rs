@@ -5,7 +5,7 @@
 //! Invariant: an answer lists everything that could be missing from it as a *gap*, so an empty
 //! answer without gaps means "nobody".
 
-mod own_files;
+mod local;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
 use tonic::{Code, Status};
 
-pub(crate) use own_files::{access_row, of_own_files};
+pub(crate) use local::{access_row, of_own_files};
 
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;

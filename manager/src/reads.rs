@@ -6,7 +6,7 @@
 //! Invariant: a node can report only on its own tasks, and a node that does not answer in time is
 //! absent from the result.
 
-mod inquiry;
+mod holders;
 mod records;
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::State;
 
-pub(crate) use inquiry::{Inquiry, gather_each, reported_holders};
+pub(crate) use holders::{Inquiry, gather_each, reported_holders};
 pub(crate) use records::process_out;
 
 use crate::manager::Manager;

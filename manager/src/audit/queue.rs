@@ -19,7 +19,7 @@ use crate::store::StoreIdentity;
 /// thread wakes up.
 const SPIN_TIMEOUT: Duration = Duration::from_micros(80);
 
-/// What the [`AuditKeeper`](super::keeper::AuditKeeper)'s thread shares with everybody who writes
+/// What the [`AuditKeeper`](super::writer::AuditKeeper)'s thread shares with everybody who writes
 /// lines.
 #[derive(Debug)]
 pub(super) struct AuditQueue {

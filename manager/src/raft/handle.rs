@@ -2,8 +2,8 @@
 //!
 //! Invariant: when [`RaftHandle::propose`] succeeds, a majority has the command on disk, and this
 //! manager has applied it. So the caller's next read sees the change.
-use super::ahead::AheadCheck;
 use super::digest::StateDigest;
+use super::divergence::AheadCheck;
 use super::error::{ProposeError, StartError};
 use super::log::{LogStore, on_disk};
 use super::machine::StateMachine;

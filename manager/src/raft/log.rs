@@ -2,7 +2,7 @@
 //!
 //! Invariant: all changes of the log and the vote go through the store's one queue, in openraft's
 //! order. Votes, appends and truncations are reported as done only when they are on disk.
-use super::ahead::AheadCheck;
+use super::divergence::AheadCheck;
 use super::types::{Entry, LogId, TypeConfig, Vote, log_id, position};
 use super::wire::{entry_bytes, entry_from, vote_bytes, vote_from};
 use crate::store::{LogRow, OnWritten, Store, StoreError};

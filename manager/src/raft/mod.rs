@@ -4,9 +4,10 @@
 //! another manager is translated to messages of `store.proto` or `peer.proto`.
 //!
 //! Read [`handle`] first, because most of the manager uses Raft only through that module.
-mod ahead;
+mod compaction;
 pub mod decoders;
 mod digest;
+mod divergence;
 mod error;
 mod failures;
 mod generation;
@@ -16,19 +17,18 @@ mod machine;
 mod membership;
 mod offline;
 mod outcomes;
-mod pace;
 mod peer_calls;
 mod peer_codec;
 mod peer_connection;
 mod peers;
 mod policy;
-mod renewal;
 mod resignation;
 mod scan;
 mod shared_state;
 mod snapshot;
 mod stalls;
 mod status;
+mod timeouts;
 mod types;
 mod wire;
 

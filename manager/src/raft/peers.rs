@@ -9,12 +9,12 @@
 //! Invariant: a call goes only to the member that it is meant for. A peer that was not reached is
 //! reported as unreachable, never as having agreed to anything.
 use super::failures::{PeerFailure, PeerFailures};
-use super::pace::{after, carrying, watched};
 use super::peer_codec as codec;
 use super::peer_connection::{ExpectedPeer, PeerConnection, PeerDialer, PeerError};
 use super::shared_state::SharedState;
 use super::snapshot::SnapshotData;
 use super::stalls::{Stalls, Work};
+use super::timeouts::{after, carrying, watched};
 use super::types::{LogCommand, Peer, TypeConfig, Vote};
 use super::wire::{vote_in, vote_out};
 use crate::codec::encode_envelope;

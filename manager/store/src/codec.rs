@@ -7,7 +7,7 @@
 //! wrote the record.
 
 mod command;
-mod parts;
+mod common;
 mod rollout;
 mod row;
 mod wire;

@@ -8,8 +8,8 @@
 //! covers the file's header, whose digest serves as the previous tag of the first frame.
 use super::StoreError;
 use super::disk::{Disk, DiskFile};
+use super::generation_key::{GenerationKey, SALT_LEN};
 use super::header::SealedStore;
-use super::key::{GenerationKey, SALT_LEN};
 use super::names::{FileKind, unfinished};
 use bytes::{Buf, Bytes};
 use keyhole_wire::seal::TAG_LEN;

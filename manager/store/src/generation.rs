@@ -5,7 +5,7 @@
 //! then, a failure or a crash harms nothing.
 use super::disk::Disk;
 use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
-use super::key::{GenerationKey, OwnSecrets};
+use super::generation_key::{GenerationKey, OwnSecrets};
 use super::log::Log;
 use super::log_record::{Frame, LogChange};
 use super::names::{FileKind, remove_others, unfinished};

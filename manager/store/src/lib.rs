@@ -10,18 +10,18 @@ mod disk;
 mod error;
 mod frames;
 mod generation;
+mod generation_key;
 mod header;
-mod key;
 pub mod keys;
+mod latency;
+mod legacy;
 mod log;
 mod log_index;
 mod log_record;
 mod mark;
 mod names;
-mod old;
 mod open;
 mod snapshot;
-mod speed;
 mod writer;
 
 pub use disk::leave_room;
@@ -34,7 +34,7 @@ pub use snapshot::{EncodedRow, RowLoader, Snapshot};
 pub use writer::StoreWriter;
 
 use crate::keys::Kek;
-use key::{GenerationKey, OwnSecrets, locked_copy};
+use generation_key::{GenerationKey, OwnSecrets, locked_copy};
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::metrics::{self, Histogram};
 use log_record::{LogChange, LogProgress};
@@ -66,7 +66,7 @@ struct SharedStore {
     /// Held while a generation is being written, which also keeps the directory locked.
     busy: Arc<tokio::sync::Mutex<()>>,
     commits: Histogram,
-    speed: speed::DiskSpeed,
+    speed: latency::DiskSpeed,
 }
 
 /// The store's in-memory state, including queued changes.

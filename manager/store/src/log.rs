@@ -4,7 +4,7 @@
 //! the last frame, which nobody has acknowledged.
 use super::StoreError;
 use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
-use super::key::SealedSecrets;
+use super::generation_key::SealedSecrets;
 use super::log_index::LogIndex;
 use super::log_record::{Batch, Frame, LogChange, LogProgress, Record};
 use super::mark::Mark;

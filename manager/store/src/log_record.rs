@@ -2,7 +2,7 @@
 
 use super::StoreError;
 use super::frames::FrameFile;
-use super::key::SealedSecrets;
+use super::generation_key::SealedSecrets;
 use bytes::Bytes;
 use prost::{Message, Oneof};
 use std::collections::BTreeMap;

@@ -4,14 +4,14 @@
 //! error that names the file, except by `--force-new-cluster`.
 use super::disk::{Disk, Folder, names_in};
 use super::frames::FrameFile;
-use super::key::{GenerationKey, OwnSecrets};
+use super::generation_key::{GenerationKey, OwnSecrets};
 use super::log::{Log, ShortLog};
 use super::names::{self, FileKind};
 use super::{
     DraftGeneration, Memory, OnFatal, RowLoader, SealedFor, SealedStore, SharedStore, Snapshot,
     Store,
 };
-use super::{StoreError, StoreIdentity, StoreWriter, old};
+use super::{StoreError, StoreIdentity, StoreWriter, legacy};
 use crate::keys::Kek;
 use std::path::Path;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Store {
 
     /// Whether a file with this name may remain from an interrupted creation.
     pub fn is_leftover(name: &str) -> bool {
-        names::generation_of(name) == Some(1) || old::LEFTOVERS.contains(&name)
+        names::generation_of(name) == Some(1) || legacy::LEFTOVERS.contains(&name)
     }
 
     /// Creates an empty store in `folder`, with a new key. `kek` encrypts this key.
@@ -63,7 +63,7 @@ impl Store {
     /// Reads the header of the store in `folder`.
     pub fn sealed(folder: &Path) -> Result<SealedStore, StoreError> {
         let disk = Folder::lock(folder)?;
-        match old::find(&*disk)? {
+        match legacy::find(&*disk)? {
             Some(header) => Ok(header),
             None => current_header(&*disk),
         }
@@ -75,7 +75,7 @@ impl Store {
     pub fn sealed_next(folder: &Path, current: &SealedStore) -> Option<SealedStore> {
         let disk = Folder::lock(folder).ok()?;
         let name = names::unfinished(current.generation + 1);
-        old::rewritten(&*disk).or_else(|| header(&*disk, &name).ok())
+        legacy::rewritten(&*disk).or_else(|| header(&*disk, &name).ok())
     }
 
     /// Opens the store in `folder`, checks all of it, and gives every row of its snapshot to `load`.
@@ -141,8 +141,8 @@ impl Store {
         mut load: RowLoader<'_>,
         short: ShortLog,
     ) -> Result<(Self, StoreWriter), StoreError> {
-        if old::find(&*disk)?.is_some() {
-            old::take_over(&disk, kek, load)?;
+        if legacy::find(&*disk)?.is_some() {
+            legacy::take_over(&disk, kek, load)?;
             load = &|_, _| Ok(());
         }
         let header = current_header(&*disk)?;
@@ -186,7 +186,7 @@ impl Store {
 }
 
 fn has_store(names: &[String]) -> bool {
-    names::current(names).is_some() || old::is_among(names)
+    names::current(names).is_some() || legacy::is_among(names)
 }
 
 /// The header of the generation that is the store.

@@ -4,7 +4,7 @@
 //! Invariant: the last value of each row is its value at the snapshot's position in the log.
 use super::StoreError;
 use super::frames::FrameFile;
-use super::key::SealedSecrets;
+use super::generation_key::SealedSecrets;
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeSet;

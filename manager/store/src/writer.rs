@@ -4,7 +4,7 @@
 //! Invariant: a change is acknowledged only when it and all earlier changes are on disk. After a
 //! failed write or flush, nothing is written, flushed or acknowledged any more.
 use super::generation::PreparedGeneration;
-use super::key::OwnSecrets;
+use super::generation_key::OwnSecrets;
 use super::log::Log;
 use super::log_index::ReadPlan;
 use super::log_record::{LogChange, LogProgress};

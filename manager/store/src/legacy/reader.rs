@@ -5,7 +5,7 @@
 use super::cipher::OldCipher;
 use super::database::{OldDatabase, Table, guard};
 use super::{MARK, NEXT_MARK, STORE};
-use crate::key::{GenerationKey, OwnSecrets, locked_copy};
+use crate::generation_key::{GenerationKey, OwnSecrets, locked_copy};
 use crate::keys::Kek;
 use crate::log_record::{LogChange, LogProgress};
 use crate::{

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use keyhole_wire::chain::ChainHead;
 
 use super::file::AuditFile;
-use super::old::{ExpiredFiles, OldFiles};
 use super::queue::{AuditQueue, KeeperOrders, QueueState};
+use super::retention::{ExpiredFiles, OldFiles};
 use super::{WAITING, line};
 use crate::store::StoreIdentity;
 
