@@ -44,24 +44,24 @@ use crate::api::metrics::{RefusingReport, ServingReport, requests};
 use crate::api::operator::OperatorApi;
 use crate::audit::AuditLog;
 use crate::authz::Authorized;
-use crate::background::audit_head::{keep_noted, note};
-use crate::background::certificate::keep_renewed;
+use crate::background::audit_head::{commit_audit_head, commit_audit_heads};
+use crate::background::certificate::maintain_certificate;
 use crate::background::kubernetes::follow_kubernetes;
 use crate::background::kubernetes_problems::survey_kubernetes;
 use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::quorum::watch_quorum;
-use crate::background::reachability::log_contact;
+use crate::background::reachability::log_reachability;
 use crate::background::rollouts::lead_rollouts;
-use crate::background::root_ca::keep_ca;
-use crate::background::state_digest::watch_states;
-use crate::background::store_keys::{KeyPlaces, keep_store_keys};
-use crate::background::trust::keep_roots;
-use crate::background::value_keys::keep_keyring;
-use crate::background::wrapped_key::{TestedWrappedKeys, keep_wrapped_key};
+use crate::background::root_ca::maintain_root_ca;
+use crate::background::state_digest::compare_state_digests;
+use crate::background::store_keys::{KeyLocations, maintain_store_keys};
+use crate::background::trust::maintain_trusted_roots;
+use crate::background::value_keys::maintain_value_keys;
+use crate::background::wrapped_key::{TestedWrappedKeys, maintain_wrapped_key};
 use crate::manager::Manager;
 use crate::raft::{RaftHandle, keep_membership, resign_when_stalled};
 use crate::store::Store;
-use init::{OpenedStore, announce_address, refuse_copy};
+use init::{OpenedStore, announce_address, ensure_not_duplicate};
 use locked::UnlockedStore;
 
 /// A removed manager leaves this file in its data folder, so that systemd does not start it again.
@@ -91,7 +91,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     config.check()?;
     let metrics_server = MetricsServer::start(config.metrics.clone());
     let unlocked = tokio::select! {
-        unlocked = locked::unlocked(&config, &metrics_server) => unlocked?,
+        unlocked = locked::wait_for_unlock(&config, &metrics_server) => unlocked?,
         _ = term.recv() => return Ok(()),
         _ = int.recv() => return Ok(()),
     };
@@ -127,7 +127,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         }
         Err(error) => Err(error),
     };
-    if let Err(reason @ (StartError::Ahead(_) | StartError::Copy { .. })) = result {
+    if let Err(reason @ (StartError::AheadOfCluster(_) | StartError::Copy { .. })) = result {
         // After an exit, systemd would start this manager again and again, and operators would only
         // see that nobody answers.
         tracing::error!("{reason}");
@@ -175,7 +175,7 @@ fn raise_descriptor_limit() {
 pub async fn start(config: ManagerConfig) -> Result<RunningManager, StartError> {
     config.check()?;
     let metrics_server = MetricsServer::start(config.metrics.clone());
-    let unlocked = locked::unlocked(&config, &metrics_server).await?;
+    let unlocked = locked::wait_for_unlock(&config, &metrics_server).await?;
     start_unlocked(config, unlocked, metrics_server).await
 }
 
@@ -199,7 +199,7 @@ async fn start_unlocked(
     let is_untested = unlocked.is_some() && by_program.is_none();
     let opened =
         init::open(&config, address, unlocked.map(|store| (store.kek, store.audit))).await?;
-    if let Err(copy) = refuse_copy(&opened).await {
+    if let Err(copy) = ensure_not_duplicate(&opened).await {
         opened.replica.shutdown().await?;
         opened.audit.close()?;
         return Err(copy);
@@ -262,30 +262,30 @@ fn spawn_background_tasks(
     let by = || Authorized::of_member(manager.own.member);
     let mut tasks = JoinSet::new();
     tasks.spawn(manager.clone().follow_changes());
-    tasks.spawn(keep_renewed(manager.clone(), by()));
-    tasks.spawn(keep_roots(manager.clone(), by()));
-    tasks.spawn(keep_ca(manager.clone(), by()));
+    tasks.spawn(maintain_certificate(manager.clone(), by()));
+    tasks.spawn(maintain_trusted_roots(manager.clone(), by()));
+    tasks.spawn(maintain_root_ca(manager.clone(), by()));
     tasks.spawn(maintain_audit_log(manager.audit.clone()));
     tasks.spawn(watch_quorum(manager.clone(), by()));
-    tasks.spawn(watch_states(manager.clone(), by()));
-    tasks.spawn(log_contact(manager.clone(), by()));
-    tasks.spawn(keep_keyring(manager.clone(), by()));
+    tasks.spawn(compare_state_digests(manager.clone(), by()));
+    tasks.spawn(log_reachability(manager.clone(), by()));
+    tasks.spawn(maintain_value_keys(manager.clone(), by()));
 
     let wrapped =
         config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys::new(keys, by_program).into()));
-    let locations = KeyPlaces { file: config.kek(), folder: config.data_dir.clone(), wrapped };
+    let locations = KeyLocations { file: config.kek(), folder: config.data_dir.clone(), wrapped };
     if let Some(wrapped) = locations.wrapped.clone() {
         manager.has_unlock_program.store(true, Ordering::Relaxed);
         let untested =
             "may stay locked after a restart, because its unlock program has not answered yet";
-        *manager.unlock_trouble.lock() = is_untested.then(|| untested.to_owned());
-        tasks.spawn(keep_wrapped_key(manager.clone(), by(), wrapped));
+        *manager.unlock_error.lock() = is_untested.then(|| untested.to_owned());
+        tasks.spawn(maintain_wrapped_key(manager.clone(), by(), wrapped));
     }
-    tasks.spawn(keep_store_keys(manager.clone(), by(), locations));
+    tasks.spawn(maintain_store_keys(manager.clone(), by(), locations));
 
     let check = StartCheck::new(replica.store(), config.kek(), config.unit.clone());
     tasks.spawn(watch_next_start(manager.clone(), by(), check));
-    tasks.spawn(keep_noted(manager.clone(), by()));
+    tasks.spawn(commit_audit_heads(manager.clone(), by()));
     tasks.spawn(survey_kubernetes(manager.clone(), by()));
     tasks.spawn(follow_kubernetes(manager.clone(), by()));
     tasks.spawn(lead_rollouts(manager.clone(), by()));
@@ -334,7 +334,7 @@ impl Supervisor {
         let result = tokio::select! {
             () = wait_for_stop(self.stopped.clone()) => Ok(()),
             reason = wait_for_reason(&mut self.failed) => Err(if self.replica.is_ahead() {
-                StartError::Ahead(reason)
+                StartError::AheadOfCluster(reason)
             } else {
                 StartError::Failed(reason)
             }),
@@ -353,7 +353,8 @@ impl Supervisor {
             // Report the last line of the audit log to the cluster. Otherwise, somebody could
             // change the newest lines while this manager is off, and nobody would notice.
             let by = Authorized::of_member(self.manager.own.member);
-            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, note(&self.manager, &by)).await;
+            let _ =
+                tokio::time::timeout(SHUTDOWN_TIMEOUT, commit_audit_head(&self.manager, &by)).await;
             // Transfer leadership, so that the other managers need not wait for an election
             // timeout. This fails if this manager does not lead, or if no other manager can lead.
             match self.replica.hand_over(None).await {
@@ -395,11 +396,11 @@ async fn wait_for_removal(member: u64, replica: RaftHandle) -> String {
     let mut reported = replica.peers().removed();
     let reported = async {
         let reason = wait_for_reason(&mut reported).await;
-        let _ = timeout(LAST_VOTE_TIMEOUT, replica.until_without_vote(|_| true)).await;
+        let _ = timeout(LAST_VOTE_TIMEOUT, replica.until_non_voter(|_| true)).await;
         reason
     };
     let applied = async {
-        replica.until_without_vote(|state| is_removed(state, member)).await;
+        replica.until_non_voter(|state| is_removed(state, member)).await;
         "an operator removed it".to_owned()
     };
     let reason = tokio::select! {

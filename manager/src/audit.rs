@@ -43,9 +43,9 @@ use parking_lot::{Mutex, MutexGuard};
 
 use file::AuditFile;
 use queue::{AuditQueue, QueueState};
-use retention::OldFiles;
+use retention::Retention;
 use syslog::Syslog;
-use writer::AuditKeeper;
+use writer::AuditWriter;
 
 use crate::clock;
 use crate::store::StoreIdentity;
@@ -61,14 +61,14 @@ pub use verify::{Finding, Verifier, VerifyReport};
 
 /// The default size of an audit file, in bytes. When a file has reached this size, the next line
 /// begins a new file.
-pub const FILE_BYTES: u64 = 64 << 20;
+pub const DEFAULT_FILE_BYTES: u64 = 64 << 20;
 /// The smallest file size that can be set, in bytes. In smaller files, the first line, which
 /// describes the file, would take too much room.
 pub const LEAST_FILE_BYTES: u64 = 4 << 10;
 
 /// How many lines are kept in memory while they cannot be written to the disk. Further lines are
 /// only counted.
-const WAITING: usize = 10_000;
+const MAX_PENDING_LINES: usize = 10_000;
 /// How long a line waits for a disk that does not answer. After that, no line waits until the disk
 /// answers again.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,7 +88,7 @@ const KNOWN_CALLER_INTERVAL: Duration = Duration::from_millis(100);
 /// The same as [`KNOWN_CALLER_INTERVAL`], but for all other callers. Anybody who can reach the port
 /// can cause such refusals, and must not fill the disk with them. With this limit, their lines take
 /// about 2 MB a day. The lines with the number of further refusals take more (docs/AUDIT.md).
-const STRANGER_INTERVAL: Duration = Duration::from_secs(10);
+const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(10);
 /// The same as [`KNOWN_CALLER_INTERVAL`], for the lines about a node's audit log. A node reports
 /// once an hour, and when it starts or stops.
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
@@ -112,13 +112,13 @@ pub struct AuditConfig {
 
 impl Default for AuditConfig {
     fn default() -> Self {
-        Self { file_bytes: FILE_BYTES, keep: None, syslog: None }
+        Self { file_bytes: DEFAULT_FILE_BYTES, keep: None, syslog: None }
     }
 }
 
 /// Why the last lines of an audit log may be missing on the disk.
 #[derive(Debug, thiserror::Error)]
-pub enum Unwritten {
+pub enum AuditCloseError {
     #[error(
         "the last lines of the audit ({lines}) could not be written to {file}: {reason}; make room there, or fix the disk"
     )]
@@ -149,12 +149,12 @@ impl AuditLog {
         let queue = shared.clone();
         let dir = folder.to_owned();
         let limit = config.file_bytes;
-        let old = OldFiles::new(config.keep);
+        let retention = Retention::new(config.keep);
         let work = move || match AuditFile::open(&dir, limit) {
             Ok(file) => {
                 queue.lock().file = file.name();
                 let _ = sender.send(Ok(()));
-                AuditKeeper::new(queue, file, old).run();
+                AuditWriter::new(queue, file, retention).run();
             }
             Err(error) => drop(sender.send(Err(error))),
         };
@@ -182,21 +182,22 @@ impl AuditLog {
     /// identity is unknown yet. `checkpoint` is the last line that was reported to the cluster.
     pub fn begin(&self, identity: StoreIdentity, checkpoint: ChainHead) {
         let mut inner = self.lock();
-        inner.writer = Some(identity);
-        inner.compare(checkpoint);
-        drop(self.shared.ask(inner));
+        inner.identity = Some(identity);
+        inner.request_verification(checkpoint);
+        drop(self.shared.submit(inner));
     }
 
     /// Called when the store was opened. `index` is the log index of the last change in the store.
     /// Later changes are applied again, and may already have lines from before the restart.
     pub fn resume_after(&self, index: u64) {
         let mut inner = self.lock();
-        inner.last = inner.last.max(index);
-        inner.orders.changes_after = Some(inner.last);
-        let mut inner = self.shared.ask(inner);
-        while !inner.is_answered() {
-            inner = self.shared.wait(&self.shared.answered, inner, Some(START_WARNING_INTERVAL));
-            if inner.silent_for() >= START_WARNING_INTERVAL {
+        inner.last_index = inner.last_index.max(index);
+        inner.request.changes_after = Some(inner.last_index);
+        let mut inner = self.shared.submit(inner);
+        while !inner.is_idle() {
+            inner =
+                self.shared.wait(&self.shared.wake_waiters, inner, Some(START_WARNING_INTERVAL));
+            if inner.blocked_for() >= START_WARNING_INTERVAL {
                 let file = inner.file.clone();
                 drop(inner);
                 warn_disk_unresponsive(&file);
@@ -210,23 +211,23 @@ impl AuditLog {
         let mut inner = self.lock();
         let mut lines = Vec::new();
         for record in records {
-            if record.index <= inner.last {
+            if record.index <= inner.last_index {
                 continue;
             }
-            inner.last = record.index;
-            if inner.again.front().is_some_and(|known| record.is_written_as(known)) {
-                inner.again.pop_front();
+            inner.last_index = record.index;
+            if inner.already_logged.front().is_some_and(|known| record.is_written_as(known)) {
+                inner.already_logged.pop_front();
                 continue;
             }
             for line in record.lines() {
-                match inner.again.pop_front() {
+                match inner.already_logged.pop_front() {
                     None => {}
                     Some(known) if known == line.as_bytes() => continue,
                     // The old lines must have the same changes in the same order. If one differs,
                     // it and all old lines after it are not trusted, and all changes from here on
                     // get new lines.
                     Some(other) => {
-                        inner.again.clear();
+                        inner.already_logged.clear();
                         let index = line::index(&other).unwrap_or_default();
                         lines.push(line::unknown(index));
                         tracing::error!(
@@ -247,8 +248,8 @@ impl AuditLog {
         let mut inner = self.lock();
         // Leave out the changes that have a line already. No change from before the snapshot is
         // applied again, so `already_logged` is no longer needed.
-        let from = from.max(inner.last.saturating_add(1));
-        inner.again.clear();
+        let from = from.max(inner.last_index.saturating_add(1));
+        inner.already_logged.clear();
         if from <= to {
             self.shared.write(inner, [line::snapshot(from, to)]);
         }
@@ -274,8 +275,8 @@ impl AuditLog {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mut inner = self.lock();
         let bucket = match actor {
-            Actor::Joiner { .. } => &mut inner.strangers,
-            _ => &mut inner.known,
+            Actor::Joiner { .. } => &mut inner.unauthenticated,
+            _ => &mut inner.authenticated,
         };
         if let Some(suppressed) = bucket.take(Instant::now()) {
             self.shared
@@ -304,7 +305,7 @@ impl AuditLog {
         let mut inner = self.lock();
         let now = Instant::now();
         let bucket =
-            inner.nodes.entry(node).or_insert_with(|| Bucket::new(now, NODE_LINE_INTERVAL));
+            inner.nodes.entry(node).or_insert_with(|| TokenBucket::new(now, NODE_LINE_INTERVAL));
         if bucket.take(now).is_some() {
             self.shared.write(inner, [line::node_audit(node.as_str(), last)]);
         }
@@ -318,7 +319,8 @@ impl AuditLog {
             lines.push(line::lost_reads(node.as_str(), lost));
         }
         let mut inner = self.lock();
-        if inner.failing.is_some() || inner.waiting.len() + lines.len() > WAITING / 2 {
+        if inner.write_error.is_some() || inner.pending.len() + lines.len() > MAX_PENDING_LINES / 2
+        {
             return false;
         }
         let now = Instant::now();
@@ -343,7 +345,7 @@ impl AuditLog {
     }
 
     /// Remembers an operator's name for later lines.
-    pub(crate) fn name_operator(&self, id: NodeId, name: String) {
+    pub(crate) fn set_operator_name(&self, id: NodeId, name: String) {
         self.operators.lock().insert(id, name);
     }
 
@@ -364,13 +366,13 @@ impl AuditLog {
     }
 
     /// Why lines cannot be written now. `None` if they can.
-    pub(crate) fn waits(&self) -> Option<String> {
+    pub(crate) fn write_error(&self) -> Option<String> {
         let inner = self.lock();
-        let silent = inner.silent_for();
+        let silent = inner.blocked_for();
         if silent < DISK_WARNING_DELAY {
-            return inner.failing.as_ref().map(ToString::to_string);
+            return inner.write_error.as_ref().map(ToString::to_string);
         }
-        let since = clock::beginning_of(silent);
+        let since = clock::rfc3339_ago(silent);
         Some(format!("the disk of {} has not answered since {since}", inner.file))
     }
 
@@ -382,9 +384,9 @@ impl AuditLog {
     /// Retries lines that could not be written, writes how many refusals have no line, and syncs
     /// the file. Called regularly.
     pub fn tend(&self) {
-        let inner = self.shared.ask(self.request_sync());
-        if !inner.is_answered() {
-            self.shared.copy_waiting(inner);
+        let inner = self.shared.submit(self.request_sync());
+        if !inner.is_idle() {
+            self.shared.send_pending_to_syslog(inner);
         }
         if let Some(syslog) = &self.shared.syslog {
             syslog.lock().report();
@@ -393,22 +395,22 @@ impl AuditLog {
 
     /// As [`Self::tend`], for the last time. Lines that cannot be written now are lost. If the disk
     /// does not answer, this gives up after [`CLOSE_TIMEOUT`].
-    pub(crate) fn close(&self) -> Result<(), Unwritten> {
-        let mut inner = self.shared.ask_within(self.request_sync(), CLOSE_TIMEOUT);
+    pub(crate) fn close(&self) -> Result<(), AuditCloseError> {
+        let mut inner = self.shared.submit_with_timeout(self.request_sync(), CLOSE_TIMEOUT);
         let file = inner.file.clone();
-        let lines = inner.waiting.len() as u64 + inner.lost;
-        let failing = inner.failing.take();
-        let unsynced = inner.unsynced.take();
-        if !inner.is_answered() {
+        let lines = inner.pending.len() as u64 + inner.lost;
+        let write_error = inner.write_error.take();
+        let sync_error = inner.sync_error.take();
+        if !inner.is_idle() {
             let reason = io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer");
             return Err(match lines {
-                0 => Unwritten::Sync { file, reason },
-                _ => Unwritten::Lines { lines, file, reason },
+                0 => AuditCloseError::Sync { file, reason },
+                _ => AuditCloseError::Lines { lines, file, reason },
             });
         }
-        match (failing, unsynced) {
-            (Some(reason), _) => Err(Unwritten::Lines { lines, file, reason }),
-            (None, Some(reason)) => Err(Unwritten::Sync { file, reason }),
+        match (write_error, sync_error) {
+            (Some(reason), _) => Err(AuditCloseError::Lines { lines, file, reason }),
+            (None, Some(reason)) => Err(AuditCloseError::Sync { file, reason }),
             (None, None) => Ok(()),
         }
     }
@@ -416,7 +418,7 @@ impl AuditLog {
     fn request_sync(&self) -> MutexGuard<'_, QueueState> {
         let mut inner = self.lock();
         inner.count_refusals();
-        inner.orders.tend = true;
+        inner.request.sync = true;
         inner
     }
 
@@ -427,16 +429,16 @@ impl AuditLog {
 
     /// Compares the files with `checkpoint`, the last line that was reported to the cluster.
     /// [`Self::begin`] does this too.
-    pub(crate) fn go_on_after(&self, checkpoint: ChainHead) {
+    pub(crate) fn verify_checkpoint(&self, checkpoint: ChainHead) {
         let mut inner = self.lock();
-        if inner.compare(checkpoint) {
-            drop(self.shared.ask(inner));
+        if inner.request_verification(checkpoint) {
+            drop(self.shared.submit(inner));
         }
     }
 
     /// Called when the line `head` was reported to the cluster.
-    pub(crate) fn told(&self, head: ChainHead) {
-        self.lock().told = head;
+    pub(crate) fn set_checkpoint(&self, head: ChainHead) {
+        self.lock().checkpoint = head;
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
@@ -445,12 +447,12 @@ impl AuditLog {
 
     /// How many lines wait in memory, because they cannot be written now.
     pub(crate) fn waiting_lines(&self) -> usize {
-        self.lock().waiting.len()
+        self.lock().pending.len()
     }
 
     /// How many lines were lost since this process started.
     pub(crate) fn lost_lines(&self) -> u64 {
-        self.lock().lost_in_all
+        self.lock().lost_total
     }
 }
 
@@ -459,15 +461,15 @@ impl Drop for AuditLog {
         let mut inner = self.lock();
         inner.closing = true;
         inner.busy_since.get_or_insert_with(Instant::now);
-        self.shared.asked.notify_one();
-        while !inner.ended && inner.silent_for() < inner.disk_timeout {
-            inner = self.shared.wait(&self.shared.answered, inner, Some(DISK_TIMEOUT));
+        self.shared.wake_writer.notify_one();
+        while !inner.exited && inner.blocked_for() < inner.disk_timeout {
+            inner = self.shared.wait(&self.shared.wake_waiters, inner, Some(DISK_TIMEOUT));
         }
     }
 }
 
 /// The last line of a manager's audit log that was reported to the cluster.
-pub(crate) fn noted(state: &State, member: u64) -> ChainHead {
+pub(crate) fn last_checkpoint(state: &State, member: u64) -> ChainHead {
     let last = state.audit_heads(member).last();
     last.map_or_else(ChainHead::default, |head| ChainHead { seq: head.seq, hash: head.hash })
 }
@@ -479,27 +481,27 @@ fn warn_disk_unresponsive(path: &impl std::fmt::Display) {
 /// Limits how many refusals get a line. This is a token bucket: each line takes a token, and new
 /// tokens come slowly.
 #[derive(Debug)]
-struct Bucket {
+struct TokenBucket {
     tokens: u32,
     /// After this time there is one more token.
     step: Duration,
-    filled: Instant,
+    refilled_at: Instant,
     suppressed: u64,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn new(now: Instant, step: Duration) -> Self {
-        Self { tokens: BURST, step, filled: now, suppressed: 0 }
+        Self { tokens: BURST, step, refilled_at: now, suppressed: 0 }
     }
 
     /// Decides whether the next refusal gets a line. If it does, returns how many refusals before
     /// it have no line. If it does not, returns `None`.
     fn take(&mut self, now: Instant) -> Option<u64> {
-        let steps = now.duration_since(self.filled).as_nanos() / self.step.as_nanos();
+        let steps = now.duration_since(self.refilled_at).as_nanos() / self.step.as_nanos();
         let steps = u32::try_from(steps).unwrap_or(BURST).min(BURST);
         if steps > 0 {
             self.tokens = self.tokens.saturating_add(steps).min(BURST);
-            self.filled = now;
+            self.refilled_at = now;
         }
         match self.tokens.checked_sub(1) {
             Some(left) => {

@@ -23,7 +23,7 @@ use keyhole_state::{Act, Actor, Rejection, Scope, State};
 use tonic::{Code, Request, Status};
 
 use crate::audit::AuditLog;
-use crate::raft::{RaftHandle, removed};
+use crate::raft::{RaftHandle, removed_status};
 
 /// Something that a caller can ask for, such as the rotation of a secret.
 pub trait Action: Send + Sync + 'static {
@@ -224,7 +224,7 @@ impl AuthorizationGate {
             && let Some(name) =
                 self.replica.read(|state| Some(state.operators().get(&id)?.name.to_string()))
         {
-            self.audit.name_operator(id, name);
+            self.audit.set_operator_name(id, name);
         }
         match self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT)) {
             Ok(subject) => Ok(Authorized { actor: caller.actor(), subject }),
@@ -233,7 +233,7 @@ impl AuthorizationGate {
                 Err(match denied.removed_manager {
                     // The answer from `removed` makes the removed manager stop. So send it only
                     // when Raft no longer counts this manager's vote.
-                    Some(id) if !self.replica.votes(&id) => removed(denied.why),
+                    Some(id) if !self.replica.votes(&id) => removed_status(denied.why),
                     _ => Status::new(denied.code, denied.why),
                 })
             }
@@ -242,14 +242,14 @@ impl AuthorizationGate {
 
     /// Whether this manager's copy of the replicated state would refuse the caller. This check does
     /// not record a refusal.
-    pub(crate) fn refuses<A: Action, T>(&self, request: &Request<T>) -> bool {
+    pub(crate) fn would_refuse<A: Action, T>(&self, request: &Request<T>) -> bool {
         let caller = Caller::of(request);
         self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT).is_err())
     }
 
     /// Fails if the caller is an operator who was removed. Long-running calls check this
     /// periodically, and abort when it fails.
-    pub(crate) fn still_operator(&self, by: &Actor) -> Result<(), Rejection> {
+    pub(crate) fn check_still_operator(&self, by: &Actor) -> Result<(), Rejection> {
         match by {
             Actor::Operator(id) if !self.replica.read(|s| s.operators().contains_key(id)) => {
                 Err(Rejection::UnknownOperator { id: *id })
@@ -260,7 +260,7 @@ impl AuthorizationGate {
 
     /// Whether a node is still in the cluster. The stream to the node checks this after each
     /// change, and closes if the node was removed.
-    pub(crate) fn still_member(&self, node: NodeId) -> bool {
+    pub(crate) fn is_still_member(&self, node: NodeId) -> bool {
         self.replica.read(|state| state.nodes().contains_key(&node))
     }
 }

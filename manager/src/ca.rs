@@ -13,7 +13,7 @@ pub(crate) mod token;
 
 pub use imported::ImportError;
 pub(crate) use imported::ImportedCa;
-pub(crate) use successor::{former_ca, new_ca, new_ca_of};
+pub(crate) use successor::{former_ca, new_ca, new_ca_from};
 pub(crate) use token::{current_token, new_token};
 
 use keyhole_domain::{ClusterId, NodeId};

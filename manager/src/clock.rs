@@ -22,13 +22,13 @@ pub(crate) fn began(elapsed: Duration) -> u64 {
 }
 
 /// The time `elapsed` ago, for display. Saturates at 1970.
-pub(crate) fn beginning_of(elapsed: Duration) -> humantime::Rfc3339Timestamp {
+pub(crate) fn rfc3339_ago(elapsed: Duration) -> humantime::Rfc3339Timestamp {
     let seconds = unix_seconds().saturating_sub(elapsed.as_secs());
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds))
 }
 
 /// How long an irreversible action must stay due before the clock is trusted.
-pub(crate) const CLOCK_DOUBT_DELAY: Duration = Duration::from_secs(3600);
+pub(crate) const CLOCK_SETTLE_DELAY: Duration = Duration::from_secs(3600);
 
 /// Something that becomes due at a date, and cannot be undone. A clock that is wrong for a moment must
 /// not cause it.

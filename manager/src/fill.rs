@@ -12,16 +12,16 @@ use keyhole_secmem::{LockError, SecretBytes};
 
 /// Why a placeholder's value cannot be rendered. Each message follows the words "the value".
 #[derive(Debug, thiserror::Error)]
-pub enum ValueFault {
+pub enum ValueError {
     /// `field` needs an object.
     #[error("is not a JSON object, so it has no field {0:?}")]
-    NoObject(String),
+    NotAnObject(String),
     /// The key is missing or `null`.
     #[error("has no field {0:?}")]
-    NoField(String),
+    MissingField(String),
     /// A function cannot encode or decode the value.
     #[error("{0}")]
-    Unfit(&'static str),
+    Unsupported(&'static str),
     #[error("makes the result larger than 512,000 bytes")]
     TooLarge,
     #[error("cannot be filled in: {0}")]
@@ -41,7 +41,7 @@ pub struct FilledTemplate<'a> {
 pub enum FillError<'a, E> {
     /// The caller could not provide a value.
     Input(E),
-    Value(&'a Placeholder, ValueFault),
+    Value(&'a Placeholder, ValueError),
     /// There is no locked memory for the result.
     Lock(LockError),
 }
@@ -80,7 +80,7 @@ pub fn fill<'a, E>(
         }
         size += value.len();
         if size > MAX_SECRET_BYTES {
-            return Err(FillError::Value(placeholder, ValueFault::TooLarge));
+            return Err(FillError::Value(placeholder, ValueError::TooLarge));
         }
         values.push(value);
     }

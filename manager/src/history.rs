@@ -40,7 +40,7 @@ pub(crate) async fn of_cluster<A: Action>(
     let others = manager.other_managers().into_iter().map(|(member, peer)| {
         let request = request.clone();
         async move {
-            let answer = manager.peers().ask_audit(member, &peer, request).await;
+            let answer = manager.peers().query_audit(member, &peer, request).await;
             (member, answer_or_gap(member, answer, question, scope))
         }
     });

@@ -42,7 +42,7 @@ impl KeyFile {
             // its file.
             return current;
         }
-        if let Err(error) = self.settle(sealed) {
+        if let Err(error) = self.promote_next(sealed) {
             tracing::warn!(%error, "the store opens with the next key file now; replace the present key file with it");
         }
         Ok(next)
@@ -65,7 +65,11 @@ impl KeyFile {
     /// `abandoned` is a complete new store that never replaced the current store. If the next key
     /// opens `abandoned`, this destroys the next key. Somebody may have a copy of `abandoned`, so a
     /// later store must have another key. But a key that `current` still needs is kept.
-    pub fn give_up(&self, abandoned: &SealedStore, current: &SealedStore) -> Result<(), KeyError> {
+    pub fn discard_abandoned(
+        &self,
+        abandoned: &SealedStore,
+        current: &SealedStore,
+    ) -> Result<(), KeyError> {
         if !self.next.exists() {
             return Ok(());
         }
@@ -77,7 +81,7 @@ impl KeyFile {
     /// Replaces the current key by the next key, if the next key opens this store. A locked store
     /// needs neither key, so both files are removed. Each key is overwritten before it is replaced
     /// or removed.
-    pub fn settle(&self, sealed: &SealedStore) -> Result<(), KeyError> {
+    pub fn promote_next(&self, sealed: &SealedStore) -> Result<(), KeyError> {
         if sealed.is_locked() {
             destroy(&self.file)?;
             return destroy(&self.next);
@@ -199,7 +203,7 @@ mod tests {
         let error = key_file.key_for(&old).map(|kek| old.opens_with(&kek));
         assert!(matches!(error, Ok(false)), "the store names the file that does not open it");
         key_file.next().unwrap();
-        key_file.settle(&new).unwrap();
+        key_file.promote_next(&new).unwrap();
         assert!(
             new.opens_with(&Kek::open(&key_file.file).unwrap()),
             "a key for later changes nothing"
@@ -221,7 +225,7 @@ mod tests {
         let store = tempfile::tempdir().unwrap();
         Store::create(store.path(), &identity(), &next).unwrap();
         let sealed = Store::sealed(store.path()).unwrap();
-        key_file.settle(&sealed).unwrap();
+        key_file.promote_next(&sealed).unwrap();
         assert!(link.is_symlink() && sealed.opens_with(&Kek::open(&real).unwrap()));
         // While the store is locked, there is no key file. After a crash, there may be only the
         // file with the next key.
@@ -271,7 +275,7 @@ mod tests {
         fs::hard_link(&key_file.file, &kept).unwrap();
         let store = tempfile::tempdir().unwrap();
         Store::create(store.path(), &identity(), &key_file.next().unwrap()).unwrap();
-        key_file.settle(&Store::sealed(store.path()).unwrap()).unwrap();
+        key_file.promote_next(&Store::sealed(store.path()).unwrap()).unwrap();
         assert!(key_file.file.exists() && zeroed());
     }
 }

@@ -27,7 +27,7 @@ use tonic::{Request, Status};
 use crate::audit::AuditLog;
 use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
 use crate::kubernetes::KubernetesApi;
-use crate::questions::NodeQuestions;
+use crate::questions::NodePoller;
 use crate::raft::{
     self, FollowerProgress, Peer, PeerCalls, Peers, ProposeError, RaftHandle, RaftStatus,
     SnapshotData, Stall, StateChange, StateDigest, unavailable,
@@ -69,7 +69,7 @@ pub struct Manager {
     /// The key pair to which operators seal values. It is generated at each start and never stored.
     pub(crate) input_key: EdgeKeyPair,
     pub(crate) sessions: NodeSessions,
-    pub(crate) questions: NodeQuestions,
+    pub(crate) questions: NodePoller,
     pub(crate) rotators: RotatorReports,
     pub(crate) audit: Arc<AuditLog>,
     /// Limits concurrent scans, each of which uses a core and some memory.
@@ -83,7 +83,7 @@ pub struct Manager {
     /// What this manager has found in Kubernetes while it leads.
     pub(crate) kubernetes_problems: Mutex<Vec<Problem>>,
     /// Why auto-unlock is configured but would fail.
-    pub(crate) unlock_trouble: Mutex<Option<String>>,
+    pub(crate) unlock_error: Mutex<Option<String>>,
     /// What the last check of this manager's own machine has found.
     pub(crate) own_problems: Mutex<Vec<Problem>>,
     pub(crate) has_unlock_program: AtomicBool,
@@ -139,7 +139,7 @@ impl Manager {
             kubernetes,
             kubernetes_trouble: Mutex::default(),
             kubernetes_problems: Mutex::default(),
-            unlock_trouble: Mutex::default(),
+            unlock_error: Mutex::default(),
             own_problems: Mutex::default(),
             has_unlock_program: AtomicBool::new(false),
             repetitions: tokio::sync::Mutex::default(),
@@ -147,7 +147,7 @@ impl Manager {
             keyring,
             input_key,
             sessions: NodeSessions::default(),
-            questions: NodeQuestions::default(),
+            questions: NodePoller::default(),
             audit_scans: tokio::sync::Semaphore::new(2),
             rotators: RotatorReports::default(),
             gate: AuthorizationGate::new(replica.clone(), audit.clone()),
@@ -242,7 +242,7 @@ impl Manager {
 
     /// Whether the caller may do `A`. A refusal is not recorded.
     pub(crate) fn allows<A: Action, T>(&self, request: &Request<T>) -> bool {
-        !self.gate.refuses::<A, T>(request)
+        !self.gate.would_refuse::<A, T>(request)
     }
 
     /// Catches up with the leader if that takes no longer than an election. Returns whether this
@@ -311,7 +311,7 @@ impl Manager {
         &self,
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
-        if self.gate.refuses::<A, T>(request) {
+        if self.gate.would_refuse::<A, T>(request) {
             self.authorize_latest(request).await
         } else {
             self.authorize(request)
@@ -354,7 +354,7 @@ impl Manager {
         let call = |mut client: PeerClient<Channel>| async move {
             client.hand_over(v1::HandOverRequest { to }).await
         };
-        Ok(self.peers().ask(leader, &peer, call).await?.to)
+        Ok(self.peers().request(leader, &peer, call).await?.to)
     }
 
     /// The index of the leader's last log entry, and how much of the log each other manager has.
@@ -370,7 +370,7 @@ impl Manager {
             };
             let leader_changed = |now: &RaftStatus| now.leader.is_some_and(|now| now != leader);
             tokio::select! {
-                reply = self.peers().ask(leader, &peer, call) => break reply?,
+                reply = self.peers().request(leader, &peer, call) => break reply?,
                 // If another manager leads now, do not wait for the previous leader's answer.
                 () = self.replica.until_status(leader_changed) => {}
             }
@@ -532,7 +532,10 @@ impl Manager {
 
     /// Closes the connections whose certificates are no longer trusted, and returns how many were
     /// closed.
-    pub(crate) async fn end_strange<A: Action>(&self, _by: &Authorized<A>) -> usize {
+    pub(crate) async fn close_untrusted_connections<A: Action>(
+        &self,
+        _by: &Authorized<A>,
+    ) -> usize {
         let connections = self.connections.clone();
         let tls = self.tls.clone();
         let closed = tokio::task::spawn_blocking(move || connections.strange(&tls).close()).await;
@@ -559,7 +562,7 @@ impl Manager {
     /// The status of database maintenance or, when idle, any database error.
     pub(crate) fn store_work(&self) -> String {
         let work = self.store_work.lock().clone();
-        match self.replica.store_trouble() {
+        match self.replica.compaction_error() {
             Some(error) if work.is_empty() => error,
             _ => work,
         }
@@ -583,7 +586,7 @@ impl Manager {
     }
 
     /// Returns whether the flag has changed. A change wakes the node streams, so that they can close.
-    pub(crate) fn set_cut_off(&self, partitioned: bool) -> bool {
+    pub(crate) fn set_partitioned(&self, partitioned: bool) -> bool {
         let changed = self.partitioned.swap(partitioned, Ordering::Relaxed) != partitioned;
         if changed {
             self.sessions.applied(self.replica.read(State::revision), Selection::All);
@@ -633,12 +636,12 @@ impl Manager {
     /// Whether a node is still in the cluster. It was authorised earlier, but may have been removed
     /// since.
     pub(crate) fn still_member(&self, node: NodeId) -> bool {
-        self.gate.still_member(node)
+        self.gate.is_still_member(node)
     }
 
     /// Fails if the caller is an operator who was removed since the authorisation.
     pub(crate) fn still_operator<A: Action>(&self, by: &Authorized<A>) -> Result<(), Rejection> {
-        self.gate.still_operator(by.actor())
+        self.gate.check_still_operator(by.actor())
     }
 
     /// What Raft on this manager reports, such as the leader, the term and the members.

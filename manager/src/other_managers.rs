@@ -310,7 +310,7 @@ async fn poll_peer(
         let request = request.clone();
         async move { client.sessions(request).await }
     };
-    manager.peers().ask(member, peer, call).await.map_err(|status| status.message().to_owned())
+    manager.peers().request(member, peer, call).await.map_err(|status| status.message().to_owned())
 }
 
 /// Parses another manager's answer and drops the result. Tests call this with arbitrary bytes.
@@ -371,7 +371,7 @@ fn session_out(node: NodeId, view: SessionView, with_tasks: bool) -> v1::NodeSes
 
 /// What this manager reports about itself, without its nodes.
 fn local_report(manager: &Manager) -> v1::SessionsReply {
-    let audit_waits = manager.audit.waits().unwrap_or_default();
+    let audit_waits = manager.audit.write_error().unwrap_or_default();
     let store_work = manager.store_work();
     let state = manager.digest();
     let slow_disk = manager.slow_disk().unwrap_or_default();
@@ -389,7 +389,7 @@ fn local_report(manager: &Manager) -> v1::SessionsReply {
             .cloned()
             .map(problem_out)
             .collect(),
-        unlock_trouble: manager.unlock_trouble.lock().clone().unwrap_or_default(),
+        unlock_trouble: manager.unlock_error.lock().clone().unwrap_or_default(),
         problems: manager.own_problems.lock().iter().cloned().map(problem_out).collect(),
         has_unlock_program: Some(manager.has_unlock_program.load(Ordering::Relaxed)),
         voters: manager.voters().into_iter().collect(),
@@ -527,7 +527,7 @@ async fn watch_peer(
         let request = request.clone();
         async move { client.watch_sessions(request).await }
     };
-    let mut replies = manager.peers().ask(member, peer, call).await.map_err(error_text)?;
+    let mut replies = manager.peers().request(member, peer, call).await.map_err(error_text)?;
     while let Some(reply) = replies.message().await.map_err(error_text)? {
         let parse = |ids: Vec<String>, has: bool| {
             ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, has)))

@@ -19,7 +19,7 @@ type StreamItem = Result<v1::AssignmentPart, Status>;
 
 /// The nodes that can be polled, and the polls in flight.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NodeQuestions(Arc<Mutex<Table>>);
+pub(crate) struct NodePoller(Arc<Mutex<Table>>);
 
 #[derive(Debug, Default)]
 struct Table {
@@ -28,7 +28,7 @@ struct Table {
     last_number: u64,
 }
 
-impl NodeQuestions {
+impl NodePoller {
     /// Registers the assignment stream through which `node` is polled.
     pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<StreamItem>) {
         self.0.lock().nodes.insert(node, stream.downgrade());
@@ -42,7 +42,7 @@ impl NodeQuestions {
     }
 
     /// Polls those of `nodes` that are connected to this manager.
-    pub(crate) async fn ask(
+    pub(crate) async fn poll(
         &self,
         question: v1::ReadsQuestion,
         nodes: &BTreeSet<NodeId>,
@@ -108,7 +108,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_node_is_missing_in_the_result() {
-        let questions = NodeQuestions::default();
+        let questions = NodePoller::default();
         let (first, mut parts) = mpsc::channel(2);
         let (second, _stuck) = mpsc::channel(1);
         second.send(Ok(v1::AssignmentPart::default())).await.unwrap();
@@ -124,11 +124,11 @@ mod tests {
             );
         });
         let all = [node(1), node(2), node(3)].into();
-        let result = questions.ask(v1::ReadsQuestion::default(), &all).await;
+        let result = questions.poll(v1::ReadsQuestion::default(), &all).await;
         assert_eq!(result.0[&node(1)].reads[0].version, 7);
         assert_eq!((result.of_node(node(2)), result.of_node(node(3))), (None, None));
         // Its stream has ended.
         drop(first);
-        assert!(questions.ask(v1::ReadsQuestion::default(), &[node(1)].into()).await.0.is_empty());
+        assert!(questions.poll(v1::ReadsQuestion::default(), &[node(1)].into()).await.0.is_empty());
     }
 }

@@ -65,7 +65,7 @@ pub(crate) async fn gather(
         shown_on: nodes.iter().map(ToString::to_string).collect(),
         ..v1::SessionsRequest::default()
     };
-    let local = manager.questions.ask(question, nodes);
+    let local = manager.questions.poll(question, nodes);
     let (mut answers, remote) = tokio::join!(local, other_managers::ask_all(manager, request));
     for node in remote.into_iter().flat_map(|(_, reply)| reply.told) {
         let v1::NodeReads {
@@ -106,7 +106,7 @@ pub(crate) async fn tell(
     nodes: &[String],
 ) -> v1::SessionsReply {
     let nodes = nodes.iter().filter_map(|node| node.parse().ok()).collect();
-    let answers = manager.questions.ask(question.clone(), &nodes).await;
+    let answers = manager.questions.poll(question.clone(), &nodes).await;
     let reports = answers.0.into_iter().map(|(node, answer)| {
         let v1::ReadsAnswer {
             question: _,

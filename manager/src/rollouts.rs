@@ -13,7 +13,7 @@ use keyhole_evidence::rollout::Observation;
 use keyhole_proto::v1;
 use keyhole_state::{Platform, Rollout, State};
 
-pub(crate) use self::records::plain;
+pub(crate) use self::records::sanitize;
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;

@@ -42,7 +42,7 @@ impl WrappedKeys {
     }
 
     /// Makes sure that [`Self::open`] returns this key, also after a power cut.
-    pub(crate) async fn keep(&self, number: u64, key: &Key32) -> Result<(), UnlockError> {
+    pub(crate) async fn ensure_wrapped(&self, number: u64, key: &Key32) -> Result<(), UnlockError> {
         let file = self.file(number);
         let new = match self.open(number).await {
             Ok(stored) if stored == *key => None,
@@ -87,12 +87,12 @@ impl FirstUnlockKey {
         &self.key
     }
 
-    pub(crate) fn file_in(folder: &Path) -> PathBuf {
+    pub(crate) fn path(folder: &Path) -> PathBuf {
         file_in(folder, Self::NUMBER)
     }
 
     pub(crate) fn write(&self, folder: &Path) -> Result<(), UnlockError> {
-        write_wrapped(Self::file_in(folder), folder, Some(&self.wrapped))
+        write_wrapped(Self::path(folder), folder, Some(&self.wrapped))
     }
 }
 
@@ -115,7 +115,7 @@ fn write_wrapped(file: PathBuf, folder: &Path, new: Option<&[u8]>) -> Result<(),
 }
 
 /// Overwrites and removes each wrapped key that does not open a store with these keys.
-pub(crate) fn destroy_others(folder: &Path, store: SealedFor) -> Result<(), KeyError> {
+pub(crate) fn destroy_stale_wrapped_keys(folder: &Path, store: SealedFor) -> Result<(), KeyError> {
     let failed =
         |source| KeyError::Io { doing: "find", file: folder.display().to_string(), source };
     for entry in fs::read_dir(folder).map_err(failed)? {

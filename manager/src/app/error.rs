@@ -4,7 +4,7 @@
 use std::io;
 
 use crate::api::listen::{PortError, SocketError};
-use crate::audit::Unwritten;
+use crate::audit::AuditCloseError;
 use crate::ca::LifetimeError;
 use crate::keys::KeyError;
 use crate::store::StoreError;
@@ -38,7 +38,7 @@ pub enum StartError {
          cluster; stop the other managers for good first, or, if you want both clusters, start this one once with \
          --force-new-cluster"
     )]
-    BesidePrevious { address: String },
+    PreviousClusterRunning { address: String },
     #[error("--cert-expiry: {0}")]
     Lifetime(LifetimeError),
     #[error(transparent)]
@@ -56,7 +56,7 @@ pub enum StartError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("this manager stopped and lost lines of its audit: {0}")]
-    Audit(#[from] Unwritten),
+    Audit(#[from] AuditCloseError),
     #[error(
         "this machine's clock says {now}, but the cluster's CA is valid from {from} to {until}; set the clock and start \
          again. If the clock is right, the CA expired while all managers were off: see 'When a root CA expires' in \
@@ -68,7 +68,7 @@ pub enum StartError {
     #[error("cannot {doing}: {reason}")]
     System { doing: &'static str, reason: String },
     #[error("{0}")]
-    Ahead(String),
+    AheadOfCluster(String),
     #[error(
         "another copy of this manager runs at {address}, so this one serves nobody; to move the manager here, stop the \
          other copy and restart this one; for one more manager, empty this data folder and start it with --join"

@@ -20,7 +20,7 @@ pub(super) const MEMBER_KEY: &str = "member hpke key";
 
 /// Fails if the data folder is not empty. Only the key file, `lost+found` and the remains of an
 /// interrupted initialisation are allowed in it.
-pub(super) fn refuse_strangers(folder: &Path, kek: &Path) -> Result<(), StartError> {
+pub(super) fn ensure_empty(folder: &Path, kek: &Path) -> Result<(), StartError> {
     const ALLOWED: [&str; 3] = ["audit", "kek.new", "lost+found"];
     let has_store = Store::exists(folder);
     let read_error = |e| folder_error("read", folder, e);
@@ -74,7 +74,7 @@ pub(super) fn folder_error(doing: &'static str, folder: &Path, source: io::Error
     StartError::Folder { doing, folder: folder.display().to_string(), source }
 }
 
-pub(super) fn keep_audit(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartError> {
+pub(super) fn open_audit_log(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartError> {
     let folder = config.data_dir.join("audit");
     AuditLog::open(&folder, &config.audit)
         .map(Arc::new)
@@ -82,7 +82,7 @@ pub(super) fn keep_audit(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartE
 }
 
 /// A Raft observer that writes each applied change to the audit log.
-pub(super) fn observer(audit: Arc<AuditLog>) -> LogObserver {
+pub(super) fn audit_observer(audit: Arc<AuditLog>) -> LogObserver {
     Arc::new(move |observed| match observed {
         LogEvent::Opened(index) => audit.resume_after(index),
         LogEvent::Applied(records) => audit.applied(records),
@@ -101,7 +101,7 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], StartError> {
 }
 
 /// The user that runs this process, for the audit log.
-pub(super) fn this_process() -> Actor {
+pub(super) fn process_actor() -> Actor {
     use rustix::process::{getegid, geteuid, getpid};
     let pid = getpid().as_raw_nonzero().get();
     Actor::Local {

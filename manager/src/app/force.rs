@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::StartError;
-use super::folder::{observer, this_process};
+use super::folder::{audit_observer, process_actor};
 use crate::audit::AuditLog;
 use crate::clock;
 use crate::keys::Kek;
@@ -26,7 +26,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Changes the store in `folder`, so that the cluster has only this manager. Every entry in this
 /// manager's log counts as committed. Fails if a majority of the managers may still exist.
-pub(super) async fn alone(
+pub(super) async fn force_new_cluster(
     folder: &Path,
     kek: &Kek,
     audit: Arc<AuditLog>,
@@ -35,7 +35,7 @@ pub(super) async fn alone(
         let folder = folder.display().to_string();
         return Err(StoreError::NotInitialised { folder }.into());
     }
-    let offline = OfflineStore::open(folder, kek, observer(audit.clone()))?;
+    let offline = OfflineStore::open(folder, kek, audit_observer(audit.clone()))?;
     let id = offline.member();
     let refused =
         |reason: String| StartError::NotForced { folder: folder.display().to_string(), reason };
@@ -49,7 +49,7 @@ pub(super) async fn alone(
         (state.members().get(&id).cloned(), others)
     });
     let member = member.ok_or_else(|| refused(format!("its store has no member {id}")))?;
-    let missing = offline.missing;
+    let missing = offline.missing_commits;
     let is_alone = others.is_empty() && member.voter;
     if is_alone && missing == 0 {
         tracing::warn!(
@@ -64,10 +64,10 @@ pub(super) async fn alone(
             format!("{} can still be reached, so a majority may still exist", addresses.join(", "));
         return Err(refused(reason));
     }
-    let actor: Actor = this_process();
+    let actor: Actor = process_actor();
     let command = Command::ForceNewCluster { member: id };
     let envelope = Envelope { at: clock::now(), actor: actor.clone(), via: id, command };
-    offline.begin(envelope, &member).await?.map_err(|reason| {
+    offline.force_new_cluster(envelope, &member).await?.map_err(|reason| {
         audit.refused(&actor, "cluster.force-new", &reason.to_string());
         refused(reason.to_string())
     })?;

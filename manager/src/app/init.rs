@@ -22,13 +22,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::folder::{
-    MEMBER_KEY, folder_error, keep_audit, observer, own_hostname, random, refuse_strangers,
+    MEMBER_KEY, audit_observer, ensure_empty, folder_error, open_audit_log, own_hostname, random,
 };
 use super::join::{self, JoinOutcome};
-use super::restore::refuse_beside_previous;
+use super::restore::ensure_previous_cluster_stopped;
 use super::{JoinManager, ManagerConfig, StartError, force};
 use crate::audit::{self, AuditLog};
-use crate::background::certificate::own_identity;
+use crate::background::certificate::issue_own_identity;
 use crate::ca::certificate_record::{self, ManagerCredentials, OWN_CERTIFICATE};
 use crate::key_file::KeyFile;
 use crate::keys::Kek;
@@ -83,7 +83,7 @@ pub(super) async fn open(
     let kek = load_or_create_kek(config, kek)?;
     let audit = match audit {
         Some(audit) => audit,
-        None => keep_audit(config)?,
+        None => open_audit_log(config)?,
     };
     let joined = if Store::exists(&config.data_dir) {
         None
@@ -91,7 +91,7 @@ pub(super) async fn open(
         create_store(config, kubernetes.as_ref(), &address, &kek).await?
     };
     if config.force_new_cluster {
-        force::alone(&config.data_dir, &kek, audit.clone()).await?;
+        force::force_new_cluster(&config.data_dir, &kek, audit.clone()).await?;
     }
     let (stopping, failed) = watch::channel(None);
     let peers = Peers::default();
@@ -99,7 +99,7 @@ pub(super) async fn open(
         |on_fatal, load| Store::open(&config.data_dir, &kek, on_fatal, load).map(Arc::new),
         peers.clone(),
         StartOptions::default(),
-        observer(audit.clone()),
+        audit_observer(audit.clone()),
         // Keep the first reason, because later failures follow from the first one.
         Arc::new(move |reason| {
             stopping.send_if_modified(|first| {
@@ -110,7 +110,7 @@ pub(super) async fn open(
         }),
     )
     .await?;
-    let noted = replica.read(|state| audit::noted(state, replica.identity().member));
+    let noted = replica.read(|state| audit::last_checkpoint(state, replica.identity().member));
     audit.begin(replica.identity().clone(), noted);
     let mut failure = failed.clone();
     let established = tokio::select! {
@@ -162,8 +162,8 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
     // An interrupted key rotation may have left an unused generation. Destroy its key now, because
     // opening the current generation removes the unused one.
     if let Some(current) = &current
-        && let Some(abandoned) = Store::sealed_next(folder, current)
-        && let Err(error) = key_file.give_up(&abandoned, current)
+        && let Some(abandoned) = Store::read_abandoned_header(folder, current)
+        && let Err(error) = key_file.discard_abandoned(&abandoned, current)
     {
         tracing::warn!(%error, "the next key file was used for an abandoned store and cannot be erased; replace it");
     }
@@ -181,7 +181,7 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
         let folder = folder.display().to_string();
         return Err(StoreError::NotInitialised { folder }.into());
     }
-    refuse_strangers(folder, &file)?;
+    ensure_empty(folder, &file)?;
     Ok(Kek::open_or_create(&file)?)
 }
 
@@ -237,7 +237,7 @@ async fn establish_identity(
         member: identity.member,
         address,
     };
-    refuse_beside_previous(replica, &own.cluster, config.force_new_cluster).await?;
+    ensure_previous_cluster_stopped(replica, &own.cluster, config.force_new_cluster).await?;
     if let (None, Some(join_config)) = (&joined, &config.join) {
         replica
             .read(|state| warn_if_token_is_foreign(state.cluster(), join_config, &config.data_dir));
@@ -342,7 +342,7 @@ async fn load_tls(
             return None;
         }
         let cluster = state.cluster()?;
-        let issued = own_identity(cluster, key, own);
+        let issued = issue_own_identity(cluster, key, own);
         Some(issued.map(|identity| (identity, cluster.roots(clock::now()))))
     });
     let (identity, roots) = match (issued, credentials) {
@@ -446,7 +446,7 @@ fn init_command(
 /// Fails if this manager has a new address, but still answers at its previous one. Then this process
 /// runs on a copy of its data folder. If it told the cluster the new address, nobody would reach the
 /// real manager any more.
-pub(super) async fn refuse_copy(opened: &OpenedStore) -> Result<(), StartError> {
+pub(super) async fn ensure_not_duplicate(opened: &OpenedStore) -> Result<(), StartError> {
     let own = &opened.own;
     let previous =
         recorded_address(&opened.replica, own.member).filter(|address| *address != own.address);
@@ -488,7 +488,7 @@ pub(super) async fn announce_address(replica: RaftHandle, own: OwnIdentity) {
                 // This manager hears from no leader. The leader may still be calling this manager's
                 // old address. So propose the command to the leader that other managers name.
                 replica
-                    .propose_unheard(own_envelope(&own, command))
+                    .propose_to_reported_leader(own_envelope(&own, command))
                     .await
                     .map_err(|error| error.to_string())
             };

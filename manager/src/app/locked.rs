@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use keyhole_wire::metrics::{MetricsServer, StartingReport};
 
-use super::folder::keep_audit;
+use super::folder::open_audit_log;
 use super::{ManagerConfig, StartError};
 use crate::api::listen::{OperatorSocket, serve_locked};
 use crate::api::metrics::LockedReport;
@@ -33,7 +33,7 @@ pub(super) struct UnlockedStore {
 
 /// Waits for the unlock key, and records in the audit log who supplied it.
 /// Returns `None` at once if there is no store, or if the store is not locked.
-pub(super) async fn unlocked(
+pub(super) async fn wait_for_unlock(
     config: &ManagerConfig,
     metrics_server: &MetricsServer,
 ) -> Result<Option<UnlockedStore>, StartError> {
@@ -44,7 +44,7 @@ pub(super) async fn unlocked(
     if !sealed.is_locked() {
         return Ok(None);
     }
-    let audit = keep_audit(config)?;
+    let audit = open_audit_log(config)?;
     // The audit log has to be compared with the last line that was reported to the cluster. But
     // this line is in the store, which is still locked. So compare them later.
     audit.begin(sealed.identity().clone(), ChainHead::default());

@@ -23,16 +23,14 @@ use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
-use super::folder::{
-    MEMBER_KEY, folder_error, own_hostname, random, refuse_strangers, this_process,
-};
+use super::folder::{MEMBER_KEY, ensure_empty, folder_error, own_hostname, process_actor, random};
 use super::force::CONNECT_TIMEOUT;
-use crate::audit::{AuditConfig, AuditLog, ChainHead, Unwritten, files};
+use crate::audit::{AuditCloseError, AuditConfig, AuditLog, ChainHead, files};
 use crate::background::next_start::LOST_AUTOLOCK;
 use crate::background::store_keys::UNLOCK_KEY;
 use crate::backup::{BackupError, BackupKey, BackupReader};
 use crate::keys::Kek;
-use crate::raft::{RaftHandle, fill};
+use crate::raft::{RaftHandle, write_first_generation};
 use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
 use crate::store::{self, Folder, LogPosition, SealedFor, Store, StoreIdentity};
 use crate::unlock::FirstUnlockKey;
@@ -89,7 +87,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Start(#[from] StartError),
     #[error("nothing was restored: {0}")]
-    Audit(#[from] Unwritten),
+    Audit(#[from] AuditCloseError),
 }
 
 /// Creates a store in the data folder from a backup. No manager may run on that folder.
@@ -136,10 +134,10 @@ fn restore_in(
         if let Some(key) = options.autolock {
             key.write(folder).map_err(|error| StartError::system("lock the store", error))?;
         }
-        Ok(store.begin_store().map_err(StartError::Store)?)
+        Ok(store.install_first().map_err(StartError::Store)?)
     });
     if installed.is_err() && !Store::exists(folder) {
-        let _ = fs::remove_file(FirstUnlockKey::file_in(folder));
+        let _ = fs::remove_file(FirstUnlockKey::path(folder));
         // The directory had no audit events before this restore.
         for (_, file) in files(&audit_dir).unwrap_or_default() {
             let _ = fs::remove_file(file);
@@ -197,7 +195,7 @@ impl PreparedRestore {
         for command in commands {
             at.index += 1;
             let envelope =
-                Envelope { at: clock::now(), actor: this_process(), via: member.id, command };
+                Envelope { at: clock::now(), actor: process_actor(), via: member.id, command };
             let draft = Draft::begin(&state, at.index, &envelope);
             let result = state.apply(at.index, &envelope);
             result
@@ -238,7 +236,7 @@ fn autolock_commands(
 }
 
 fn check_empty(folder: &Path, kek: &Path) -> Result<(), RestoreError> {
-    refuse_strangers(folder, kek).map_err(|error| match error {
+    ensure_empty(folder, kek).map_err(|error| match error {
         StartError::NotEmpty { folder, found } => RestoreError::NotEmpty { folder, found },
         other => other.into(),
     })
@@ -368,7 +366,8 @@ fn write_store(
     if restored.has_lost_autolock {
         own.push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(StartError::key_generation)?));
     }
-    fill(draft, state, *at, member, own).map_err(|e| StartError::system("write the store", e))
+    write_first_generation(draft, state, *at, member, own)
+        .map_err(|e| StartError::system("write the store", e))
 }
 
 /// Starts a new audit log with a line about the restore, and syncs the line to the disk.
@@ -387,7 +386,7 @@ fn start_audit_log(
 /// At the first start after a restore, fails if one of the managers in the backup still runs, or
 /// another manager of the same cluster at its address. With `--force-new-cluster`, this manager
 /// starts anyway.
-pub(super) async fn refuse_beside_previous(
+pub(super) async fn ensure_previous_cluster_stopped(
     replica: &RaftHandle,
     cluster: &ClusterId,
     forced: bool,
@@ -399,7 +398,7 @@ pub(super) async fn refuse_beside_previous(
     let answers = if forced { Vec::new() } else { join_all(previous.lines().map(probe)).await };
     let same = answers.into_iter().find(|(_, found)| found.as_ref().is_ok_and(|id| id == cluster));
     if let Some((address, _)) = same {
-        return Err(StartError::BesidePrevious { address: address.to_owned() });
+        return Err(StartError::PreviousClusterRunning { address: address.to_owned() });
     }
     Ok(replica.local_put(PREVIOUS_MANAGERS, None).await?)
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use keyhole_wire::chain::{ChainHead, ChainedLine};
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
-use super::line::{self, OfItself};
+use super::line::{self, MetaLine};
 use super::read;
 use crate::store::{StoreIdentity, leave_room};
 
@@ -104,17 +104,17 @@ impl AuditFile {
     }
 
     /// Fails if the rest of the disk is reserved for the store.
-    pub(super) fn leave_room(&self) -> io::Result<()> {
+    pub(super) fn check_free_space(&self) -> io::Result<()> {
         if self.shares_store_disk { leave_room(&self.file) } else { Ok(()) }
     }
 
     /// The last line, and the file with this line. All earlier files are already synced to disk.
-    pub(super) fn end(&self) -> (ChainHead, Arc<File>) {
+    pub(super) fn head_and_file(&self) -> (ChainHead, Arc<File>) {
         (self.head, self.file.clone())
     }
 
     /// Looks for line number `seq` in the files. `None` if they do not have it.
-    pub(super) fn line(&self, seq: u64) -> io::Result<Option<ChainHead>> {
+    pub(super) fn find_line(&self, seq: u64) -> io::Result<Option<ChainHead>> {
         for (_, path) in files(&self.folder)?.iter().rev() {
             let mut first = None;
             let mut found = None;
@@ -168,7 +168,7 @@ impl AuditFile {
         writer: &StoreIdentity,
         record: &str,
     ) -> io::Result<Vec<String>> {
-        self.leave_room()?;
+        self.check_free_space()?;
         // Do not use `metadata`, which also reads the file's times. Since Linux 6.13, that makes
         // the next write to every file change its time, and so a flush of the log may have to write
         // its inode, too.
@@ -215,7 +215,7 @@ impl AuditFile {
 
     /// Continues in a new file if the current file was removed, moved away or replaced. In the old
     /// file, nobody would look for new lines.
-    pub(super) fn stay(&mut self) -> io::Result<()> {
+    pub(super) fn reopen_if_moved(&mut self) -> io::Result<()> {
         if self.is_gone() { self.abandon_file() } else { Ok(()) }
     }
 
@@ -316,7 +316,7 @@ impl FileSummary {
         let read = for_each_line(path, |line, end| {
             summary.head = Some(line.head);
             summary.chained_len = end;
-            if let Some(OfItself::File(start)) = OfItself::read(line.body) {
+            if let Some(MetaLine::File(start)) = MetaLine::parse(line.body) {
                 summary.newer |= start.is_newer();
             }
         });

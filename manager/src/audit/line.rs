@@ -181,7 +181,7 @@ pub(super) struct RemovedLines {
 /// A line about the audit log itself, and not about a change or a refusal.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum OfItself {
+pub(super) enum MetaLine {
     File(FileStart),
     Unchained(UnchainedLine),
     Missing(MissingLines),
@@ -283,7 +283,7 @@ pub(super) fn suppressed(refusals: u64) -> String {
 }
 
 pub(super) fn file(number: u32, writer: &StoreIdentity, before: &ChainHead) -> String {
-    json(&OfItself::File(FileStart {
+    json(&MetaLine::File(FileStart {
         number,
         format: FORMAT,
         at: time(clock::now()),
@@ -295,30 +295,30 @@ pub(super) fn file(number: u32, writer: &StoreIdentity, before: &ChainHead) -> S
 }
 
 pub(super) fn unchained(bytes: &[u8]) -> String {
-    json(&OfItself::Unchained(UnchainedLine::new(
+    json(&MetaLine::Unchained(UnchainedLine::new(
         bytes.len() as u64,
         Sha256::new_with_prefix(bytes),
     )))
 }
 
 pub(super) fn missing(from: u64, to: u64) -> String {
-    json(&OfItself::Missing(MissingLines { from, to, at: time(clock::now()) }))
+    json(&MetaLine::Missing(MissingLines { from, to, at: time(clock::now()) }))
 }
 
 pub(super) fn snapshot(from: u64, to: u64) -> String {
-    json(&OfItself::Snapshot(SnapshotLine { from, to, at: time(clock::now()) }))
+    json(&MetaLine::Snapshot(SnapshotLine { from, to, at: time(clock::now()) }))
 }
 
 pub(super) fn rewritten(line: u64) -> String {
-    json(&OfItself::Rewritten(RewrittenLine { line, at: time(clock::now()) }))
+    json(&MetaLine::Rewritten(RewrittenLine { line, at: time(clock::now()) }))
 }
 
 pub(super) fn unknown(index: u64) -> String {
-    json(&OfItself::Unknown(UnknownLine { index, at: time(clock::now()) }))
+    json(&MetaLine::Unknown(UnknownLine { index, at: time(clock::now()) }))
 }
 
 pub(super) fn removed(line: u64) -> String {
-    json(&OfItself::Removed(RemovedLines { line, at: time(clock::now()) }))
+    json(&MetaLine::Removed(RemovedLines { line, at: time(clock::now()) }))
 }
 
 impl UnchainedLine {
@@ -327,7 +327,7 @@ impl UnchainedLine {
     }
 }
 
-impl OfItself {
+impl MetaLine {
     fn parse_node_line(event: &str, line: &[u8]) -> Option<Self> {
         match event {
             "file" => serde_json::from_slice(line).ok().map(Self::File),
@@ -339,12 +339,12 @@ impl OfItself {
 
     /// Parses a line without its hash. Returns `None` if the line is not about the audit log
     /// itself.
-    pub(super) fn read(body: &[u8]) -> Option<Self> {
+    pub(super) fn parse(body: &[u8]) -> Option<Self> {
         /// A line of this kind, which may also have other fields.
         #[derive(Deserialize)]
         struct Line {
             #[serde(flatten)]
-            of: OfItself,
+            of: MetaLine,
         }
         if let Some(event) = event(body) {
             return Self::parse_node_line(event, &[body, b"}"].concat());

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use keyhole_wire::chain::ChainedLine;
 
-use super::line::{self, Checkpoint, OfItself};
+use super::line::{self, Checkpoint, MetaLine};
 use super::read::{next_line, open};
 
 /// The checkpoints of a node's audit log, by the node's id. `files` are the files of this audit
@@ -24,7 +24,7 @@ pub fn node_checkpoints(
     let mut nodes = BTreeSet::new();
     for file in files {
         for_each_line(file, |body| {
-            if let Some(OfItself::File(start)) = OfItself::read(body) {
+            if let Some(MetaLine::File(start)) = MetaLine::parse(body) {
                 nodes.insert(start.manager);
             }
         })?;

@@ -12,25 +12,28 @@ use keyhole_wire::chain::ChainHead;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::syslog::Syslog;
-use super::{Bucket, DISK_TIMEOUT, KNOWN_CALLER_INTERVAL, STRANGER_INTERVAL, WAITING, line};
+use super::{
+    DISK_TIMEOUT, KNOWN_CALLER_INTERVAL, MAX_PENDING_LINES, TokenBucket, UNAUTHENTICATED_INTERVAL,
+    line,
+};
 use crate::store::StoreIdentity;
 
 /// How long a caller spins before it sleeps. The writer usually finishes sooner than a sleeping
 /// thread wakes up.
 const SPIN_TIMEOUT: Duration = Duration::from_micros(80);
 
-/// What the [`AuditKeeper`](super::writer::AuditKeeper)'s thread shares with everybody who writes
+/// What the [`AuditWriter`](super::writer::AuditWriter)'s thread shares with everybody who writes
 /// lines.
 #[derive(Debug)]
 pub(super) struct AuditQueue {
     /// Never locked during I/O.
     pub(super) inner: Mutex<QueueState>,
     /// Wakes the thread.
-    pub(super) asked: Condvar,
+    pub(super) wake_writer: Condvar,
     /// Wakes those who wait for the thread.
-    pub(super) answered: Condvar,
-    /// A copy of `QueueState::answered` that can be read without the lock.
-    pub(super) last_answer: AtomicU64,
+    pub(super) wake_waiters: Condvar,
+    /// A copy of `QueueState::completed` that can be read without the lock.
+    pub(super) last_completed: AtomicU64,
     pub(super) syslog: Option<Mutex<Syslog>>,
     /// Whether the disk refuses lines. While a test holds the lock, the disk hangs.
     #[cfg(test)]
@@ -40,70 +43,70 @@ pub(super) struct AuditQueue {
 #[derive(Debug)]
 pub(super) struct QueueState {
     /// `None` until the manager's identity is known. Until then, lines wait in memory.
-    pub(super) writer: Option<StoreIdentity>,
+    pub(super) identity: Option<StoreIdentity>,
     /// The path of the file that is written now.
     pub(super) file: String,
     /// The last line that is known to be on the disk.
     pub(super) synced: ChainHead,
     /// Why the last sync failed. `None` if it worked.
-    pub(super) unsynced: Option<io::Error>,
+    pub(super) sync_error: Option<io::Error>,
     /// The last line that was reported to the cluster.
-    pub(super) told: ChainHead,
+    pub(super) checkpoint: ChainHead,
     /// Changes up to this log index get no new line. They have a line already, or they were applied
     /// before this process started.
-    pub(super) last: u64,
+    pub(super) last_index: u64,
     /// After a crash, the store may be missing changes that already have a line in the audit files.
     /// These are their lines. The changes are applied again, but must not get a second line.
-    pub(super) again: VecDeque<Vec<u8>>,
-    pub(super) waiting: VecDeque<WaitingLine>,
+    pub(super) already_logged: VecDeque<Vec<u8>>,
+    pub(super) pending: VecDeque<PendingLine>,
     /// The lost lines that the log does not account for yet.
     pub(super) lost: u64,
     /// All lines lost since this process started.
-    pub(super) lost_in_all: u64,
+    pub(super) lost_total: u64,
     /// Why lines cannot be written now. `None` if they can.
-    pub(super) failing: Option<io::Error>,
-    pub(super) known: Bucket,
-    pub(super) strangers: Bucket,
+    pub(super) write_error: Option<io::Error>,
+    pub(super) authenticated: TokenBucket,
+    pub(super) unauthenticated: TokenBucket,
     /// Limits the lines about each node's audit log.
-    pub(super) nodes: HashMap<NodeId, Bucket>,
+    pub(super) nodes: HashMap<NodeId, TokenBucket>,
     /// Limits the lines about each node's reads: each one advances this time.
     pub(super) reads_paid_until: HashMap<NodeId, Instant>,
     /// What the thread has to do besides writing the waiting lines.
-    pub(super) orders: KeeperOrders,
+    pub(super) request: WriterRequest,
     /// How often the thread was asked to work, and how many of these requests it has handled.
-    pub(super) asked: u64,
-    pub(super) answered: u64,
+    pub(super) submitted: u64,
+    pub(super) completed: u64,
     /// Since when the thread waits for the disk. `None` if it has nothing to do.
     pub(super) busy_since: Option<Instant>,
     /// [`DISK_TIMEOUT`], except in tests, which must also pass on a slow disk.
     pub(super) disk_timeout: Duration,
     /// Whether the thread must exit, and whether it has.
     pub(super) closing: bool,
-    pub(super) ended: bool,
+    pub(super) exited: bool,
 }
 
 /// Work for the thread, besides writing the waiting lines.
 #[derive(Debug, Default)]
-pub(super) struct KeeperOrders {
-    /// The value of `QueueState::asked` that this work answers.
+pub(super) struct WriterRequest {
+    /// The value of `QueueState::submitted` that this work answers.
     pub(super) ticket: u64,
-    /// Find the changes after this log index, for `QueueState::again`.
+    /// Find the changes after this log index, for `QueueState::already_logged`.
     pub(super) changes_after: Option<u64>,
     /// Compare the files with this line, which was reported to the cluster.
-    pub(super) compare: Option<ChainHead>,
+    pub(super) verify: Option<ChainHead>,
     /// Check that the file is still there, and sync it.
-    pub(super) tend: bool,
+    pub(super) sync: bool,
 }
 
 /// A line that is not in the file yet.
 #[derive(Debug)]
-pub(super) struct WaitingLine {
+pub(super) struct PendingLine {
     pub(super) record: String,
     /// Whether syslog has a copy of this line already.
     pub(super) copied: bool,
 }
 
-impl From<String> for WaitingLine {
+impl From<String> for PendingLine {
     fn from(record: String) -> Self {
         Self { record, copied: false }
     }
@@ -115,32 +118,32 @@ impl AuditQueue {
         let now = Instant::now();
         Self {
             inner: Mutex::new(QueueState {
-                writer: None,
+                identity: None,
                 file,
                 synced: ChainHead::default(),
-                unsynced: None,
-                told: ChainHead::default(),
-                last: 0,
-                again: VecDeque::new(),
-                waiting: VecDeque::new(),
+                sync_error: None,
+                checkpoint: ChainHead::default(),
+                last_index: 0,
+                already_logged: VecDeque::new(),
+                pending: VecDeque::new(),
                 lost: 0,
-                lost_in_all: 0,
-                failing: None,
-                known: Bucket::new(now, KNOWN_CALLER_INTERVAL),
-                strangers: Bucket::new(now, STRANGER_INTERVAL),
+                lost_total: 0,
+                write_error: None,
+                authenticated: TokenBucket::new(now, KNOWN_CALLER_INTERVAL),
+                unauthenticated: TokenBucket::new(now, UNAUTHENTICATED_INTERVAL),
                 nodes: HashMap::new(),
                 reads_paid_until: HashMap::new(),
-                orders: KeeperOrders::default(),
-                asked: 0,
-                answered: 0,
+                request: WriterRequest::default(),
+                submitted: 0,
+                completed: 0,
                 busy_since: None,
                 disk_timeout: DISK_TIMEOUT,
                 closing: false,
-                ended: false,
+                exited: false,
             }),
-            asked: Condvar::new(),
-            answered: Condvar::new(),
-            last_answer: AtomicU64::new(0),
+            wake_writer: Condvar::new(),
+            wake_waiters: Condvar::new(),
+            last_completed: AtomicU64::new(0),
             syslog: syslog.map(Mutex::new),
             #[cfg(test)]
             refusing: Mutex::new(false),
@@ -170,34 +173,35 @@ impl AuditQueue {
         inner
     }
 
-    /// Asks the thread to write the waiting lines and to do `QueueState::orders`, and waits for it.
+    /// Asks the thread to write the waiting lines and to do `QueueState::request`, and waits for it.
     /// While the disk does not answer, nobody waits.
-    pub(super) fn ask<'a>(
+    pub(super) fn submit<'a>(
         &'a self,
         inner: MutexGuard<'a, QueueState>,
     ) -> MutexGuard<'a, QueueState> {
         let limit = inner.disk_timeout;
-        self.ask_within(inner, limit)
+        self.submit_with_timeout(inner, limit)
     }
 
-    pub(super) fn ask_within<'a>(
+    pub(super) fn submit_with_timeout<'a>(
         &'a self,
         mut inner: MutexGuard<'a, QueueState>,
         limit: Duration,
     ) -> MutexGuard<'a, QueueState> {
-        inner.asked += 1;
-        let ticket = inner.asked;
+        inner.submitted += 1;
+        let ticket = inner.submitted;
         let began = *inner.busy_since.get_or_insert_with(Instant::now);
         drop(inner);
-        self.asked.notify_one();
-        while self.last_answer.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN_TIMEOUT {
+        self.wake_writer.notify_one();
+        while self.last_completed.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN_TIMEOUT
+        {
             std::hint::spin_loop();
         }
         let mut inner = self.lock();
-        while inner.answered < ticket
-            && let Some(left) = limit.checked_sub(inner.silent_for())
+        while inner.completed < ticket
+            && let Some(left) = limit.checked_sub(inner.blocked_for())
         {
-            inner = self.wait(&self.answered, inner, Some(left));
+            inner = self.wait(&self.wake_waiters, inner, Some(left));
         }
         inner
     }
@@ -210,23 +214,24 @@ impl AuditQueue {
         lines: impl Into<Vec<String>>,
     ) {
         let mut lines = lines.into();
-        let lost = lines.split_off(WAITING.saturating_sub(inner.waiting.len()).min(lines.len()));
+        let lost =
+            lines.split_off(MAX_PENDING_LINES.saturating_sub(inner.pending.len()).min(lines.len()));
         inner.lost += lost.len() as u64;
-        inner.lost_in_all += lost.len() as u64;
+        inner.lost_total += lost.len() as u64;
         if !lines.is_empty() {
-            inner.waiting.extend(lines.into_iter().map(WaitingLine::from));
-            inner = self.ask(inner);
+            inner.pending.extend(lines.into_iter().map(PendingLine::from));
+            inner = self.submit(inner);
         }
-        if inner.is_answered() {
+        if inner.is_idle() {
             drop(inner)
         } else {
-            self.copy_waiting(inner)
+            self.send_pending_to_syslog(inner)
         }
-        self.copy(&lost);
+        self.send_to_syslog(&lost);
     }
 
     /// Sends lines to syslog.
-    pub(super) fn copy(&self, lines: &[String]) {
+    pub(super) fn send_to_syslog(&self, lines: &[String]) {
         if let Some(syslog) = &self.syslog {
             let mut syslog = syslog.lock();
             for line in lines {
@@ -237,36 +242,36 @@ impl AuditQueue {
 
     /// Sends the waiting lines to syslog, which need not wait for the disk. These copies have no
     /// number and no hash, because the lines are not in the chain yet.
-    pub(super) fn copy_waiting(&self, mut inner: MutexGuard<'_, QueueState>) {
+    pub(super) fn send_pending_to_syslog(&self, mut inner: MutexGuard<'_, QueueState>) {
         if self.syslog.is_none() {
             return;
         }
         let mut lines = Vec::new();
-        for new in inner.waiting.iter_mut().filter(|waiting| !waiting.copied) {
+        for new in inner.pending.iter_mut().filter(|waiting| !waiting.copied) {
             lines.push(new.record.clone());
             new.copied = true;
         }
         drop(inner);
-        self.copy(&lines);
+        self.send_to_syslog(&lines);
     }
 }
 
 impl QueueState {
     /// How long the disk has not answered. Zero if nothing waits for it.
-    pub(super) fn silent_for(&self) -> Duration {
+    pub(super) fn blocked_for(&self) -> Duration {
         self.busy_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Whether the thread has handled everything that it was asked for.
-    pub(super) fn is_answered(&self) -> bool {
-        self.answered == self.asked
+    pub(super) fn is_idle(&self) -> bool {
+        self.completed == self.submitted
     }
 
     /// Asks the writer to compare the files with `checkpoint`, unless this was done already.
-    pub(super) fn compare(&mut self, checkpoint: ChainHead) -> bool {
-        let is_new = std::mem::replace(&mut self.told, checkpoint) != checkpoint;
+    pub(super) fn request_verification(&mut self, checkpoint: ChainHead) -> bool {
+        let is_new = std::mem::replace(&mut self.checkpoint, checkpoint) != checkpoint;
         if is_new {
-            self.orders.compare = Some(checkpoint);
+            self.request.verify = Some(checkpoint);
         }
         is_new
     }
@@ -274,10 +279,10 @@ impl QueueState {
     /// Adds a line with the number of refusals that have no line. Usually, the line of the next
     /// refusal has this number. But after a flood of refusals, there may be no next refusal.
     pub(super) fn count_refusals(&mut self) {
-        let refusals = std::mem::take(&mut self.known.suppressed)
-            + std::mem::take(&mut self.strangers.suppressed);
+        let refusals = std::mem::take(&mut self.authenticated.suppressed)
+            + std::mem::take(&mut self.unauthenticated.suppressed);
         if refusals > 0 {
-            self.waiting.push_back(line::suppressed(refusals).into());
+            self.pending.push_back(line::suppressed(refusals).into());
         }
     }
 }

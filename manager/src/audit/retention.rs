@@ -16,7 +16,7 @@ use keyhole_wire::chain::ChainedLine;
 
 use super::file::{AuditFile, files};
 use super::read;
-use crate::clock::{CLOCK_DOUBT_DELAY, DueDate};
+use crate::clock::{CLOCK_SETTLE_DELAY, DueDate};
 
 /// Smaller files stay as they are, because compressing them saves hardly any disk space.
 const MIN_COMPRESS_BYTES: u64 = 64 << 10;
@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The work on old files that is left to do.
 #[derive(Debug)]
-pub(super) struct OldFiles {
+pub(super) struct Retention {
     /// How long a file is kept after its last line. `None`: forever.
     keep: Option<Duration>,
     /// When the folder was last read, and the number of the current file at that time.
@@ -47,7 +47,7 @@ pub(super) struct ExpiredFiles {
     pub(super) last_line: u64,
 }
 
-impl OldFiles {
+impl Retention {
     pub(super) fn new(keep: Option<Duration>) -> Self {
         Self {
             keep,
@@ -69,7 +69,7 @@ impl OldFiles {
 
     /// How long files must stay expired before they are removed, in case the clock is wrong.
     fn removal_delay(&self) -> Duration {
-        self.keep.map_or(CLOCK_DOUBT_DELAY, |keep| CLOCK_DOUBT_DELAY.min(keep / 24))
+        self.keep.map_or(CLOCK_SETTLE_DELAY, |keep| CLOCK_SETTLE_DELAY.min(keep / 24))
     }
 
     /// Does a small part of the work. Returns the files that the caller has to remove. After an error,
@@ -80,7 +80,7 @@ impl OldFiles {
 
     fn try_step(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
         if let Some(compression) = self.compressing.take() {
-            current.leave_room()?;
+            current.check_free_space()?;
             self.compressing = compression.step()?;
             Ok(None)
         } else if let Some(path) = self.to_compress.pop_front() {

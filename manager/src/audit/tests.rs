@@ -239,7 +239,7 @@ fn floods_of_refusals_are_counted_not_written() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     // The rate limit must not allow more lines during the test, however slow this machine is.
-    audit.lock().strangers.filled = Instant::now() + Duration::from_secs(3600);
+    audit.lock().unauthenticated.refilled_at = Instant::now() + Duration::from_secs(3600);
     for _ in 0..1000 {
         audit.refused(&unauthenticated(), "secret.rm", "no");
     }
@@ -282,7 +282,7 @@ fn caller_controlled_text_is_truncated() {
 fn an_unauthenticated_flood_does_not_hide_other_refusals() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.lock().strangers.filled = Instant::now() + Duration::from_secs(3600);
+    audit.lock().unauthenticated.refilled_at = Instant::now() + Duration::from_secs(3600);
     let unauthenticated = Actor::Joiner { address: "10.0.0.9:4000".into() };
     for _ in 0..1000 {
         audit.refused(&unauthenticated, "secret.rm", "no");
@@ -326,10 +326,10 @@ fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
 
 #[test]
 fn the_first_refusal_after_a_flood_has_a_line_that_counts_the_others() {
-    let mut bucket = Bucket::new(Instant::now(), KNOWN_CALLER_INTERVAL);
-    let flood = (0..1000).filter(|_| bucket.take(bucket.filled).is_none()).count();
+    let mut bucket = TokenBucket::new(Instant::now(), KNOWN_CALLER_INTERVAL);
+    let flood = (0..1000).filter(|_| bucket.take(bucket.refilled_at).is_none()).count();
     assert_eq!(flood, 1000 - BURST as usize);
-    let later = bucket.filled + Duration::from_secs(1);
+    let later = bucket.refilled_at + Duration::from_secs(1);
     assert_eq!(bucket.take(later), Some(flood as u64));
     assert_eq!(bucket.take(later), Some(0));
 }
@@ -367,16 +367,16 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let began = Instant::now();
     (2..1000).for_each(|index| audit.applied([&record(index)]));
     audit.tend();
-    audit.go_on_after(ChainHead { seq: 1, hash: [0; 32] });
+    audit.verify_checkpoint(ChainHead { seq: 1, hash: [0; 32] });
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
-    wait_until("operators to be told", || audit.waits().is_some());
-    let message = audit.waits().unwrap();
+    wait_until("operators to be told", || audit.write_error().is_some());
+    let message = audit.write_error().unwrap();
     assert!(message.contains("audit-000001.jsonl has not answered since 20"), "{message}");
     let lost = audit.close().unwrap_err().to_string();
     assert!(began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit (998) could"), "{lost}");
     drop(hanging);
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
-    wait_until("the disk to answer", || audit.waits().is_none());
+    wait_until("the disk to answer", || audit.write_error().is_none());
     audit.tend();
     let found = lines(folder.path());
     let indexes: Vec<_> = found.iter().filter_map(|line| line["index"].as_u64()).collect();
@@ -401,25 +401,28 @@ fn close_reports_the_number_of_unwritten_lines() {
     let audit = opened(folder.path());
     audit.applied([&record(1)]);
     audit.close().unwrap();
-    refused(&audit, 2..=WAITING as u64 + 6);
+    refused(&audit, 2..=MAX_PENDING_LINES as u64 + 6);
     let message = audit.close().unwrap_err().to_string();
     let file = folder.path().join(file::file_name(1));
-    assert!(message.contains(&format!("audit ({}) could", WAITING + 5)), "{message}");
+    assert!(message.contains(&format!("audit ({}) could", MAX_PENDING_LINES + 5)), "{message}");
     assert!(message.contains(&format!("{}: ", file.display())), "{message}");
     *audit.shared.refusing() = false;
     audit.close().unwrap();
-    assert_eq!(lines(folder.path()).len(), WAITING + 2, "and one that counts the rest");
+    assert_eq!(lines(folder.path()).len(), MAX_PENDING_LINES + 2, "and one that counts the rest");
 }
 
 #[test]
 fn lines_that_were_too_many_to_keep_are_counted_in_the_chain() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    refused(&audit, 1..=WAITING as u64 + 5);
+    refused(&audit, 1..=MAX_PENDING_LINES as u64 + 5);
     *audit.shared.refusing() = false;
     audit.close().unwrap();
     let lines = lines(folder.path());
-    assert_eq!((lines.len(), &lines[WAITING]["lost"]), (WAITING + 1, &5.into()));
+    assert_eq!(
+        (lines.len(), &lines[MAX_PENDING_LINES]["lost"]),
+        (MAX_PENDING_LINES + 1, &5.into())
+    );
     assert_eq!(verified(folder.path(), &[checkpoint(&audit)]), INTACT);
 }
 
@@ -427,9 +430,11 @@ fn lines_that_were_too_many_to_keep_are_counted_in_the_chain() {
 fn a_batch_is_split_where_the_queue_is_full() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    refused(&audit, 1..=WAITING as u64 - 2);
-    audit.applied(&Vec::from_iter((WAITING as u64 - 3..WAITING as u64 + 4).map(record)));
-    assert_eq!((audit.waiting_lines(), audit.lost_lines()), (WAITING, 3));
+    refused(&audit, 1..=MAX_PENDING_LINES as u64 - 2);
+    audit.applied(&Vec::from_iter(
+        (MAX_PENDING_LINES as u64 - 3..MAX_PENDING_LINES as u64 + 4).map(record),
+    ));
+    assert_eq!((audit.waiting_lines(), audit.lost_lines()), (MAX_PENDING_LINES, 3));
 }
 
 /// Writes an audit log of several files, and makes a checkpoint after every tenth change. Returns
@@ -576,7 +581,7 @@ fn an_offline_rewrite_is_logged_once_and_stays_detectable() {
     let start = || {
         let audit = AuditLog::open(folder.path(), &AuditConfig::default()).unwrap();
         begin(&audit, head);
-        audit.go_on_after(head);
+        audit.verify_checkpoint(head);
         audit
     };
     drop(start());
@@ -648,8 +653,8 @@ fn an_offline_truncation_stays_detectable() {
     let audit = opened(folder.path());
     *audit.shared.refusing() = true;
     audit.applied([&record(100)]);
-    audit.go_on_after(heads[5].head);
-    audit.go_on_after(heads[5].head);
+    audit.verify_checkpoint(heads[5].head);
+    audit.verify_checkpoint(heads[5].head);
     *audit.shared.refusing() = false;
     audit.applied([&record(101)]);
     for checkpoint in [&heads[..], &[]] {

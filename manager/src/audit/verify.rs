@@ -10,7 +10,7 @@ use keyhole_wire::chain::{ChainHead, ChainedLine};
 use sha2::{Digest, Sha256};
 
 use super::file::file_name;
-use super::line::{Checkpoint, FORMAT, FileStart, OfItself, UnchainedLine};
+use super::line::{Checkpoint, FORMAT, FileStart, MetaLine, UnchainedLine};
 use super::read::next_line;
 
 /// Something that was found in a file.
@@ -271,9 +271,9 @@ impl Verifier {
 
     fn check_line(&mut self, line: &ChainedLine<'_>) {
         self.report.lines += 1;
-        let meta = OfItself::read(line.body);
+        let meta = MetaLine::parse(line.body);
         if !self.newer
-            && let Some(OfItself::File(start)) = &meta
+            && let Some(MetaLine::File(start)) = &meta
             && start.is_newer()
         {
             self.newer = true;
@@ -293,7 +293,7 @@ impl Verifier {
             return;
         }
         self.check_meta(line, meta.as_ref());
-        if let Some(OfItself::File(start)) = &meta {
+        if let Some(MetaLine::File(start)) = &meta {
             self.check_file_start(start);
             self.check_link(line, Some(start));
             self.number = start.number;
@@ -303,9 +303,9 @@ impl Verifier {
     }
 
     /// Reports what a line says about the log itself, and any stray bytes that it does not explain.
-    fn check_meta(&mut self, line: &ChainedLine<'_>, meta: Option<&OfItself>) {
+    fn check_meta(&mut self, line: &ChainedLine<'_>, meta: Option<&MetaLine>) {
         match meta {
-            Some(OfItself::Unchained(recorded)) => match self.stray.take() {
+            Some(MetaLine::Unchained(recorded)) => match self.stray.take() {
                 Some(stray) if UnchainedLine::new(stray.bytes, stray.hash.clone()) == *recorded => {
                     self.note_stray(
                         Some(stray),
@@ -323,14 +323,14 @@ impl Verifier {
                     );
                 }
             },
-            Some(OfItself::Rewritten(rewritten)) => {
+            Some(MetaLine::Rewritten(rewritten)) => {
                 self.report_stray();
                 self.problem(format!(
                     "the manager found here that the files had been rewritten: line {} of the chain was different",
                     rewritten.line
                 ));
             }
-            Some(OfItself::Unknown(unknown)) => {
+            Some(MetaLine::Unknown(unknown)) => {
                 self.report_stray();
                 self.problem(format!(
                     "the manager found here that its store does not have the change of index {}, which has an earlier \
@@ -338,7 +338,7 @@ impl Verifier {
                     unknown.index
                 ));
             }
-            Some(OfItself::Snapshot(skipped)) => {
+            Some(MetaLine::Snapshot(skipped)) => {
                 self.report_stray();
                 let (file, line) = self.location.clone();
                 let what = format!(
@@ -347,17 +347,17 @@ impl Verifier {
                 );
                 self.report.notes.push(Finding { file, line, what });
             }
-            Some(OfItself::Removed(removed)) => {
+            Some(MetaLine::Removed(removed)) => {
                 self.report_stray();
                 self.removed = self.removed.max(removed.line);
             }
-            Some(OfItself::File(_)) if line.head.seq == 1 && self.may_precede_chain() => {
+            Some(MetaLine::File(_)) if line.head.seq == 1 && self.may_precede_chain() => {
                 let stray = self.stray.take();
                 self.note_stray(stray, "lines without hashes, from an earlier version of Keyhole");
             }
             // The file may begin with a torn line. Do not report it yet, because the
             // line that explains it comes only after this line.
-            Some(OfItself::File(_)) => {}
+            Some(MetaLine::File(_)) => {}
             _ => self.report_stray(),
         }
     }

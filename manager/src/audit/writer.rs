@@ -11,71 +11,71 @@ use std::sync::atomic::Ordering;
 use keyhole_wire::chain::ChainHead;
 
 use super::file::AuditFile;
-use super::queue::{AuditQueue, KeeperOrders, QueueState};
-use super::retention::{ExpiredFiles, OldFiles};
-use super::{WAITING, line};
+use super::queue::{AuditQueue, QueueState, WriterRequest};
+use super::retention::{ExpiredFiles, Retention};
+use super::{MAX_PENDING_LINES, line};
 use crate::store::StoreIdentity;
 
 #[derive(Debug)]
-pub(super) struct AuditKeeper {
+pub(super) struct AuditWriter {
     shared: Arc<AuditQueue>,
     file: AuditFile,
-    old: OldFiles,
+    retention: Retention,
 }
 
 /// What the thread does next.
-pub(super) enum KeeperWork {
+pub(super) enum WriterWork {
     /// Somebody waits for this.
-    Request(KeeperOrders),
+    Request(WriterRequest),
     /// Nobody waits, so there is time for the old files.
-    OldFiles,
+    Retention,
 }
 
-impl AuditKeeper {
-    pub(super) fn new(shared: Arc<AuditQueue>, file: AuditFile, old: OldFiles) -> Self {
-        Self { shared, file, old }
+impl AuditWriter {
+    pub(super) fn new(shared: Arc<AuditQueue>, file: AuditFile, retention: Retention) -> Self {
+        Self { shared, file, retention }
     }
 
     /// Works until the [`AuditLog`](super::AuditLog) is dropped.
     pub(super) fn run(mut self) {
-        while let Some(work) = self.shared.next_work(self.old.has_work(self.file.number())) {
+        while let Some(work) = self.shared.next_work(self.retention.has_work(self.file.number())) {
             match work {
-                KeeperWork::Request(orders) => self.serve(&orders),
-                KeeperWork::OldFiles => self.maintain_old_files(),
+                WriterWork::Request(request) => self.serve(&request),
+                WriterWork::Retention => self.maintain_old_files(),
             }
         }
         drop(self.file);
-        self.shared.lock().ended = true;
-        self.shared.answered.notify_all();
+        self.shared.lock().exited = true;
+        self.shared.wake_waiters.notify_all();
     }
 
-    fn serve(&mut self, orders: &KeeperOrders) {
-        if let Some(index) = orders.changes_after {
+    fn serve(&mut self, request: &WriterRequest) {
+        if let Some(index) = request.changes_after {
             self.find_changes_after(index);
         }
-        if let Some(checkpoint) = orders.compare {
+        if let Some(checkpoint) = request.verify {
             self.verify_checkpoint(checkpoint);
         }
-        if orders.tend
-            && let Err(error) = self.file.stay()
+        if request.sync
+            && let Err(error) = self.file.reopen_if_moved()
         {
             tracing::error!(%error, "the audit's file is gone, and a new file cannot be created");
         }
         self.flush();
-        if orders.tend {
+        if request.sync {
             self.sync();
         }
         let mut inner = self.shared.lock();
         inner.file = self.file.name();
-        inner.answered = orders.ticket;
+        inner.completed = request.ticket;
         drop(inner);
-        self.shared.last_answer.store(orders.ticket, Ordering::Relaxed);
-        self.shared.answered.notify_all();
+        self.shared.last_completed.store(request.ticket, Ordering::Relaxed);
+        self.shared.wake_waiters.notify_all();
     }
 
     fn find_changes_after(&self, index: u64) {
-        match self.file.changes_after(index, WAITING) {
-            Ok(again) => self.shared.lock().again = again,
+        match self.file.changes_after(index, MAX_PENDING_LINES) {
+            Ok(already_logged) => self.shared.lock().already_logged = already_logged,
             Err(error) => {
                 let file = self.file.name();
                 tracing::error!(%error, file, "cannot read the audit; its last changes may get a second line");
@@ -88,7 +88,7 @@ impl AuditKeeper {
     /// are not used again, so that the gap can still be seen later.
     fn verify_checkpoint(&mut self, checkpoint: ChainHead) {
         let ChainHead { seq, hash } = checkpoint;
-        let last = self.file.end().0.seq;
+        let last = self.file.head_and_file().0.seq;
         if last < seq {
             tracing::error!(
                 last,
@@ -96,13 +96,13 @@ impl AuditKeeper {
                 "lines of the audit are missing: its files were cut, or restored from an old copy"
             );
             self.file.skip_to(seq);
-            self.shared.lock().waiting.push_front(line::missing(last + 1, seq).into());
+            self.shared.lock().pending.push_front(line::missing(last + 1, seq).into());
             return;
         }
-        match self.file.line(seq) {
+        match self.file.find_line(seq) {
             Ok(Some(line)) if line.hash != hash => {
                 tracing::error!(line = seq, "lines of the audit have been changed");
-                self.shared.lock().waiting.push_front(line::rewritten(seq).into());
+                self.shared.lock().pending.push_front(line::rewritten(seq).into());
             }
             Ok(_) => {}
             Err(error) => {
@@ -116,22 +116,22 @@ impl AuditKeeper {
     fn flush(&mut self) {
         let (identity, pending) = {
             let inner = self.shared.lock();
-            let Some(identity) = inner.writer.clone() else { return };
-            (identity, inner.waiting.len())
+            let Some(identity) = inner.identity.clone() else { return };
+            (identity, inner.pending.len())
         };
         for _ in 0..pending {
-            let record = self.shared.lock().waiting.front().map(|line| line.record.clone());
+            let record = self.shared.lock().pending.front().map(|line| line.record.clone());
             let Some(record) = record else { break };
             match self.append(&identity, &record) {
                 Ok(mut lines) => {
                     let mut inner = self.shared.lock();
                     inner.record_progress();
-                    let copied = inner.waiting.pop_front().is_some_and(|line| line.copied);
+                    let copied = inner.pending.pop_front().is_some_and(|line| line.copied);
                     drop(inner);
                     if copied {
                         lines.pop();
                     }
-                    self.shared.copy(&lines);
+                    self.shared.send_to_syslog(&lines);
                 }
                 Err(error) => return self.record_failure(error),
             }
@@ -140,9 +140,9 @@ impl AuditKeeper {
             let mut inner = self.shared.lock();
             let lost = std::mem::take(&mut inner.lost);
             if lost > 0 {
-                inner.waiting.push_back(line::lost(lost).into());
+                inner.pending.push_back(line::lost(lost).into());
             }
-            (lost, inner.failing.take().is_some())
+            (lost, inner.write_error.take().is_some())
         };
         if failed {
             tracing::warn!(lost, "the audit can be written again");
@@ -161,17 +161,17 @@ impl AuditKeeper {
     }
 
     fn record_failure(&self, error: io::Error) {
-        if self.shared.lock().failing.is_none() {
+        if self.shared.lock().write_error.is_none() {
             let file = self.file.name();
             tracing::error!(%error, file, "cannot write the audit; its lines wait in memory");
         }
         let mut inner = self.shared.lock();
-        inner.failing = Some(error);
-        self.shared.copy_waiting(inner);
+        inner.write_error = Some(error);
+        self.shared.send_pending_to_syslog(inner);
     }
 
     fn sync(&self) {
-        let (head, file) = self.file.end();
+        let (head, file) = self.file.head_and_file();
         if head == self.shared.lock().synced {
             return;
         }
@@ -184,11 +184,11 @@ impl AuditKeeper {
         if synced.is_ok() {
             inner.synced = head;
         }
-        inner.unsynced = synced.err();
+        inner.sync_error = synced.err();
     }
 
     fn maintain_old_files(&mut self) {
-        let done = match self.old.step(&self.file) {
+        let done = match self.retention.step(&self.file) {
             Ok(Some(expired)) => self.remove(&expired),
             other => other.map(drop),
         };
@@ -201,10 +201,10 @@ impl AuditKeeper {
     /// Removes files that are too old. Before that, a line says so. Otherwise it would look as if
     /// somebody else had removed them.
     fn remove(&mut self, expired: &ExpiredFiles) -> io::Result<()> {
-        let Some(identity) = self.shared.lock().writer.clone() else { return Ok(()) };
+        let Some(identity) = self.shared.lock().identity.clone() else { return Ok(()) };
         let lines = self.append(&identity, &line::removed(expired.last_line))?;
-        self.shared.copy(&lines);
-        self.file.end().1.sync_data()?;
+        self.shared.send_to_syslog(&lines);
+        self.file.head_and_file().1.sync_data()?;
         for file in &expired.files {
             fs::remove_file(file)?;
         }
@@ -223,27 +223,27 @@ impl AuditKeeper {
 impl AuditQueue {
     /// Waits until there is something to do. `None` when the audit log is dropped and all lines
     /// were handled.
-    fn next_work(&self, old_files: bool) -> Option<KeeperWork> {
+    fn next_work(&self, old_files: bool) -> Option<WriterWork> {
         let mut inner = self.lock();
         loop {
-            if inner.answered < inner.asked {
+            if inner.completed < inner.submitted {
                 inner.record_progress();
-                let ticket = inner.asked;
-                return Some(KeeperWork::Request(KeeperOrders {
+                let ticket = inner.submitted;
+                return Some(WriterWork::Request(WriterRequest {
                     ticket,
-                    ..std::mem::take(&mut inner.orders)
+                    ..std::mem::take(&mut inner.request)
                 }));
             }
             if inner.closing {
                 return None;
             }
             // Removing files needs a line, which only a known manager can write.
-            if old_files && inner.writer.is_some() {
+            if old_files && inner.identity.is_some() {
                 inner.record_progress();
-                return Some(KeeperWork::OldFiles);
+                return Some(WriterWork::Retention);
             }
             inner.busy_since = None;
-            inner = self.wait(&self.asked, inner, None);
+            inner = self.wait(&self.wake_writer, inner, None);
         }
     }
 }

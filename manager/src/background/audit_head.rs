@@ -10,7 +10,7 @@ use std::time::Duration;
 use keyhole_state::Command;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::audit::noted;
+use crate::audit::last_checkpoint;
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
 
@@ -18,21 +18,21 @@ use crate::manager::Manager;
 /// last report, and nobody notices.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(crate) async fn keep_noted(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn commit_audit_heads(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut ticks = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        note(&manager, &by).await;
+        commit_audit_head(&manager, &by).await;
     }
 }
 
-pub(crate) async fn note(manager: &Manager, by: &Authorized<OwnWork>) {
+pub(crate) async fn commit_audit_head(manager: &Manager, by: &Authorized<OwnWork>) {
     let member = manager.own.member;
-    let noted = manager.view(by, |state| noted(state, member));
+    let noted = manager.view(by, |state| last_checkpoint(state, member));
     let audit = manager.audit.clone();
     let sync = tokio::task::spawn_blocking(move || {
-        audit.go_on_after(noted);
+        audit.verify_checkpoint(noted);
         audit.tend();
         audit.synced()
     });
@@ -40,7 +40,7 @@ pub(crate) async fn note(manager: &Manager, by: &Authorized<OwnWork>) {
     if head.seq > noted.seq {
         let command = Command::NoteAuditHead { member, seq: head.seq, hash: head.hash };
         match manager.propose(by, command).await {
-            Ok(_) => manager.audit.told(head),
+            Ok(_) => manager.audit.set_checkpoint(head),
             Err(reason) => tracing::debug!(?reason, "cannot tell the cluster of the audit now"),
         }
     }

@@ -10,7 +10,7 @@ use keyhole_state::Cluster;
 use keyhole_wire::tls::certificate::key_and_csr;
 use keyhole_wire::tls::{Identity, Role, connect};
 
-use super::root_ca::until_succeeded;
+use super::root_ca::wait_for_ca_change;
 use crate::authz::{Authorized, OwnWork};
 use crate::ca::certificate_record::{self, OWN_CERTIFICATE};
 use crate::ca::{CaError, CertificateHolder, issue, renewal_at};
@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Generates a new key and certificate for this manager.
-pub(crate) fn own_identity(
+pub(crate) fn issue_own_identity(
     cluster: &Cluster,
     member_key: &MemberKey,
     own: &OwnIdentity,
@@ -40,7 +40,7 @@ pub(crate) fn own_identity(
 /// Renews this manager's certificate for as long as the manager runs. After a change of the root
 /// CA, the certificate is renewed at once. Open connections keep the certificate with which they
 /// began.
-pub(crate) async fn keep_renewed(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn maintain_certificate(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     loop {
         let validity =
             manager.tls.identity().map(|own| own.subject().not_before..own.subject().not_after);
@@ -54,7 +54,7 @@ pub(crate) async fn keep_renewed(manager: Arc<Manager>, by: Authorized<OwnWork>)
         let at = renewal_at(now, validity.end.saturating_mul(1000), random);
         tokio::select! {
             () = sleep_until(at, validity.start.saturating_mul(1000)) => {}
-            () = until_succeeded(&manager, &by) => {}
+            () = wait_for_ca_change(&manager, &by) => {}
         }
         while let Err(error) = renew(&manager, &by).await {
             tracing::error!(%error, "cannot renew this manager's certificate; trying again");
@@ -132,6 +132,6 @@ fn issue_own(manager: &Manager, by: &Authorized<OwnWork>) -> Result<Identity, St
             .cluster()
             .ok_or(keyhole_state::Rejection::NotInitialised)
             .map_err(|e| rejected(&e).message().to_owned())?;
-        own_identity(cluster, manager.keyring.own(), &manager.own).map_err(|e| e.to_string())
+        issue_own_identity(cluster, manager.keyring.own(), &manager.own).map_err(|e| e.to_string())
     })
 }

@@ -26,7 +26,7 @@ struct UnreachablePeer {
     last_failure: Instant,
 }
 
-pub(crate) async fn log_contact(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut leader = None;
     let mut unreachable = BTreeMap::<u64, UnreachablePeer>::new();
     let name = |id| {
@@ -54,7 +54,7 @@ pub(crate) async fn log_contact(manager: Arc<Manager>, by: Authorized<OwnWork>) 
             });
             peer.last_failure = last_failure;
             if !peer.reasons.contains(&failure.why) {
-                let since = clock::beginning_of(silent);
+                let since = clock::rfc3339_ago(silent);
                 tracing::warn!("{} is out of reach since {since}: {}", peer.name, failure.why);
                 peer.reasons.push(failure.why);
             }

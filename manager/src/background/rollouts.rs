@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
-use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, plain};
+use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, sanitize};
 
 /// A stream of commands must not make the leader go through all rollouts after each one.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
@@ -163,7 +163,7 @@ async fn evict(
             && observed.seen.replicas.iter().any(|replica| replica.id.task == task)
             && let Some(pod) = manager.view(by, |state| state.tasks().get(&task)?.pod.clone())
         {
-            restart.refusal = api.evict(&pod).await.err().map(|error| plain(&error.to_string()));
+            restart.refusal = api.evict(&pod).await.err().map(|error| sanitize(&error.to_string()));
             if restart.refusal.is_none() {
                 tracing::info!(%pod, %task, "evicted a pod for a new version");
             }

@@ -2,7 +2,7 @@
 //! CAs once nobody needs them. Each manager reports when it has a certificate from the new CA.
 //!
 //! Invariants: a new leader continues where the previous leader stopped. A clock that is wrong for
-//! less than an hour ([`CLOCK_DOUBT_DELAY`]) neither rotates the root CA nor retires a previous one.
+//! less than an hour ([`CLOCK_SETTLE_DELAY`]) neither rotates the root CA nor retires a previous one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use tonic::Status;
 
 use crate::authz::{Action, Authorized, OwnWork};
 use crate::ca::expires_at;
-use crate::ca::successor::{new_ca, renewable_until, seconds};
-use crate::clock::{self, CLOCK_DOUBT_DELAY, DueDate};
+use crate::ca::successor::{new_ca, renewable_until, timestamp_from_secs};
+use crate::clock::{self, CLOCK_SETTLE_DELAY, DueDate};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 
@@ -23,7 +23,7 @@ use crate::other_managers::ClusterSessions;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn maintain_root_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
     let mut deadlines = Deadlines::default();
     loop {
@@ -142,13 +142,16 @@ fn next_step(
         let ca_number = cluster.ca_number;
         return CaStep::Propose(Box::new(Command::NoteCertificate { member: own, ca_number }));
     }
-    let expires_soon =
-        state.new_ca_is_due(seconds(deadlines.expiry(cluster)), seconds(renewable_until()));
-    let new_ca = deadlines.new_ca.is_certain(expires_soon, CLOCK_DOUBT_DELAY) || cluster.new_ca_due;
+    let expires_soon = state.new_ca_is_due(
+        timestamp_from_secs(deadlines.expiry(cluster)),
+        timestamp_from_secs(renewable_until()),
+    );
+    let new_ca =
+        deadlines.new_ca.is_certain(expires_soon, CLOCK_SETTLE_DELAY) || cluster.new_ca_due;
     // Until the expiry is certain, each manager only distrusts these CAs locally, which is reversible.
     let former_cas = &cluster.former_cas;
     let all_expired = !former_cas.is_empty() && former_cas.iter().all(|former| former.until <= now);
-    let certain = deadlines.former_cas.is_certain(all_expired, CLOCK_DOUBT_DELAY) || !all_expired;
+    let certain = deadlines.former_cas.is_certain(all_expired, CLOCK_SETTLE_DELAY) || !all_expired;
     if is_leader && new_ca {
         CaStep::NewCa
     } else if is_leader && certain && state.former_cas_are_done(now) {
@@ -191,7 +194,7 @@ pub(crate) async fn succeeded<A: Action>(
 }
 
 /// Waits until this manager needs a new certificate because the root CA has changed.
-pub(super) async fn until_succeeded(manager: &Manager, by: &Authorized<OwnWork>) {
+pub(super) async fn wait_for_ca_change(manager: &Manager, by: &Authorized<OwnWork>) {
     let mut changes = manager.work_due(by);
     let mut known = None;
     loop {

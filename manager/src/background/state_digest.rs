@@ -13,7 +13,7 @@ use crate::other_managers::ClusterSessions;
 /// How often the leader asks the other managers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(crate) async fn watch_states(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn compare_state_digests(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut known = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

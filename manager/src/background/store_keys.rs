@@ -21,7 +21,7 @@ use crate::keys::Kek;
 use crate::manager::Manager;
 use crate::seal::{KeyPurpose, seal_key_for_members};
 use crate::store::{SealedFor, SealedStore};
-use crate::unlock::destroy_others;
+use crate::unlock::destroy_stale_wrapped_keys;
 
 /// The name of the unlock key in error messages.
 pub(crate) const UNLOCK_KEY: &str = "the unlock key";
@@ -33,7 +33,7 @@ const AWAITING_OPERATOR: &str = "its store waits for an operator to see the new 
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
 
 /// Where this machine stores the keys to its database.
-pub(crate) struct KeyPlaces {
+pub(crate) struct KeyLocations {
     /// A symlink is resolved each time, as it will be at the next start.
     pub(crate) file: PathBuf,
     /// The data folder, which may have wrapped keys from a start with `--unlock-with`.
@@ -69,10 +69,10 @@ pub(crate) fn new_store_keys(
     Ok(NewStoreKeys { number, unlock, why: reason })
 }
 
-pub(crate) async fn keep_store_keys(
+pub(crate) async fn maintain_store_keys(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
-    locations: KeyPlaces,
+    locations: KeyLocations,
 ) {
     let mut changes = manager.work_due(&by);
     let [min_delay, max_delay] = RETRY_DELAYS;
@@ -85,7 +85,7 @@ pub(crate) async fn keep_store_keys(
         match result {
             Ok(Next::Continue) => continue,
             Ok(Next::Idle(work)) => {
-                drop(manager.set_store_work(work.unwrap_or_default().to_owned()))
+                manager.set_store_work(work.unwrap_or_default().to_owned());
             }
             Err(reason) => {
                 if manager.set_store_work(reason.clone()) {
@@ -114,7 +114,7 @@ enum Next {
 async fn step(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    locations: &KeyPlaces,
+    locations: &KeyLocations,
 ) -> Result<Next, String> {
     if let Some(new) = next_request(manager, by)? {
         manager.propose_if_due(by, Command::RenewStoreKeys(Box::new(new))).await?;
@@ -151,10 +151,10 @@ async fn step(
 
 /// Moves the key that opens the store to the key file, and destroys the previous key. For a locked
 /// store, this destroys all key files, and the wrapped keys of earlier stores.
-fn settle_key_file(sealed: &SealedStore, locations: &KeyPlaces) -> Result<(), String> {
+fn settle_key_file(sealed: &SealedStore, locations: &KeyLocations) -> Result<(), String> {
     KeyFile::new(locations.file.clone())
-        .settle(sealed)
-        .and_then(|()| destroy_others(&locations.folder, sealed.sealed_for()))
+        .promote_next(sealed)
+        .and_then(|()| destroy_stale_wrapped_keys(&locations.folder, sealed.sealed_for()))
         .map_err(|error| {
             format!("the store is under new keys, but the previous key still exists: {error}")
         })
@@ -194,7 +194,7 @@ fn next_request(
 async fn rewrite_store(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    locations: &KeyPlaces,
+    locations: &KeyLocations,
     due: StoreDue,
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
@@ -218,7 +218,7 @@ async fn rewrite_store(
         None => None,
     };
     if locked && let Some(wrapped) = &mut wrapped {
-        wrapped.keep(number, kek.key()).await.map_err(|reason| {
+        wrapped.store_and_verify(number, kek.key()).await.map_err(|reason| {
             format!("its store keeps its old keys, because it would stay locked under the new ones: {reason}")
         })?;
     }

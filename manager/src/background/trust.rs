@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Updates the list of trusted root CAs for as long as this manager runs. After a change,
 /// connections with certificates of other root CAs are closed.
-pub(crate) async fn keep_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn maintain_trusted_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
     loop {
         let forgotten = manager
@@ -34,7 +34,7 @@ pub(crate) async fn keep_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
             let count = roots.len();
             match manager.tls.set_roots(roots) {
                 Ok(()) => {
-                    let closed = manager.end_strange(&by).await;
+                    let closed = manager.close_untrusted_connections(&by).await;
                     tracing::info!(
                         count,
                         ended = closed,

@@ -51,7 +51,7 @@ enum ValueKeyStep {
 }
 
 /// Rotates the value key and reseals values when due. Does nothing on a follower.
-pub(crate) async fn keep_keyring(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn maintain_value_keys(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
     let mut cursor = None;
     loop {

@@ -44,9 +44,13 @@ impl TestedWrappedKeys {
         Self { keys, tested }
     }
 
-    pub(super) async fn keep(&mut self, number: u64, key: &Key32) -> Result<(), UnlockError> {
+    pub(super) async fn store_and_verify(
+        &mut self,
+        number: u64,
+        key: &Key32,
+    ) -> Result<(), UnlockError> {
         self.tested = None;
-        self.keys.keep(number, key).await?;
+        self.keys.ensure_wrapped(number, key).await?;
         self.tested = Some(PassedTest::new(&self.keys, number));
         Ok(())
     }
@@ -66,7 +70,7 @@ impl PassedTest {
     }
 }
 
-pub(crate) async fn keep_wrapped_key(
+pub(crate) async fn maintain_wrapped_key(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
     wrapped: SharedWrappedKeys,
@@ -81,7 +85,7 @@ pub(crate) async fn keep_wrapped_key(
             Ok(()) => has_no_autolock.then(|| NO_AUTOLOCK.to_owned()),
             Err(reason) => Some(format!("would stay locked after a restart: {reason}")),
         };
-        let before = std::mem::replace(&mut *manager.unlock_trouble.lock(), problem.clone());
+        let before = std::mem::replace(&mut *manager.unlock_error.lock(), problem.clone());
         if let Some(reason) = problem.filter(|reason| before.as_ref() != Some(reason)) {
             tracing::warn!("this manager {reason}");
         }
@@ -100,7 +104,7 @@ async fn test_if_due(
 ) -> Result<(), UnlockError> {
     let (store, kek) = manager.own_replica(by).store().keys();
     if store.locked && !wrapped.is_tested(store.number) {
-        wrapped.keep(store.number, kek.key()).await?;
+        wrapped.store_and_verify(store.number, kek.key()).await?;
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ pub fn only_line(text: &[u8]) -> Result<&str, &'static str> {
 ///
 /// # Errors
 /// The reason why `text` is not a passphrase.
-pub(super) fn whole(text: &[u8]) -> Result<&str, &'static str> {
+pub(super) fn whole_text(text: &[u8]) -> Result<&str, &'static str> {
     let text = utf8(text)?;
     let text = text.strip_suffix('\n').unwrap_or(text);
     let text = text.strip_suffix('\r').unwrap_or(text);
@@ -44,7 +44,7 @@ pub(super) fn whole(text: &[u8]) -> Result<&str, &'static str> {
 /// The reason why `text` is not a passphrase.
 pub(super) fn candidates(text: &[u8]) -> Result<Vec<SecretString>, &'static str> {
     let line = only_line(text).ok();
-    let whole = whole(text)?;
+    let whole = whole_text(text)?;
     let line = line.filter(|line| line.len() != whole.len());
     Ok(line.into_iter().chain([whole]).map(SecretString::from).collect())
 }

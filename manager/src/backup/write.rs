@@ -15,7 +15,7 @@ use keyhole_state::{Cluster, Row};
 use prost::Message;
 use zeroize::Zeroizing;
 
-use super::passphrase::whole;
+use super::passphrase::whole_text;
 use super::{FORMAT, HashingStream, MAGIC, MAX_RECORD, WORK_FACTOR};
 use crate::codec::decode_row;
 use crate::raft::SnapshotData;
@@ -55,7 +55,7 @@ impl SealTo {
     /// # Errors
     /// What is wrong with the passphrase.
     pub(crate) fn passphrase(bytes: &SecretBytes) -> Result<Self, &'static str> {
-        whole(bytes.as_slice()).map(|text| Self::Passphrase(SecretString::from(text)))
+        whole_text(bytes.as_slice()).map(|text| Self::Passphrase(SecretString::from(text)))
     }
 
     /// The encryptor for this passphrase or these recipients. For a passphrase, this function needs
@@ -127,7 +127,7 @@ impl PendingBackup {
     ) -> io::Result<Self> {
         let mut count = 0;
         let mut cluster = None;
-        rows.rows(&mut |row| {
+        rows.for_each_row(&mut |row| {
             count += 1;
             if matches!(row.row, Some(v1::row::Row::Cluster(_))) {
                 cluster = Some(row);
@@ -215,7 +215,7 @@ fn write_rows(out: &mut impl Write, rows: &SnapshotData) -> io::Result<()> {
     let mut bytes = 0;
     let mut written = Ok(());
     let mut flush = |rows| write_record(out, Record::Rows(v1::RowBatch { rows }));
-    rows.rows(&mut |row| {
+    rows.for_each_row(&mut |row| {
         bytes += row.encoded_len();
         batch.push(row);
         if bytes >= BATCH_BYTES {

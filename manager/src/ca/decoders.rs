@@ -22,10 +22,10 @@ pub fn brought(
 ) -> Result<(), CaError> {
     let cluster = ClusterId::from_entropy([0; 16]);
     let imported = ImportedCa::new(certificate, key_pem)?;
-    let own = imported.pair();
+    let own = imported.as_root();
     check_root(own.certificate, now..=now).map_err(ImportError::Root)?;
     let cross = cross_sign(&cluster, own, former, u64::MAX)?;
-    imported.try_out(&cluster, former.certificate, &cross, now)?;
+    imported.dry_run(&cluster, former.certificate, &cross, now)?;
     cross_sign(&cluster, former, own, u64::MAX).map(drop)
 }
 

@@ -14,7 +14,7 @@ use keyhole_wire::tls::{
 use rcgen::{KeyPair, PublicKeyData};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{CaError, RootCa, issuer, key_pair, new_ca_of};
+use super::{CaError, RootCa, issuer, key_pair, new_ca_from};
 use crate::clock;
 use crate::seal::MemberKey;
 
@@ -33,16 +33,16 @@ pub enum ImportError {
     #[error(
         "the CA's key does not belong to the CA's certificate; give the certificate and the key of the same CA"
     )]
-    NotItsKey,
+    KeyMismatch,
     #[error("the cluster cannot use the CA's certificate: {0}")]
     Root(#[from] RootError),
     #[error(
         "the cluster already trusts a root CA with this key; use a CA with a new key, or wait: 'keyhole cluster \
          status' says until when a previous CA is trusted"
     )]
-    Known,
+    AlreadyTrusted,
     #[error("peers would refuse certificates of this CA ({0}); make a CA without nameConstraints")]
-    NotBelieved(rustls::Error),
+    ChainRejected(rustls::Error),
     /// There is no locked memory for the key.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -65,13 +65,13 @@ impl ImportedCa {
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|_| RootError::NotACertificate)?;
         if parsed.public_key().raw != pair.subject_public_key_info() {
-            return Err(ImportError::NotItsKey);
+            return Err(ImportError::KeyMismatch);
         }
         Ok(Self { certificate, key })
     }
 
     /// The certificate (DER) and the private key (PKCS #8, DER).
-    pub(super) fn pair(&self) -> RootCa<'_> {
+    pub(super) fn as_root(&self) -> RootCa<'_> {
         RootCa { certificate: &self.certificate, key: &self.key }
     }
 
@@ -90,16 +90,16 @@ impl ImportedCa {
         check_root(&self.certificate, now..=until).map_err(ImportError::Root)?;
         let id = key_id(&self.certificate);
         if cluster.roots(clock::now()).iter().any(|root| key_id(root) == id) {
-            return Err(ImportError::Known.into());
+            return Err(ImportError::AlreadyTrusted.into());
         }
-        let new = new_ca_of(state, cluster, own, self.pair())?;
-        self.try_out(&cluster.id, &new.former.certificate, &new.former.cross, now)?;
+        let new = new_ca_from(state, cluster, own, self.as_root())?;
+        self.dry_run(&cluster.id, &new.former.certificate, &new.former.cross, now)?;
         Ok(new)
     }
 
     /// Signs a certificate with this CA, and checks that two peers accept the certificate. One peer
     /// trusts only this CA, and the other peer trusts only the CA `former`, which has signed `cross`.
-    pub(super) fn try_out(
+    pub(super) fn dry_run(
         &self,
         cluster: &ClusterId,
         former: &[u8],
@@ -111,7 +111,7 @@ impl ImportedCa {
         let issuer = issuer(&self.certificate, &self.key)?;
         let leaf = params.signed_by(&KeyPair::generate()?, &issuer)?;
         for root in [self.certificate.as_slice(), former] {
-            check_chain(leaf.der(), cross, root, now).map_err(ImportError::NotBelieved)?;
+            check_chain(leaf.der(), cross, root, now).map_err(ImportError::ChainRejected)?;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ pub(crate) fn former_ca(
     let certificate = cluster.ca_certificate.clone();
     let former = RootCa { certificate: &certificate, key: old_key };
     let cross = cross_sign(&cluster.id, new, former, until)?;
-    Ok(FormerCa { certificate, cross, until: seconds(until) })
+    Ok(FormerCa { certificate, cross, until: timestamp_from_secs(until) })
 }
 
 /// A node that is off now may renew its certificate until this time, in Unix seconds.
@@ -34,7 +34,7 @@ pub(crate) fn renewable_until() -> u64 {
     clock::unix_seconds() + EXPIRED_CERTIFICATE_TIMEOUT.as_secs()
 }
 
-pub(crate) fn seconds(unix: u64) -> Timestamp {
+pub(crate) fn timestamp_from_secs(unix: u64) -> Timestamp {
     Timestamp(unix.saturating_mul(1_000_000_000))
 }
 
@@ -42,11 +42,11 @@ pub(crate) fn seconds(unix: u64) -> Timestamp {
 pub(crate) fn new_ca(state: &State, cluster: &Cluster, own: &MemberKey) -> Result<NewCa, CaError> {
     let (from, _) = validity(&cluster.ca_certificate);
     let (certificate, key) = new_root(&cluster.id, Some(from))?;
-    new_ca_of(state, cluster, own, RootCa { certificate: &certificate, key: &key })
+    new_ca_from(state, cluster, own, RootCa { certificate: &certificate, key: &key })
 }
 
 /// Prepares the given root CA (certificate and key) to replace the current root CA.
-pub(crate) fn new_ca_of(
+pub(crate) fn new_ca_from(
     state: &State,
     cluster: &Cluster,
     own: &MemberKey,

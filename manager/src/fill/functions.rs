@@ -11,15 +11,15 @@ use keyhole_domain::{MAX_SECRET_BYTES, TemplateFunction, strip_bom};
 use keyhole_secmem::SecretBytes;
 use serde_json::value::RawValue;
 
-use super::ValueFault;
+use super::ValueError;
 
 type Output<'a> = &'a mut dyn FnMut(&[u8]);
 
-pub(super) fn apply(function: &TemplateFunction, value: &[u8]) -> Result<SecretBytes, ValueFault> {
+pub(super) fn apply(function: &TemplateFunction, value: &[u8]) -> Result<SecretBytes, ValueError> {
     let mut size = 0;
     write(function, value, &mut |piece| size += piece.len())?;
     if size > MAX_SECRET_BYTES {
-        return Err(ValueFault::TooLarge);
+        return Err(ValueError::TooLarge);
     }
     let mut result = SecretBytes::zeroed(size)?;
     let mut at = 0;
@@ -30,7 +30,7 @@ pub(super) fn apply(function: &TemplateFunction, value: &[u8]) -> Result<SecretB
     Ok(result)
 }
 
-fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     match function {
         TemplateFunction::Field(key) => field(value, key, out)?,
         TemplateFunction::Trim => out(value.trim_ascii()),
@@ -42,17 +42,19 @@ fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(
             }
         }
         TemplateFunction::Base64Decode => decode_base64(value, out)
-            .ok_or(ValueFault::Unfit("is not Base64, which base64decode needs"))?,
+            .ok_or(ValueError::Unsupported("is not Base64, which base64decode needs"))?,
         TemplateFunction::Properties => {
             let text = str::from_utf8(value).map_err(|_| {
-                ValueFault::Unfit("is not UTF-8, which properties needs: put base64 before it")
+                ValueError::Unsupported(
+                    "is not UTF-8, which properties needs: put base64 before it",
+                )
             })?;
             properties(text, out);
         }
         TemplateFunction::Env => env(value, out)?,
         TemplateFunction::Json => {
             let text = str::from_utf8(value).map_err(|_| {
-                ValueFault::Unfit("is not UTF-8, which json needs: put base64 before it")
+                ValueError::Unsupported("is not UTF-8, which json needs: put base64 before it")
             })?;
             json(text, out);
         }
@@ -74,9 +76,9 @@ fn url(value: &[u8], out: Output<'_>) {
     }
 }
 
-fn sh(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+fn sh(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     if value.contains(&0) {
-        return Err(ValueFault::Unfit(
+        return Err(ValueError::Unsupported(
             "has a NUL byte, which no shell can hold: put base64 before sh",
         ));
     }
@@ -86,13 +88,13 @@ fn sh(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
     Ok(())
 }
 
-fn dotenv(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+fn dotenv(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     let is_ambiguous = value.windows(2).any(|pair| pair == b"${" || pair == br"\\")
         || value.iter().any(|byte| b"'\r\0".contains(byte))
         || value.ends_with(br"\")
         || str::from_utf8(value).is_err();
     if is_ambiguous {
-        return Err(ValueFault::Unfit(
+        return Err(ValueError::Unsupported(
             r"has ', ${, \\, a last \, a carriage return or a byte that is no text, on which the readers of .env files disagree: choose another value, or use sh",
         ));
     }
@@ -102,9 +104,9 @@ fn dotenv(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
     Ok(())
 }
 
-fn pgpass(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+fn pgpass(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     if value.iter().any(|byte| b"\n\r\0".contains(byte)) {
-        return Err(ValueFault::Unfit(
+        return Err(ValueError::Unsupported(
             "has a line break or a NUL byte, which .pgpass cannot hold: put trim before pgpass",
         ));
     }
@@ -153,14 +155,15 @@ fn properties(text: &str, out: Output<'_>) {
     }
 }
 
-fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
-    let fields = fields(value).ok_or(ValueFault::Unfit("is not a JSON object, which env needs"))?;
+fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
+    let fields =
+        fields(value).ok_or(ValueError::Unsupported("is not a JSON object, which env needs"))?;
     let mut separator = "";
     for (key, json) in fields {
         if !key.starts_with(|first: char| !first.is_ascii_digit())
             || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         {
-            return Err(ValueFault::Unfit(
+            return Err(ValueError::Unsupported(
                 "has a key that is no name for a variable: for env, use only letters, digits and _, and no digit first",
             ));
         }
@@ -173,7 +176,9 @@ fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
             escape_single_quotes(piece, out);
         })?;
         if has_nul {
-            return Err(ValueFault::Unfit("has a NUL byte in a field, which no variable can hold"));
+            return Err(ValueError::Unsupported(
+                "has a NUL byte in a field, which no variable can hold",
+            ));
         }
         out(b"'");
         separator = "\n";
@@ -213,9 +218,9 @@ fn json(text: &str, out: Output<'_>) {
     out(b"\"");
 }
 
-fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueFault> {
-    let fields = fields(value).ok_or_else(|| ValueFault::NoObject(key.to_owned()))?;
-    field_content(fields.get(key).ok_or_else(|| ValueFault::NoField(key.to_owned()))?, out)
+fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueError> {
+    let fields = fields(value).ok_or_else(|| ValueError::NotAnObject(key.to_owned()))?;
+    field_content(fields.get(key).ok_or_else(|| ValueError::MissingField(key.to_owned()))?, out)
 }
 
 /// The fields of a JSON object that are not `null`.
@@ -232,12 +237,11 @@ fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
 }
 
 /// Writes a string unescaped, and anything else as raw JSON, so that a number keeps all its digits.
-fn field_content(json: &RawValue, out: Output<'_>) -> Result<(), ValueFault> {
+fn field_content(json: &RawValue, out: Output<'_>) -> Result<(), ValueError> {
     let found = json.get();
     match found.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
-        Some(text) => {
-            unescape(text, out).ok_or(ValueFault::Unfit("has half of a character in this field"))
-        }
+        Some(text) => unescape(text, out)
+            .ok_or(ValueError::Unsupported("has half of a character in this field")),
         None => {
             out(found.as_bytes());
             Ok(())

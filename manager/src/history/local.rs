@@ -42,8 +42,8 @@ pub(crate) async fn of_own_files<A: Action>(
         let query = Query::new(state, question_in(question), scope.clone());
         prepare(state, question).map(|input| (state.index(), query, input))
     })?;
-    let is_written =
-        manager.wait_applied(by, index, WRITE_TIMEOUT).await && manager.audit.waits().is_none();
+    let is_written = manager.wait_applied(by, index, WRITE_TIMEOUT).await
+        && manager.audit.write_error().is_none();
     let files = AuditFiles(manager.audit.folder().into());
     let mut answer = match input {
         QueryInput::Changes => {

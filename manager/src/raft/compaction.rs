@@ -4,8 +4,8 @@
 //! Invariant: an entry is purged only if a snapshot covers it. openraft checks that too.
 use super::generation::renew;
 use super::handle::RaftHandle;
-use super::machine::index_of;
-use super::snapshot::meta_of;
+use super::machine::last_index;
+use super::snapshot::snapshot_meta;
 use crate::keys::Kek;
 use crate::store::{SealedFor, StoreError};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -29,7 +29,7 @@ impl RaftHandle {
         progress: impl Fn(usize, usize),
     ) -> Result<(), StoreError> {
         let keep = if purge_all { 0 } else { self.options.keep_log_bytes };
-        renew(&self.store, &self.live, keys, keep, progress).await?;
+        renew(&self.store, &self.shared, keys, keep, progress).await?;
         let written = self.snapshot_index();
         let dropped = self.store.log_bounds().dropped;
         let trigger = self.raft().trigger();
@@ -52,12 +52,12 @@ impl RaftHandle {
 
     /// Why the last compaction failed, until another one succeeds.
     #[must_use]
-    pub fn store_trouble(&self) -> Option<String> {
-        self.trouble.borrow().clone()
+    pub fn compaction_error(&self) -> Option<String> {
+        self.compaction_error.borrow().clone()
     }
 
     /// Writes new generations until Raft stops. If Raft fails, `stopped` gets the reason.
-    pub(super) async fn keep_log_short(self, stopped: impl FnOnce(String)) {
+    pub(super) async fn run_compaction(self, stopped: impl FnOnce(String)) {
         let mut server = self.raft().server_metrics();
         tokio::select! {
             () = self.compact_when_due() => {}
@@ -70,14 +70,14 @@ impl RaftHandle {
     }
 
     async fn compact_when_due(&self) {
-        let mut applied = self.live.applied();
+        let mut applied = self.shared.applied();
         loop {
             let index = *applied.borrow_and_update();
             let limit = (self.options.log_limit)(self.store.snapshot().size());
             // Without a new entry, the next log would be as long as this one.
             let due = self.store.log_bounds().bytes >= limit && index > self.snapshot_index();
             // A full disk has no room for the entries that followers might need.
-            let purge_all = self.store_trouble().is_some();
+            let purge_all = self.compaction_error().is_some();
             let result =
                 if due { self.renew_store(None, purge_all, |_, _| ()).await } else { Ok(()) };
             let failure = match result {
@@ -90,7 +90,7 @@ impl RaftHandle {
                     Some(format!("its log grows, because a new snapshot failed: {other}"))
                 }
             };
-            let is_new = self.trouble.send_replace(failure.clone()) != failure;
+            let is_new = self.compaction_error.send_replace(failure.clone()) != failure;
             if let Some(reason) = failure {
                 if is_new {
                     tracing::warn!(why = reason, "the store has to wait for a new generation");
@@ -103,6 +103,6 @@ impl RaftHandle {
     }
 
     fn snapshot_index(&self) -> u64 {
-        meta_of(&self.store.snapshot()).map_or(0, |meta| index_of(&meta))
+        snapshot_meta(&self.store.snapshot()).map_or(0, |meta| last_index(&meta))
     }
 }

@@ -19,12 +19,12 @@ pub fn log_entry(bytes: &[u8]) -> io::Result<()> {
 
 /// Decodes a stored vote.
 pub fn vote(bytes: &[u8]) -> io::Result<()> {
-    wire::vote_from(bytes).map(drop)
+    wire::decode_vote(bytes).map(drop)
 }
 
 /// Decodes the stored record of the last applied entry and of the membership at that entry.
 pub fn applied(bytes: &[u8]) -> io::Result<()> {
-    wire::meta_from(bytes).map(drop)
+    wire::decode_meta(bytes).map(drop)
 }
 
 /// Decodes a call that appends log entries.
@@ -34,7 +34,7 @@ pub fn append(bytes: &[u8]) -> io::Result<()> {
 
 /// Decodes a request for a vote.
 pub fn ballot(bytes: &[u8]) -> io::Result<()> {
-    peer::ballot_in(decode::<v1::VoteRequest>(bytes)?).map(drop)
+    peer::vote_request_in(decode::<v1::VoteRequest>(bytes)?).map(drop)
 }
 
 /// Decodes a call that transfers leadership.
@@ -44,7 +44,7 @@ pub fn transfer(bytes: &[u8]) -> io::Result<()> {
 
 /// Decodes the answers to the calls that [`append`], [`ballot`] and [`transfer`] decode.
 pub fn answers(bytes: &[u8]) -> io::Result<()> {
-    let appended = peer::appended_in(decode(bytes)?).map(drop);
-    let voted = peer::voted_in(decode(bytes)?).map(drop);
-    appended.and(voted).and(peer::transferred_in(decode(bytes)?).map(drop))
+    let appended = peer::append_reply_in(decode(bytes)?).map(drop);
+    let voted = peer::vote_reply_in(decode(bytes)?).map(drop);
+    appended.and(voted).and(peer::transfer_reply_in(decode(bytes)?).map(drop))
 }

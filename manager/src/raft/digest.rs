@@ -27,7 +27,7 @@ pub struct StateDigest {
 #[derive(Debug, Default)]
 pub(super) struct RowDigests {
     rows: HashMap<RowKey, u64>,
-    all: u64,
+    combined: u64,
 }
 
 impl RowDigests {
@@ -43,16 +43,16 @@ impl RowDigests {
                 Some(new) => self.rows.insert(key, new),
                 None => self.rows.remove(&key),
             };
-            self.all ^= new.unwrap_or(0) ^ old.unwrap_or(0);
+            self.combined ^= new.unwrap_or(0) ^ old.unwrap_or(0);
         }
     }
 
-    pub(super) fn rows(&self) -> usize {
+    pub(super) fn row_count(&self) -> usize {
         self.rows.len()
     }
 
-    pub(super) fn all(&self) -> u64 {
-        self.all
+    pub(super) fn combined(&self) -> u64 {
+        self.combined
     }
 }
 

@@ -14,15 +14,15 @@ use super::types::{LogId, OnStop, TypeConfig, Vote};
 
 /// Compares what a leader sends with what was applied here. Clones share the result.
 #[derive(Clone)]
-pub(super) struct AheadCheck {
-    live: SharedState,
+pub(super) struct DivergenceGuard {
+    shared: SharedState,
     on_stop: OnStop,
     ahead: Arc<AtomicBool>,
 }
 
-impl AheadCheck {
-    pub(super) fn new(live: SharedState, on_stop: OnStop) -> Self {
-        Self { live, on_stop, ahead: Arc::default() }
+impl DivergenceGuard {
+    pub(super) fn new(shared: SharedState, on_stop: OnStop) -> Self {
+        Self { shared, on_stop, ahead: Arc::default() }
     }
 
     /// Whether this manager has stopped because it is ahead of the others.
@@ -33,7 +33,7 @@ impl AheadCheck {
     /// Stops this manager, and returns the reason.
     pub(super) fn stop(&self) -> String {
         self.ahead.store(true, Ordering::Relaxed);
-        let applied = *self.live.applied().borrow();
+        let applied = *self.shared.applied().borrow();
         let reason = format!(
             "this manager has changes that the other managers lack (up to log entry {applied}). Probably, most of them \
              got old copies of their disks. This manager keeps its data folder, which may have the only copy of the \
@@ -44,8 +44,8 @@ impl AheadCheck {
     }
 
     /// Checks that the log keeps all applied entries if it is truncated after the entry at `last`.
-    pub(super) fn allow_cut(&self, last: u64) -> io::Result<()> {
-        if last < *self.live.applied().borrow() {
+    pub(super) fn check_truncation(&self, last: u64) -> io::Result<()> {
+        if last < *self.shared.applied().borrow() {
             Err(io::Error::other(self.stop()))
         } else {
             Ok(())
@@ -53,7 +53,7 @@ impl AheadCheck {
     }
 
     /// Checks the log positions that a leader with this vote has sent.
-    pub(super) fn allow(
+    pub(super) fn check_positions(
         &self,
         metrics: &openraft::RaftMetrics<TypeConfig>,
         vote: &Vote,

@@ -30,7 +30,7 @@ pub(super) struct PeerFailures(Mutex<BTreeMap<u64, PeerFailure>>);
 
 impl PeerFailures {
     /// Remembers the result of a call to the manager at `address`.
-    pub(super) fn note<T>(&self, member: u64, address: &str, answer: &Result<T, PeerError>) {
+    pub(super) fn record<T>(&self, member: u64, address: &str, answer: &Result<T, PeerError>) {
         let mut failures = self.0.lock();
         let Err(error) = answer else {
             failures.remove(&member);
@@ -42,7 +42,7 @@ impl PeerFailures {
         failures.insert(member, PeerFailure { since, why: describe(address, error), last: now });
     }
 
-    pub(super) fn all(&self) -> BTreeMap<u64, PeerFailure> {
+    pub(super) fn current(&self) -> BTreeMap<u64, PeerFailure> {
         let mut failures = self.0.lock();
         failures.retain(|_, failure| failure.is_current());
         failures.clone()

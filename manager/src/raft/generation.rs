@@ -2,11 +2,11 @@
 //!
 //! Invariant: only one generation is written at a time, and Raft learns of its snapshot only when it
 //! is on disk.
-use super::log::on_disk;
+use super::log::wait_durable;
 use super::scan::{RowScan, ScannedRow};
 use super::shared_state::SharedState;
 use super::types::{SnapshotMeta, position};
-use super::wire::{meta_bytes, row_key_bytes};
+use super::wire::{encode_meta, encode_row_key};
 use crate::codec::encode_row;
 use crate::keys::Kek;
 use crate::store::{self, DraftGeneration, SealedFor, Store, StoreError};
@@ -18,22 +18,22 @@ use std::sync::Arc;
 /// `progress` gets the number of written rows, and the number of all rows.
 pub(super) async fn renew(
     store: &Arc<Store>,
-    live: &SharedState,
+    shared: &SharedState,
     keys: Option<(Kek, SealedFor)>,
     keep_bytes: u64,
     progress: impl Fn(usize, usize),
 ) -> Result<(), StoreError> {
-    let mut scan = RowScan::begin(live).await;
+    let mut scan = RowScan::begin(shared).await;
     let handle = store.clone();
-    let mut draft = store.blocking(move || handle.draft(keys)).await?;
+    let mut draft = store.run_blocking(move || handle.draft(keys)).await?;
     let mut written = 0;
-    let total = live.tip().rows;
+    let total = shared.tip().rows;
     loop {
         store.running()?;
         progress(written.min(total), total);
         let rows;
         (rows, draft, scan) =
-            store.blocking(|| Ok((write_frame(&mut draft, &mut scan)?, draft, scan))).await?;
+            store.run_blocking(|| Ok((write_frame(&mut draft, &mut scan)?, draft, scan))).await?;
         match rows {
             Some(rows) => written += rows,
             None => return finish(store, draft, &scan.meta, keep_bytes).await,
@@ -47,8 +47,8 @@ fn write_frame(
     scan: &mut RowScan,
 ) -> Result<Option<usize>, StoreError> {
     draft.leave_room()?;
-    for (count, ScannedRow { key, row, again }) in (1..).zip(scan) {
-        if draft.put(store::EncodedRow { again, ..stored(key, row.as_ref()) })? {
+    for (count, ScannedRow { key, row, is_repeat }) in (1..).zip(scan) {
+        if draft.put(store::EncodedRow { again: is_repeat, ..encoded_row(key, row.as_ref()) })? {
             return Ok(Some(count));
         }
     }
@@ -63,10 +63,10 @@ pub(super) async fn replace(
     meta: &SnapshotMeta,
 ) -> Result<Vec<Row>, StoreError> {
     let handle = store.clone();
-    let written = store.blocking(move || {
+    let written = store.run_blocking(move || {
         let mut draft = handle.draft(None)?;
         for row in &rows {
-            draft.put(stored(row.key(), Some(row)))?;
+            draft.put(encoded_row(row.key(), Some(row)))?;
         }
         Ok((draft, rows))
     });
@@ -81,13 +81,13 @@ async fn finish(
     keep_bytes: u64,
 ) -> Result<(), StoreError> {
     let handle = store.clone();
-    let applied = meta_bytes(meta);
+    let applied = encode_meta(meta);
     let at = meta.last_log_id.as_ref().map(position);
-    let next = store.blocking(move || handle.prepare(draft, applied, at, keep_bytes)).await?;
-    on_disk(|done| store.switch(next, done)).await
+    let next = store.run_blocking(move || handle.prepare(draft, applied, at, keep_bytes)).await?;
+    wait_durable(|done| store.switch_generation(next, done)).await
 }
 
-pub(super) fn stored(key: RowKey, row: Option<&Row>) -> store::EncodedRow {
+pub(super) fn encoded_row(key: RowKey, row: Option<&Row>) -> store::EncodedRow {
     let value = row.map(|row| encode_row(row).encode_to_vec().into());
-    store::EncodedRow { key: row_key_bytes(&key).into(), value, again: false }
+    store::EncodedRow { key: encode_row_key(&key).into(), value, again: false }
 }

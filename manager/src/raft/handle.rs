@@ -3,12 +3,12 @@
 //! Invariant: when [`RaftHandle::propose`] succeeds, a majority has the command on disk, and this
 //! manager has applied it. So the caller's next read sees the change.
 use super::digest::StateDigest;
-use super::divergence::AheadCheck;
+use super::divergence::DivergenceGuard;
 use super::error::{ProposeError, StartError};
-use super::log::{LogStore, on_disk};
+use super::log::{LogStore, wait_durable};
 use super::machine::StateMachine;
 use super::outcomes::{ProposalFate, SentProposal};
-use super::peer_connection::{PeerDialer, max_command};
+use super::peer_connection::{PeerDialer, max_command_bytes};
 use super::peers::Peers;
 use super::policy::{StartOptions, raft_config};
 use super::scan::RowScan;
@@ -64,15 +64,15 @@ pub struct CommittedCommand {
 pub struct RaftHandle {
     raft: Raft<TypeConfig, StateMachine>,
     pub(super) store: Arc<Store>,
-    pub(super) live: SharedState,
+    pub(super) shared: SharedState,
     pub(super) options: StartOptions,
-    pub(super) trouble: watch::Sender<Option<String>>,
+    pub(super) compaction_error: watch::Sender<Option<String>>,
     peers: Peers,
     leaders: Counter,
     on_stop: OnStop,
-    ahead: AheadCheck,
+    ahead: DivergenceGuard,
     /// Held while the leader changes Raft's membership, and while a command removes a voter.
-    votes: Arc<tokio::sync::Mutex<()>>,
+    membership_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RaftHandle {
@@ -93,10 +93,10 @@ impl RaftHandle {
         let on_fatal: OnFatal = Box::new(move |error| failed(error.to_string()));
         let machine = StateMachine::load(|load| open(on_fatal, load), observer)?;
         let store = machine.store.clone();
-        let live = machine.live.clone();
+        let shared = machine.shared.clone();
         let identity = store.identity().clone();
         let config = raft_config(&identity.cluster).map_err(|e| StartError::Raft(e.to_string()))?;
-        let ahead = AheadCheck::new(live.clone(), on_stop.clone());
+        let ahead = DivergenceGuard::new(shared.clone(), on_stop.clone());
         let log = LogStore::new(store.clone()).with_check(ahead.clone());
         let leaders = log.leaders();
         let raft = Raft::new(identity.member, Arc::new(config), network, log, machine)
@@ -106,16 +106,16 @@ impl RaftHandle {
         let handle = Self {
             raft,
             store,
-            live,
+            shared,
             options,
-            trouble: Default::default(),
+            compaction_error: Default::default(),
             peers: Default::default(),
             leaders,
             on_stop,
             ahead,
-            votes: Default::default(),
+            membership_lock: Default::default(),
         };
-        tokio::spawn(handle.clone().keep_log_short(move |reason| failed(reason)));
+        tokio::spawn(handle.clone().run_compaction(move |reason| failed(reason)));
         handle.lead_if_alone().await;
         Ok(handle)
     }
@@ -141,7 +141,7 @@ impl RaftHandle {
         vote: &Vote,
         positions: impl IntoIterator<Item = LogId>,
     ) -> Result<(), String> {
-        self.ahead.allow(&self.raft.metrics().borrow_watched(), vote, positions)
+        self.ahead.check_positions(&self.raft.metrics().borrow_watched(), vote, positions)
     }
 
     /// Stops this manager because the leader is missing changes, and returns the reason.
@@ -153,7 +153,7 @@ impl RaftHandle {
     /// election timeout.
     async fn lead_if_alone(&self) {
         if self.raft.voter_ids().eq([self.identity().member]) {
-            // An error means that Raft has stopped. `keep_log_short` reports that.
+            // An error means that Raft has stopped. `run_compaction` reports that.
             let _ = self.raft.trigger().elect(false).await;
         }
     }
@@ -177,7 +177,7 @@ impl RaftHandle {
     /// Raft must have been started with the same `peers` as its network.
     #[must_use]
     pub fn with_peers(self, peers: Peers, cluster: ClusterId, dial: impl PeerDialer) -> Self {
-        peers.open(cluster, self.live.clone(), Arc::new(dial));
+        peers.open(cluster, self.shared.clone(), Arc::new(dial));
         Self { peers, ..self }
     }
 
@@ -193,7 +193,7 @@ impl RaftHandle {
     pub async fn propose(&self, envelope: Envelope) -> Result<CommittedCommand, ProposeError> {
         // An entry that no call can carry would block all entries behind it.
         let bytes = encode_envelope(&envelope).encoded_len();
-        let limit = max_command(self.read(State::level));
+        let limit = max_command_bytes(self.read(State::level));
         if bytes > limit {
             return Err(ProposeError::TooLarge { bytes, limit });
         }
@@ -213,7 +213,7 @@ impl RaftHandle {
     ///
     /// `Ok` means that the command is committed. This manager applies the command later, when the
     /// leader can reach this manager again.
-    pub async fn propose_unheard(&self, envelope: Envelope) -> Result<(), ProposeError> {
+    pub async fn propose_to_reported_leader(&self, envelope: Envelope) -> Result<(), ProposeError> {
         let no_leader = || ProposeError::NotLeader { leader: None };
         let (term, leader) = self.peers.leader().ok_or_else(no_leader)?;
         let metrics = self.raft.server_metrics();
@@ -224,8 +224,8 @@ impl RaftHandle {
     }
 
     /// Serialises changes to the set of voters.
-    pub(super) async fn lock_votes(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.votes.lock().await
+    pub(super) async fn lock_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.membership_lock.lock().await
     }
 
     /// Tries once to propose a command. After [`ProposeError::NotLeader`], the command was not done
@@ -233,12 +233,12 @@ impl RaftHandle {
     async fn propose_once(&self, command: &LogCommand) -> Result<CommittedCommand, ProposeError> {
         let (term, leader, peer) =
             self.current_leadership().ok_or(ProposeError::NotLeader { leader: None })?;
-        let after = *self.live.applied().borrow();
+        let after = *self.shared.applied().borrow();
         let sent = SentProposal { proposal: command.proposal, term, after };
         let result = if leader == self.identity().member {
             // Raft gives the result only to this call. After the timeout, nobody receives the
             // result any more, so `await_outcome` would wait for it in vain.
-            timeout(COMMIT_TIMEOUT, self.propose_here(command.clone(), term))
+            timeout(COMMIT_TIMEOUT, self.propose_local(command.clone(), term))
                 .await
                 .map_err(|_elapsed| unknown("most managers did not confirm the command in time"))?
                 .map(Some)
@@ -263,7 +263,7 @@ impl RaftHandle {
     }
 
     /// Proposes a command if this manager leads in `term`.
-    pub(super) async fn propose_here(
+    pub(super) async fn propose_local(
         &self,
         command: LogCommand,
         term: u64,
@@ -276,7 +276,7 @@ impl RaftHandle {
             keyhole_state::Command::DemoteMember { .. }
                 | keyhole_state::Command::RemoveMember { .. }
         );
-        let _votes = if removes_voter { Some(self.lock_votes().await) } else { None };
+        let _votes = if removes_voter { Some(self.lock_membership().await) } else { None };
         let (responder, answer) = ProgressResponder::complete_only();
         let leader = CommittedLeaderIdOf::<TypeConfig>::new(term);
         let write = self.raft.write(command).with_leader(leader).responder(responder);
@@ -324,11 +324,11 @@ impl RaftHandle {
 
     /// Waits until the entries that are applied here show what became of a command.
     async fn await_outcome(&self, sent: SentProposal) -> Result<CommittedCommand, ProposeError> {
-        let mut applied = self.live.applied();
+        let mut applied = self.shared.applied();
         let mut metrics = self.raft.server_metrics();
         loop {
             applied.mark_unchanged();
-            match self.live.outcomes().fate(sent) {
+            match self.shared.outcomes().fate(sent) {
                 ProposalFate::Applied(index, result) => {
                     return Ok(CommittedCommand { index, result });
                 }
@@ -365,7 +365,7 @@ impl RaftHandle {
     /// Reads this manager's copy of the replicated state. On a follower, this copy may be older
     /// than the leader's.
     pub fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
-        f(&self.live.state())
+        f(&self.shared.state())
     }
 
     /// Waits until this manager's state has everything that was committed in the cluster before
@@ -392,7 +392,7 @@ impl RaftHandle {
     }
 
     async fn catch_up_with(&self, leader: u64, peer: Peer) -> Result<(), ProposeError> {
-        let before = *self.live.applied().borrow();
+        let before = *self.shared.applied().borrow();
         match self.peers.read_index(leader, &peer).await {
             // Everything that was applied here before the request was committed before it.
             Ok(index) if index < before => {
@@ -429,19 +429,19 @@ impl RaftHandle {
     /// Subscribes to the changes that are applied from now on.
     #[must_use]
     pub fn subscribe(&self) -> broadcast::Receiver<StateChange> {
-        self.live.changes()
+        self.shared.changes()
     }
 
     /// The index of the last applied entry. It changes with each entry that is applied.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
-        self.live.applied()
+        self.shared.applied()
     }
 
     /// Waits until this manager has applied the entry at `index`. Returns `false` if that takes
     /// longer than `within`.
     pub async fn wait_applied(&self, index: u64, within: Duration) -> bool {
-        let mut applied = self.live.applied();
+        let mut applied = self.shared.applied();
         matches!(timeout(within, applied.wait_for(|now| *now >= index)).await, Ok(Ok(_)))
     }
 
@@ -457,8 +457,8 @@ impl RaftHandle {
     /// The current rows of the state, and the position of the last log entry that was applied to
     /// them.
     pub(crate) async fn rows(&self) -> std::io::Result<(LogPosition, SnapshotData)> {
-        let scan = RowScan::begin(&self.live).await;
-        let (meta, rows) = self.store.blocking(|| Ok(scan.into_rows())).await?;
+        let scan = RowScan::begin(&self.shared).await;
+        let (meta, rows) = self.store.run_blocking(|| Ok(scan.into_rows())).await?;
         let last = meta.last_log_id.as_ref().map(position);
         Ok((last.unwrap_or_default(), SnapshotData::Rows(rows)))
     }
@@ -522,12 +522,12 @@ impl RaftHandle {
 
     /// Waits until this manager has no vote and `predicate` returns `true` for the state. If Raft stops
     /// first, this function never returns.
-    pub async fn until_without_vote(&self, predicate: impl Fn(&State) -> bool) {
+    pub async fn until_non_voter(&self, predicate: impl Fn(&State) -> bool) {
         let own = self.identity().member;
         // Do not wait for `raft.metrics()` here, because they change with each tick of Raft's
         // clock.
         let mut server = self.raft.server_metrics();
-        let mut applied = self.live.applied();
+        let mut applied = self.shared.applied();
         loop {
             let votes =
                 server.borrow_and_update().membership_config.voter_ids().any(|id| id == own);
@@ -554,7 +554,7 @@ impl RaftHandle {
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         let mut status = status(&self.raft.metrics().borrow_watched());
-        for member in self.peers.went_back() {
+        for member in self.peers.members_with_reverted_logs() {
             if let Some(progress) = status.others.get_mut(&member) {
                 progress.went_back = true;
             }
@@ -567,7 +567,7 @@ impl RaftHandle {
         }
         for (member, progress) in &mut status.others {
             progress.stall =
-                self.peers.stalls().of_follower(*member, progress.matched < status.last_log);
+                self.peers.stalls().follower_stall(*member, progress.matched < status.last_log);
         }
         status
     }
@@ -575,14 +575,14 @@ impl RaftHandle {
     /// The digest of the state after the last applied entry.
     #[must_use]
     pub fn digest(&self) -> StateDigest {
-        self.live.digests().newest()
+        self.shared.digests().newest()
     }
 
     /// Whether another manager's state differs from the state that this manager had after the same
     /// entry. `None` if this manager does not know.
     #[must_use]
     pub fn differs(&self, other: StateDigest) -> Option<bool> {
-        self.live.digests().at(other.index).map(|own| own != other.digest)
+        self.shared.digests().at(other.index).map(|own| own != other.digest)
     }
 
     /// How often this manager has got a new leader since it started.
@@ -610,7 +610,7 @@ impl RaftHandle {
         name: &str,
         secret: Option<SecretBytes>,
     ) -> Result<(), StoreError> {
-        on_disk(|done| self.store.local_put(name, secret, done)).await
+        wait_durable(|done| self.store.local_put(name, secret, done)).await
     }
 
     /// openraft's handle, for code that passes the calls of other managers to openraft.
@@ -624,13 +624,13 @@ impl RaftHandle {
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "Raft did not stop cleanly");
         }
-        let flushed = on_disk(|done| self.store.flush(done)).await;
+        let flushed = wait_durable(|done| self.store.flush(done)).await;
         let store = self.store.clone();
         // `stop` waits for the store's writer thread. So it must not run on a thread that runs
         // async tasks.
         let _ = tokio::task::spawn_blocking(move || store.stop()).await;
         // A generation that was under way has the lock on the folder until it has removed its files.
-        self.store.idle().await;
+        self.store.wait_idle().await;
         flushed
     }
 }

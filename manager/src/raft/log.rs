@@ -2,9 +2,9 @@
 //!
 //! Invariant: all changes of the log and the vote go through the store's one queue, in openraft's
 //! order. Votes, appends and truncations are reported as done only when they are on disk.
-use super::divergence::AheadCheck;
+use super::divergence::DivergenceGuard;
 use super::types::{Entry, LogId, TypeConfig, Vote, log_id, position};
-use super::wire::{entry_bytes, entry_from, vote_bytes, vote_from};
+use super::wire::{decode_entry, decode_vote, encode_entry, encode_vote};
 use crate::store::{LogRow, OnWritten, Store, StoreError};
 use futures::Stream;
 use keyhole_wire::metrics::Counter;
@@ -24,7 +24,7 @@ pub(super) const READ_BYTES: u64 = 2 << 20;
 pub struct LogStore {
     store: Arc<Store>,
     leaders: Counter,
-    check: Option<AheadCheck>,
+    check: Option<DivergenceGuard>,
 }
 
 impl LogStore {
@@ -34,7 +34,7 @@ impl LogStore {
     }
 
     /// Never removes entries that this manager has applied.
-    pub(super) fn with_check(self, check: AheadCheck) -> Self {
+    pub(super) fn with_check(self, check: DivergenceGuard) -> Self {
         Self { check: Some(check), ..self }
     }
 
@@ -46,12 +46,12 @@ impl LogStore {
 
     pub(super) fn entries(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let rows = self.store.read_log(range, limit)?;
-        rows.into_iter().map(|row| entry_from(row.position, row.data)).collect()
+        rows.into_iter().map(|row| decode_entry(row.position, row.data)).collect()
     }
 }
 
 /// Gives the store a job, and waits until the job's changes are on disk.
-pub(crate) async fn on_disk(job: impl FnOnce(OnWritten)) -> Result<(), StoreError> {
+pub(crate) async fn wait_durable(job: impl FnOnce(OnWritten)) -> Result<(), StoreError> {
     let (sender, receiver) = oneshot::channel();
     job(Box::new(move |result| drop(sender.send(result))));
     receiver.await.unwrap_or(Err(StoreError::Stopped))
@@ -80,7 +80,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.store.vote().as_deref().map(vote_from).transpose()
+        self.store.vote().as_deref().map(decode_vote).transpose()
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -132,8 +132,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if vote.committed {
             self.leaders.inc();
         }
-        let vote = vote_bytes(vote);
-        Ok(on_disk(|done| self.store.save_vote(vote, done)).await?)
+        let vote = encode_vote(vote);
+        Ok(wait_durable(|done| self.store.save_vote(vote, done)).await?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -161,7 +161,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .into_iter()
             .map(|entry| LogRow {
                 position: position(&entry.log_id),
-                data: entry_bytes(&entry).into(),
+                data: encode_entry(&entry).into(),
             })
             .collect();
         let done = Box::new(|result: Result<(), StoreError>| {
@@ -174,9 +174,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let last = last_log_id.map(|id| id.index);
         if let Some(check) = &self.check {
-            check.allow_cut(last.unwrap_or(0))?;
+            check.check_truncation(last.unwrap_or(0))?;
         }
-        Ok(on_disk(|done| self.store.truncate_after(last, done)).await?)
+        Ok(wait_durable(|done| self.store.truncate_after(last, done)).await?)
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {

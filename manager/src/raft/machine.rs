@@ -9,7 +9,7 @@ use super::generation::replace;
 use super::log::{LogStore, READ_BYTES};
 use super::outcomes::ProposalOutcomes;
 use super::shared_state::{LogEvent, LogObserver, SharedState, StateChange};
-use super::snapshot::{SnapshotBuilder, SnapshotData, meta_of};
+use super::snapshot::{SnapshotBuilder, SnapshotData, snapshot_meta};
 use super::types::{
     Entry, EntryResult, LogCommand, LogId, SnapshotMeta, StoredMembership, TypeConfig, position,
 };
@@ -38,7 +38,7 @@ const MAX_APPLY_BATCH: usize = 32;
 /// The replicated state on this manager.
 pub struct StateMachine {
     pub(super) store: Arc<Store>,
-    pub(super) live: SharedState,
+    pub(super) shared: SharedState,
     digests: RowDigests,
 }
 
@@ -66,16 +66,19 @@ impl StateMachine {
             rows.lock().push(row);
             Ok(())
         })?;
-        let mut meta = meta_of(&store.snapshot())?;
+        let mut meta = snapshot_meta(&store.snapshot())?;
         let rows = rows.into_inner();
-        let mut state = State::from_rows(index_of(&meta), rows);
+        let mut state = State::from_rows(last_index(&meta), rows);
         if let Some(last) = store.applied() {
             for_each_entry(&store, next_index(&meta)..=last, |entry| {
                 drop(apply_entry(&mut state, &mut meta, &entry))
             })?;
         }
-        let mut machine =
-            Self { store, live: SharedState::new(state, observer), digests: RowDigests::default() };
+        let mut machine = Self {
+            store,
+            shared: SharedState::new(state, observer),
+            digests: RowDigests::default(),
+        };
         machine.reset_to(meta);
         give_back_free_memory();
         Ok(machine)
@@ -85,7 +88,7 @@ impl StateMachine {
     /// audit log gets all records at once, before a subscriber or a snapshot learns of these
     /// entries.
     pub(super) fn apply_all(&mut self, entries: &[(Entry, bool)]) -> Vec<EntryResult> {
-        let mut tip = self.live.tip();
+        let mut tip = self.shared.tip();
         let mut records = Vec::new();
         let mut responses = Vec::new();
         let mut change = StateChange { only_secrets: true, ..StateChange::default() };
@@ -93,13 +96,13 @@ impl StateMachine {
             let index = entry.index();
             let envelope = command_in(entry).map(|command| &command.envelope);
             let draft =
-                envelope.and_then(|envelope| Draft::begin(&self.live.state(), index, envelope));
-            let response = self.live.change(|state| apply_entry(state, &mut tip.meta, entry));
+                envelope.and_then(|envelope| Draft::begin(&self.shared.state(), index, envelope));
+            let response = self.shared.mutate(|state| apply_entry(state, &mut tip.meta, entry));
             if let (Some(envelope), Some(draft), Some(result)) = (envelope, draft, &response) {
-                records.push(draft.finish(&self.live.state(), &envelope.command, result));
+                records.push(draft.finish(&self.shared.state(), &envelope.command, result));
             }
             if let Some(Ok(CommandEffects { rows, nodes, .. })) = &response {
-                self.digests.update(&self.live.state(), rows.iter().copied());
+                self.digests.update(&self.shared.state(), rows.iter().copied());
                 if let Some(changed) = &mut tip.changed {
                     changed.extend(rows);
                 }
@@ -113,12 +116,12 @@ impl StateMachine {
             } else {
                 change.only_secrets = false;
             }
-            self.live.digests().push(StateDigest { index, digest: self.digests.all() });
+            self.shared.digests().push(StateDigest { index, digest: self.digests.combined() });
             responses.push(response);
         }
-        self.live.observe(LogEvent::Applied(&records));
-        tip.rows = self.digests.rows();
-        change.index = index_of(&tip.meta);
+        self.shared.observe(LogEvent::Applied(&records));
+        tip.rows = self.digests.row_count();
+        change.index = last_index(&tip.meta);
         drop(tip);
         for ((entry, awaited), response) in entries.iter().zip(&responses) {
             let outcome = match (command_in(entry), response) {
@@ -127,25 +130,25 @@ impl StateMachine {
                 }
                 _ => None,
             };
-            self.live.outcomes().applied(position(&entry.log_id), outcome);
+            self.shared.outcomes().applied(position(&entry.log_id), outcome);
         }
-        self.live.announce(change);
+        self.shared.publish(change);
         responses
     }
 
     /// Applies the entries of the log up to index `last`, except those that the state already has.
     /// The caller may include uncommitted entries only if no other manager can still discard them.
     pub(super) fn replay(&mut self, last: u64) -> io::Result<()> {
-        let first = next_index(&self.live.tip().meta);
+        let first = next_index(&self.shared.tip().meta);
         for_each_entry(&self.store.clone(), first..=last, |entry| {
             drop(self.apply_all(&[(entry, false)]))
         })
     }
 
     /// What `entry` would do after all entries of the log. It is tried on a copy of the state.
-    pub(super) fn judge(&self, entry: &Entry) -> io::Result<EntryResult> {
-        let mut meta = self.live.tip().meta.clone();
-        let mut state = self.live.state().clone();
+    pub(super) fn dry_run(&self, entry: &Entry) -> io::Result<EntryResult> {
+        let mut meta = self.shared.tip().meta.clone();
+        let mut state = self.shared.state().clone();
         for_each_entry(&self.store, next_index(&meta)..=u64::MAX, |old| {
             drop(apply_entry(&mut state, &mut meta, &old))
         })?;
@@ -154,14 +157,14 @@ impl StateMachine {
 
     /// Resets the tip and the digests after the whole state was replaced.
     fn reset_to(&mut self, meta: SnapshotMeta) {
-        let mut tip = self.live.tip();
-        let state = self.live.state();
+        let mut tip = self.shared.tip();
+        let state = self.shared.state();
         self.digests = RowDigests::default();
         self.digests.update(&state, state.row_keys_after(None));
         tip.meta = meta;
-        tip.rows = self.digests.rows();
-        let digest = StateDigest { index: index_of(&tip.meta), digest: self.digests.all() };
-        *self.live.digests() = DigestHistory::beginning_with(digest);
+        tip.rows = self.digests.row_count();
+        let digest = StateDigest { index: last_index(&tip.meta), digest: self.digests.combined() };
+        *self.shared.digests() = DigestHistory::beginning_with(digest);
     }
 }
 
@@ -183,7 +186,7 @@ fn apply_entry(state: &mut State, meta: &mut SnapshotMeta, entry: &Entry) -> Ent
     None
 }
 
-pub(super) fn index_of(meta: &SnapshotMeta) -> u64 {
+pub(super) fn last_index(meta: &SnapshotMeta) -> u64 {
     meta.last_log_id.map_or(0, |id| id.index)
 }
 
@@ -213,7 +216,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let meta = self.live.tip().meta.clone();
+        let meta = self.shared.tip().meta.clone();
         Ok((meta.last_log_id, meta.last_membership))
     }
 
@@ -228,7 +231,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 .map(|(entry, responder)| ((entry, responder.is_some()), responder))
                 .unzip();
             let responses = self.apply_all(&entries);
-            self.store.save_applied(*self.live.applied().borrow());
+            self.store.save_applied(*self.shared.applied().borrow());
             if entries
                 .iter()
                 .any(|(entry, _)| (entry.index() + 1).is_multiple_of(FLUSH_APPLIED_EVERY))
@@ -249,7 +252,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let forced = force.then(|| (self.store.clone(), self.live.clone()));
+        let forced = force.then(|| (self.store.clone(), self.shared.clone()));
         Some(SnapshotBuilder { forced, ..self.get_snapshot_builder().await })
     }
 
@@ -258,25 +261,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let _scan_lock = self.live.lock_for_scan().await;
+        let _scan_lock = self.shared.lock_for_scan().await;
         let rows = snapshot.into_rows()?;
-        let from = index_of(&self.live.tip().meta) + 1;
-        let index = index_of(meta);
+        let from = last_index(&self.shared.tip().meta) + 1;
+        let index = last_index(meta);
         // The audit log learns of each change before the store does. If the manager crashes between
         // the two, the audit log may get a line twice, but no line is missing.
         if from <= index {
-            self.live.observe(LogEvent::Skipped { from, to: index });
+            self.shared.observe(LogEvent::Skipped { from, to: index });
         }
         let rows = replace(&self.store, rows, meta).await?;
-        let nodes = self.live.change(|state| {
+        let nodes = self.shared.mutate(|state| {
             let mut nodes: BTreeSet<_> = state.nodes().keys().copied().collect();
             *state = State::from_rows(index, rows);
             nodes.extend(state.nodes().keys().copied());
             nodes
         });
-        *self.live.outcomes() = ProposalOutcomes::since(index);
+        *self.shared.outcomes() = ProposalOutcomes::since(index);
         self.reset_to(meta.clone());
-        self.live.announce(StateChange {
+        self.shared.publish(StateChange {
             index,
             nodes: nodes.into(),
             callers: true,

@@ -36,7 +36,7 @@ pub async fn keep_membership(replica: RaftHandle) {
         last_seen = Some(now);
         metrics.borrow_and_update();
         applied.borrow_and_update();
-        let votes = replica.lock_votes().await;
+        let votes = replica.lock_membership().await;
         let status = replica.status();
         let step = if status.is_leader {
             replica.read(|state| state.membership_step(&members(&status)))

@@ -3,15 +3,15 @@
 //! Invariant: the new cluster's log begins with a higher term and a higher index than the old log
 //! ever had. So no old entry is used again, even if this process is killed halfway.
 use super::error::StartError;
-use super::generation::{replace, stored};
-use super::log::on_disk;
+use super::generation::{encoded_row, replace};
+use super::log::wait_durable;
 use super::machine::StateMachine;
 use super::scan::RowScan;
 use super::shared_state::LogObserver;
 use super::types::{
     Entry, LogCommand, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id, position,
 };
-use super::wire::{invalid, meta_bytes, vote_bytes, vote_from};
+use super::wire::{decode_vote, encode_meta, encode_vote, invalid};
 use crate::keys::Kek;
 use crate::store::{DraftGeneration, LogPosition, PreparedGeneration, RowLoader, Store};
 use keyhole_secmem::SecretBytes;
@@ -33,7 +33,7 @@ fn single_member_meta(at: LogPosition, member: &Member) -> io::Result<SnapshotMe
 
 /// Fills the first generation of a store with `state` at log position `at`. `member` becomes the
 /// only member of Raft, and has the secrets `local_secrets`.
-pub(crate) fn fill(
+pub(crate) fn write_first_generation(
     mut draft: DraftGeneration,
     state: &State,
     at: LogPosition,
@@ -41,10 +41,10 @@ pub(crate) fn fill(
     local_secrets: Vec<(&str, SecretBytes)>,
 ) -> io::Result<PreparedGeneration> {
     for key in state.row_keys_after(None) {
-        draft.put(stored(key, state.row(key).as_ref()))?;
+        draft.put(encoded_row(key, state.row(key).as_ref()))?;
     }
-    let vote = vote_bytes(&Vote::new(at.term, member.id));
-    Ok(draft.restored(meta_bytes(&single_member_meta(at, member)?), at, vote, local_secrets)?)
+    let vote = encode_vote(&Vote::new(at.term, member.id));
+    Ok(draft.restored(encode_meta(&single_member_meta(at, member)?), at, vote, local_secrets)?)
 }
 
 /// An existing store and its state, without Raft.
@@ -53,7 +53,7 @@ pub(crate) struct OfflineStore {
     machine: StateMachine,
     /// How many acknowledged commits the store is missing, as a copy of a running manager's folder
     /// does.
-    pub(crate) missing: u64,
+    pub(crate) missing_commits: u64,
 }
 
 impl OfflineStore {
@@ -75,7 +75,7 @@ impl OfflineStore {
         if let Some(committed) = store.committed() {
             machine.replay(committed.index)?;
         }
-        Ok(Self { store, machine, missing })
+        Ok(Self { store, machine, missing_commits: missing })
     }
 
     /// The Raft id of the manager that the store belongs to.
@@ -85,21 +85,21 @@ impl OfflineStore {
 
     /// Reads the replicated state.
     pub(crate) fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
-        f(&self.machine.live.state())
+        f(&self.machine.shared.state())
     }
 
     /// Begins a new cluster with `member` as its only member, and closes the store.
     ///
     /// All entries of the log count as committed, and are applied first. Then the command in
     /// `envelope` is applied. If this command is refused, the store does not change.
-    pub(crate) async fn begin(
+    pub(crate) async fn force_new_cluster(
         mut self,
         envelope: Envelope,
         member: &Member,
     ) -> Result<Result<(), Rejection>, StartError> {
-        let vote = self.store.vote().as_deref().map(vote_from).transpose()?;
+        let vote = self.store.vote().as_deref().map(decode_vote).transpose()?;
         let bounds = self.store.log_bounds();
-        let applied = self.machine.live.tip().meta.last_log_id.as_ref().map(position);
+        let applied = self.machine.shared.tip().meta.last_log_id.as_ref().map(position);
         let last = bounds.last.max(applied).unwrap_or_default();
         let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.term) + 1;
         let at = LogPosition { term, index: last.index + 1 };
@@ -107,16 +107,16 @@ impl OfflineStore {
         let entry = Entry { log_id: log_id(at), payload: EntryPayload::Normal(command) };
         // Check first whether the command would be refused. In that case, uncommitted entries must
         // not be applied, because other managers may still discard them.
-        if let Some(Err(refused)) = self.machine.judge(&entry)? {
+        if let Some(Err(refused)) = self.machine.dry_run(&entry)? {
             return Ok(Err(refused));
         }
         self.machine.replay(u64::MAX)?;
         // The entry is in no log, because the new cluster's log begins after it.
         self.machine.apply_all(&[(entry, false)]);
         // The next election needs a later term than `at`. By itself, this vote does no harm.
-        let vote = vote_bytes(&Vote::new(at.term, member.id));
-        on_disk(|done| self.store.save_vote(vote, done)).await?;
-        let (_, rows) = RowScan::begin(&self.machine.live).await.into_rows();
+        let vote = encode_vote(&Vote::new(at.term, member.id));
+        wait_durable(|done| self.store.save_vote(vote, done)).await?;
+        let (_, rows) = RowScan::begin(&self.machine.shared).await.into_rows();
         replace(&self.store, rows, &single_member_meta(at, member)?).await?;
         Ok(Ok(()))
     }
@@ -125,7 +125,7 @@ impl OfflineStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::wire::entry_bytes;
+    use crate::raft::wire::encode_entry;
     use crate::store::{Folder, LogRow, StoreIdentity};
     use keyhole_domain::{ClusterId, Labels, SecretId, Timestamp};
     use keyhole_state::fixture::{init_cluster, member};
@@ -159,15 +159,18 @@ mod tests {
             Store::first_draft(Folder::lock(folder).unwrap(), &identity, kek, Default::default())
                 .unwrap();
         let at = |index| LogPosition { term: 1, index };
-        fill(draft, &two_managers(), at(2), &member(1), Vec::new()).unwrap().begin_store().unwrap();
+        write_first_generation(draft, &two_managers(), at(2), &member(1), Vec::new())
+            .unwrap()
+            .install_first()
+            .unwrap();
         let store = Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
         let row = |(index, command)| {
             let command = LogCommand { envelope: Arc::new(envelope(command)), proposal: 0 };
             let entry = Entry { log_id: log_id(at(index)), payload: EntryPayload::Normal(command) };
-            LogRow { position: at(index), data: entry_bytes(&entry).into() }
+            LogRow { position: at(index), data: encode_entry(&entry).into() }
         };
         let rows = (3..).zip(tail).map(row).collect();
-        on_disk(|done| store.append(rows, done)).await.unwrap();
+        wait_durable(|done| store.append(rows, done)).await.unwrap();
     }
 
     fn open(folder: &Path, kek: &Kek) -> OfflineStore {
@@ -197,7 +200,7 @@ mod tests {
         let demotion = keyhole_state::Command::DemoteMember { id: 1, voters: [].into() };
         with_tail(folder.path(), &kek, vec![secret(), demotion]).await;
         let offline = open(folder.path(), &kek);
-        let refused = offline.begin(force_command(), &member(1)).await.unwrap();
+        let refused = offline.force_new_cluster(force_command(), &member(1)).await.unwrap();
         assert_eq!(refused, Err(Rejection::NoKeys { id: 1 }));
         let offline = open(folder.path(), &kek);
         offline.read(|state| {
@@ -214,7 +217,7 @@ mod tests {
         let kek = Kek::create(&folder.path().join("kek")).unwrap();
         with_tail(folder.path(), &kek, vec![secret()]).await;
         let offline = open(folder.path(), &kek);
-        offline.begin(force_command(), &member(1)).await.unwrap().unwrap();
+        offline.force_new_cluster(force_command(), &member(1)).await.unwrap().unwrap();
         let offline = open(folder.path(), &kek);
         offline.read(|state| {
             assert!(state.members().keys().eq(&[1]) && state.secrets().len() == 1);

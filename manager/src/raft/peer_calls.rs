@@ -72,27 +72,27 @@ impl PeerCalls {
         let leader = call.vote.leader_id.voted_for;
         let reply = self.0.raft().append_entries(call).await.map_err(stopped)?;
         let stalls = self.0.peers().stalls();
-        stalls.note_heartbeat(leader, false);
+        stalls.record_heartbeat(leader, false);
         Ok(v1::AppendReply {
             cannot_call_leader: stalls.cannot_call(leader),
-            ..codec::appended_out(reply)
+            ..codec::append_reply_out(reply)
         })
     }
 
     /// Answers a candidate that asks for this manager's vote.
     pub async fn vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
         self.check_recipient(request.to)?;
-        let call = codec::ballot_in(request).map_err(invalid)?;
+        let call = codec::vote_request_in(request).map_err(invalid)?;
         let reply = self.0.raft().vote(call).await.map_err(stopped)?;
-        Ok(codec::voted_out(&reply))
+        Ok(codec::vote_reply_out(&reply))
     }
 
     /// Says whether this manager would vote for a candidate, without giving its vote.
     pub async fn pre_vote(&self, request: v1::VoteRequest) -> Result<v1::VoteReply, Status> {
         self.check_recipient(request.to)?;
-        let call = codec::ballot_in(request).map_err(invalid)?;
+        let call = codec::vote_request_in(request).map_err(invalid)?;
         let reply = self.0.raft().pre_vote(call).await.map_err(stopped)?;
-        Ok(codec::voted_out(&reply))
+        Ok(codec::vote_reply_out(&reply))
     }
 
     /// Receives all parts of a snapshot, then installs the snapshot.
@@ -123,7 +123,7 @@ impl PeerCalls {
         self.0.stop_if_ahead(&vote, meta.last_log_id).map_err(Status::failed_precondition)?;
         // After many later entries, the leader sends a snapshot instead of the contradicting ones.
         let last = meta.last_log_id.map_or(0, |last| last.index);
-        if self.0.read(|state| state.index() < last && snapshot.lacks_reports_of(state)) {
+        if self.0.read(|state| state.index() < last && snapshot.has_older_audit_heads(state)) {
             return Err(Status::failed_precondition(self.0.stop_ahead()));
         }
         let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot };
@@ -139,7 +139,7 @@ impl PeerCalls {
     ) -> Result<v1::TransferLeaderReply, Status> {
         let call = codec::transfer_in(request).map_err(invalid)?;
         let reply = self.0.raft().handle_transfer_leader(call).await.map_err(fatal)?;
-        Ok(codec::transferred_out(reply))
+        Ok(codec::transfer_reply_out(reply))
     }
 
     /// Proposes a command that another manager has forwarded, if this manager leads in `term`.
@@ -147,7 +147,7 @@ impl PeerCalls {
     ///
     /// The caller has to check first whether the other manager may propose this command.
     pub async fn propose(&self, command: LogCommand, term: u64) -> Result<u64, Status> {
-        match self.0.propose_here(command, term).await {
+        match self.0.propose_local(command, term).await {
             Ok(committed) => Ok(committed.index),
             Err(error @ ProposeError::NotLeader { .. }) => {
                 Err(Status::failed_precondition(error.to_string()))

@@ -41,7 +41,7 @@ pub(super) fn append_in(call: v1::AppendRequest) -> io::Result<Append> {
     })
 }
 
-pub(super) fn appended_out(reply: Appended) -> v1::AppendReply {
+pub(super) fn append_reply_out(reply: Appended) -> v1::AppendReply {
     use v1::append_reply::{Outcome, PartialSuccess};
     let outcome = match reply {
         Appended::Success => Outcome::Success(true),
@@ -52,7 +52,7 @@ pub(super) fn appended_out(reply: Appended) -> v1::AppendReply {
     v1::AppendReply { outcome: Some(outcome), cannot_call_leader: false }
 }
 
-pub(super) fn appended_in(reply: v1::AppendReply) -> io::Result<Appended> {
+pub(super) fn append_reply_in(reply: v1::AppendReply) -> io::Result<Appended> {
     use v1::append_reply::Outcome;
     Ok(match reply.outcome {
         Some(Outcome::Success(_)) => Appended::Success,
@@ -65,7 +65,7 @@ pub(super) fn appended_in(reply: v1::AppendReply) -> io::Result<Appended> {
     })
 }
 
-pub(super) fn ballot_out(to: u64, call: &VoteRequest<TypeConfig>) -> v1::VoteRequest {
+pub(super) fn vote_request_out(to: u64, call: &VoteRequest<TypeConfig>) -> v1::VoteRequest {
     v1::VoteRequest {
         to,
         vote: Some(vote_out(&call.vote)),
@@ -74,13 +74,13 @@ pub(super) fn ballot_out(to: u64, call: &VoteRequest<TypeConfig>) -> v1::VoteReq
     }
 }
 
-pub(super) fn ballot_in(call: v1::VoteRequest) -> io::Result<VoteRequest<TypeConfig>> {
+pub(super) fn vote_request_in(call: v1::VoteRequest) -> io::Result<VoteRequest<TypeConfig>> {
     let mut ballot = VoteRequest::new(vote(call.vote)?, call.last.as_ref().map(log_in));
     ballot.leadership_transfer = call.leadership_transfer;
     Ok(ballot)
 }
 
-pub(super) fn voted_out(reply: &VoteResponse<TypeConfig>) -> v1::VoteReply {
+pub(super) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> v1::VoteReply {
     v1::VoteReply {
         vote: Some(vote_out(&reply.vote)),
         granted: reply.vote_granted,
@@ -88,7 +88,7 @@ pub(super) fn voted_out(reply: &VoteResponse<TypeConfig>) -> v1::VoteReply {
     }
 }
 
-pub(super) fn voted_in(reply: v1::VoteReply) -> io::Result<VoteResponse<TypeConfig>> {
+pub(super) fn vote_reply_in(reply: v1::VoteReply) -> io::Result<VoteResponse<TypeConfig>> {
     Ok(VoteResponse::new(vote(reply.vote)?, reply.last.as_ref().map(log_in), reply.granted))
 }
 
@@ -106,7 +106,7 @@ pub(super) fn transfer_in(
     Ok(TransferLeaderRequest::new(vote(call.from)?, call.to, call.last.as_ref().map(log_in)))
 }
 
-pub(super) fn transferred_out(
+pub(super) fn transfer_reply_out(
     reply: TransferLeaderResponse<TypeConfig>,
 ) -> v1::TransferLeaderReply {
     use v1::transfer_leader_reply::{LogNotFlushed, Outcome, VoteChanged};
@@ -124,7 +124,7 @@ pub(super) fn transferred_out(
     v1::TransferLeaderReply { outcome: Some(outcome) }
 }
 
-pub(super) fn transferred_in(
+pub(super) fn transfer_reply_in(
     reply: v1::TransferLeaderReply,
 ) -> io::Result<TransferLeaderResponse<TypeConfig>> {
     use v1::transfer_leader_reply::Outcome;

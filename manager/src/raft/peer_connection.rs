@@ -43,7 +43,7 @@ pub(crate) const MAX_CALL: usize = 21 << 20;
 
 /// The largest encoded command, in bytes. It leaves room for the rest of a call. Below cluster
 /// level 3, another manager may accept only calls of 16 MiB.
-pub(super) const fn max_command(level: u32) -> usize {
+pub(super) const fn max_command_bytes(level: u32) -> usize {
     if level < 3 { (16 << 20) - (4 << 10) } else { 20 << 20 }
 }
 
@@ -54,7 +54,7 @@ pub enum PeerConnectError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("the peer at {address} is {found}, not manager {wanted}")]
-    Another { address: String, found: String, wanted: String },
+    WrongPeer { address: String, found: String, wanted: String },
     #[error("cannot connect to {address}: this manager is stopping")]
     Stopping { address: String },
 }
@@ -63,7 +63,7 @@ pub enum PeerConnectError {
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("cannot connect to {address}: this manager has no certificate yet")]
-    Unready { address: String },
+    NotReady { address: String },
     /// The connection could not be made. All calls that waited for it share this error.
     #[error(transparent)]
     Connect(#[from] Arc<PeerConnectError>),
@@ -82,14 +82,14 @@ impl PeerError {
         match self {
             Self::Connect(_) | Self::TimedOut(_) => true,
             Self::Status(status) => std::error::Error::source(status).is_some(),
-            Self::Unready { .. } | Self::Content(_) => false,
+            Self::NotReady { .. } | Self::Content(_) => false,
         }
     }
 
     /// Whether the call certainly had no effect.
     pub(crate) fn not_sent(&self) -> bool {
         match self {
-            Self::Unready { .. } | Self::Connect(_) => true,
+            Self::NotReady { .. } | Self::Connect(_) => true,
             Self::Status(status) => {
                 status.code() == Code::FailedPrecondition || http2::never_sent(status)
             }
@@ -139,7 +139,7 @@ impl ExpectedPeer {
         let found = connection.manager;
         if found.role != Role::Manager || found.cluster != cluster || found.id != name {
             let found = format!("{} {} of cluster {}", found.role.word(), found.id, found.cluster);
-            return Err(PeerConnectError::Another { address, found, wanted: name });
+            return Err(PeerConnectError::WrongPeer { address, found, wanted: name });
         }
         Ok(PeerClient::new(connection.channel)
             .max_decoding_message_size(MAX_CALL)
@@ -182,7 +182,7 @@ impl PeerConnection {
 
     /// Whether a call to `address` with the certificate `identity` can use this connection. After a
     /// failed attempt to connect, the result is `false`, because a new attempt may succeed.
-    pub(super) fn leads(&self, address: &str, identity: Option<&Arc<Identity>>) -> bool {
+    pub(super) fn is_usable_for(&self, address: &str, identity: Option<&Arc<Identity>>) -> bool {
         self.address == address
             && self.identity.as_ref().map(Arc::as_ptr) == identity.map(Arc::as_ptr)
             && !matches!(*self.connected.borrow(), Some(Err(_)))
@@ -190,7 +190,7 @@ impl PeerConnection {
 
     /// Makes a call as soon as there is a connection. `limit` is the timeout of the call. This
     /// future starts together with the call, and returns how long it has waited.
-    pub(super) async fn ask<R, F>(
+    pub(super) async fn call<R, F>(
         &self,
         limit: impl Future<Output = Duration>,
         call: impl FnOnce(PeerClient<Channel>) -> F,

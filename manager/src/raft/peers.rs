@@ -13,8 +13,8 @@ use super::peer_codec as codec;
 use super::peer_connection::{ExpectedPeer, PeerConnection, PeerDialer, PeerError};
 use super::shared_state::SharedState;
 use super::snapshot::SnapshotData;
-use super::stalls::{Stalls, Work};
-use super::timeouts::{after, carrying, watched};
+use super::stalls::{CallKind, Stalls};
+use super::timeouts::{expire_after, scaled_timeout, with_stall_timeout};
 use super::types::{LogCommand, Peer, TypeConfig, Vote};
 use super::wire::{vote_in, vote_out};
 use crate::codec::encode_envelope;
@@ -54,7 +54,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a request for the read index. The leader needs one round of heartbeats to answer it.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of [`Peers::ask`]. The slowest of these calls is a transfer of leadership, which may
+/// Timeout of [`Peers::request`]. The slowest of these calls is a transfer of leadership, which may
 /// take 3 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a manager may search its audit log.
@@ -103,7 +103,7 @@ struct PeerAcknowledgement {
     term: u64,
     index: u64,
     /// Whether the member is missing entries that it had acknowledged before.
-    went_back: bool,
+    log_reverted: bool,
 }
 
 impl PeerAcknowledgement {
@@ -114,11 +114,11 @@ impl PeerAcknowledgement {
             *self = Self { term, ..Self::default() };
         }
         match at {
-            // An old refusal that arrived late may have set `went_back` by mistake. This answer
+            // An old refusal that arrived late may have set `members_with_reverted_logs` by mistake. This answer
             // corrects the mistake.
-            Ok(index) if index >= self.index => (self.index, self.went_back) = (index, false),
+            Ok(index) if index >= self.index => (self.index, self.log_reverted) = (index, false),
             Ok(_) => {}
-            Err(index) => self.went_back |= index <= self.index,
+            Err(index) => self.log_reverted |= index <= self.index,
         }
     }
 }
@@ -126,16 +126,16 @@ impl PeerAcknowledgement {
 /// What is needed to make connections.
 struct Dialer {
     cluster: ClusterId,
-    live: SharedState,
+    shared: SharedState,
     dial: Arc<dyn PeerDialer>,
 }
 
 impl Peers {
     /// Allows calls from now on. `dial` makes the connections.
-    pub(super) fn open(&self, cluster: ClusterId, live: SharedState, dial: Arc<dyn PeerDialer>) {
+    pub(super) fn open(&self, cluster: ClusterId, shared: SharedState, dial: Arc<dyn PeerDialer>) {
         // `set` fails only if `open` was called before. That call had the same arguments, so the
         // error does not matter.
-        let _ = self.inner.dialer.set(Dialer { cluster, live, dial });
+        let _ = self.inner.dialer.set(Dialer { cluster, shared, dial });
     }
 
     /// The reason why this manager was removed from the cluster. It is `None` until another manager
@@ -165,11 +165,11 @@ impl Peers {
     ///
     /// Raft sends such members no more entries, because they may also have lost votes that they
     /// gave.
-    pub(super) fn went_back(&self) -> Vec<u64> {
+    pub(super) fn members_with_reverted_logs(&self) -> Vec<u64> {
         let acknowledged = self.inner.acknowledged.lock();
         acknowledged
             .iter()
-            .filter(|(_, reported)| reported.went_back)
+            .filter(|(_, reported)| reported.log_reverted)
             .map(|(member, _)| *member)
             .collect()
     }
@@ -177,7 +177,7 @@ impl Peers {
     /// The managers that do not answer Raft's calls now, by Raft id.
     #[must_use]
     pub fn failures(&self) -> BTreeMap<u64, PeerFailure> {
-        self.inner.failures.all()
+        self.inner.failures.current()
     }
 
     pub(super) fn stalls(&self) -> &Stalls {
@@ -198,12 +198,12 @@ impl Peers {
     ) -> Result<v1::ProposeReply, PeerError> {
         let envelope = Some(encode_envelope(&command.envelope));
         let request = v1::ProposeRequest { envelope, proposal: command.proposal, term };
-        let limit = after(carrying(PROPOSE_TIMEOUT, request.encoded_len()));
+        let limit = expire_after(scaled_timeout(PROPOSE_TIMEOUT, request.encoded_len()));
         let call = |mut client: PeerClient<Channel>| async move { client.propose(request).await };
         let began = Instant::now();
         let answer = self.call(leader, peer, Lane::Log, limit, call).await;
         let was_answered = !answer.as_ref().is_err_and(PeerError::is_unanswered);
-        self.stalls().note(leader, Work::Forward, began, was_answered);
+        self.stalls().record_call(leader, CallKind::Forward, began, was_answered);
         answer
     }
 
@@ -213,13 +213,16 @@ impl Peers {
         let call = |mut client: PeerClient<Channel>| async move {
             client.read_index(v1::ReadIndexRequest {}).await
         };
-        Ok(self.call(leader, peer, Lane::Heartbeat, after(READ_INDEX_TIMEOUT), call).await?.index)
+        Ok(self
+            .call(leader, peer, Lane::Heartbeat, expire_after(READ_INDEX_TIMEOUT), call)
+            .await?
+            .index)
     }
 
     /// Makes a call that is not one of Raft's own calls. If the cached connection turns out to be
     /// dead, tries once more. The error is the other manager's status, or `Unavailable` without an
     /// answer.
-    pub(crate) async fn ask<R, F>(
+    pub(crate) async fn request<R, F>(
         &self,
         member: u64,
         peer: &Peer,
@@ -232,7 +235,7 @@ impl Peers {
         let mut may_retry = true;
         loop {
             let connection = self.connection(member, peer, Lane::Heartbeat).map_err(unavailable)?;
-            let answer = connection.ask(after(REQUEST_TIMEOUT), &call).await;
+            let answer = connection.call(expire_after(REQUEST_TIMEOUT), &call).await;
             self.drop_if_dead(&connection, &answer);
             match answer {
                 Err(PeerError::Status(status))
@@ -244,7 +247,7 @@ impl Peers {
     }
 
     /// Lets another manager search its audit log. The answer is large and may take long.
-    pub(crate) async fn ask_audit(
+    pub(crate) async fn query_audit(
         &self,
         member: u64,
         peer: &Peer,
@@ -259,9 +262,9 @@ impl Peers {
                 })
                 .await
         };
-        self.ask(member, peer, probe).await?;
+        self.request(member, peer, probe).await?;
         let ask = |mut client: PeerClient<Channel>| async move { client.ask_audit(question).await };
-        match self.call(member, peer, Lane::Snapshot, after(AUDIT_TIMEOUT), ask).await {
+        match self.call(member, peer, Lane::Snapshot, expire_after(AUDIT_TIMEOUT), ask).await {
             Err(PeerError::Status(status)) => Err(status),
             answer => answer.map_err(|error| Status::unavailable(error.to_string())),
         }
@@ -279,7 +282,7 @@ impl Peers {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let connection = self.connection(member, peer, lane)?;
-        let answer = connection.ask(limit, call).await;
+        let answer = connection.call(limit, call).await;
         self.drop_if_dead(&connection, &answer);
         answer
     }
@@ -291,17 +294,17 @@ impl Peers {
         peer: &Peer,
         lane: Lane,
     ) -> Result<Arc<PeerConnection>, PeerError> {
-        let Some(Dialer { cluster, live, dial }) = self.inner.dialer.get() else {
-            return Err(PeerError::Unready { address: peer.address.clone() });
+        let Some(Dialer { cluster, shared, dial }) = self.inner.dialer.get() else {
+            return Err(PeerError::NotReady { address: peer.address.clone() });
         };
         // Prefer the address in the replicated state, because it is current. `peer` may still have
         // the address with which the manager joined.
-        let known = live.state().members().get(&member).map(|member| member.address.clone());
+        let known = shared.state().members().get(&member).map(|member| member.address.clone());
         let address = known.unwrap_or_else(|| peer.address.clone());
         let mut connections = self.inner.connections.lock();
         let cached = connections.get(&(member, lane));
         if let Some(connection) =
-            cached.filter(|connection| connection.leads(&address, dial.identity().as_ref()))
+            cached.filter(|connection| connection.is_usable_for(&address, dial.identity().as_ref()))
         {
             return Ok(connection.clone());
         }
@@ -309,7 +312,8 @@ impl Peers {
         // The callers may have given up before the attempt ends, so they cannot record its result.
         let stalls = self.stalls().clone();
         let began = Instant::now();
-        let on_result = move |is_connected| stalls.note(member, Work::Connect, began, is_connected);
+        let on_result =
+            move |is_connected| stalls.record_call(member, CallKind::Connect, began, is_connected);
         let connection = Arc::new(PeerConnection::open(dial.clone(), callee, on_result));
         connections.insert((member, lane), connection.clone());
         Ok(connection)
@@ -319,7 +323,7 @@ impl Peers {
     /// A single timeout does not prove that the connection is dead.
     ///
     /// If `answer` says that this manager was removed from the cluster, the reason is kept for
-    /// [`Self::removed`].
+    /// [`Self::removed_status`].
     fn drop_if_dead<R>(&self, connection: &Arc<PeerConnection>, answer: &Result<R, PeerError>) {
         let is_dead = match answer {
             Ok(_) => false,
@@ -345,7 +349,7 @@ impl Peers {
 const REMOVED: &[u8] = b"removed";
 
 /// The status that refuses a manager forever, because it was removed from the cluster.
-pub(crate) fn removed(reason: String) -> Status {
+pub(crate) fn removed_status(reason: String) -> Status {
     Status::with_details(Code::PermissionDenied, reason, Bytes::from_static(REMOVED))
 }
 
@@ -390,7 +394,7 @@ impl RaftPeer {
         &self,
         parts: impl Stream<Item = v1::SnapshotPart> + Send + 'static,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (parts, stalled) = watched(parts);
+        let (parts, stalled) = with_stall_timeout(parts);
         let call =
             |mut client: PeerClient<Channel>| async move { client.install_snapshot(parts).await };
         let decode = |reply: v1::SnapshotReply| {
@@ -399,7 +403,7 @@ impl RaftPeer {
         };
         let began = Instant::now();
         let installed = self.call((self.lane, stalled), call, decode).await;
-        self.peers.stalls().note(self.target, Work::Replicate, began, installed.is_ok());
+        self.peers.stalls().record_call(self.target, CallKind::Replicate, began, installed.is_ok());
         installed
     }
 
@@ -416,7 +420,7 @@ impl RaftPeer {
         let decoded = answer.and_then(|answer| Ok(decode(answer)?));
         // Calls with log entries may also fail because the other manager's disk is slow.
         if lane == Lane::Heartbeat {
-            self.peers.inner.failures.note(self.target, &self.node.address, &decoded);
+            self.peers.inner.failures.record(self.target, &self.node.address, &decoded);
         }
         decoded.map_err(|error| {
             tracing::debug!(member = self.target, address = %self.node.address, %error, "not reached");
@@ -444,18 +448,18 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let within = if request.entries.is_empty() {
             option.soft_ttl()
         } else {
-            carrying(APPEND_TIMEOUT, request.encoded_len())
+            scaled_timeout(APPEND_TIMEOUT, request.encoded_len())
         };
         let call = |mut client: PeerClient<Channel>| async move { client.append(request).await };
         let decode = |reply: v1::AppendReply| {
-            self.peers.stalls().note_heartbeat(self.target, reply.cannot_call_leader);
-            codec::appended_in(reply)
+            self.peers.stalls().record_heartbeat(self.target, reply.cannot_call_leader);
+            codec::append_reply_in(reply)
         };
         let began = Instant::now();
-        let reply = self.call((self.lane, after(within)), call, decode).await;
+        let reply = self.call((self.lane, expire_after(within)), call, decode).await;
         // An empty call that succeeds says nothing about large ones.
         if self.lane == Lane::Log && (has_entries || reply.is_err()) {
-            self.peers.stalls().note(self.target, Work::Replicate, began, reply.is_ok());
+            self.peers.stalls().record_call(self.target, CallKind::Replicate, began, reply.is_ok());
         }
         let reply = reply?;
         let at = match &reply {
@@ -482,9 +486,10 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = codec::ballot_out(self.target, &rpc);
+        let request = codec::vote_request_out(self.target, &rpc);
         let call = |mut client: PeerClient<Channel>| async move { client.vote(request).await };
-        self.call((Lane::Heartbeat, after(option.soft_ttl())), call, codec::voted_in).await
+        self.call((Lane::Heartbeat, expire_after(option.soft_ttl())), call, codec::vote_reply_in)
+            .await
     }
 
     async fn pre_vote(
@@ -492,10 +497,10 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let request = codec::ballot_out(self.target, &rpc);
+        let request = codec::vote_request_out(self.target, &rpc);
         let call = |mut client: PeerClient<Channel>| async move { client.pre_vote(request).await };
-        let limit = after(option.soft_ttl());
-        let reply = self.call((Lane::Heartbeat, limit), call, codec::voted_in).await?;
+        let limit = expire_after(option.soft_ttl());
+        let reply = self.call((Lane::Heartbeat, limit), call, codec::vote_reply_in).await?;
         self.peers.record_leader(&reply.vote);
         Ok(reply)
     }
@@ -508,7 +513,12 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let request = codec::transfer_out(&request);
         let call =
             |mut client: PeerClient<Channel>| async move { client.transfer_leader(request).await };
-        self.call((Lane::Heartbeat, after(option.soft_ttl())), call, codec::transferred_in).await
+        self.call(
+            (Lane::Heartbeat, expire_after(option.soft_ttl())),
+            call,
+            codec::transfer_reply_in,
+        )
+        .await
     }
 
     async fn full_snapshot(

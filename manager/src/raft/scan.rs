@@ -17,16 +17,16 @@ pub(super) struct ScannedRow {
     pub(super) key: RowKey,
     pub(super) row: Option<Row>,
     /// Whether the scan may have returned this key before.
-    pub(super) again: bool,
+    pub(super) is_repeat: bool,
 }
 
 /// An iterator over the rows. It blocks, so it must not run in an async task.
 pub(super) struct RowScan {
-    live: SharedState,
+    shared: SharedState,
     keys: std::vec::IntoIter<RowKey>,
     after: Option<RowKey>,
     /// How many rows the last round had to read again. `None` in the first round.
-    again: Option<usize>,
+    last_reread: Option<usize>,
     final_round: Option<std::vec::IntoIter<ScannedRow>>,
     /// The log position of the rows. Valid once the scan has finished.
     pub(super) meta: SnapshotMeta,
@@ -35,14 +35,14 @@ pub(super) struct RowScan {
 
 impl RowScan {
     /// Waits until no other scan runs.
-    pub(super) async fn begin(live: &SharedState) -> Self {
-        let _scan_lock = live.lock_for_scan().await;
-        live.tip().changed = Some(BTreeSet::new());
+    pub(super) async fn begin(shared: &SharedState) -> Self {
+        let _scan_lock = shared.lock_for_scan().await;
+        shared.tip().changed = Some(BTreeSet::new());
         Self {
-            live: live.clone(),
+            shared: shared.clone(),
             keys: Default::default(),
             after: None,
-            again: None,
+            last_reread: None,
             final_round: None,
             meta: Default::default(),
             _scan_lock,
@@ -51,10 +51,10 @@ impl RowScan {
 
     /// All rows, each once. They share their values with the state.
     pub(super) fn into_rows(mut self) -> (SnapshotMeta, Vec<Row>) {
-        let mut rows = Vec::with_capacity(self.live.tip().rows + BATCH_ROWS);
+        let mut rows = Vec::with_capacity(self.shared.tip().rows + BATCH_ROWS);
         let mut changed = std::collections::BTreeMap::new();
-        for ScannedRow { key, row, again } in &mut self {
-            if again { drop(changed.insert(key, row)) } else { rows.extend(row) }
+        for ScannedRow { key, row, is_repeat } in &mut self {
+            if is_repeat { drop(changed.insert(key, row)) } else { rows.extend(row) }
         }
         rows.retain(|row| !changed.contains_key(&row.key()));
         rows.extend(changed.into_values().flatten());
@@ -62,15 +62,15 @@ impl RowScan {
     }
 
     fn read(&self, key: RowKey) -> ScannedRow {
-        ScannedRow { key, row: self.live.state().row(key), again: self.again.is_some() }
+        ScannedRow { key, row: self.shared.state().row(key), is_repeat: self.last_reread.is_some() }
     }
 
     fn next_round(&mut self) {
-        let mut tip = self.live.tip();
+        let mut tip = self.shared.tip();
         let changed = Vec::from_iter(tip.changed.take().unwrap_or_default());
         // If rows change faster than they are read, the changes have to wait once.
         let is_converging =
-            self.again.replace(changed.len()).is_none_or(|before| changed.len() < before);
+            self.last_reread.replace(changed.len()).is_none_or(|before| changed.len() < before);
         if is_converging && changed.len() > BATCH_ROWS {
             tip.changed = Some(BTreeSet::new());
             self.keys = changed.into_iter();
@@ -87,8 +87,8 @@ impl Iterator for RowScan {
 
     fn next(&mut self) -> Option<ScannedRow> {
         while self.final_round.is_none() {
-            if self.again.is_none() && self.keys.len() == 0 {
-                let state = self.live.state();
+            if self.last_reread.is_none() && self.keys.len() == 0 {
+                let state = self.shared.state();
                 self.keys =
                     Vec::from_iter(state.row_keys_after(self.after).take(BATCH_ROWS)).into_iter();
             }
@@ -104,6 +104,6 @@ impl Iterator for RowScan {
 
 impl Drop for RowScan {
     fn drop(&mut self) {
-        self.live.tip().changed = None;
+        self.shared.tip().changed = None;
     }
 }

@@ -127,7 +127,7 @@ impl SharedState {
         self.inner.outcomes.lock()
     }
 
-    pub(super) fn change<R>(&self, work: impl FnOnce(&mut State) -> R) -> R {
+    pub(super) fn mutate<R>(&self, work: impl FnOnce(&mut State) -> R) -> R {
         work(&mut self.inner.state.write())
     }
 
@@ -140,7 +140,7 @@ impl SharedState {
         self.inner.digests.lock()
     }
 
-    pub(super) fn announce(&self, change: StateChange) {
+    pub(super) fn publish(&self, change: StateChange) {
         self.inner.applied.send_replace(change.index);
         // An error only means that there are no subscribers.
         let _ = self.inner.changes.send(change);

@@ -6,7 +6,7 @@
 use super::generation::renew;
 use super::shared_state::SharedState;
 use super::types::{SnapshotMeta, TypeConfig};
-use super::wire::{header_in, header_out, invalid, meta_from};
+use super::wire::{decode_meta, header_in, header_out, invalid};
 use crate::codec::{decode_row, encode_row};
 use crate::store::{Snapshot, Store};
 use keyhole_proto::v1;
@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The content of a snapshot.
 pub enum SnapshotData {
     /// The rows are in this manager's own store.
-    Own(Arc<Snapshot>),
+    Stored(Arc<Snapshot>),
     /// The rows are in memory, for example because another manager has sent them.
     Rows(Vec<Row>),
 }
@@ -39,7 +39,7 @@ impl SnapshotData {
         use v1::snapshot_chunk::Chunk;
         let chunk = |chunk| v1::SnapshotChunk { chunk: Some(chunk) };
         let mut count = 0;
-        self.rows(&mut |_| {
+        self.for_each_row(&mut |_| {
             count += 1;
             true
         })?;
@@ -49,7 +49,7 @@ impl SnapshotData {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut open = true;
-        self.rows(&mut |row| {
+        self.for_each_row(&mut |row| {
             bytes += row.encoded_len();
             batch.push(row);
             if bytes >= CHUNK_BYTES {
@@ -67,19 +67,19 @@ impl SnapshotData {
 
     /// Passes each row to `visit`, in no particular order, until `visit` returns `false`. This
     /// function blocks, so it must not run in an async task.
-    pub(crate) fn rows(&self, visit: &mut dyn FnMut(v1::Row) -> bool) -> io::Result<()> {
+    pub(crate) fn for_each_row(&self, visit: &mut dyn FnMut(v1::Row) -> bool) -> io::Result<()> {
         match self {
             Self::Rows(rows) => {
                 let _ = rows.iter().map(encode_row).all(visit);
                 Ok(())
             }
-            Self::Own(file) => Ok(file.for_each(|_, value| Ok(visit(v1::Row::decode(value)?)))?),
+            Self::Stored(file) => Ok(file.for_each(|_, value| Ok(visit(v1::Row::decode(value)?)))?),
         }
     }
 
     /// Whether this snapshot cannot be a successor of `state`. Each manager periodically commits the
     /// head of its audit log, whose sequence number only grows.
-    pub(super) fn lacks_reports_of(&self, state: &State) -> bool {
+    pub(super) fn has_older_audit_heads(&self, state: &State) -> bool {
         let Self::Rows(rows) = self else { return false };
         let Some(Row::Cluster(cluster)) = rows.iter().find(|row| row.key() == RowKey::Cluster)
         else {
@@ -97,7 +97,7 @@ impl SnapshotData {
         let mut rows = Vec::new();
         match self {
             Self::Rows(all) => rows = all,
-            Self::Own(file) => file.for_each(|_, value| {
+            Self::Stored(file) => file.for_each(|_, value| {
                 rows.push(decode_state_row(v1::Row::decode(value)?)?);
                 Ok(true)
             })?,
@@ -156,16 +156,16 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        if let Some((store, live)) = &self.forced {
-            renew(store, live, None, u64::MAX, |_, _| ()).await?;
+        if let Some((store, shared)) = &self.forced {
+            renew(store, shared, None, u64::MAX, |_, _| ()).await?;
             self.file = store.snapshot();
         }
-        let meta = meta_of(&self.file)?;
-        let snapshot = SnapshotData::Own(self.file.clone());
+        let meta = snapshot_meta(&self.file)?;
+        let snapshot = SnapshotData::Stored(self.file.clone());
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot })
     }
 }
 
-pub(super) fn meta_of(file: &Snapshot) -> io::Result<SnapshotMeta> {
-    Ok(file.applied().map(meta_from).transpose()?.unwrap_or_default())
+pub(super) fn snapshot_meta(file: &Snapshot) -> io::Result<SnapshotMeta> {
+    Ok(file.applied().map(decode_meta).transpose()?.unwrap_or_default())
 }

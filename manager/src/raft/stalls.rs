@@ -20,7 +20,7 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a call to another manager is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Work {
+pub(super) enum CallKind {
     Replicate,
     Forward,
     Connect,
@@ -34,7 +34,7 @@ struct Link {
     /// Heartbeats have flowed without a gap from `since` until `last_heartbeat`.
     since: Instant,
     last_heartbeat: Instant,
-    failures: BTreeMap<Work, Failures>,
+    failures: BTreeMap<CallKind, Failures>,
     /// What the follower has said in its last answer.
     cannot_call_leader: bool,
 }
@@ -49,7 +49,7 @@ struct Failures {
 
 impl Stalls {
     /// Records a heartbeat that `member` has sent or answered.
-    pub(super) fn note_heartbeat(&self, member: u64, cannot_call_leader: bool) {
+    pub(super) fn record_heartbeat(&self, member: u64, cannot_call_leader: bool) {
         let now = Instant::now();
         let new = || Link {
             since: now,
@@ -67,7 +67,13 @@ impl Stalls {
     }
 
     /// Records the result of a call. Any answer shows that the link works, even a refusal.
-    pub(super) fn note(&self, member: u64, kind: Work, began: Instant, was_answered: bool) {
+    pub(super) fn record_call(
+        &self,
+        member: u64,
+        kind: CallKind,
+        began: Instant,
+        was_answered: bool,
+    ) {
         if !was_answered {
             self.record_failure(member, kind, began);
         } else if let Some(link) = self.0.lock().get_mut(&member) {
@@ -75,7 +81,7 @@ impl Stalls {
         }
     }
 
-    fn record_failure(&self, member: u64, kind: Work, began: Instant) {
+    fn record_failure(&self, member: u64, kind: CallKind, began: Instant) {
         let mut links = self.0.lock();
         let Some(link) = links.get_mut(&member).filter(|link| link.since <= began) else { return };
         let now = Instant::now();
@@ -92,18 +98,17 @@ impl Stalls {
 
     /// On a follower: whether its calls to the leader keep failing.
     pub(super) fn cannot_call(&self, leader: u64) -> bool {
-        self.0
-            .lock()
-            .get(&leader)
-            .is_some_and(|link| link.is_stalled(Work::Forward) || link.is_stalled(Work::Connect))
+        self.0.lock().get(&leader).is_some_and(|link| {
+            link.is_stalled(CallKind::Forward) || link.is_stalled(CallKind::Connect)
+        })
     }
 
     /// On the leader: why a follower is stalled. `is_behind` says whether there is anything to send
     /// to it.
-    pub(super) fn of_follower(&self, member: u64, is_behind: bool) -> Option<Stall> {
+    pub(super) fn follower_stall(&self, member: u64, is_behind: bool) -> Option<Stall> {
         let links = self.0.lock();
         let link = links.get(&member).filter(|link| link.has_heartbeats())?;
-        if is_behind && link.is_stalled(Work::Replicate) {
+        if is_behind && link.is_stalled(CallKind::Replicate) {
             return Some(Stall::TakesNoEntries);
         }
         link.cannot_call_leader.then_some(Stall::CannotCallLeader)
@@ -115,7 +120,7 @@ impl Link {
         self.last_heartbeat.elapsed() < REACH_TIMEOUT
     }
 
-    fn is_stalled(&self, kind: Work) -> bool {
+    fn is_stalled(&self, kind: CallKind) -> bool {
         self.failures.get(&kind).is_some_and(|failures| {
             failures.is_repeated
                 && failures.last_ended - failures.first_began >= STALL_TIMEOUT
@@ -132,26 +137,26 @@ mod tests {
 
     /// A call that fails after so many seconds, while heartbeats flow.
     async fn fail_after(stalls: &Stalls, seconds: u64) {
-        stalls.note_heartbeat(2, false);
+        stalls.record_heartbeat(2, false);
         let began = Instant::now();
         for _ in 0..seconds {
             advance(Duration::from_secs(1)).await;
-            stalls.note_heartbeat(2, false);
+            stalls.record_heartbeat(2, false);
         }
-        stalls.record_failure(2, Work::Replicate, began);
+        stalls.record_failure(2, CallKind::Replicate, began);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_repeated_failures_without_a_success_are_a_stall() {
         let stalls = Stalls::default();
         fail_after(&stalls, 60).await;
-        assert_eq!(stalls.of_follower(2, true), None);
-        stalls.note(2, Work::Replicate, Instant::now(), true);
+        assert_eq!(stalls.follower_stall(2, true), None);
+        stalls.record_call(2, CallKind::Replicate, Instant::now(), true);
         fail_after(&stalls, 3).await;
-        assert_eq!(stalls.of_follower(2, true), None);
+        assert_eq!(stalls.follower_stall(2, true), None);
         fail_after(&stalls, 3).await;
-        assert_eq!(stalls.of_follower(2, true), Some(Stall::TakesNoEntries));
-        assert_eq!(stalls.of_follower(2, false), None);
+        assert_eq!(stalls.follower_stall(2, true), Some(Stall::TakesNoEntries));
+        assert_eq!(stalls.follower_stall(2, false), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -160,7 +165,7 @@ mod tests {
         fail_after(&stalls, 3).await;
         fail_after(&stalls, 3).await;
         advance(REACH_TIMEOUT).await;
-        stalls.note_heartbeat(2, false);
-        assert_eq!(stalls.of_follower(2, true), None);
+        stalls.record_heartbeat(2, false);
+        assert_eq!(stalls.follower_stall(2, true), None);
     }
 }

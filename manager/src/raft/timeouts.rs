@@ -19,12 +19,12 @@ const MIN_BANDWIDTH: usize = 256 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit of a call that sends this many bytes. `base` is the limit of an empty call.
-pub(super) fn carrying(base: Duration, bytes: usize) -> Duration {
+pub(super) fn scaled_timeout(base: Duration, bytes: usize) -> Duration {
     base + Duration::from_secs(bytes.div_ceil(MIN_BANDWIDTH) as u64)
 }
 
 /// Waits for the time `within`, then returns `within`.
-pub(super) async fn after(within: Duration) -> Duration {
+pub(super) async fn expire_after(within: Duration) -> Duration {
     sleep(within).await;
     within
 }
@@ -47,13 +47,13 @@ impl SnapshotProgress {
     /// How long the transfer may be idle. After the last chunk, the peer has to install the snapshot,
     /// so the limit then grows with its size.
     fn idle_limit(&self) -> Duration {
-        carrying(STALL_TIMEOUT, if self.is_complete { self.bytes } else { 0 })
+        scaled_timeout(STALL_TIMEOUT, if self.is_complete { self.bytes } else { 0 })
     }
 }
 
 /// Wraps a snapshot's chunks. The returned future resolves when the connection stops consuming them
 /// or, after the last chunk, when the reply takes too long.
-pub(super) fn watched<P: Message>(
+pub(super) fn with_stall_timeout<P: Message>(
     chunks: impl Stream<Item = P>,
 ) -> (impl Stream<Item = P>, impl Future<Output = Duration>) {
     let progress = Arc::new(watch::Sender::new(SnapshotProgress::default()));
@@ -88,14 +88,15 @@ mod tests {
     #[test]
     fn the_timeout_grows_with_the_size_of_the_call() {
         let base = Duration::from_secs(2);
-        assert_eq!(carrying(base, 0), base);
-        assert_eq!(carrying(base, 1), Duration::from_secs(3));
-        assert_eq!(carrying(base, 16 << 20), Duration::from_secs(66));
+        assert_eq!(scaled_timeout(base, 0), base);
+        assert_eq!(scaled_timeout(base, 1), Duration::from_secs(3));
+        assert_eq!(scaled_timeout(base, 16 << 20), Duration::from_secs(66));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_progressing_snapshot_never_times_out() {
-        let (chunks, stalled) = watched(chunks(100, STALL_TIMEOUT - Duration::from_secs(1)));
+        let (chunks, stalled) =
+            with_stall_timeout(chunks(100, STALL_TIMEOUT - Duration::from_secs(1)));
         tokio::select! {
             count = chunks.count() => assert_eq!(count, 100),
             idle = stalled => panic!("given up after {idle:?}"),
@@ -106,7 +107,7 @@ mod tests {
     async fn a_stalled_snapshot_times_out() {
         let began = Instant::now();
         let some = chunks(3, Duration::from_secs(1)).chain(stream::pending());
-        let (chunks, stalled) = watched(some);
+        let (chunks, stalled) = with_stall_timeout(some);
         tokio::select! {
             count = chunks.count() => panic!("all {count} parts"),
             idle = stalled => assert_eq!(idle, STALL_TIMEOUT),
@@ -116,7 +117,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_install_timeout_grows_with_the_snapshot() {
-        let (chunks, stalled) = watched(chunks(8, Duration::ZERO));
+        let (chunks, stalled) = with_stall_timeout(chunks(8, Duration::ZERO));
         assert_eq!(chunks.count().await, 8);
         // An encoded chunk is slightly larger than 1 MiB. So eight chunks get one second more than 8
         // MiB would get.

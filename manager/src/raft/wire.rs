@@ -58,12 +58,12 @@ pub(super) fn entry_in(entry: v1::LogEntry) -> io::Result<Entry> {
     Ok(Entry { log_id, payload })
 }
 
-pub(crate) fn entry_bytes(entry: &Entry) -> Vec<u8> {
+pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
     entry_out(entry).encode_to_vec()
 }
 
 /// Decodes the entry in `bytes`, and checks that it belongs to the position `at`.
-pub(crate) fn entry_from(at: LogPosition, bytes: bytes::Bytes) -> io::Result<Entry> {
+pub(crate) fn decode_entry(at: LogPosition, bytes: bytes::Bytes) -> io::Result<Entry> {
     let entry_error =
         |reason: &dyn std::fmt::Display| invalid(format!("log entry {}: {reason}", at.index));
     // Decoding a slice copies the fields. Otherwise, the state could keep a whole frame of the log.
@@ -107,11 +107,11 @@ pub(super) fn vote_in(vote: v1::Vote) -> io::Result<Vote> {
     })
 }
 
-pub(crate) fn vote_bytes(vote: &Vote) -> Vec<u8> {
+pub(crate) fn encode_vote(vote: &Vote) -> Vec<u8> {
     vote_out(vote).encode_to_vec()
 }
 
-pub(crate) fn vote_from(bytes: &[u8]) -> io::Result<Vote> {
+pub(crate) fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     vote_in(v1::Vote::decode(bytes).map_err(|e| invalid(format!("vote: {e}")))?)
 }
 
@@ -143,17 +143,17 @@ pub(crate) fn header_in(header: v1::SnapshotHeader) -> io::Result<SnapshotMeta> 
     })
 }
 
-pub(crate) fn meta_bytes(meta: &SnapshotMeta) -> Vec<u8> {
+pub(crate) fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
     header_out(meta, 0).encode_to_vec()
 }
 
-pub(crate) fn meta_from(bytes: &[u8]) -> io::Result<SnapshotMeta> {
+pub(crate) fn decode_meta(bytes: &[u8]) -> io::Result<SnapshotMeta> {
     let header = v1::SnapshotHeader::decode(bytes).map_err(|e| invalid(format!("applied: {e}")))?;
     header_in(header)
 }
 
 /// The key under which a row of the state is stored.
-pub(crate) fn row_key_bytes(key: &RowKey) -> Vec<u8> {
+pub(crate) fn encode_row_key(key: &RowKey) -> Vec<u8> {
     match key {
         RowKey::Cluster => "cluster".to_owned(),
         RowKey::Member(id) => format!("member/{id}"),
@@ -239,7 +239,7 @@ mod tests {
         prost::encoding::bytes::encode(77, &b"new".to_vec(), &mut unknown_payload);
         let mut row = Vec::new();
         prost::encoding::string::encode(88, &"new".to_owned(), &mut row);
-        let message = |bytes: Vec<u8>| entry_from(at, bytes.into()).unwrap_err().to_string();
+        let message = |bytes: Vec<u8>| decode_entry(at, bytes.into()).unwrap_err().to_string();
         for (message, location, kind) in [
             (message(unknown_command), "log entry 7: field command:", "kind 99"),
             (message(unknown_payload), "log entry 7: field payload:", "kind 77"),
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn votes_entries_and_headers_round_trip() {
         for vote in [Vote::new(3, 2), Vote::new_committed(4, 1)] {
-            assert_eq!(vote_from(&vote_bytes(&vote)).unwrap(), vote);
+            assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
         }
         let at = LogPosition { term: 3, index: 9 };
         let actor = Actor::Manager(2);
@@ -262,9 +262,9 @@ mod tests {
         let command = EntryPayload::Normal(LogCommand { envelope, proposal: u64::MAX });
         for payload in [EntryPayload::Blank, command, EntryPayload::Membership(membership())] {
             let entry = Entry { log_id: log_id(at), payload };
-            assert_eq!(entry_from(at, entry_bytes(&entry).into()).unwrap(), entry);
+            assert_eq!(decode_entry(at, encode_entry(&entry).into()).unwrap(), entry);
             let elsewhere = LogPosition { term: 3, index: 8 };
-            assert!(entry_from(elsewhere, entry_bytes(&entry).into()).is_err());
+            assert!(decode_entry(elsewhere, encode_entry(&entry).into()).is_err());
         }
         for meta in [
             SnapshotMeta::default(),
@@ -273,7 +273,7 @@ mod tests {
                 last_membership: StoredMembership::new(Some(log_id(at)), membership()),
             },
         ] {
-            assert_eq!(meta_from(&meta_bytes(&meta)).unwrap(), meta);
+            assert_eq!(decode_meta(&encode_meta(&meta)).unwrap(), meta);
         }
     }
 
@@ -283,6 +283,6 @@ mod tests {
         assert!(header_in(newer).unwrap_err().to_string().contains("format 2"));
         let at = LogPosition { term: 1, index: 1 };
         let unknown = v1::LogEntry { log: Some(log_out(&log_id(at))), payload: None, proposal: 0 };
-        assert!(entry_from(at, unknown.encode_to_vec().into()).is_err());
+        assert!(decode_entry(at, unknown.encode_to_vec().into()).is_err());
     }
 }

@@ -7,7 +7,7 @@ use keyhole_domain::{OnRotate, Pod, TaskId, Timestamp};
 use keyhole_evidence::rollout::{Health, Observation, Replica};
 use keyhole_state::Platform;
 
-use super::{ObservedRollout, plain};
+use super::{ObservedRollout, sanitize};
 use crate::authz::{Action, Authorized};
 use crate::kubernetes::{ApiError, KubernetesApi, PodAnswer, PodStatus};
 use crate::manager::Manager;
@@ -42,7 +42,7 @@ pub(super) async fn add_statuses<A: Action>(
         if let Ok(client) = api
             && let Err(error) = add_pod_statuses(client, &pods, evicts, seen).await
         {
-            api = Err(plain(&error.to_string()));
+            api = Err(sanitize(&error.to_string()));
         }
         if let Err(reason) = &api {
             seen.exits.retain(|exit| !pods.contains_key(&exit.id.task));
@@ -118,6 +118,6 @@ fn set_health(replica: &mut Replica, status: &PodStatus) {
         replica.health_since = since;
         replica.health = if status.is_past_start { Health::Unhealthy } else { Health::Starting };
         replica.detail =
-            Some(status.waiting.as_deref().map_or_else(|| "it is not ready".to_owned(), plain));
+            Some(status.waiting.as_deref().map_or_else(|| "it is not ready".to_owned(), sanitize));
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn add_report(
     let run_in = |run: &Option<v1::RunReport>| {
         let run = run.as_ref()?;
         let id = replica_in(v1::ReplicaRef { node: node.to_string(), ..run.id.clone()? })?;
-        let id = ReplicaRef { name: plain(&id.name), run: plain(&id.run), ..id };
+        let id = ReplicaRef { name: sanitize(&id.name), run: sanitize(&id.run), ..id };
         // The state remembers only a few of the tasks that have ended.
         let is_own = state
             .tasks()
@@ -55,7 +55,7 @@ pub(super) fn add_report(
             observed_at: local_time(report.observed_at),
             health: health_in(replica.health()),
             health_since: local_time(replica.health_since),
-            detail: replica.detail.as_deref().map(plain),
+            detail: replica.detail.as_deref().map(sanitize),
             is_outdated: replica.is_outdated,
             has_read: replica.has_read,
         });
@@ -82,14 +82,14 @@ pub(super) fn add_report(
             seen.failed_orders.push(FailedOrder {
                 task: own.task,
                 run: order.run.clone(),
-                why: why.as_deref().map(plain),
+                why: why.as_deref().map(sanitize),
             });
         }
     }
 }
 
 /// Makes untrusted text safe for the replicated state and for a terminal.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars().filter(|ch| !ch.is_control()).take(MAX_TEXT_CHARS).collect()
 }
 

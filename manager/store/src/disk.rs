@@ -103,7 +103,7 @@ impl Disk for Folder {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        names_in(&self.path)
+        list_dir(&self.path)
     }
 
     fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn DiskFile>> {
@@ -180,7 +180,7 @@ impl Drop for RealFile {
     }
 }
 
-pub(super) fn names_in(folder: &Path) -> io::Result<Vec<String>> {
+pub(super) fn list_dir(folder: &Path) -> io::Result<Vec<String>> {
     fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
 }
 

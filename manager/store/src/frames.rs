@@ -35,7 +35,7 @@ pub(super) struct FrameFile {
 /// The end of a frame: its offset, and the frame's number and tag. The header is number 0.
 #[derive(Clone, Copy)]
 pub(super) struct FrameEnd {
-    pub(super) at: u64,
+    pub(super) offset: u64,
     pub(super) number: u64,
     tag: [u8; TAG_LEN],
 }
@@ -52,7 +52,7 @@ impl FrameFile {
         let first_name =
             if kind == FileKind::Snapshot { unfinished(number) } else { kind.name(number) };
         let file = disk.open(&first_name, true).map_err(|e| StoreError::io("create", &name, &e))?;
-        Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.bytes(kind) }))
+        Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.header_bytes(kind) }))
     }
 
     pub(super) fn finish(&self) -> Result<(), StoreError> {
@@ -73,18 +73,18 @@ impl FrameFile {
             let what = format!("it does not belong to {}", disk.name(&snapshot));
             return Err(StoreError::damaged(&name, what));
         }
-        Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.bytes(kind) }))
+        Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.header_bytes(kind) }))
     }
 
     pub(super) fn check_header(&self) -> Result<(), StoreError> {
-        if self.bytes(0..self.header.len() as u64)? != self.header {
+        if self.read_bytes(0..self.header.len() as u64)? != self.header {
             return Err(self.damaged("its header has changed"));
         }
         Ok(())
     }
 
     pub(super) fn start(&self) -> FrameEnd {
-        FrameEnd { at: self.header.len() as u64, number: 0, tag: last_tag(&self.header) }
+        FrameEnd { offset: self.header.len() as u64, number: 0, tag: last_tag(&self.header) }
     }
 
     /// Writes the frame that follows `end`, in one write and without a flush.
@@ -104,8 +104,8 @@ impl FrameFile {
         frame.extend_from_slice(&[0; TAG_LEN]);
         let (head, sealed) = frame.split_at_mut(HEAD_LEN);
         self.key.seal(&[&self.header, &*head].concat(), sealed)?;
-        self.write(end.at, &frame)?;
-        Ok(FrameEnd { at: end.at + len as u64, number, tag: last_tag(&frame) })
+        self.write(end.offset, &frame)?;
+        Ok(FrameEnd { offset: end.offset + len as u64, number, tag: last_tag(&frame) })
     }
 
     /// The byte range of the frame that seems to begin at `at`, in a file of `size` bytes.
@@ -114,7 +114,7 @@ impl FrameFile {
         if at + min_len > size {
             return Ok(None);
         }
-        let head = self.bytes(at..at + 8)?;
+        let head = self.read_bytes(at..at + 8)?;
         let len = head.strip_prefix(MAGIC).map_or(0, |mut rest| rest.get_u32_le().into());
         Ok((min_len..=size - at).contains(&len).then_some(at..at + len))
     }
@@ -125,11 +125,14 @@ impl FrameFile {
         &self,
         range: &Range<u64>,
     ) -> Result<Option<(M, FrameEnd)>, StoreError> {
-        let mut bytes = self.bytes(range.start - TAG_LEN as u64..range.end)?;
+        let mut bytes = self.read_bytes(range.start - TAG_LEN as u64..range.end)?;
         let (previous, frame) = bytes.split_at_mut(TAG_LEN);
         let (head, sealed) = frame.split_at_mut(HEAD_LEN);
-        let end =
-            FrameEnd { at: range.end, number: (&head[8..]).get_u64_le(), tag: last_tag(sealed) };
+        let end = FrameEnd {
+            offset: range.end,
+            number: (&head[8..]).get_u64_le(),
+            tag: last_tag(sealed),
+        };
         let Some(content) = self.key.open(&[&self.header, &*head].concat(), sealed) else {
             return Ok(None);
         };
@@ -143,14 +146,14 @@ impl FrameFile {
 
     /// Reads a frame that has to be there.
     pub(super) fn read<M: Message + Default>(&self, range: &Range<u64>) -> Result<M, StoreError> {
-        Ok(self.try_read(range)?.ok_or_else(|| self.broken_at(range.start))?.0)
+        Ok(self.try_read(range)?.ok_or_else(|| self.corrupt_frame_at(range.start))?.0)
     }
 
     /// Whether a frame opens anywhere in `rest`, which is the end of the file.
     pub(super) fn has_frame_in(&self, rest: Range<u64>) -> Result<bool, StoreError> {
         const STEP: usize = 64 << 10;
         for from in rest.clone().step_by(STEP) {
-            let bytes = self.bytes(from..rest.end.min(from + (STEP + MAGIC.len()) as u64))?;
+            let bytes = self.read_bytes(from..rest.end.min(from + (STEP + MAGIC.len()) as u64))?;
             // Usually, the rest is megabytes of zeros.
             if !bytes.contains(&MAGIC[0]) {
                 continue;
@@ -168,7 +171,7 @@ impl FrameFile {
         Ok(false)
     }
 
-    pub(super) fn bytes(&self, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
+    pub(super) fn read_bytes(&self, range: Range<u64>) -> Result<Vec<u8>, StoreError> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         self.file
             .read(range.start, &mut bytes)
@@ -188,7 +191,7 @@ impl FrameFile {
         self.file.sync().map_err(|e| StoreError::io("sync", &self.name, &e))
     }
 
-    pub(super) fn broken_at(&self, at: u64) -> StoreError {
+    pub(super) fn corrupt_frame_at(&self, at: u64) -> StoreError {
         self.damaged(format!("the frame at byte {at} does not open"))
     }
 

@@ -5,10 +5,10 @@
 //! then, a failure or a crash harms nothing.
 use super::disk::Disk;
 use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
-use super::generation_key::{GenerationKey, OwnSecrets};
+use super::generation_key::{GenerationKey, LocalSecrets};
 use super::log::Log;
 use super::log_record::{Frame, LogChange};
-use super::names::{FileKind, remove_others, unfinished};
+use super::names::{FileKind, remove_other_generations, unfinished};
 use super::snapshot::{EncodedRow, Snapshot, SnapshotPiece, SnapshotSummary};
 use super::{LogPosition, StoreError};
 use keyhole_secmem::SecretBytes;
@@ -36,7 +36,7 @@ pub struct PreparedGeneration {
     /// The last entry that the new log leaves out.
     pub(super) purged: Option<LogPosition>,
     /// The first index that was not copied yet.
-    pub(super) next: u64,
+    pub(super) next_index: u64,
 }
 
 /// Removes the files of an abandoned generation on drop.
@@ -55,7 +55,7 @@ impl DraftGeneration {
         busy: Option<OwnedMutexGuard<()>>,
     ) -> Result<Self, StoreError> {
         let number = key.header.generation;
-        remove_others(&*disk, number - 1)?;
+        remove_other_generations(&*disk, number - 1)?;
         let files = DraftFiles { disk, number, keep: false, _busy: busy };
         let snapshot = FrameFile::create(&*files.disk, FileKind::Snapshot, &Arc::new(key))?;
         files.disk.flush()?;
@@ -81,7 +81,7 @@ impl DraftGeneration {
     pub fn leave_room(&self) -> Result<(), StoreError> {
         self.files
             .disk
-            .leave_room(self.end.at)
+            .leave_room(self.end.offset)
             .map_err(|e| StoreError::io("write", &self.snapshot.name, &e))
     }
 
@@ -105,7 +105,7 @@ impl DraftGeneration {
     pub(super) fn complete(
         self,
         applied: Option<Vec<u8>>,
-        own: &OwnSecrets,
+        own: &LocalSecrets,
         changes: Vec<LogChange>,
     ) -> Result<PreparedGeneration, StoreError> {
         let Self { files, snapshot, end, chunk, rows, .. } = self;
@@ -125,7 +125,7 @@ impl DraftGeneration {
             log,
             frames,
             purged: None,
-            next: 0,
+            next_index: 0,
         })
     }
 }
@@ -133,10 +133,10 @@ impl DraftGeneration {
 impl DraftFiles {
     /// Makes this generation current, and removes the previous one. After an error, the next start may
     /// find either.
-    pub(super) fn become_store(&mut self) -> Result<(), StoreError> {
+    pub(super) fn make_current(&mut self) -> Result<(), StoreError> {
         self.keep = true;
         self.disk.replace(&unfinished(self.number), &FileKind::Snapshot.name(self.number))?;
-        remove_others(&*self.disk, self.number)
+        remove_other_generations(&*self.disk, self.number)
     }
 }
 
@@ -144,7 +144,7 @@ impl Drop for DraftFiles {
     fn drop(&mut self) {
         if !self.keep {
             // What is left is removed by the next generation, or at the next start.
-            let _ = remove_others(&*self.disk, self.number - 1);
+            let _ = remove_other_generations(&*self.disk, self.number - 1);
         }
     }
 }

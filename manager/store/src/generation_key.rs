@@ -15,9 +15,9 @@ use std::sync::Arc;
 pub(super) const SALT_LEN: usize = 16;
 
 /// The secrets that only this manager has, by name.
-pub(super) type OwnSecrets = BTreeMap<String, Arc<SecretBytes>>;
+pub(super) type LocalSecrets = BTreeMap<String, Arc<SecretBytes>>;
 
-/// [`OwnSecrets`] in a file. Each secret has a seal of its own, because the frame around it is opened
+/// [`LocalSecrets`] in a file. Each secret has a seal of its own, because the frame around it is opened
 /// in ordinary memory.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SealedSecrets {
@@ -41,14 +41,18 @@ impl GenerationKey {
     ) -> Result<Self, StoreError> {
         let dek = Key32::generate().map_err(|e| StoreError::keys("make the store's key", e))?;
         let wrapped_dek = kek
-            .wrap(&dek, &identity.bytes())
+            .wrap(&dek, &identity.aad())
             .map_err(|e| StoreError::keys("wrap the store's key", e))?;
         let header =
             SealedStore { format: FORMAT, identity, wrapped_dek, locked, generation, demand };
         Ok(Self { header, kek: kek.clone(), dek })
     }
 
-    pub(super) fn of(header: SealedStore, kek: &Kek, file: &str) -> Result<Self, StoreError> {
+    pub(super) fn from_header(
+        header: SealedStore,
+        kek: &Kek,
+        file: &str,
+    ) -> Result<Self, StoreError> {
         Ok(Self { dek: header.unwrap_key(kek, file)?, header, kek: kek.clone() })
     }
 
@@ -70,7 +74,7 @@ impl GenerationKey {
         Some(content)
     }
 
-    pub(super) fn seal_secrets(&self, own: &OwnSecrets) -> Result<SealedSecrets, StoreError> {
+    pub(super) fn seal_secrets(&self, own: &LocalSecrets) -> Result<SealedSecrets, StoreError> {
         let mut secrets = BTreeMap::new();
         for (name, secret) in own {
             let mut buffer = locked_copy(&[&[0; SALT_LEN], secret.as_slice(), &[0; TAG_LEN]])?;
@@ -80,8 +84,8 @@ impl GenerationKey {
         Ok(SealedSecrets { secrets })
     }
 
-    pub(super) fn open_secrets(&self, sealed: &SealedSecrets) -> Result<OwnSecrets, StoreError> {
-        let mut own = OwnSecrets::new();
+    pub(super) fn open_secrets(&self, sealed: &SealedSecrets) -> Result<LocalSecrets, StoreError> {
+        let mut own = LocalSecrets::new();
         for (name, bytes) in &sealed.secrets {
             let mut buffer = locked_copy(&[bytes])?;
             let secret = self.open(name.as_bytes(), buffer.as_mut_slice());

@@ -82,14 +82,14 @@ impl SealedStore {
     }
 
     pub(super) fn unwrap_key(&self, kek: &Kek, file: &str) -> Result<Key32, StoreError> {
-        kek.unwrap(&self.wrapped_dek, &self.identity.bytes()).map_err(|error| match error {
+        kek.unwrap(&self.wrapped_dek, &self.identity.aad()).map_err(|error| match error {
             KeyError::Lock { reason } => StoreError::keys("lock the store's key in memory", reason),
             _ => StoreError::WrongKey { file: file.to_owned(), kek: kek.name().to_owned() },
         })
     }
 
     /// The first bytes of a file of this kind.
-    pub(super) fn bytes(&self, kind: FileKind) -> Vec<u8> {
+    pub(super) fn header_bytes(&self, kind: FileKind) -> Vec<u8> {
         encode_header(kind, &self.encode_to_vec())
     }
 
@@ -133,7 +133,7 @@ fn encode_header(kind: FileKind, message: &[u8]) -> Vec<u8> {
 impl StoreIdentity {
     /// A wrapped key opens only with these bytes. Each text has its length in front, so that two
     /// identities never give the same bytes.
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(super) fn aad(&self) -> Vec<u8> {
         let texts = ["keyhole store v1", &self.cluster, &self.manager];
         let fields =
             texts.map(|text| [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat());

@@ -16,7 +16,7 @@ const SLOWNESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the last commits have taken.
 #[derive(Debug, Default)]
-pub(crate) struct DiskSpeed(Mutex<Commits>);
+pub(crate) struct DiskLatency(Mutex<Commits>);
 
 #[derive(Debug, Default)]
 struct Commits {
@@ -27,13 +27,13 @@ struct Commits {
     last: Option<(Instant, Duration)>,
 }
 
-impl DiskSpeed {
-    pub(crate) fn commit_begins(&self) {
+impl DiskLatency {
+    pub(crate) fn begin_commit(&self) {
         self.0.lock().started = Some(Instant::now());
     }
 
     /// Returns how long the commit has taken.
-    pub(crate) fn commit_ends(&self) -> Duration {
+    pub(crate) fn finish_commit(&self) -> Duration {
         let mut commits = self.0.lock();
         let took = commits.started.take().map_or(Duration::ZERO, |started| started.elapsed());
         commits.slow_in_a_row =
@@ -43,7 +43,7 @@ impl DiskSpeed {
     }
 
     /// How long a write takes, if the disk is slow.
-    pub(crate) fn is_slow(&self) -> Option<Duration> {
+    pub(crate) fn excessive_latency(&self) -> Option<Duration> {
         let commits = self.0.lock();
         if let Some(elapsed) = commits.started.map(|started| started.elapsed())
             && elapsed >= STUCK_COMMIT_TIMEOUT

@@ -34,7 +34,7 @@ pub use snapshot::{EncodedRow, RowLoader, Snapshot};
 pub use writer::StoreWriter;
 
 use crate::keys::Kek;
-use generation_key::{GenerationKey, OwnSecrets, locked_copy};
+use generation_key::{GenerationKey, LocalSecrets, locked_copy};
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::metrics::{self, Histogram};
 use log_record::{LogChange, LogProgress};
@@ -62,11 +62,11 @@ pub struct Store {
 struct SharedStore {
     memory: Mutex<Memory>,
     /// Wakes the writer.
-    work: Condvar,
+    wake_writer: Condvar,
     /// Held while a generation is being written, which also keeps the directory locked.
-    busy: Arc<tokio::sync::Mutex<()>>,
+    generation_lock: Arc<tokio::sync::Mutex<()>>,
     commits: Histogram,
-    speed: latency::DiskSpeed,
+    speed: latency::DiskLatency,
 }
 
 /// The store's in-memory state, including queued changes.
@@ -80,8 +80,8 @@ struct Memory {
     dropped: Option<LogPosition>,
     /// Unlike the other fields, only what is on disk.
     vote: Option<Vec<u8>>,
-    reached: LogProgress,
-    own: Arc<OwnSecrets>,
+    progress: LogProgress,
+    local_secrets: Arc<LocalSecrets>,
     queue: writer::WriteQueue,
     failure: Option<StoreError>,
 }
@@ -90,8 +90,8 @@ impl SharedStore {
     fn new(memory: Memory) -> Self {
         Self {
             memory: Mutex::new(memory),
-            work: Default::default(),
-            busy: Default::default(),
+            wake_writer: Default::default(),
+            generation_lock: Default::default(),
             commits: metrics::seconds(),
             speed: Default::default(),
         }
@@ -160,7 +160,7 @@ impl Store {
     /// How long a write takes, if the disk is too slow.
     #[must_use]
     pub fn slow_disk(&self) -> Option<Duration> {
-        self.shared.speed.is_slow()
+        self.shared.speed.excessive_latency()
     }
 
     /// Fails if the store has failed or was stopped.
@@ -192,24 +192,24 @@ impl Store {
 
     /// Records how far the cluster has committed the log. This is written with the next change.
     pub fn save_committed(&self, position: Option<LogPosition>) {
-        self.shared.lock().reached.committed = position;
+        self.shared.lock().progress.committed = position;
     }
 
     /// The position up to which the log is known to be committed.
     #[must_use]
     pub fn committed(&self) -> Option<LogPosition> {
-        self.shared.lock().reached.committed
+        self.shared.lock().progress.committed
     }
 
     /// Records the index of the last applied entry. This is written with the next change.
     pub fn save_applied(&self, index: u64) {
-        self.shared.lock().reached.applied = Some(index);
+        self.shared.lock().progress.applied = Some(index);
     }
 
     /// The index that [`Self::save_applied`] got last. The snapshot may be at a later one.
     #[must_use]
     pub fn applied(&self) -> Option<u64> {
-        self.shared.lock().reached.applied
+        self.shared.lock().progress.applied
     }
 
     /// Removes the entries after `last`, or all entries. Readers no longer see them when this
@@ -233,7 +233,7 @@ impl Store {
 
     /// Reads the entries of `range` that the log has: at most `limit` bytes, but at least one entry.
     pub fn read_log(&self, range: Range<u64>, limit: u64) -> Result<Vec<LogRow>, StoreError> {
-        let plan = self.shared.lock().log.plan(range, limit);
+        let plan = self.shared.lock().log.plan_read(range, limit);
         plan.read()
     }
 
@@ -245,19 +245,19 @@ impl Store {
     /// Stores a secret that only this manager has, or removes it.
     pub fn local_put(&self, name: &str, secret: Option<SecretBytes>, done: OnWritten) {
         self.change(done, |memory| {
-            let own = Arc::make_mut(&mut memory.own);
+            let own = Arc::make_mut(&mut memory.local_secrets);
             match secret {
                 Some(secret) => own.insert(name.to_owned(), Arc::new(secret)),
                 None => own.remove(name),
             };
-            memory.queue.own_changed = true;
+            memory.queue.local_secrets_changed = true;
             Ok(())
         });
     }
 
     /// A secret that was stored with [`Self::local_put`].
     pub fn local_get(&self, name: &str) -> Result<Option<SecretBytes>, StoreError> {
-        let own = self.shared.lock().own.clone();
+        let own = self.shared.lock().local_secrets.clone();
         own.get(name).map(|secret| locked_copy(&[secret.as_slice()])).transpose()
     }
 
@@ -265,7 +265,7 @@ impl Store {
     /// another generation is in progress.
     pub fn draft(&self, keys: Option<(Kek, SealedFor)>) -> Result<DraftGeneration, StoreError> {
         let busy =
-            self.shared.busy.clone().try_lock_owned().map_err(|_| {
+            self.shared.generation_lock.clone().try_lock_owned().map_err(|_| {
                 StoreError::keys("rewrite the store", "a rewrite is already running")
             })?;
         let disk = self.shared.lock().disk()?;
@@ -291,27 +291,28 @@ impl Store {
         let memory = self.shared.lock();
         let log = &memory.log;
         // A snapshot from another manager is ahead of the log, or contradicts it.
-        let in_log = log.before(next_index(at)) == at;
-        let purged = if in_log { at.min(log.before(log.first_of_last(keep_bytes))) } else { at };
+        let in_log = log.position_before(next_index(at)) == at;
+        let purged =
+            if in_log { at.min(log.position_before(log.suffix_start(keep_bytes))) } else { at };
         let purged = purged.max(memory.dropped);
         // Applied entries never change. So they are copied now, while no change has to wait.
-        let entries = log.plan(next_index(purged)..next_index(at), u64::MAX);
-        let own = memory.own.clone();
+        let entries = log.plan_read(next_index(purged)..next_index(at), u64::MAX);
+        let own = memory.local_secrets.clone();
         drop(memory);
         let entries = entries.read()?.into_iter().map(LogChange::Entry).collect();
         Ok(PreparedGeneration {
             purged,
-            next: next_index(at),
+            next_index: next_index(at),
             ..draft.complete(Some(applied), &own, entries)?
         })
     }
 
     /// Makes `next` the store, and deletes the current generation. If `next` cannot be written, the
     /// store is unchanged.
-    pub fn switch(&self, next: PreparedGeneration, done: OnWritten) {
+    pub fn switch_generation(&self, next: PreparedGeneration, done: OnWritten) {
         let mut next = Some((next, done));
         self.change(Box::new(drop), |memory| {
-            memory.queue.next = next.take();
+            memory.queue.next_generation = next.take();
             Ok(())
         });
         if let Some((_, done)) = next {
@@ -320,7 +321,7 @@ impl Store {
     }
 
     /// Runs work that blocks, on another thread. A simulation only lets some time pass.
-    pub async fn blocking<T: Send + 'static>(
+    pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -334,7 +335,7 @@ impl Store {
     /// Commits everything in the queue, and unlocks the folder. Later changes fail.
     pub fn stop(&self) {
         let _dir_lock = self.shared.lock().disk.take();
-        self.shared.work.notify_one();
+        self.shared.wake_writer.notify_one();
         if let Some(thread) = self.writer.as_ref().and_then(|thread| thread.lock().take()) {
             // A panic of the writer has been reported already.
             let _ = thread.join();
@@ -342,8 +343,8 @@ impl Store {
     }
 
     /// Waits until no generation is in progress.
-    pub async fn idle(&self) {
-        drop(self.shared.busy.lock().await);
+    pub async fn wait_idle(&self) {
+        drop(self.shared.generation_lock.lock().await);
     }
 
     fn record(&self, change: LogChange, done: OnWritten, in_memory: impl FnOnce(&mut Memory)) {
@@ -362,7 +363,7 @@ impl Store {
         }
         memory.queue.waiting.push(done);
         drop(memory);
-        self.shared.work.notify_one();
+        self.shared.wake_writer.notify_one();
     }
 }
 

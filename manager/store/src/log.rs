@@ -27,17 +27,17 @@ const PAGE_BYTES: usize = 4096;
 pub(super) struct ReplayedLog {
     pub(super) index: LogIndex,
     pub(super) vote: Option<Vec<u8>>,
-    pub(super) reached: LogProgress,
-    pub(super) own: Option<SealedSecrets>,
+    pub(super) progress: LogProgress,
+    pub(super) local_secrets: Option<SealedSecrets>,
 }
 
 /// What to do with a log that is missing acknowledged frames at its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShortLog {
-    Refused,
+    Reject,
     /// Only for a store that is about to begin a new cluster. Until it has a new generation, it is
     /// still refused at each normal start.
-    Taken,
+    Accept,
 }
 
 /// The end of a log, where the next frame is written.
@@ -49,7 +49,7 @@ pub(super) struct Log {
     /// How many frames in a row have had one entry at most.
     serial_frames: u64,
     /// How many acknowledged frames are missing from this log. The mark keeps recording the deficit.
-    pub(super) missing: u64,
+    pub(super) missing_frames: u64,
 }
 
 impl Log {
@@ -60,7 +60,7 @@ impl Log {
             mark: Mark(mark),
             reserved: 0,
             serial_frames: 0,
-            missing: 0,
+            missing_frames: 0,
         }
     }
 
@@ -71,30 +71,30 @@ impl Log {
         let acknowledged = self.mark.read()?;
         let mut replayed = ReplayedLog::default();
         let mut last = 0..0;
-        while let Some(span) = file.frame_at(self.end.at, size)?
+        while let Some(span) = file.frame_at(self.end.offset, size)?
             && let Some((batch, end)) = file.try_read::<Batch>(&span)?
         {
-            replayed.index.written(batch.frame(file, span.clone()));
+            replayed.index.add_frames(batch.frame(file, span.clone()));
             for record in batch.records {
                 match record.change.ok_or_else(|| file.damaged("it has an unknown change"))? {
                     LogChange::Entry(row) => {
                         replayed.index.push(&row).map_err(|e| file.damaged(e.to_string()))?
                     }
                     LogChange::Vote(vote) => replayed.vote = Some(vote),
-                    LogChange::Reached(reached) => replayed.reached = reached,
+                    LogChange::Reached(progress) => replayed.progress = progress,
                     LogChange::Truncate(from) => replayed.index.truncate(from),
                     LogChange::Purge(upto) => replayed.index.purge(upto),
-                    LogChange::Own(own) => replayed.own = Some(own),
+                    LogChange::Own(own) => replayed.local_secrets = Some(own),
                 }
             }
             self.end = end;
             last = span;
         }
-        let FrameEnd { at, number, .. } = self.end;
-        self.missing = acknowledged.saturating_sub(number);
-        let is_short = self.missing > 0 && short == ShortLog::Refused;
+        let FrameEnd { offset: at, number, .. } = self.end;
+        self.missing_frames = acknowledged.saturating_sub(number);
+        let is_short = self.missing_frames > 0 && short == ShortLog::Reject;
         if file.has_frame_in(at..size)? || is_short && file.frame_at(at, size)?.is_some() {
-            return Err(file.broken_at(at));
+            return Err(file.corrupt_frame_at(at));
         }
         if is_short {
             return Err(StoreError::RolledBack {
@@ -106,7 +106,7 @@ impl Log {
         if number > acknowledged {
             // The last frame may be only in the page cache. If its flush has failed, the kernel even
             // believes that the disk has it.
-            file.write(last.start, &file.bytes(last.clone())?)?;
+            file.write(last.start, &file.read_bytes(last.clone())?)?;
             file.sync()?;
             self.mark.write(number)?;
         }
@@ -126,29 +126,29 @@ impl Log {
                 bytes += change.encoded_len();
                 batch.records.push(Record { change: Some(change) });
             }
-            let at = self.end.at;
+            let at = self.end.offset;
             self.end = self.file.append(self.end, &batch)?;
-            if self.end.at > self.reserved {
-                self.reserved = self.end.at.next_multiple_of(PREALLOCATE_BYTES);
+            if self.end.offset > self.reserved {
+                self.reserved = self.end.offset.next_multiple_of(PREALLOCATE_BYTES);
                 self.file.file.reserve(self.reserved);
             }
             self.serial_frames =
                 if batch.entries().nth(1).is_some() { 0 } else { self.serial_frames + 1 };
             if self.serial_frames >= SERIAL_THRESHOLD
-                && at / ZERO_FILL_BYTES < self.end.at / ZERO_FILL_BYTES
+                && at / ZERO_FILL_BYTES < self.end.offset / ZERO_FILL_BYTES
             {
                 // After one large write, the kernel would count all of it as written again for each
                 // frame.
                 let [from, to] = [PAGE_BYTES as u64, ZERO_FILL_BYTES]
-                    .map(|step| (self.end.at + 1).next_multiple_of(step));
+                    .map(|step| (self.end.offset + 1).next_multiple_of(step));
                 for page in (from..to).step_by(PAGE_BYTES) {
                     self.file.write(page, &[0; PAGE_BYTES])?;
                 }
             }
             self.file.sync()?;
-            frames.extend(batch.frame(&self.file, at..self.end.at));
+            frames.extend(batch.frame(&self.file, at..self.end.offset));
         }
-        self.mark.write(self.end.number + self.missing)?;
+        self.mark.write(self.end.number + self.missing_frames)?;
         Ok(frames)
     }
 }

@@ -67,7 +67,7 @@ impl LogIndex {
     }
 
     /// Registers new frames. They replace all frames with the same or later entries.
-    pub(super) fn written(&mut self, frames: impl IntoIterator<Item = Frame>) {
+    pub(super) fn add_frames(&mut self, frames: impl IntoIterator<Item = Frame>) {
         for frame in frames {
             self.frames.truncate(self.frames.partition_point(|old| old.first < frame.first));
             self.frames.push_back(frame);
@@ -75,8 +75,8 @@ impl LogIndex {
     }
 
     /// Evicts old entries from memory. The last `unwritten` entries stay in any case.
-    pub(super) fn trim(&mut self, unwritten: usize) {
-        let keep = unwritten.max((self.end() - self.first_of_last(TAIL_BYTES)) as usize);
+    pub(super) fn trim_tail(&mut self, unwritten: usize) {
+        let keep = unwritten.max((self.end() - self.suffix_start(TAIL_BYTES)) as usize);
         self.tail.drain(..self.tail.len().saturating_sub(keep));
     }
 
@@ -97,14 +97,14 @@ impl LogIndex {
     }
 
     /// Forgets the frames that have only purged entries, which may close a deleted log.
-    pub(super) fn release(&mut self) {
+    pub(super) fn release_purged_frames(&mut self) {
         let unused =
             if self.slots.is_empty() { self.frames.len() } else { self.frame_of(self.first) };
         self.frames.drain(..unused);
     }
 
     /// Finds the entries of `range`: at most `limit` bytes, but at least one entry.
-    pub(super) fn plan(&self, range: Range<u64>, limit: u64) -> ReadPlan {
+    pub(super) fn plan_read(&self, range: Range<u64>, limit: u64) -> ReadPlan {
         let start = range.start.clamp(self.first, self.end());
         let until = self.bytes_before(start).saturating_add(limit);
         let fitting = self.first + self.slots.partition_point(|slot| slot.end <= until) as u64;
@@ -119,18 +119,18 @@ impl LogIndex {
     }
 
     /// The position of the entry before `index`. If the log is missing it, the last purged entry.
-    pub(super) fn before(&self, index: u64) -> Option<LogPosition> {
+    pub(super) fn position_before(&self, index: u64) -> Option<LogPosition> {
         self.slot_before(index)
             .map(|slot| LogPosition { term: slot.term, index: index - 1 })
             .or(self.purged)
     }
 
     pub(super) fn last(&self) -> Option<LogPosition> {
-        self.before(self.end())
+        self.position_before(self.end())
     }
 
     /// The first index of the longest suffix of the log that has at most `bytes` bytes.
-    pub(super) fn first_of_last(&self, bytes: u64) -> u64 {
+    pub(super) fn suffix_start(&self, bytes: u64) -> u64 {
         let until = self.bytes_before(self.end()).saturating_sub(bytes);
         let skipped = self.slots.partition_point(|slot| slot.end < until);
         self.first + skipped as u64 + u64::from(until > self.base)

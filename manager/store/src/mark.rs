@@ -16,8 +16,9 @@ impl Mark {
     }
 
     pub(super) fn read(&self) -> Result<u64, StoreError> {
-        let at = self.0.start().at;
-        let range = self.0.frame_at(at, self.0.size()?)?.ok_or_else(|| self.0.broken_at(at))?;
+        let at = self.0.start().offset;
+        let range =
+            self.0.frame_at(at, self.0.size()?)?.ok_or_else(|| self.0.corrupt_frame_at(at))?;
         Ok(self.0.read::<Number>(&range)?.acknowledged)
     }
 }

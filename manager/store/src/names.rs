@@ -50,7 +50,7 @@ pub(super) fn current(names: &[String]) -> Option<(u64, &String)> {
 }
 
 /// Removes the files of all generations except `keep`.
-pub(super) fn remove_others(disk: &dyn Disk, keep: u64) -> Result<(), StoreError> {
+pub(super) fn remove_other_generations(disk: &dyn Disk, keep: u64) -> Result<(), StoreError> {
     let mut names = disk.names()?;
     names.retain(|name| generation_of(name).is_some_and(|number| number != keep));
     names.sort_by_key(|name| name.ends_with(UNFINISHED));

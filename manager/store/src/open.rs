@@ -2,9 +2,9 @@
 //!
 //! Invariant: a store that opens has every acknowledged change. Every other store is refused with an
 //! error that names the file, except by `--force-new-cluster`.
-use super::disk::{Disk, Folder, names_in};
+use super::disk::{Disk, Folder, list_dir};
 use super::frames::FrameFile;
-use super::generation_key::{GenerationKey, OwnSecrets};
+use super::generation_key::{GenerationKey, LocalSecrets};
 use super::log::{Log, ShortLog};
 use super::names::{self, FileKind};
 use super::{
@@ -23,7 +23,7 @@ impl Store {
     /// Whether `folder` holds a store, even a damaged one.
     #[must_use]
     pub fn exists(folder: &Path) -> bool {
-        names_in(folder).is_ok_and(|names| has_store(&names))
+        list_dir(folder).is_ok_and(|names| has_store(&names))
     }
 
     /// Whether a file with this name may remain from an interrupted creation.
@@ -43,7 +43,7 @@ impl Store {
         kek: &Kek,
     ) -> Result<(), StoreError> {
         let draft = Self::first_draft(disk, identity, kek, SealedFor::default())?;
-        draft.complete(None, &OwnSecrets::new(), Vec::new())?.begin_store()
+        draft.complete(None, &LocalSecrets::new(), Vec::new())?.install_first()
     }
 
     /// Begins the first generation in a folder without a store.
@@ -72,10 +72,10 @@ impl Store {
     /// Reads the header of a complete generation that never became the store, because the manager
     /// was killed.
     #[must_use]
-    pub fn sealed_next(folder: &Path, current: &SealedStore) -> Option<SealedStore> {
+    pub fn read_abandoned_header(folder: &Path, current: &SealedStore) -> Option<SealedStore> {
         let disk = Folder::lock(folder).ok()?;
         let name = names::unfinished(current.generation + 1);
-        legacy::rewritten(&*disk).or_else(|| header(&*disk, &name).ok())
+        legacy::abandoned_rewrite(&*disk).or_else(|| header(&*disk, &name).ok())
     }
 
     /// Opens the store in `folder`, checks all of it, and gives every row of its snapshot to `load`.
@@ -109,8 +109,8 @@ impl Store {
     ) -> Result<(Self, u64), StoreError> {
         let disk = Folder::lock(folder)?;
         let (store, writer) =
-            Self::read(disk.clone(), kek, Box::new(|_| ()), load, ShortLog::Taken)?;
-        let missing = writer.log.missing;
+            Self::read(disk.clone(), kek, Box::new(|_| ()), load, ShortLog::Accept)?;
+        let missing = writer.log.missing_frames;
         Ok((store.with_writer(writer, &*disk)?, missing))
     }
 
@@ -131,7 +131,7 @@ impl Store {
         on_fatal: OnFatal,
         load: RowLoader<'_>,
     ) -> Result<(Self, StoreWriter), StoreError> {
-        Self::read(disk, kek, on_fatal, load, ShortLog::Refused)
+        Self::read(disk, kek, on_fatal, load, ShortLog::Reject)
     }
 
     fn read(
@@ -142,14 +142,17 @@ impl Store {
         short: ShortLog,
     ) -> Result<(Self, StoreWriter), StoreError> {
         if legacy::find(&*disk)?.is_some() {
-            legacy::take_over(&disk, kek, load)?;
+            legacy::migrate(&disk, kek, load)?;
             load = &|_, _| Ok(());
         }
         let header = current_header(&*disk)?;
         let number = header.generation;
         let identity = header.identity.clone();
-        let key =
-            Arc::new(GenerationKey::of(header, kek, &disk.name(&FileKind::Snapshot.name(number)))?);
+        let key = Arc::new(GenerationKey::from_header(
+            header,
+            kek,
+            &disk.name(&FileKind::Snapshot.name(number)),
+        )?);
         let open = |kind| FrameFile::open(&*disk, kind, &key);
         let snapshot = Arc::new(Snapshot::open(open(FileKind::Snapshot)?)?);
         let mut log = Log::new(open(FileKind::Log)?, open(FileKind::Mark)?);
@@ -162,31 +165,31 @@ impl Store {
         })?;
         // The last process may have been killed between its rename and its flush of the folder.
         disk.flush()?;
-        names::remove_others(&*disk, number)?;
+        names::remove_other_generations(&*disk, number)?;
         let shared = Arc::new(SharedStore::new(Memory {
             disk: Some(disk),
-            own: Arc::new(
-                key.open_secrets(replayed.own.as_ref().unwrap_or(&snapshot.summary.own))?,
+            local_secrets: Arc::new(
+                key.open_secrets(replayed.local_secrets.as_ref().unwrap_or(&snapshot.summary.own))?,
             ),
             snapshot,
             dropped: replayed.index.purged,
             log: replayed.index,
             log_file: log.file.clone(),
-            log_size: log.end.at,
+            log_size: log.end.offset,
             vote: replayed.vote,
-            reached: replayed.reached,
+            progress: replayed.progress,
             queue: Default::default(),
             failure: None,
         }));
         let store = Self { identity, shared: shared.clone(), writer: None };
         let on_fatal = Some(on_fatal);
-        let reached = replayed.reached;
-        Ok((store, StoreWriter { shared, log, on_fatal, reached, marked: None }))
+        let progress = replayed.progress;
+        Ok((store, StoreWriter { shared, log, on_fatal, progress, mark_written_at: None }))
     }
 }
 
 fn has_store(names: &[String]) -> bool {
-    names::current(names).is_some() || legacy::is_among(names)
+    names::current(names).is_some() || legacy::is_present(names)
 }
 
 /// The header of the generation that is the store.

@@ -59,11 +59,11 @@ pub struct Snapshot {
 impl Snapshot {
     /// Finds the frames and reads the summary. Only [`Self::for_each`] checks the rest.
     pub(super) fn open(file: Arc<FrameFile>) -> Result<Self, StoreError> {
-        let mut at = file.start().at;
+        let mut at = file.start().offset;
         let size = file.size()?;
         let mut frames = Vec::new();
         while at < size {
-            let range = file.frame_at(at, size)?.ok_or_else(|| file.broken_at(at))?;
+            let range = file.frame_at(at, size)?.ok_or_else(|| file.corrupt_frame_at(at))?;
             at = range.end;
             frames.push(range);
         }

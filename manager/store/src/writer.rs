@@ -4,7 +4,7 @@
 //! Invariant: a change is acknowledged only when it and all earlier changes are on disk. After a
 //! failed write or flush, nothing is written, flushed or acknowledged any more.
 use super::generation::PreparedGeneration;
-use super::generation_key::OwnSecrets;
+use super::generation_key::LocalSecrets;
 use super::log::Log;
 use super::log_index::ReadPlan;
 use super::log_record::{LogChange, LogProgress};
@@ -19,9 +19,9 @@ const MARK_FLUSH_DELAY: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct WriteQueue {
     pub(super) changes: Vec<LogChange>,
-    pub(super) own_changed: bool,
+    pub(super) local_secrets_changed: bool,
     pub(super) waiting: Vec<OnWritten>,
-    pub(super) next: Option<(PreparedGeneration, OnWritten)>,
+    pub(super) next_generation: Option<(PreparedGeneration, OnWritten)>,
 }
 
 /// The writer of a store. Normally, a thread runs it.
@@ -30,21 +30,21 @@ pub struct StoreWriter {
     pub(super) log: Log,
     pub(super) on_fatal: Option<OnFatal>,
     /// The progress as last written to the log.
-    pub(super) reached: LogProgress,
+    pub(super) progress: LogProgress,
     /// When the mark was written, unless it was flushed since.
-    pub(super) marked: Option<Instant>,
+    pub(super) mark_written_at: Option<Instant>,
 }
 
 impl StoreWriter {
     pub(super) fn run(mut self) {
         while self.turn() {
             let limit = self
-                .marked
+                .mark_written_at
                 .map_or(Duration::MAX, |at| MARK_FLUSH_DELAY.saturating_sub(at.elapsed()));
             let is_idle = |memory: &mut super::Memory| {
                 memory.queue.waiting.is_empty() && memory.disk.is_some()
             };
-            self.shared.work.wait_while_for(&mut self.shared.lock(), is_idle, limit);
+            self.shared.wake_writer.wait_while_for(&mut self.shared.lock(), is_idle, limit);
         }
     }
 
@@ -63,7 +63,7 @@ impl StoreWriter {
         }
         self.shared.lock().failure = Some(error.clone());
         let later = std::mem::take(&mut self.shared.lock().queue);
-        let switching = later.next.map(|(_, done)| done);
+        let switching = later.next_generation.map(|(_, done)| done);
         for done in waiting.into_iter().chain(later.waiting).chain(switching) {
             done(Err(error.clone()));
         }
@@ -77,9 +77,13 @@ impl StoreWriter {
         if memory.failure.is_some() {
             return Ok(false);
         }
-        if memory.queue.waiting.is_empty() && (is_running || memory.reached == self.reached) {
+        if memory.queue.waiting.is_empty() && (is_running || memory.progress == self.progress) {
             drop(memory);
-            if self.marked.take_if(|at| !is_running || at.elapsed() >= MARK_FLUSH_DELAY).is_some() {
+            if self
+                .mark_written_at
+                .take_if(|at| !is_running || at.elapsed() >= MARK_FLUSH_DELAY)
+                .is_some()
+            {
                 self.log.mark.0.sync()?;
             }
             return Ok(is_running);
@@ -88,15 +92,15 @@ impl StoreWriter {
         let mut queue = std::mem::take(&mut memory.queue);
         let callers = queue.waiting.len();
         waiting.append(&mut queue.waiting);
-        let next = queue.next.map(|(mut next, done)| {
+        let next = queue.next_generation.map(|(mut next, done)| {
             waiting.push(done);
             next.purged = next.purged.max(memory.log.purged);
-            (memory.log.plan(next.next..u64::MAX, u64::MAX), next)
+            (memory.log.plan_read(next.next_index..u64::MAX, u64::MAX), next)
         });
-        let own = memory.own.clone();
-        self.reached = memory.reached;
+        let own = memory.local_secrets.clone();
+        self.progress = memory.progress;
         drop(memory);
-        if queue.own_changed {
+        if queue.local_secrets_changed {
             queue.changes.push(LogChange::Own(self.log.file.key.seal_secrets(&own)?));
         }
         self.commit(queue.changes)?;
@@ -117,17 +121,17 @@ impl StoreWriter {
             LogChange::Vote(vote) => Some(vote.clone()),
             _ => None,
         });
-        changes.push(LogChange::Reached(self.reached));
-        self.shared.speed.commit_begins();
+        changes.push(LogChange::Reached(self.progress));
+        self.shared.speed.begin_commit();
         let frames = self.log.commit(changes)?;
-        self.shared.commits.observe(self.shared.speed.commit_ends().as_secs_f64());
-        self.marked = Some(Instant::now());
+        self.shared.commits.observe(self.shared.speed.finish_commit().as_secs_f64());
+        self.mark_written_at = Some(Instant::now());
         let memory = &mut *self.shared.lock();
         memory.vote = vote.or(memory.vote.take());
-        memory.log_size = self.log.end.at;
-        memory.log.written(frames);
-        memory.log.trim(memory.queue.changes.len());
-        memory.log.release();
+        memory.log_size = self.log.end.offset;
+        memory.log.add_frames(frames);
+        memory.log.trim_tail(memory.queue.changes.len());
+        memory.log.release_purged_frames();
         Ok(())
     }
 
@@ -136,26 +140,26 @@ impl StoreWriter {
         &self,
         next: &mut PreparedGeneration,
         entries: ReadPlan,
-        own: &OwnSecrets,
+        own: &LocalSecrets,
     ) -> Result<(), StoreError> {
         let mut changes = Vec::from_iter(next.purged.map(LogChange::Purge));
         changes.extend(entries.read()?.into_iter().map(LogChange::Entry));
         changes.extend(self.shared.lock().vote.clone().map(LogChange::Vote));
         changes.push(LogChange::Own(next.log.file.key.seal_secrets(own)?));
-        changes.push(LogChange::Reached(self.reached));
+        changes.push(LogChange::Reached(self.progress));
         next.frames.extend(next.log.commit(changes)?);
         next.log.mark.0.sync()
     }
 
     fn switch_to(&mut self, mut next: PreparedGeneration) -> Result<(), StoreError> {
         // `next.files` keeps other generations from beginning until the memory knows this one.
-        next.files.become_store()?;
+        next.files.make_current()?;
         self.log = next.log;
-        self.marked = None;
+        self.mark_written_at = None;
         let mut memory = self.shared.lock();
-        memory.log.written(next.frames);
+        memory.log.add_frames(next.frames);
         memory.log_file = self.log.file.clone();
-        memory.log_size = self.log.end.at;
+        memory.log_size = self.log.end.offset;
         memory.dropped = next.purged;
         memory.snapshot = Arc::new(next.snapshot);
         Ok(())

@@ -94,7 +94,7 @@ fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
     disk.state().fault = Some((after, fault));
     let mut model = Model::default();
     if let Err(error) = model.run(disk, seed) {
-        assert!(disk.state().struck && error.to_string().contains("/data"), "{error}");
+        assert!(disk.state().fault_fired && error.to_string().contains("/data"), "{error}");
     }
     for (crash, image) in crash_images(disk, after) {
         let what = format!("script {seed}, {fault:?} after {after} operations, {crash}");
@@ -113,7 +113,7 @@ fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
         wait(|done| store.flush(done)).unwrap();
         assert!(reopen(&image.after_power_loss(|| false)) == Ok(now), "{what}: lost later");
     }
-    let struck = disk.state().struck;
+    let struck = disk.state().fault_fired;
     assert!(struck || seed > 1 || model.generations >= 3, "the script has few generations");
     struck
 }

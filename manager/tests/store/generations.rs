@@ -24,7 +24,7 @@ fn changes_until_the_switch_are_in_the_new_log() {
     store.save_vote(b"new vote".to_vec(), Box::new(drop));
     store.local_put(LOCAL, Some(secret(b"new")), Box::new(drop));
     store.save_committed(Some(at(2, 6)));
-    wait(|done| store.switch(next, done)).unwrap();
+    wait(|done| store.switch_generation(next, done)).unwrap();
     assert_eq!(names(&disk), ["log-3", "mark-3", "snapshot-3", "store.redb"]);
     let now = reopen(&disk.after_power_loss(|| false)).unwrap();
     assert_eq!(now, content(&store).unwrap());
@@ -50,7 +50,7 @@ fn the_last_value_of_a_row_wins() {
         draft.put(state_row(key, value, true)).unwrap();
     }
     let next = store.prepare(draft, Vec::new(), None, 0).unwrap();
-    wait(|done| store.switch(next, done)).unwrap();
+    wait(|done| store.switch_generation(next, done)).unwrap();
     let expected = [("a".into(), "3".into()), ("c".into(), vec![1; 600_000]), ("d".into(), vec![])];
     assert!(reopen(&disk.after_kill()).unwrap().rows == expected.into());
 }
@@ -64,7 +64,7 @@ fn what_a_generation_drops_stays_readable_but_never_returns_to_the_disk() {
     let previous = store.snapshot();
     for (keep, on_disk) in [(30, vec![6, 7]), (0, vec![]), (u64::MAX, vec![])] {
         let next = prepare(&store, None, &Rows::new(), Some(at(1, 7)), keep).unwrap();
-        wait(|done| store.switch(next, done)).unwrap();
+        wait(|done| store.switch_generation(next, done)).unwrap();
         assert_eq!(indexes(&reopen(&disk.after_kill()).unwrap()), on_disk);
         assert_eq!(indexes(&content(&store).unwrap()), [5, 6, 7]);
     }
@@ -77,7 +77,7 @@ fn later_generations_stay_under_the_new_keys() {
     let store = open(&disk).unwrap();
     let next = prepare(&store, Some((new_kek(), NEW_KEYS)), &Rows::new(), None, 0).unwrap();
     assert!(open(&disk.after_kill()).is_ok(), "until the switch, the old key opens the store");
-    wait(|done| store.switch(next, done)).unwrap();
+    wait(|done| store.switch_generation(next, done)).unwrap();
     renew(&store, &Rows::new(), None).unwrap();
     drop(store);
     assert!(matches!(open(&disk), Err(StoreError::WrongKey { .. })));
@@ -122,6 +122,6 @@ fn a_store_that_has_failed_gets_no_new_generation() {
     let next = prepare(&store, None, &Rows::new(), None, 0).unwrap();
     disk.state().fault = Some((0, Fault::Io));
     let error = append(&store, vec![row(1, 1, b"lost")]).unwrap_err();
-    assert_eq!(wait(|done| store.switch(next, done)), Err(error));
+    assert_eq!(wait(|done| store.switch_generation(next, done)), Err(error));
     assert_eq!(names(&disk), ["log-1", "mark-1", "snapshot-1", "store.redb"]);
 }

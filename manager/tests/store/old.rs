@@ -59,7 +59,7 @@ fn an_interrupted_migration_loses_nothing() {
                     "{what}"
                 );
             }
-            if !disk.state().struck {
+            if !disk.state().fault_fired {
                 break;
             }
         }

@@ -435,12 +435,12 @@ async fn a_full_disk_aborts_compaction_but_not_commits() {
     disk.state().nearly_full = true;
     let raft = start_on(&disk, no_observer()).await;
     populate(&raft, 30, 10_000).await;
-    assert!(raft.wait_status(TIMEOUT, |_| raft.store_trouble().is_some()).await);
-    assert!(raft.store_trouble().unwrap().contains("no space left to write /data/snapshot-2"));
+    assert!(raft.wait_status(TIMEOUT, |_| raft.compaction_error().is_some()).await);
+    assert!(raft.compaction_error().unwrap().contains("no space left to write /data/snapshot-2"));
     raft.propose(secret(99, 10)).await.unwrap().result.unwrap();
     assert!(names(&disk).contains(&"log-1".to_owned()) && raft.status().snapshot.is_none());
     disk.state().nearly_full = false;
-    assert!(raft.wait_status(TIMEOUT, |_| raft.store_trouble().is_none()).await);
+    assert!(raft.wait_status(TIMEOUT, |_| raft.compaction_error().is_none()).await);
     assert_eq!(names(&disk), ["log-2", "mark-2", "snapshot-2", "store.redb"]);
     raft.shutdown().await.unwrap();
 }

@@ -106,7 +106,7 @@ pub(crate) fn prepare(
 /// Writes a new generation whose log begins after `at`.
 pub(crate) fn renew(store: &Store, rows: &Rows, at: Option<LogPosition>) -> Result<(), StoreError> {
     let next = prepare(store, None, rows, at, 0)?;
-    wait(|done| store.switch(next, done))?;
+    wait(|done| store.switch_generation(next, done))?;
     if let Some(at) = at {
         store.purge(at);
     }

@@ -41,7 +41,7 @@ pub struct State {
     /// After this many more operations, one fails.
     pub fault: Option<(u64, Fault)>,
     /// Whether an operation has failed.
-    pub struck: bool,
+    pub fault_fired: bool,
     /// Whether only the space reserved for commits is left.
     pub nearly_full: bool,
     /// Each operation so far, such as `sync log-1`, if this is `Some`.
@@ -161,7 +161,7 @@ impl MemDisk {
             }
             None => None,
         };
-        state.struck |= fault.is_some();
+        state.fault_fired |= fault.is_some();
         work(state, fault);
         match fault {
             None => Ok(()),

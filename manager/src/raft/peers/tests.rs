@@ -20,16 +20,16 @@ fn cluster() -> ClusterId {
 fn losing_acknowledged_entries_is_a_log_reversion() {
     let mut acknowledged = PeerAcknowledgement::default();
     acknowledged.record(2, Err(40));
-    assert!(!acknowledged.went_back, "it has never had it");
+    assert!(!acknowledged.log_reverted, "it has never had it");
     acknowledged.record(2, Ok(41));
     acknowledged.record(2, Err(40));
     acknowledged.record(2, Ok(41));
-    assert!(!acknowledged.went_back, "the refusal was from before");
+    assert!(!acknowledged.log_reverted, "the refusal was from before");
     acknowledged.record(2, Err(41));
     acknowledged.record(2, Ok(12));
-    assert!(acknowledged.went_back);
+    assert!(acknowledged.log_reverted);
     acknowledged.record(3, Err(41));
-    assert!(!acknowledged.went_back, "another leader may have other entries");
+    assert!(!acknowledged.log_reverted, "another leader may have other entries");
 }
 
 /// The simulated manager. All clones are the same manager.
@@ -69,8 +69,8 @@ impl FakePeer {
     /// Creates a [`Peers`] whose connections all lead to this simulated manager.
     fn peers(&self) -> Peers {
         let peers = Peers::default();
-        let live = SharedState::new(State::default(), Arc::new(|_| {}));
-        peers.open(cluster(), live, Arc::new(self.clone()));
+        let shared = SharedState::new(State::default(), Arc::new(|_| {}));
+        peers.open(cluster(), shared, Arc::new(self.clone()));
         peers
     }
 }
@@ -209,7 +209,7 @@ async fn heartbeat(client: &mut RaftPeer) -> Result<(), String> {
 
 #[test]
 fn a_removal_is_distinguished_from_other_refusals() {
-    assert!(is_removal(&removed("gone".to_owned())));
+    assert!(is_removal(&removed_status("gone".to_owned())));
     assert!(!is_removal(&Status::permission_denied("no")), "another refusal");
     let elsewhere = Status::with_details(Code::Unavailable, "x", Bytes::from_static(REMOVED));
     assert!(!is_removal(&elsewhere));
@@ -289,7 +289,7 @@ async fn an_unanswered_request_times_out() {
         let call = |mut client: PeerClient<Channel>| async move {
             client.progress(v1::ProgressRequest {}).await
         };
-        timeout(2 * REQUEST_TIMEOUT, peers.ask(2, &peer, call))
+        timeout(2 * REQUEST_TIMEOUT, peers.request(2, &peer, call))
     };
     assert!(ask().await.unwrap().is_ok());
     other.set_silent(true);

@@ -9,12 +9,12 @@ use keyhole_wire::seal::{Cipher, NONCE_LEN};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-pub(super) struct OldCipher {
+pub(super) struct LegacyCipher {
     pub(super) dek: Key32,
     pub(super) identity: Vec<u8>,
 }
 
-impl OldCipher {
+impl LegacyCipher {
     /// Opens a row of the given kind in place. Returns its term, or 0, and its content.
     pub(super) fn open<'r>(
         &self,

@@ -22,13 +22,13 @@ const HEADER: &str = "header";
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 const CACHE_BYTES: usize = 8 << 20;
 
-pub(super) struct OldDatabase {
+pub(super) struct LegacyDatabase {
     db: Database,
     /// The path, for messages.
     pub(super) name: String,
 }
 
-impl OldDatabase {
+impl LegacyDatabase {
     /// With `check`, redb verifies the checksums of all pages.
     pub(super) fn open(disk: &dyn Disk, file: &str, check: bool) -> Result<Self, StoreError> {
         let name = disk.name(file);
@@ -65,7 +65,7 @@ impl OldDatabase {
     }
 
     /// Calls `visit` with each row of a table, which must have `expected` rows.
-    pub(super) fn each<K: redb::Key>(
+    pub(super) fn for_each_row<K: redb::Key>(
         &self,
         table: Table<K>,
         expected: u64,
@@ -118,7 +118,7 @@ fn fill_notice(file: Overlay) -> Result<(), redb::Error> {
 }
 
 /// Runs `work` on `file`. redb may panic on a damaged file, and such a panic becomes an error.
-pub(super) fn guard<T>(
+pub(super) fn catch_redb_panic<T>(
     file: &str,
     work: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {

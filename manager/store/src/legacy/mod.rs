@@ -9,12 +9,12 @@ mod cipher;
 mod database;
 mod reader;
 
-pub(super) use reader::take_over;
+pub(super) use reader::migrate;
 
 use super::disk::Disk;
 use super::names::{self, FileKind};
 use super::{FORMAT, PreparedGeneration, SealedStore, StoreError};
-use database::{OldDatabase, guard};
+use database::{LegacyDatabase, catch_redb_panic};
 
 const STORE: &str = "store.redb";
 const MARK: &str = "store.mark";
@@ -30,7 +30,7 @@ fn contains(names: &[String], file: &str) -> bool {
 }
 
 /// Whether a folder with these names has, or had, an old store or a notice.
-pub(super) fn is_among(names: &[String]) -> bool {
+pub(super) fn is_present(names: &[String]) -> bool {
     contains(names, STORE) || contains(names, MARK) && !contains(names, UNFINISHED)
 }
 
@@ -49,7 +49,7 @@ pub(super) fn find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
         return Ok(None);
     }
     if !contains(&names, STORE) {
-        return if is_among(&names) { Err(missing(STORE, MARK)) } else { Ok(None) };
+        return if is_present(&names) { Err(missing(STORE, MARK)) } else { Ok(None) };
     }
     let header = header(disk, STORE)?;
     if header.format < FORMAT {
@@ -63,17 +63,17 @@ pub(super) fn find(disk: &dyn Disk) -> Result<Option<SealedStore>, StoreError> {
 }
 
 /// The header of a complete rewrite that never replaced the old store.
-pub(super) fn rewritten(disk: &dyn Disk) -> Option<SealedStore> {
+pub(super) fn abandoned_rewrite(disk: &dyn Disk) -> Option<SealedStore> {
     header(disk, NEXT_STORE).ok()
 }
 
 fn header(disk: &dyn Disk, file: &str) -> Result<SealedStore, StoreError> {
-    guard(&disk.name(file), || OldDatabase::open(disk, file, false)?.header())
+    catch_redb_panic(&disk.name(file), || LegacyDatabase::open(disk, file, false)?.header())
 }
 
 impl PreparedGeneration {
     /// Makes the first generation of a folder the store.
-    pub fn begin_store(mut self) -> Result<(), StoreError> {
+    pub fn install_first(mut self) -> Result<(), StoreError> {
         write_notice(&*self.files.disk)?;
         self.files.keep = true;
         replace_by_notice(&*self.files.disk)

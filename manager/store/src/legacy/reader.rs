@@ -2,10 +2,10 @@
 //!
 //! Invariant: a store that passes has exactly the rows of its last commit, and no acknowledged
 //! commit is missing. Every other store is refused, and stays as it is.
-use super::cipher::OldCipher;
-use super::database::{OldDatabase, Table, guard};
+use super::cipher::LegacyCipher;
+use super::database::{LegacyDatabase, Table, catch_redb_panic};
 use super::{MARK, NEXT_MARK, STORE};
-use crate::generation_key::{GenerationKey, OwnSecrets, locked_copy};
+use crate::generation_key::{GenerationKey, LocalSecrets, locked_copy};
 use crate::keys::Kek;
 use crate::log_record::{LogChange, LogProgress};
 use crate::{
@@ -46,12 +46,12 @@ struct Tip {
 }
 
 /// Replaces the old store by generation 1. `load` gets each row before that, and may refuse it.
-pub(crate) fn take_over(
+pub(crate) fn migrate(
     disk: &Arc<dyn Disk>,
     kek: &Kek,
     load: RowLoader<'_>,
 ) -> Result<(), StoreError> {
-    guard(&disk.name(STORE), || copy(disk, kek, load))?.begin_store()?;
+    catch_redb_panic(&disk.name(STORE), || copy(disk, kek, load))?.install_first()?;
     tracing::info!(
         folder = disk.folder(),
         "the store has format 2 now, which older versions cannot open"
@@ -64,10 +64,10 @@ fn copy(
     kek: &Kek,
     load: RowLoader<'_>,
 ) -> Result<PreparedGeneration, StoreError> {
-    let db = OldDatabase::open(&**disk, STORE, true)?;
+    let db = LegacyDatabase::open(&**disk, STORE, true)?;
     let header = db.header()?;
     let cipher =
-        OldCipher { dek: header.unwrap_key(kek, &db.name)?, identity: header.identity.bytes() };
+        LegacyCipher { dek: header.unwrap_key(kek, &db.name)?, identity: header.identity.aad() };
     let tip =
         cipher.open("tip", b"", &mut db.meta("tip")?).and_then(|(_, tip)| Tip::decode(tip).ok());
     let tip = tip.ok_or_else(|| db.damaged("its tip does not open"))?;
@@ -82,7 +82,7 @@ fn copy(
     let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
     let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
     let mut draft = DraftGeneration::new(disk.clone(), key, None)?;
-    db.each(ROWS, tip.rows, |hash, sealed| {
+    db.for_each_row(ROWS, tip.rows, |hash, sealed| {
         let mut sealed = sealed.to_vec();
         let (key, value) = cipher
             .open_named("row", &hash, &mut sealed)
@@ -94,7 +94,7 @@ fn copy(
     draft.complete(tip.applied, &own, changes)
 }
 
-fn read_mark(disk: &dyn Disk, file: &str, cipher: &OldCipher) -> Result<u64, StoreError> {
+fn read_mark(disk: &dyn Disk, file: &str, cipher: &LegacyCipher) -> Result<u64, StoreError> {
     let name = disk.name(file);
     let read_error = |error| StoreError::io("read", &name, &error);
     let file = disk.open(file, false).map_err(read_error)?;
@@ -105,10 +105,14 @@ fn read_mark(disk: &dyn Disk, file: &str, cipher: &OldCipher) -> Result<u64, Sto
         .ok_or_else(|| StoreError::damaged(&name, "its number is not authentic"))
 }
 
-fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<LogChange>, StoreError> {
+fn read_log(
+    db: &LegacyDatabase,
+    cipher: &LegacyCipher,
+    tip: &Tip,
+) -> Result<Vec<LogChange>, StoreError> {
     let mut changes = Vec::from_iter(tip.purged.map(LogChange::Purge));
     let mut expected = tip.log_first..;
-    db.each(LOG, tip.log_len, |index, sealed| {
+    db.for_each_row(LOG, tip.log_len, |index, sealed| {
         let mut sealed = sealed.to_vec();
         let (term, data) = cipher
             .open("log", &index.to_le_bytes(), &mut sealed)
@@ -127,12 +131,12 @@ fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<LogCh
 }
 
 fn read_local_secrets(
-    db: &OldDatabase,
-    cipher: &OldCipher,
+    db: &LegacyDatabase,
+    cipher: &LegacyCipher,
     tip: &Tip,
-) -> Result<OwnSecrets, StoreError> {
-    let mut own = OwnSecrets::new();
-    db.each(LOCALS, tip.locals, |hash, sealed| {
+) -> Result<LocalSecrets, StoreError> {
+    let mut own = LocalSecrets::new();
+    db.for_each_row(LOCALS, tip.locals, |hash, sealed| {
         let mut sealed = locked_copy(&[sealed])?;
         let (name, secret) = cipher
             .open_named("local", &hash, sealed.as_mut_slice())
