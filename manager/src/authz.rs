@@ -231,7 +231,7 @@ impl AuthorizationGate {
             Err(denied) => {
                 self.audit.refused(&caller.actor(), A::NAME, &denied.why);
                 Err(match denied.removed_manager {
-                    // The answer from `removed` makes the removed manager stop. So send it only
+                    // `removed_status` makes the removed manager stop. So send it only
                     // when Raft no longer counts this manager's vote.
                     Some(id) if !self.replica.votes(&id) => removed_status(denied.why),
                     _ => Status::new(denied.code, denied.why),

@@ -10,7 +10,7 @@ use std::path::Path;
 use flate2::bufread::MultiGzDecoder;
 use keyhole_evidence::audit::CHANGE_START;
 
-/// The longest piece of a line that is read at once, in bytes. The audit log writes no line of this
+/// The longest chunk of a line that is read at once, in bytes. The audit log writes no line of this
 /// length.
 pub const LONGEST_LINE: usize = 16 << 20;
 /// Release 0.3 wrote each change into one line, however long that was.
@@ -41,7 +41,7 @@ pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
 }
 
 /// Reads the next line with its line break into `line`. Returns `false` at the end of the file. An
-/// extremely long line comes in several pieces.
+/// extremely long line comes in several chunks.
 ///
 /// # Errors
 /// The reader failed.

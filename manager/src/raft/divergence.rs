@@ -3,7 +3,7 @@
 //! Applied entries are committed, so each later leader has them. It is missing them only if most
 //! managers have lost a part of their logs, for example because their disks were restored from old
 //! copies. Raft would replace the entries, but not undo what they did to the state. So two managers
-//! would go on with different secrets.
+//! would continue with different secrets.
 
 use std::io;
 use std::sync::Arc;
