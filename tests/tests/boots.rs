@@ -187,7 +187,7 @@ fn check_answers(systemd: &Systemd) {
         let started = Instant::now();
         let output = systemd.run(&format!("timeout {} {command}", HANG_TIMEOUT.as_secs()));
         assert_ne!(output.code, 124, "{command} hangs");
-        wait::judge_time(command, started.elapsed(), Duration::from_secs(10));
+        wait::assert_time_in_soak(command, started.elapsed(), Duration::from_secs(10));
     }
     sleep(Duration::from_millis(100));
 }

@@ -40,4 +40,3 @@ fn leader_hint(leader: &Option<(u64, Peer)>) -> String {
         }
     }
 }
-

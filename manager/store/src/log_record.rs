@@ -102,4 +102,3 @@ pub(super) fn read(frames: &[Frame], range: Range<u64>) -> Result<Vec<LogRow>, S
     }
     Ok(rows.into_values().collect())
 }
-
