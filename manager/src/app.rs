@@ -17,7 +17,7 @@ mod restore;
 pub use crate::background::next_start::{ServiceUnit, UnitReport};
 pub use config::{JoinManager, ManagerConfig};
 pub use error::StartError;
-pub use restore::{RestoreError, RestoreOptions, RestoreSummary, check, restore};
+pub use restore::{RestoreError, RestoreOptions, RestoreSummary, check_backup, restore};
 
 use std::fs;
 use std::net::SocketAddr;
@@ -40,13 +40,13 @@ use crate::api::PeerApi;
 use crate::api::dispatch::DispatchApi;
 use crate::api::join::CaApi;
 use crate::api::listen::{GrpcServices, OperatorSocket, bind_port, refuse_all};
-use crate::api::metrics::{RefusingReport, ServingReport, requests};
+use crate::api::metrics::{RefusingReport, ServingReport, new_request_durations};
 use crate::api::operator::OperatorApi;
 use crate::audit::AuditLog;
 use crate::authz::Authorized;
 use crate::background::audit_head::{commit_audit_head, commit_audit_heads};
 use crate::background::certificate::maintain_certificate;
-use crate::background::kubernetes::follow_kubernetes;
+use crate::background::kubernetes::reconcile_kubernetes;
 use crate::background::kubernetes_problems::survey_kubernetes;
 use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::quorum::watch_quorum;
@@ -127,7 +127,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         }
         Err(error) => Err(error),
     };
-    if let Err(reason @ (StartError::AheadOfCluster(_) | StartError::Copy { .. })) = result {
+    if let Err(reason @ (StartError::AheadOfCluster(_) | StartError::Duplicate { .. })) = result {
         // After an exit, systemd would start this manager again and again, and operators would only
         // see that nobody answers.
         tracing::error!("{reason}");
@@ -213,7 +213,7 @@ async fn start_unlocked(
         dispatch: DispatchApi(manager.clone()),
         operator: OperatorApi(manager.clone()),
         peer: PeerApi::new(manager.clone()),
-        requests: requests(),
+        requests: new_request_durations(),
     };
     metrics_server.report(ServingReport::new(manager.clone(), services.requests.clone()));
     let (stop, stopped) = watch::channel(false);
@@ -259,7 +259,7 @@ fn spawn_background_tasks(
     by_program: Option<u64>,
     is_untested: bool,
 ) -> JoinSet<()> {
-    let by = || Authorized::of_member(manager.own.member);
+    let by = || Authorized::for_own_work(manager.own.member);
     let mut tasks = JoinSet::new();
     tasks.spawn(manager.clone().follow_changes());
     tasks.spawn(maintain_certificate(manager.clone(), by()));
@@ -287,7 +287,7 @@ fn spawn_background_tasks(
     tasks.spawn(watch_next_start(manager.clone(), by(), check));
     tasks.spawn(commit_audit_heads(manager.clone(), by()));
     tasks.spawn(survey_kubernetes(manager.clone(), by()));
-    tasks.spawn(follow_kubernetes(manager.clone(), by()));
+    tasks.spawn(reconcile_kubernetes(manager.clone(), by()));
     tasks.spawn(lead_rollouts(manager.clone(), by()));
     tasks.spawn(keep_membership(replica.clone()));
     tasks.spawn(resign_when_stalled(replica.clone()));
@@ -310,7 +310,7 @@ async fn maintain_audit_log(audit: Arc<AuditLog>) {
     loop {
         tokio::time::sleep(AUDIT_INTERVAL).await;
         let audit = audit.clone();
-        if tokio::task::spawn_blocking(move || audit.tend()).await.is_err() {
+        if tokio::task::spawn_blocking(move || audit.flush()).await.is_err() {
             return;
         }
     }
@@ -352,7 +352,7 @@ impl Supervisor {
         if result.is_ok() {
             // Report the last line of the audit log to the cluster. Otherwise, somebody could
             // change the newest lines while this manager is off, and nobody would notice.
-            let by = Authorized::of_member(self.manager.own.member);
+            let by = Authorized::for_own_work(self.manager.own.member);
             let _ =
                 tokio::time::timeout(SHUTDOWN_TIMEOUT, commit_audit_head(&self.manager, &by)).await;
             // Transfer leadership, so that the other managers need not wait for an election

@@ -54,7 +54,7 @@ pub use file::files;
 pub use keyhole_wire::chain::ChainHead;
 pub use line::Checkpoint;
 pub use nodes::node_checkpoints;
-pub use read::{LONGEST_LINE, next_line, open};
+pub use read::{MAX_LINE_BYTES, next_line, open};
 pub use scan::AuditFiles;
 pub(crate) use tail::tail;
 pub use verify::{Finding, Verifier, VerifyReport};
@@ -64,7 +64,7 @@ pub use verify::{Finding, Verifier, VerifyReport};
 pub const DEFAULT_FILE_BYTES: u64 = 64 << 20;
 /// The smallest file size that can be set, in bytes. In smaller files, the first line, which
 /// describes the file, would take too much room.
-pub const LEAST_FILE_BYTES: u64 = 4 << 10;
+pub const MIN_FILE_BYTES: u64 = 4 << 10;
 
 /// How many lines are kept in memory while they cannot be written to the disk. Further lines are
 /// only counted.
@@ -105,14 +105,14 @@ pub struct AuditConfig {
     /// The audit log starts a new file when the current one has this many bytes.
     pub file_bytes: u64,
     /// How long a complete file is kept after its last line. `None`: forever.
-    pub keep: Option<Duration>,
+    pub retention: Option<Duration>,
     /// The socket of the machine's syslog, which gets a copy of each line.
     pub syslog: Option<PathBuf>,
 }
 
 impl Default for AuditConfig {
     fn default() -> Self {
-        Self { file_bytes: DEFAULT_FILE_BYTES, keep: None, syslog: None }
+        Self { file_bytes: DEFAULT_FILE_BYTES, retention: None, syslog: None }
     }
 }
 
@@ -149,7 +149,7 @@ impl AuditLog {
         let queue = shared.clone();
         let dir = folder.to_owned();
         let limit = config.file_bytes;
-        let retention = Retention::new(config.keep);
+        let retention = Retention::new(config.retention);
         let work = move || match AuditFile::open(&dir, limit) {
             Ok(file) => {
                 queue.lock().file = file.name();
@@ -335,12 +335,12 @@ impl AuditLog {
     }
 
     /// Logs a node that has reconnected without needing a command.
-    pub(crate) fn node_returned(&self, node: NodeId, address: &str) {
+    pub(crate) fn node_reconnected(&self, node: NodeId, address: &str) {
         self.shared.write(self.lock(), [line::returned(node.as_str(), address)]);
     }
 
     /// Writes that a node was removed before it could report its last reads.
-    pub(crate) fn reads_never_come(&self, node: NodeId) {
+    pub(crate) fn reads_lost(&self, node: NodeId) {
         self.shared.write(self.lock(), [line::lost_reads(node.as_str(), 0)]);
     }
 
@@ -361,7 +361,7 @@ impl AuditLog {
 
     /// Writes a line about a backup before its first byte is sent. The audit logs of the other
     /// managers get a line only when the client has stored the backup.
-    pub(crate) fn backup_begins(&self, by: &Actor, recipients: &[String]) {
+    pub(crate) fn backup_started(&self, by: &Actor, recipients: &[String]) {
         self.shared.write(self.lock(), [line::backup(self.who(by), recipients)]);
     }
 
@@ -383,7 +383,7 @@ impl AuditLog {
 
     /// Retries lines that could not be written, writes how many refusals have no line, and syncs
     /// the file. Called regularly.
-    pub fn tend(&self) {
+    pub fn flush(&self) {
         let inner = self.shared.submit(self.request_sync());
         if !inner.is_idle() {
             self.shared.send_pending_to_syslog(inner);
@@ -393,7 +393,7 @@ impl AuditLog {
         }
     }
 
-    /// As [`Self::tend`], for the last time. Lines that cannot be written now are lost. If the disk
+    /// As [`Self::flush`], for the last time. Lines that cannot be written now are lost. If the disk
     /// does not answer, this gives up after [`CLOSE_TIMEOUT`].
     pub(crate) fn close(&self) -> Result<(), AuditCloseError> {
         let mut inner = self.shared.submit_with_timeout(self.request_sync(), CLOSE_TIMEOUT);
@@ -446,7 +446,7 @@ impl AuditLog {
     }
 
     /// How many lines wait in memory, because they cannot be written now.
-    pub(crate) fn waiting_lines(&self) -> usize {
+    pub(crate) fn pending_lines(&self) -> usize {
         self.lock().pending.len()
     }
 

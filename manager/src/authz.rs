@@ -13,7 +13,8 @@ pub(crate) use caller::is_in_operator_group;
 pub use caller::{Caller, LocalPeer, operator_group};
 pub(crate) use subject::OLD_IDENTITY;
 pub use subject::{
-    Denial, FellowManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Stranger, Subject,
+    Denial, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Subject,
+    UnauthenticatedCaller,
 };
 
 use std::sync::Arc;
@@ -81,7 +82,7 @@ impl Subject for OwnManager {
 
 impl Authorized<OwnWork> {
     /// The proof for this process's own work. `member` is this manager's Raft id.
-    pub(crate) fn of_member(member: u64) -> Self {
+    pub(crate) fn for_own_work(member: u64) -> Self {
         Self { actor: Actor::Manager(member), subject: OwnManager(()) }
     }
 }
@@ -125,7 +126,8 @@ macro_rules! act_of {
 /// One type for each action.
 pub mod act {
     use super::{
-        Act, Action, FellowManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Stranger,
+        Act, Action, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller,
+        UnauthenticatedCaller,
     };
 
     // `true` means that a manager needs the cluster's keys to do these actions.
@@ -191,16 +193,16 @@ pub mod act {
             ClaimTask "task.claim",
             EndTask "task.end",
             Report "dispatch.report";
-        Stranger, true:
+        UnauthenticatedCaller, true:
             Join "node.join",
             LogIn "operator.log-in";
-        Stranger, false:
+        UnauthenticatedCaller, false:
             GetRootCa "ca.root";
         RenewalCaller, true:
             Renew "ca.renew";
         RaftPeer, false:
             Raft "manager.raft";
-        FellowManager, false:
+        MemberManager, false:
             Forward "manager.forward";
     }
 }
@@ -219,7 +221,7 @@ impl AuthorizationGate {
     /// Checks whether the caller of a request may do `A`. Only this function creates an
     /// [`Authorized`] for a caller.
     pub fn authorize<A: Action, T>(&self, request: &Request<T>) -> Result<Authorized<A>, Status> {
-        let caller = Caller::of(request);
+        let caller = Caller::from_request(request);
         if let Actor::Operator(id) = caller.actor()
             && let Some(name) =
                 self.replica.read(|state| Some(state.operators().get(&id)?.name.to_string()))
@@ -229,12 +231,12 @@ impl AuthorizationGate {
         match self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT)) {
             Ok(subject) => Ok(Authorized { actor: caller.actor(), subject }),
             Err(denied) => {
-                self.audit.refused(&caller.actor(), A::NAME, &denied.why);
+                self.audit.refused(&caller.actor(), A::NAME, &denied.reason);
                 Err(match denied.removed_manager {
                     // `removed_status` makes the removed manager stop. So send it only
                     // when Raft no longer counts this manager's vote.
-                    Some(id) if !self.replica.votes(&id) => removed_status(denied.why),
-                    _ => Status::new(denied.code, denied.why),
+                    Some(id) if !self.replica.votes(&id) => removed_status(denied.reason),
+                    _ => Status::new(denied.code, denied.reason),
                 })
             }
         }
@@ -243,7 +245,7 @@ impl AuthorizationGate {
     /// Whether this manager's copy of the replicated state would refuse the caller. This check does
     /// not record a refusal.
     pub(crate) fn would_refuse<A: Action, T>(&self, request: &Request<T>) -> bool {
-        let caller = Caller::of(request);
+        let caller = Caller::from_request(request);
         self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT).is_err())
     }
 

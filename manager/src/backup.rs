@@ -10,10 +10,10 @@ mod passphrase;
 mod read;
 mod write;
 
-pub(crate) use chunks::PartWriter;
+pub(crate) use chunks::ChunkWriter;
 pub use passphrase::only_line;
 pub use read::{BackupError, BackupKey, BackupReader};
-pub(crate) use write::{PendingBackup, SealTo};
+pub(crate) use write::{BackupEncryption, PendingBackup};
 
 use std::io::{self, Read, Write};
 

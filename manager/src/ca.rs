@@ -138,7 +138,7 @@ pub(crate) fn cross_sign(
 
 /// The number of the root CA whose key has the id `authority`. Any id except that of the current
 /// root CA counts as the previous root CA.
-pub(crate) fn number_of(cluster: &Cluster, authority: &[u8]) -> u32 {
+pub(crate) fn ca_number_for_authority(cluster: &Cluster, authority: &[u8]) -> u32 {
     let current = key_id(&cluster.ca_certificate) == authority;
     if current { cluster.ca_number } else { cluster.ca_number.saturating_sub(1) }
 }

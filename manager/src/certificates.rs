@@ -30,7 +30,7 @@ struct Certificate {
 
 /// When the certificates in a value expire. A chain expires with its earliest non-root certificate,
 /// because the peer has its own copy of the root. A bundle of roots expires with its latest.
-pub fn of_certificates(value: &[u8]) -> Option<Timestamp> {
+pub fn certificate_expiry(value: &[u8]) -> Option<Timestamp> {
     let certs = certificates(value);
     // `openssl req -x509` marks even a server's certificate as a CA. But a bundle of roots has no
     // private key.
@@ -46,7 +46,7 @@ pub fn of_certificates(value: &[u8]) -> Option<Timestamp> {
 }
 
 /// Whether a value in which no certificate was found probably has one, encrypted or damaged.
-pub(crate) fn hides_certificate(value: &[u8]) -> bool {
+pub(crate) fn has_unreadable_certificate(value: &[u8]) -> bool {
     let text = value.trim_ascii_start();
     is_keystore(value)
         || is_keystore(&decode_base64_prefix(&text[..text.len().min(16)]).0)
@@ -69,20 +69,20 @@ fn is_keystore(bytes: &[u8]) -> bool {
 /// The public keys in a value, each as a SubjectPublicKeyInfo.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PublicKeys {
-    pub(crate) certified: Vec<Vec<u8>>,
+    pub(crate) from_certificates: Vec<Vec<u8>>,
     /// Derived from the first private key, unless that is encrypted.
-    pub(crate) of_private_key: Option<Vec<u8>>,
+    pub(crate) from_private_key: Option<Vec<u8>>,
 }
 
 impl PublicKeys {
-    pub(crate) fn of(value: &[u8]) -> Self {
+    pub(crate) fn parse(value: &[u8]) -> Self {
         let certified = certificates(value).into_iter().map(|cert| cert.public_key).collect();
-        Self { certified, of_private_key: derive_public_key(value) }
+        Self { from_certificates: certified, from_private_key: derive_public_key(value) }
     }
 
     /// Whether one of these certificates belongs to the private key of `other`.
-    pub(crate) fn fits(&self, other: &Self) -> bool {
-        other.of_private_key.as_ref().is_some_and(|key| self.certified.contains(key))
+    pub(crate) fn matches_key(&self, other: &Self) -> bool {
+        other.from_private_key.as_ref().is_some_and(|key| self.from_certificates.contains(key))
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
     }
 
     fn expiry(text: &str) -> Option<Timestamp> {
-        of_certificates(text.as_bytes())
+        certificate_expiry(text.as_bytes())
     }
 
     #[test]
@@ -252,7 +252,7 @@ mod tests {
         let in_a_store = [b"\xfe\xed\xfe\xedX.509", &der[..], b"rest"].concat();
         for value in texts.map(String::into_bytes).into_iter().chain([der, utf_16, in_a_store]) {
             assert_eq!(
-                of_certificates(&value),
+                certificate_expiry(&value),
                 Some(MARCH_1),
                 "{}",
                 String::from_utf8_lossy(&value)
@@ -275,18 +275,21 @@ mod tests {
             format!("{head}\n{key}{end}\n"),
         ] {
             assert_eq!(expiry(&broken), None, "{broken}");
-            assert!(hides_certificate(broken.as_bytes()));
+            assert!(has_unreadable_certificate(broken.as_bytes()));
             assert_eq!(expiry(&(broken.clone() + &good)), Some(MARCH_1), "{broken}");
         }
-        assert!(!hides_certificate(b"hunter2") && !hides_certificate(key.as_bytes()));
+        assert!(
+            !has_unreadable_certificate(b"hunter2") && !has_unreadable_certificate(key.as_bytes())
+        );
     }
 
     #[test]
     fn a_certificate_matches_only_its_own_key() {
         let (one, key) = certificate(1, 2, CA);
         let (_, other) = certificate(1, 2, CA);
-        let [one, key, other] = [one.pem(), key, other].map(|text| PublicKeys::of(text.as_bytes()));
-        assert!(one.fits(&key) && !one.fits(&other) && !key.fits(&one));
+        let [one, key, other] =
+            [one.pem(), key, other].map(|text| PublicKeys::parse(text.as_bytes()));
+        assert!(one.matches_key(&key) && !one.matches_key(&other) && !key.matches_key(&one));
     }
 
     #[test]
@@ -295,8 +298,8 @@ mod tests {
         let certificate = CertificateParams::default().self_signed(&key).unwrap().pem();
         let matches = [key, other].map(|key| {
             let object = serde_json::json!({"crt": certificate, "key": key.serialize_pem()});
-            let found = PublicKeys::of(object.to_string().as_bytes());
-            found.fits(&found)
+            let found = PublicKeys::parse(object.to_string().as_bytes());
+            found.matches_key(&found)
         });
         assert_eq!(matches, [true, false]);
     }

@@ -17,7 +17,7 @@ pub(crate) fn unix_seconds() -> u64 {
 }
 
 /// The time `elapsed` ago, in Unix nanoseconds.
-pub(crate) fn began(elapsed: Duration) -> u64 {
+pub(crate) fn nanos_ago(elapsed: Duration) -> u64 {
     now().0.saturating_sub(u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX))
 }
 

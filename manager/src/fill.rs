@@ -29,7 +29,7 @@ pub enum ValueError {
 }
 
 #[derive(Debug)]
-pub struct FilledTemplate<'a> {
+pub struct RenderedTemplate<'a> {
     pub value: SecretBytes,
     /// The placeholders whose value has a trailing newline that is probably a mistake.
     pub newlines: Vec<&'a Placeholder>,
@@ -38,7 +38,7 @@ pub struct FilledTemplate<'a> {
 }
 
 #[derive(Debug)]
-pub enum FillError<'a, E> {
+pub enum TemplateRenderError<'a, E> {
     /// The caller could not provide a value.
     Input(E),
     Value(&'a Placeholder, ValueError),
@@ -48,17 +48,17 @@ pub enum FillError<'a, E> {
 
 /// Renders `template`. `open_input` decrypts the input with the given index. It is called for each
 /// placeholder, so that only one input at a time needs locked memory.
-pub fn fill<'a, E>(
+pub fn render_template<'a, E>(
     template: &'a ParsedTemplate<'a>,
     open_input: impl Fn(usize) -> Result<SecretBytes, E>,
-) -> Result<FilledTemplate<'a>, FillError<'a, E>> {
+) -> Result<RenderedTemplate<'a>, TemplateRenderError<'a, E>> {
     let mut size: usize = template.parts.iter().filter_map(literal).map(<[u8]>::len).sum();
     let mut values = Vec::new();
     let mut newlines = Vec::new();
     let mut empty_fields = Vec::new();
     for part in &template.parts {
         let TemplatePart::Value(placeholder) = part else { continue };
-        let mut value = open_input(placeholder.input).map_err(FillError::Input)?;
+        let mut value = open_input(placeholder.input).map_err(TemplateRenderError::Input)?;
         let mut encodes_newline = false;
         for function in &placeholder.functions {
             let is_encoding = !matches!(
@@ -68,27 +68,27 @@ pub fn fill<'a, E>(
                     | TemplateFunction::Base64Decode
                     | TemplateFunction::Env
             );
-            encodes_newline |= is_encoding && is_line(&value);
+            encodes_newline |= is_encoding && is_single_line(&value);
             value = functions::apply(function, value.as_slice())
-                .map_err(|fault| FillError::Value(placeholder, fault))?;
+                .map_err(|fault| TemplateRenderError::Value(placeholder, fault))?;
             if value.is_empty() && matches!(function, TemplateFunction::Field(_)) {
                 empty_fields.push(placeholder);
             }
         }
-        if encodes_newline || (!placeholder.is_alone && is_line(&value)) {
+        if encodes_newline || (!placeholder.is_alone && is_single_line(&value)) {
             newlines.push(placeholder);
         }
         size += value.len();
         if size > MAX_SECRET_BYTES {
-            return Err(FillError::Value(placeholder, ValueError::TooLarge));
+            return Err(TemplateRenderError::Value(placeholder, ValueError::TooLarge));
         }
         values.push(value);
     }
     let mut values = values.iter().map(SecretBytes::as_slice);
     let pieces: Vec<&[u8]> =
         template.parts.iter().filter_map(|part| literal(part).or_else(|| values.next())).collect();
-    Ok(FilledTemplate {
-        value: SecretBytes::joined(&pieces).map_err(FillError::Lock)?,
+    Ok(RenderedTemplate {
+        value: SecretBytes::joined(&pieces).map_err(TemplateRenderError::Lock)?,
         newlines,
         empty_fields,
     })
@@ -103,7 +103,7 @@ fn literal<'a>(part: &'a TemplatePart<'a>) -> Option<&'a [u8]> {
 
 /// Whether `value` is a single line with a trailing newline, as `echo` and editors write a password.
 /// A certificate has several lines.
-pub(crate) fn is_line(value: &SecretBytes) -> bool {
+pub(crate) fn is_single_line(value: &SecretBytes) -> bool {
     value.as_slice().strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n'))
 }
 

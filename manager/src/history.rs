@@ -18,7 +18,7 @@ use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
 use tonic::{Code, Status};
 
-pub(crate) use local::{access_row, of_own_files};
+pub(crate) use local::{access_row, query_local};
 
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
@@ -26,7 +26,7 @@ use crate::other_managers::ClusterSessions;
 
 const OLDER_RELEASE: &str = "runs a release before 0.4, which cannot answer this question";
 
-pub(crate) async fn of_cluster<A: Action>(
+pub(crate) async fn query_cluster<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     question: &v1::AuditQuestion,
@@ -44,7 +44,7 @@ pub(crate) async fn of_cluster<A: Action>(
             (member, answer_or_gap(member, answer, question, scope))
         }
     });
-    let (own, others) = tokio::join!(of_own_files(manager, by, question, scope), join_all(others));
+    let (own, others) = tokio::join!(query_local(manager, by, question, scope), join_all(others));
     let mut merged = v1::AuditAnswer::default();
     let mut gaps_by_manager = Vec::new();
     for (member, mut answer) in [(manager.own.member, own?)].into_iter().chain(others) {

@@ -23,7 +23,11 @@ impl KeyFile {
     pub fn new(file: PathBuf) -> Self {
         // Follow a symbolic link here. A new key has to replace the file to which the link points,
         // and the link has to stay.
-        let file = if file.exists() { file.canonicalize().unwrap_or(file) } else { followed(file) };
+        let file = if file.exists() {
+            file.canonicalize().unwrap_or(file)
+        } else {
+            resolve_symlinks(file)
+        };
         let mut next = file.clone().into_os_string();
         next.push(".next");
         Self { file, next: next.into() }
@@ -57,7 +61,7 @@ impl KeyFile {
 
     /// The next key. An operator or an earlier attempt may have put a key into the file for it.
     /// Then this key is used. Otherwise, a new key is generated and written to that file.
-    pub fn next(&self) -> Result<Kek, KeyError> {
+    pub fn next_key(&self) -> Result<Kek, KeyError> {
         ensure_replaceable(&self.file).map_err(io_error("replace", &self.file))?;
         Kek::open_or_create(&self.next)
     }
@@ -98,7 +102,7 @@ impl KeyFile {
 
 /// The target of a symbolic link, even if no file exists there. For example, there is no key file
 /// while the store is locked.
-pub(crate) fn followed(mut file: PathBuf) -> PathBuf {
+pub(crate) fn resolve_symlinks(mut file: PathBuf) -> PathBuf {
     // Stop after 40 links, because the kernel follows no more links either.
     for _ in 0..40 {
         let Ok(target) = fs::read_link(&file) else { break };
@@ -182,8 +186,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let key_file = KeyFile::new(folder.path().join("kek"));
         let first = Kek::create(&key_file.file).unwrap();
-        let next = key_file.next().unwrap();
-        let again = key_file.next().unwrap();
+        let next = key_file.next_key().unwrap();
+        let again = key_file.next_key().unwrap();
         let store = |kek: &Kek| {
             let folder = tempfile::tempdir().unwrap();
             Store::create(folder.path(), &identity(), kek).unwrap();
@@ -202,7 +206,7 @@ mod tests {
         assert!(new.opens_with(&Kek::open(&key_file.file).unwrap()));
         let error = key_file.key_for(&old).map(|kek| old.opens_with(&kek));
         assert!(matches!(error, Ok(false)), "the store names the file that does not open it");
-        key_file.next().unwrap();
+        key_file.next_key().unwrap();
         key_file.promote_next(&new).unwrap();
         assert!(
             new.opens_with(&Kek::open(&key_file.file).unwrap()),
@@ -220,7 +224,7 @@ mod tests {
         Kek::create(&real).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         let key_file = KeyFile::new(link.clone());
-        let next = key_file.next().unwrap();
+        let next = key_file.next_key().unwrap();
         assert!(elsewhere.path().join("kek.next").exists());
         let store = tempfile::tempdir().unwrap();
         Store::create(store.path(), &identity(), &next).unwrap();
@@ -252,9 +256,9 @@ mod tests {
     fn a_next_key_that_others_can_read_is_refused_by_name() {
         let folder = tempfile::tempdir().unwrap();
         let key_file = KeyFile::new(folder.path().join("kek"));
-        key_file.next().unwrap();
+        key_file.next_key().unwrap();
         fs::set_permissions(&key_file.next, fs::Permissions::from_mode(0o644)).unwrap();
-        let error = key_file.next().map(drop).unwrap_err().to_string();
+        let error = key_file.next_key().map(drop).unwrap_err().to_string();
         assert!(error.contains("kek.next") && error.contains("chmod 600"), "{error}");
     }
 
@@ -274,7 +278,7 @@ mod tests {
         fs::remove_file(&kept).unwrap();
         fs::hard_link(&key_file.file, &kept).unwrap();
         let store = tempfile::tempdir().unwrap();
-        Store::create(store.path(), &identity(), &key_file.next().unwrap()).unwrap();
+        Store::create(store.path(), &identity(), &key_file.next_key().unwrap()).unwrap();
         key_file.promote_next(&Store::sealed(store.path()).unwrap()).unwrap();
         assert!(key_file.file.exists() && zeroed());
     }

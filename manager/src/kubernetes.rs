@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 pub(crate) use https::ApiError;
 use https::ApiServer;
-pub(crate) use pods::{PodAnswer, PodStatus};
+pub(crate) use pods::{PodLookup, PodStatus};
 
 /// A token of Kubernetes has about 1 KiB.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
@@ -122,7 +122,7 @@ impl KubernetesApi {
     }
 
     /// The role in which a pod may join.
-    pub(crate) fn role_of(&self, pod: &Pod) -> Option<TokenRole> {
+    pub(crate) fn join_role(&self, pod: &Pod) -> Option<TokenRole> {
         if pod.namespace != self.namespace {
             return None;
         }
@@ -134,8 +134,8 @@ impl KubernetesApi {
     }
 
     /// Identifies the holder of a token. Its audience must be Keyhole, and its pod must still exist.
-    pub(crate) async fn review(&self, token: &str) -> Result<TokenHolder, TokenError> {
-        if token.len() > MAX_TOKEN_BYTES || !is_token(token) {
+    pub(crate) async fn review_token(&self, token: &str) -> Result<TokenHolder, TokenError> {
+        if token.len() > MAX_TOKEN_BYTES || !is_jwt(token) {
             return Err(TokenError::Refused("it is no token of a service account".to_owned()));
         }
         let review = json!({
@@ -151,7 +151,7 @@ impl KubernetesApi {
     }
 
     /// The uids of all machines.
-    pub(crate) async fn machines(&self) -> Result<BTreeSet<String>, ApiError> {
+    pub(crate) async fn machine_uids(&self) -> Result<BTreeSet<String>, ApiError> {
         let list = self.server.list_metadata("/api/v1/nodes").await?;
         let machines = list["items"].as_array().ok_or(ApiError::Unreadable)?;
         let mut uids = BTreeSet::new();
@@ -216,7 +216,7 @@ impl KubernetesApi {
 }
 
 /// Whether a text has the form of a JSON Web Token. A join token has no dots.
-pub(crate) fn is_token(text: &str) -> bool {
+pub(crate) fn is_jwt(text: &str) -> bool {
     text.split('.').count() == 3 && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 

@@ -31,7 +31,7 @@ pub mod status;
 pub mod unlock;
 
 // Tests call this with any bytes.
-pub use certificates::of_certificates;
+pub use certificates::certificate_expiry;
 pub use keyhole_state::problems;
 // The CLI filters lists with the patterns of operators' scopes.
 pub use keyhole_state::Pattern;

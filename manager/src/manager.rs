@@ -40,10 +40,10 @@ use crate::{clock, status};
 
 /// A command is built from the current state. If another command changes that state first, it is
 /// rebuilt and proposed again, up to this many attempts in total.
-pub(crate) const ATTEMPTS: usize = 8;
+pub(crate) const MAX_PROPOSE_ATTEMPTS: usize = 8;
 
 /// How many objects of a list are read at a time. Reading them takes a few milliseconds.
-pub(crate) const PIECE: usize = 500;
+pub(crate) const LIST_PAGE_SIZE: usize = 500;
 
 /// How long a removed caller may stay connected, so that it can read why it was removed.
 const REMOVED_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub struct Manager {
     /// The key pair to which operators seal values. It is generated at each start and never stored.
     pub(crate) input_key: EdgeKeyPair,
     pub(crate) sessions: NodeSessions,
-    pub(crate) questions: NodePoller,
+    pub(crate) poller: NodePoller,
     pub(crate) rotators: RotatorReports,
     pub(crate) audit: Arc<AuditLog>,
     /// Limits concurrent scans, each of which uses a core and some memory.
@@ -79,7 +79,7 @@ pub struct Manager {
     /// `None` outside Kubernetes.
     pub(crate) kubernetes: Option<KubernetesApi>,
     /// Why this manager cannot do the leader's work in Kubernetes.
-    pub(crate) kubernetes_trouble: Mutex<Option<String>>,
+    pub(crate) kubernetes_error: Mutex<Option<String>>,
     /// What this manager has found in Kubernetes while it leads.
     pub(crate) kubernetes_problems: Mutex<Vec<Problem>>,
     /// Why auto-unlock is configured but would fail.
@@ -88,7 +88,7 @@ pub struct Manager {
     pub(crate) own_problems: Mutex<Vec<Problem>>,
     pub(crate) has_unlock_program: AtomicBool,
     /// Serialises the retries of commands that have lost a race.
-    pub(crate) repetitions: tokio::sync::Mutex<()>,
+    pub(crate) retry_lock: tokio::sync::Mutex<()>,
     gate: AuthorizationGate,
     replica: RaftHandle,
     work_due: watch::Sender<()>,
@@ -97,7 +97,7 @@ pub struct Manager {
     /// Whether this manager has been without contact to a majority of the managers for too long.
     partitioned: AtomicBool,
     /// How many managers had a different state digest at the last comparison.
-    pub(crate) differing: AtomicUsize,
+    pub(crate) diverged_peers: AtomicUsize,
     unconfirmed_backups: Mutex<BTreeMap<Timestamp, Vec<String>>>,
 }
 
@@ -137,17 +137,17 @@ impl Manager {
     ) -> Self {
         Self {
             kubernetes,
-            kubernetes_trouble: Mutex::default(),
+            kubernetes_error: Mutex::default(),
             kubernetes_problems: Mutex::default(),
             unlock_error: Mutex::default(),
             own_problems: Mutex::default(),
             has_unlock_program: AtomicBool::new(false),
-            repetitions: tokio::sync::Mutex::default(),
+            retry_lock: tokio::sync::Mutex::default(),
             own,
             keyring,
             input_key,
             sessions: NodeSessions::default(),
-            questions: NodePoller::default(),
+            poller: NodePoller::default(),
             audit_scans: tokio::sync::Semaphore::new(2),
             rotators: RotatorReports::default(),
             gate: AuthorizationGate::new(replica.clone(), audit.clone()),
@@ -157,7 +157,7 @@ impl Manager {
             work_due: watch::Sender::default(),
             store_work: Mutex::default(),
             partitioned: AtomicBool::new(false),
-            differing: AtomicUsize::new(0),
+            diverged_peers: AtomicUsize::new(0),
             unconfirmed_backups: Mutex::default(),
             replica,
         }
@@ -170,7 +170,7 @@ impl Manager {
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
         let by = self.gate.authorize(request)?;
-        match self.without_keys() {
+        match self.missing_keys_error() {
             Some(status) if A::NEEDS_KEYS => Err(status),
             _ => Ok(by),
         }
@@ -182,11 +182,11 @@ impl Manager {
         by: &Authorized<A>,
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
-        self.propose_of(by, clock::now(), command).await
+        self.propose_at(by, clock::now(), command).await
     }
 
     /// As [`Self::propose`], for a request that the caller began at `at`.
-    pub(crate) async fn propose_of<A: Action>(
+    pub(crate) async fn propose_at<A: Action>(
         &self,
         by: &Authorized<A>,
         at: Timestamp,
@@ -222,7 +222,7 @@ impl Manager {
 
     /// Checks that the state would accept all of these commands, and records a refusal in the audit
     /// log.
-    pub(crate) fn check_together<A: Action>(
+    pub(crate) fn check_batch<A: Action>(
         &self,
         by: &Authorized<A>,
         commands: Vec<Command>,
@@ -277,7 +277,7 @@ impl Manager {
             match self.propose(by, command).await {
                 Ok(done) => return Ok((id, done)),
                 Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
-                    if attempt < ATTEMPTS =>
+                    if attempt < MAX_PROPOSE_ATTEMPTS =>
                 {
                     attempt += 1;
                 }
@@ -339,16 +339,16 @@ impl Manager {
     /// Transfers leadership from this manager to member `to`, and returns the new leader. If `to`
     /// is 0, the member with the most log entries becomes the leader. Fails if this manager does
     /// not lead.
-    pub(crate) async fn hand_over_here(&self, to: u64) -> Result<u64, String> {
+    pub(crate) async fn transfer_leadership_local(&self, to: u64) -> Result<u64, String> {
         self.replica.hand_over((to != 0).then_some(to)).await
     }
 
     /// Transfers leadership to member `to`, even if another manager leads now. Returns the new
     /// leader. If `to` is 0, the member with the most log entries becomes the leader.
-    pub(crate) async fn hand_over(&self, to: u64) -> Result<u64, Status> {
+    pub(crate) async fn transfer_leadership(&self, to: u64) -> Result<u64, Status> {
         let status = self.replica.status();
         if status.is_leader {
-            return self.hand_over_here(to).await.map_err(Status::failed_precondition);
+            return self.transfer_leadership_local(to).await.map_err(Status::failed_precondition);
         }
         let (leader, peer) = self.leader(&status)?;
         let call = |mut client: PeerClient<Channel>| async move {
@@ -358,7 +358,9 @@ impl Manager {
     }
 
     /// The index of the leader's last log entry, and how much of the log each other manager has.
-    pub(crate) async fn progress(&self) -> Result<(u64, BTreeMap<u64, FollowerProgress>), Status> {
+    pub(crate) async fn replication_progress(
+        &self,
+    ) -> Result<(u64, BTreeMap<u64, FollowerProgress>), Status> {
         let reply = loop {
             let status = self.replica.status();
             if status.is_leader {
@@ -450,7 +452,7 @@ impl Manager {
     ///
     /// An object that exists during the whole call is in the answer exactly once. If the state
     /// changes during the call, some objects are shown as before the change and others as after it.
-    pub(crate) async fn view_all<A: Action<Subject = OperatorSubject>, I: Copy, R>(
+    pub(crate) async fn list_paged<A: Action<Subject = OperatorSubject>, I: Copy, R>(
         &self,
         by: &Authorized<A>,
         next_page: impl Fn(ScopedState<'_>, Option<I>) -> Vec<(I, R)>,
@@ -595,23 +597,23 @@ impl Manager {
     }
 
     /// Whether this manager has been without contact to a majority of the managers for too long.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub(crate) fn is_partitioned(&self) -> bool {
         self.partitioned.load(Ordering::Relaxed)
     }
 
     /// Why this manager cannot serve nodes now; `None` if it can.
-    pub(crate) fn without_nodes(&self) -> Option<Status> {
-        if self.is_cut_off() {
+    pub(crate) fn cannot_serve_nodes(&self) -> Option<Status> {
+        if self.is_partitioned() {
             Some(Status::unavailable(
                 "this manager is cut off from the other managers; connect to another one",
             ))
         } else {
-            self.without_keys()
+            self.missing_keys_error()
         }
     }
 
     /// Why this manager cannot open values or sign certificates; `None` if it can.
-    pub(crate) fn without_keys(&self) -> Option<Status> {
+    pub(crate) fn missing_keys_error(&self) -> Option<Status> {
         let (is_voter, others) = self.replica.read(|state| {
             let others: Vec<_> = state
                 .members()
@@ -635,12 +637,15 @@ impl Manager {
 
     /// Whether a node is still in the cluster. It was authorised earlier, but may have been removed
     /// since.
-    pub(crate) fn still_member(&self, node: NodeId) -> bool {
+    pub(crate) fn is_still_member(&self, node: NodeId) -> bool {
         self.gate.is_still_member(node)
     }
 
     /// Fails if the caller is an operator who was removed since the authorisation.
-    pub(crate) fn still_operator<A: Action>(&self, by: &Authorized<A>) -> Result<(), Rejection> {
+    pub(crate) fn check_still_operator<A: Action>(
+        &self,
+        by: &Authorized<A>,
+    ) -> Result<(), Rejection> {
         self.gate.check_still_operator(by.actor())
     }
 
@@ -704,7 +709,7 @@ impl Manager {
         let incarnation = self.replica.read(|state| state.revision().incarnation);
         let revision = Revision { incarnation, index: change.index };
         self.sessions.applied(revision, Selection::Only(&change.nodes));
-        for node in change.nodes.iter().filter(|node| !self.still_member(**node)) {
+        for node in change.nodes.iter().filter(|node| !self.is_still_member(**node)) {
             self.sessions.forget(*node);
             close_soon(self.connections.of_peer(node.as_str()));
         }

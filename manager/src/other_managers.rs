@@ -60,7 +60,7 @@ impl ClusterSessions {
     }
 
     /// As [`Self::gather`], but also collects the offline nodes and the rotators' reports.
-    pub(crate) async fn gather_with_away(manager: &Manager) -> Self {
+    pub(crate) async fn gather_detailed(manager: &Manager) -> Self {
         let request = v1::SessionsRequest { away: true, ..Default::default() };
         let mut sessions = Self::poll(manager, request).await;
         let own = sessions.replies.entry(manager.own.member).or_default();
@@ -84,7 +84,7 @@ impl ClusterSessions {
     async fn poll(manager: &Manager, request: v1::SessionsRequest) -> Self {
         let mut remote = BTreeMap::new();
         let mut replies = BTreeMap::from([(manager.own.member, local_report(manager))]);
-        for (member, mut reply) in ask_all(manager, request).await {
+        for (member, mut reply) in poll_peers(manager, request).await {
             let nodes = std::mem::take(&mut reply.nodes);
             remote.extend(nodes.into_iter().filter_map(session_in));
             replies.insert(member, reply);
@@ -94,7 +94,7 @@ impl ClusterSessions {
 
     /// How long a node has been offline. `None` if it is connected, or if the duration is unknown
     /// because a manager has restarted since, and may have served the node until then.
-    pub(crate) fn away(&self, node: NodeId) -> Option<Duration> {
+    pub(crate) fn offline_duration(&self, node: NodeId) -> Option<Duration> {
         let duration = *self.offline.get(&node)?;
         if self.view(node).connected {
             return None;
@@ -114,13 +114,13 @@ impl ClusterSessions {
         }
     }
 
-    /// What rotators have reported to any manager. Only [`Self::gather_with_away`] asks for it.
+    /// What rotators have reported to any manager. Only [`Self::gather_detailed`] asks for it.
     pub(crate) fn rotators(&self) -> BTreeMap<SecretName, &v1::WatchedSecret> {
         let watched = self.replies.values().flat_map(|reply| &reply.watched);
         watched.filter_map(|report| Some((report.secret.parse().ok()?, report))).collect()
     }
 
-    /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_with_away`]
+    /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_detailed`]
     /// asks for that.
     pub(crate) fn has_unsandboxed_rotator(&self) -> bool {
         self.replies.values().any(|reply| {
@@ -133,7 +133,7 @@ impl ClusterSessions {
     }
 
     /// The worst of the recent reports about each section with an external store. Only
-    /// [`Self::gather_with_away`] asks for them.
+    /// [`Self::gather_detailed`] asks for them.
     pub(crate) fn sections(&self) -> BTreeMap<SectionName, v1::SectionReport> {
         let mut reports: Vec<_> = self.replies.values().flat_map(|reply| &reply.sections).collect();
         reports.sort_by_key(|report| {
@@ -166,7 +166,7 @@ impl ClusterSessions {
     }
 
     /// The managers whose auto-unlock would fail, each with the reason.
-    pub(crate) fn unlock_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
+    pub(crate) fn unlock_errors(&self) -> impl Iterator<Item = (u64, &str)> {
         self.errors(|reply| &reply.unlock_trouble)
     }
 
@@ -176,7 +176,7 @@ impl ClusterSessions {
     }
 
     /// What the managers cannot do in Kubernetes, by their own reports.
-    pub(crate) fn kubernetes_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
+    pub(crate) fn kubernetes_errors(&self) -> impl Iterator<Item = (u64, &str)> {
         self.errors(|reply| &reply.kubernetes_trouble)
     }
 
@@ -201,7 +201,7 @@ impl ClusterSessions {
 
     /// The managers whose secrets or settings differ from those of `manager`. All managers have the
     /// same state after the same log entry, so something has gone wrong.
-    pub(crate) async fn differing<A: Action>(
+    pub(crate) async fn diverged<A: Action>(
         &self,
         manager: &Manager,
         by: &Authorized<A>,
@@ -253,7 +253,7 @@ impl ClusterSessions {
     }
 
     /// The managers that cannot write their audit log, each with the reason.
-    pub(crate) fn audits_waiting(&self) -> impl Iterator<Item = (u64, &str)> {
+    pub(crate) fn audit_write_errors(&self) -> impl Iterator<Item = (u64, &str)> {
         self.errors(|reply| &reply.audit_waits)
     }
 
@@ -263,7 +263,7 @@ impl ClusterSessions {
     }
 
     /// How many nodes are connected to any manager.
-    pub(crate) fn connected(&self) -> usize {
+    pub(crate) fn connected_count(&self) -> usize {
         let mut nodes: BTreeSet<NodeId> = self.local.connected_nodes().into_iter().collect();
         nodes.extend(self.remote.keys());
         nodes.len()
@@ -272,14 +272,14 @@ impl ClusterSessions {
 
 /// The address of another process with the identity of this node, if one is connected to another
 /// manager.
-pub(crate) async fn other_run(manager: &Manager, run: v1::NodeRun) -> Option<String> {
+pub(crate) async fn find_duplicate_node(manager: &Manager, run: v1::NodeRun) -> Option<String> {
     let request = v1::SessionsRequest { run: Some(run), ..v1::SessionsRequest::default() };
-    let replies = ask_all(manager, request).await;
+    let replies = poll_peers(manager, request).await;
     replies.into_iter().map(|(_, reply)| reply.other_run).find(|address| !address.is_empty())
 }
 
 /// Asks all other managers. Those that do not answer in time are left out.
-pub(crate) async fn ask_all(
+pub(crate) async fn poll_peers(
     manager: &Manager,
     request: v1::SessionsRequest,
 ) -> Vec<(u64, v1::SessionsReply)> {
@@ -314,7 +314,7 @@ async fn poll_peer(
 }
 
 /// Parses another manager's answer and drops the result. Tests call this with arbitrary bytes.
-pub fn read_sessions(bytes: &[u8]) -> io::Result<()> {
+pub fn decode_sessions_reply(bytes: &[u8]) -> io::Result<()> {
     let reply = v1::SessionsReply::decode(bytes)?;
     reply.nodes.into_iter().for_each(|node| drop(session_in(node)));
     Ok(())
@@ -381,7 +381,7 @@ fn local_report(manager: &Manager) -> v1::SessionsReply {
         state_digest: state.digest,
         audit_waits,
         slow_disk,
-        kubernetes_trouble: manager.kubernetes_trouble.lock().clone().unwrap_or_default(),
+        kubernetes_trouble: manager.kubernetes_error.lock().clone().unwrap_or_default(),
         kubernetes_problems: manager
             .kubernetes_problems
             .lock()
@@ -401,7 +401,10 @@ fn local_report(manager: &Manager) -> v1::SessionsReply {
 }
 
 /// The answer to another manager that asks for this manager's nodes.
-pub(crate) fn tell(manager: &Manager, request: &v1::SessionsRequest) -> v1::SessionsReply {
+pub(crate) fn sessions_reply(
+    manager: &Manager,
+    request: &v1::SessionsRequest,
+) -> v1::SessionsReply {
     let sessions = &manager.sessions;
     if let Some(run) = &request.run {
         let node = run.node.parse().ok();
@@ -487,7 +490,7 @@ impl RemoteDelivery {
 
     /// Whether a node that is connected to another manager has the change. `None` if no other
     /// manager has reported this node.
-    pub(crate) fn has(&self, node: NodeId) -> Option<bool> {
+    pub(crate) fn is_delivered(&self, node: NodeId) -> Option<bool> {
         self.reports
             .borrow()
             .values()
@@ -496,15 +499,15 @@ impl RemoteDelivery {
     }
 
     /// Whether to wait for a manager that has not sent its first report yet.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn awaits_first_reports(&self) -> bool {
         self.reports.borrow().len() < self.others && Instant::now() < self.deadline
     }
 
     /// Waits for the next report. If a manager has not sent its first report yet, this returns at
     /// `deadline` at the latest.
-    pub(crate) async fn moved(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let deadline = self.deadline;
-        let awaited = self.is_awaited();
+        let awaited = self.awaits_first_reports();
         tokio::select! {
             changed = self.reports.changed() => if changed.is_err() {
                 // No other manager will send another report.
@@ -540,7 +543,7 @@ async fn watch_peer(
 
 /// Answers another manager that wants to know how far a change has been delivered. Each message
 /// says which of the requested nodes are connected here, and whether they have the change.
-pub(crate) fn tell_progress(
+pub(crate) fn stream_progress(
     sessions: NodeSessions,
     request: &v1::WatchSessionsRequest,
 ) -> ReceiverStream<Result<v1::WatchSessionsReply, Status>> {

@@ -65,8 +65,8 @@ pub(crate) async fn gather(
         shown_on: nodes.iter().map(ToString::to_string).collect(),
         ..v1::SessionsRequest::default()
     };
-    let local = manager.questions.poll(question, nodes);
-    let (mut answers, remote) = tokio::join!(local, other_managers::ask_all(manager, request));
+    let local = manager.poller.poll(question, nodes);
+    let (mut answers, remote) = tokio::join!(local, other_managers::poll_peers(manager, request));
     for node in remote.into_iter().flat_map(|(_, reply)| reply.told) {
         let v1::NodeReads {
             node,
@@ -106,7 +106,7 @@ pub(crate) async fn tell(
     nodes: &[String],
 ) -> v1::SessionsReply {
     let nodes = nodes.iter().filter_map(|node| node.parse().ok()).collect();
-    let answers = manager.questions.poll(question.clone(), &nodes).await;
+    let answers = manager.poller.poll(question.clone(), &nodes).await;
     let reports = answers.0.into_iter().map(|(node, answer)| {
         let v1::ReadsAnswer {
             question: _,

@@ -186,7 +186,9 @@ fn verify_audit_log(case: &Case) {
     let mut verifier = Verifier::new(None, true);
     for (_, file) in files(&folder).expect("the folder is there") {
         let bytes = fs::read(&file).expect("it is ours");
-        verifier.file(&file.display().to_string(), bytes.as_slice()).expect("it is in memory");
+        verifier
+            .verify_file(&file.display().to_string(), bytes.as_slice())
+            .expect("it is in memory");
     }
     let problems: Vec<_> = verifier.finish().problems.into_iter().map(|found| found.what).collect();
     assert!(problems.is_empty(), "{}: {problems:?}", case.what);
@@ -309,7 +311,7 @@ fn a_bit_flip_in_the_audit_log_is_detected() {
         let mut bad = bytes.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         let mut verifier = Verifier::new(None, true);
-        verifier.file("audit", bad.as_slice()).expect("it is in memory");
+        verifier.verify_file("audit", bad.as_slice()).expect("it is in memory");
         let report = verifier.finish();
         assert!(!report.problems.is_empty() || !report.notes.is_empty(), "bit {bit}");
     }

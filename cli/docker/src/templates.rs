@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use keyhole_client::secrets::apply;
 use keyhole_domain::{ParsedTemplate, TemplatePart};
-use keyhole_manager::fill::{FillError, fill};
+use keyhole_manager::fill::{TemplateRenderError, render_template};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
@@ -114,13 +114,15 @@ impl SwarmTemplate {
             TemplatePart::Text(_) => false,
         });
         let copy = |input| SecretBytes::joined(&[value(input).map_or(&[], SecretBytes::as_slice)]);
-        match fill(&template, copy) {
+        match render_template(&template, copy) {
             Ok(_) => Ok(()),
-            Err(FillError::Value(placeholder, fault)) => Err(refused(&format!(
+            Err(TemplateRenderError::Value(placeholder, fault)) => Err(refused(&format!(
                 "{}: template {name}, line {}: the value {fault}",
                 names[placeholder.input], placeholder.line
             ))),
-            Err(FillError::Input(error) | FillError::Lock(error)) => Err(Failure::new(error)),
+            Err(TemplateRenderError::Input(error) | TemplateRenderError::Lock(error)) => {
+                Err(Failure::new(error))
+            }
         }
     }
 }

@@ -65,7 +65,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let stream = open_stream(&self.0, by, version, level, request.into_inner()).await?;
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
         if answers {
-            self.0.questions.join(node, &sender);
+            self.0.poller.join(node, &sender);
         }
         tokio::spawn(stream.run(sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -128,7 +128,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let by = self.0.authorize::<act::Report, _>(&request)?;
         let mut answers = request.into_inner();
         while let Some(answer) = answers.message().await? {
-            self.0.questions.answered(by.subject().id(), answer);
+            self.0.poller.answered(by.subject().id(), answer);
         }
         Ok(Response::new(v1::ReportReply::default()))
     }
@@ -143,7 +143,7 @@ async fn open_stream(
     level: u32,
     request: v1::AssignmentsRequest,
 ) -> Result<NodeStream, Status> {
-    if let Some(status) = manager.without_nodes() {
+    if let Some(status) = manager.cannot_serve_nodes() {
         return Err(status);
     }
     let node = by.subject().id();
@@ -156,10 +156,11 @@ async fn open_stream(
         v1::NodeRun { node: node.to_string(), run: request.run, suspected: request.suspected };
     refuse_clone(manager, &by, run, &live, last).await?;
     refuse_old_key(manager, &by)?;
-    let ca_number = manager
-        .view_cluster(&by, |_, cluster| Ok(ca::number_of(cluster, by.subject().authority())))?;
+    let ca_number = manager.view_cluster(&by, |_, cluster| {
+        Ok(ca::ca_number_for_authority(cluster, by.subject().authority()))
+    })?;
     if is_in_sync(manager, &by, &live, last).await? {
-        manager.audit.node_returned(node, by.subject().address());
+        manager.audit.node_reconnected(node, by.subject().address());
     } else {
         manager
             .propose(&by, Command::SyncTasks { node, live, seen: Some(last), ca_number })
@@ -244,7 +245,7 @@ async fn refuse_clone(
             || run.suspected
             || manager.view(by, |state| state.misses_tasks(node, live)));
     if may_be_clone {
-        other = other_managers::other_run(manager, run.clone()).await;
+        other = other_managers::find_duplicate_node(manager, run.clone()).await;
     }
     if other.is_none() && run.suspected && !manager.sessions.knows_who_left() {
         return Err(Status::unavailable(
@@ -334,7 +335,7 @@ async fn verify_pod(
     }
     let outside = "the managers do not run in Kubernetes, so they cannot check a pod";
     let api = manager.kubernetes.as_ref().ok_or_else(|| Status::failed_precondition(outside))?;
-    let TokenHolder { pod, machine_name, machine_uid } = api.review(token).await?;
+    let TokenHolder { pod, machine_name, machine_uid } = api.review_token(token).await?;
     let is_own_pod = manager.view(by, |state| {
         state.nodes().get(&by.subject().id()).is_some_and(|node| node.machine == machine_uid)
     });

@@ -17,11 +17,11 @@ use tokio::net::TcpStream;
 use tonic::{Request, Response, Status};
 
 use crate::authz::{Action, Authorized, act};
-use crate::background::root_ca::succeeded;
-use crate::ca::{CaError, CertificateHolder, issue, number_of, token};
+use crate::background::root_ca::wait_for_current_certificate;
+use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue, token};
 use crate::clock;
 use crate::kubernetes::{self, KubernetesApi, TokenError};
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::raft::REACH_TIMEOUT;
 use crate::seal::seal_keys_for;
 use crate::status::{internal, invalid};
@@ -43,7 +43,7 @@ impl v1::ca_server::Ca for CaApi {
         let by = self.0.authorize::<act::GetRootCa, _>(&request)?;
         // The caller may get a new root CA here. It then trusts only this CA, and calls again at
         // once. So this manager first waits until it has a certificate of the new CA itself.
-        succeeded(&self.0, &by).await?;
+        wait_for_current_certificate(&self.0, &by).await?;
         self.0.view_cluster(&by, |_, cluster| {
             let certificate = cluster.ca_certificate.clone().into();
             Ok(Response::new(v1::RootCa { certificate }))
@@ -69,7 +69,10 @@ impl v1::ca_server::Ca for CaApi {
         }
         let holder = CertificateHolder { id: by.subject().id(), role: by.subject().role() };
         let issues_its_own = self.0.view_cluster(&by, |state, cluster| {
-            Ok(state.issues_its_own(holder.id, number_of(cluster, by.subject().authority())))
+            Ok(state.issues_its_own(
+                holder.id,
+                ca_number_for_authority(cluster, by.subject().authority()),
+            ))
         })?;
         if issues_its_own {
             let reason = "a voting manager issues its own certificates, so it cannot renew one of a replaced root CA; if \
@@ -102,7 +105,7 @@ async fn join(
     check_hostname(&request.hostname)?;
     csr_public_key(&request.csr).map_err(invalid)?;
     let Admission { role, hostname, machine } = match &manager.kubernetes {
-        Some(api) if kubernetes::is_token(&request.token) => {
+        Some(api) if kubernetes::is_jwt(&request.token) => {
             admit_pod(manager, by, api, &request).await?
         }
         _ => Admission {
@@ -157,7 +160,7 @@ async fn add_member(
     }
     check_reachable(address).await?;
     remove_former_member(manager, by, address).await?;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_PROPOSE_ATTEMPTS {
         let node = NodeId::from_entropy(entropy()?);
         let (member, keys) = manager.view_cluster(by, |_, cluster| {
             let member = Member {
@@ -214,7 +217,7 @@ async fn remove_former_member(
         });
         let Some(id) = former else { return Ok(()) };
         let elapsed = started.elapsed();
-        let (_, progress) = manager.progress().await?;
+        let (_, progress) = manager.replication_progress().await?;
         let silent = progress.get(&id).map(|former| former.silent.unwrap_or(elapsed));
         match silent {
             Some(silent) if silent >= REACH_TIMEOUT => {
@@ -285,11 +288,11 @@ async fn admit_pod(
         manager.audit.refused(by.actor(), act::Join::NAME, &reason);
         Status::permission_denied(reason)
     };
-    let holder = api.review(&request.token).await.map_err(|error| match error {
+    let holder = api.review_token(&request.token).await.map_err(|error| match error {
         TokenError::Refused(_) => refuse(error.to_string()),
         TokenError::Unchecked(_) => error.into(),
     })?;
-    match (api.role_of(&holder.pod), request.seal_key.is_empty()) {
+    match (api.join_role(&holder.pod), request.seal_key.is_empty()) {
         (Some(role @ TokenRole::Worker), true) => {
             Ok(Admission { role, hostname: holder.machine_name, machine: Some(holder.machine_uid) })
         }
@@ -320,8 +323,8 @@ fn check_join_token(
         Err(error) => return refuse(&error.to_string()),
     };
     let (is_ours, permanent, expiring) = manager.view_cluster(by, |_, cluster| {
-        let expiring = token::role_of_ending(cluster, &token, &manager.keyring);
-        Ok((token.pins(&cluster.ca_certificate), token::role_of(cluster, &token), expiring))
+        let expiring = token::verify_expiring_token(cluster, &token, &manager.keyring);
+        Ok((token.pins(&cluster.ca_certificate), token::verify_token(cluster, &token), expiring))
     })?;
     if expiring.is_some() && u64::from(token.claimed_end()) < clock::unix_seconds() {
         return refuse("the join token has expired; get another with 'keyhole cluster join-token'");

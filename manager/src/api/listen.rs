@@ -30,7 +30,7 @@ use tower::util::MapRequestLayer;
 
 use super::dispatch::DispatchApi;
 use super::join::CaApi;
-use super::metrics::{RequestDurations, requests};
+use super::metrics::{RequestDurations, new_request_durations};
 use super::operator::{LockedApi, OperatorApi};
 use super::peers::PeerApi;
 use crate::authz::drop_unauthorized_body;
@@ -41,7 +41,7 @@ use timing::TimingLayer;
 
 /// The largest request of an operator, in bytes. It has room for sixteen values of the largest
 /// size.
-pub const MAX_REQUEST: usize = 8 << 20;
+pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// The largest request to join or to renew a certificate, in bytes.
 const MAX_JOIN: usize = 4 << 10;
 const MAX_STREAMS: u32 = 256;
@@ -105,7 +105,7 @@ pub(crate) struct GrpcServices {
 
 impl GrpcServices {
     fn operator(&self) -> OperatorServer<OperatorApi> {
-        OperatorServer::new(self.operator.clone()).max_decoding_message_size(MAX_REQUEST)
+        OperatorServer::new(self.operator.clone()).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
     /// Serves the TLS port until `stop` completes.
@@ -151,7 +151,13 @@ pub(crate) async fn serve_locked(api: LockedApi, socket: OperatorSocket) -> Resu
         async move { api.opened().await }
     };
     // The metrics of a locked manager do not include these requests.
-    serve_socket(&requests(), OperatorServer::new(api), socket, opened.boxed().shared()).await
+    serve_socket(
+        &new_request_durations(),
+        OperatorServer::new(api),
+        socket,
+        opened.boxed().shared(),
+    )
+    .await
 }
 
 /// Answers each request on the operator socket with the error `reason`, until `stop` completes.
@@ -164,7 +170,9 @@ pub(crate) async fn refuse_all(
     let status = Status::unavailable(reason);
     let refuse =
         service_fn(move |_| ready(Ok::<_, Infallible>(status.clone().into_http::<Body>())));
-    server(&requests()).serve_with_incoming_shutdown(refuse, Box::pin(accepted), stop).await
+    server(&new_request_durations())
+        .serve_with_incoming_shutdown(refuse, Box::pin(accepted), stop)
+        .await
 }
 
 async fn serve_socket<T: Operator>(

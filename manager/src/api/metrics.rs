@@ -37,7 +37,7 @@ const PROBLEMS_PAUSE_FACTOR: u32 = 20;
 pub(crate) type RequestDurations =
     Family<[(&'static str, &'static str); 2], Histogram, fn() -> Histogram>;
 
-pub(crate) fn requests() -> RequestDurations {
+pub(crate) fn new_request_durations() -> RequestDurations {
     Family::new_with_constructor(seconds)
 }
 
@@ -111,7 +111,7 @@ fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
 /// Collects the list for the next scrape.
 async fn refresh_problems(manager: Arc<Manager>, cache: Arc<Mutex<ProblemCache>>) {
     let started = Instant::now();
-    let by = Authorized::of_member(manager.own.member);
+    let by = Authorized::for_own_work(manager.own.member);
     let is_current = manager.catch_up_briefly().await;
     let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true };
     let (counts, sections) = match problems::list(&manager, &by, viewer, is_current).await {
@@ -132,7 +132,7 @@ async fn refresh_problems(manager: Arc<Manager>, cache: Arc<Mutex<ProblemCache>>
 
 impl ServingReport {
     pub(crate) fn new(manager: Arc<Manager>, requests: RequestDurations) -> Self {
-        let by = Authorized::of_member(manager.own.member);
+        let by = Authorized::for_own_work(manager.own.member);
         Self { manager, by, requests, problems: Arc::default() }
     }
 
@@ -147,7 +147,7 @@ impl ServingReport {
     }
 
     async fn check(&self) -> Result<(), String> {
-        if let Some(status) = self.manager.without_keys() {
+        if let Some(status) = self.manager.missing_keys_error() {
             return Err(status.message().to_owned());
         }
         let confirmed = timeout(CONFIRM_TIMEOUT, self.manager.catch_up(&self.by)).await;
@@ -163,8 +163,8 @@ impl DaemonReport for ServingReport {
         let by = &self.by;
         report_locked(page, false);
         let status = manager.replica_status(by);
-        report_raft(page, &status, manager.is_cut_off());
-        if status.is_leader || status.leader.is_none() || manager.is_cut_off() {
+        report_raft(page, &status, manager.is_partitioned());
+        if status.is_leader || status.leader.is_none() || manager.is_partitioned() {
             report_problems(page, &self.problems());
             let sections = self.problems.lock().sections.clone();
             let last = sections.iter().map(|report| {
@@ -181,11 +181,11 @@ impl DaemonReport for ServingReport {
         let help = "How long requests have taken until the answer began";
         page.add("request_duration_seconds", help, self.requests.clone());
         let help = "Lines of the audit that wait in memory, because they cannot be written";
-        page.gauge("audit_waiting_lines", help, manager.audit.waiting_lines() as f64);
+        page.gauge("audit_waiting_lines", help, manager.audit.pending_lines() as f64);
         let help = "Lines of the audit that were lost, because too many could not be written";
         page.counter("audit_lost_lines", help, manager.audit.lost_lines());
         let help = "Managers whose secrets or settings differ from those of the leader";
-        page.gauge("state_digest_mismatch", help, manager.differing.load(Relaxed) as f64);
+        page.gauge("state_digest_mismatch", help, manager.diverged_peers.load(Relaxed) as f64);
         let joined = manager.view(by, |state| {
             if let Some(known) = state.cluster() {
                 report_cluster(page, state, known);

@@ -51,7 +51,7 @@ use crate::authz::{Action, Authorized, Caller, OperatorSubject, act};
 use crate::manager::Manager;
 use crate::status::rejected;
 
-pub use cluster_info::can_change;
+pub use cluster_info::is_writable;
 pub(crate) use locked::{LockedApi, locked};
 
 /// The gRPC service `Operator`. Its clones share one manager.

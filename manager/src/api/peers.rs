@@ -76,7 +76,7 @@ impl PeerApi {
 
     async fn poll_voters(self, by: Authorized<act::Raft>) {
         let mut replies =
-            other_managers::ask_all(&self.manager, v1::SessionsRequest::default()).await;
+            other_managers::poll_peers(&self.manager, v1::SessionsRequest::default()).await;
         let voters = self.manager.view(&by, State::voters);
         replies.retain(|(member, _)| voters.contains(member));
         let newest = replies.into_iter().map(|(_, reply)| (reply.state_index, reply.voters)).max();
@@ -180,7 +180,7 @@ impl v1::peer_server::Peer for PeerApi {
         self.manager.authorize::<act::Forward, _>(&request)?;
         let to = self
             .manager
-            .hand_over_here(request.into_inner().to)
+            .transfer_leadership_local(request.into_inner().to)
             .await
             .map_err(Status::failed_precondition)?;
         Ok(Response::new(v1::HandOverReply { to }))
@@ -191,7 +191,7 @@ impl v1::peer_server::Peer for PeerApi {
         let request = request.get_ref();
         Ok(Response::new(match &request.reads {
             Some(question) => reads::tell(&self.manager, question, &request.shown_on).await,
-            None => other_managers::tell(&self.manager, request),
+            None => other_managers::sessions_reply(&self.manager, request),
         }))
     }
 
@@ -203,7 +203,7 @@ impl v1::peer_server::Peer for PeerApi {
         let v1::ScopedAuditQuestion { question, secrets, services } = request.into_inner();
         let scope = Scope::new(&secrets, &services).map_err(invalid)?;
         let question = question.ok_or_else(|| invalid("the request has no question"))?;
-        history::of_own_files(&self.manager, &by, &question, &scope).await.map(Response::new)
+        history::query_local(&self.manager, &by, &question, &scope).await.map(Response::new)
     }
 
     async fn watch_sessions(
@@ -212,6 +212,6 @@ impl v1::peer_server::Peer for PeerApi {
     ) -> Reply<Self::WatchSessionsStream> {
         self.manager.authorize::<act::Forward, _>(&request)?;
         let sessions = self.manager.sessions.clone();
-        Ok(Response::new(other_managers::tell_progress(sessions, request.get_ref())))
+        Ok(Response::new(other_managers::stream_progress(sessions, request.get_ref())))
     }
 }

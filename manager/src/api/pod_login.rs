@@ -6,7 +6,7 @@ use keyhole_wire::tls::certificate::csr_public_key;
 use tonic::Status;
 
 use crate::authz::{Action, Authorized, act};
-use crate::background::root_ca::succeeded;
+use crate::background::root_ca::wait_for_current_certificate;
 use crate::ca::{CertificateHolder, issue_until};
 use crate::clock;
 use crate::kubernetes::TokenError;
@@ -28,7 +28,7 @@ pub(super) async fn log_in(
             "the managers do not run in Kubernetes, so they cannot check a pod".to_owned(),
         ));
     };
-    let pod = match api.review(&request.token).await {
+    let pod = match api.review_token(&request.token).await {
         Ok(holder) => holder.pod,
         Err(error @ TokenError::Refused(_)) => return Err(refuse(error.to_string())),
         Err(error) => return Err(error.into()),
@@ -44,7 +44,7 @@ pub(super) async fn log_in(
     });
     let operator = found.map_err(refuse)?;
     // The pod calls again at once, and then trusts the current root CA.
-    succeeded(manager, by).await?;
+    wait_for_current_certificate(manager, by).await?;
     tracing::info!(%pod, operator = %operator.name, "a pod logs in");
     let holder = CertificateHolder { id: operator.id, role: Role::Operator };
     let expiry = clock::unix_seconds().saturating_add(operator.seconds);

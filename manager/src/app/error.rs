@@ -73,7 +73,7 @@ pub enum StartError {
         "another copy of this manager runs at {address}, so this one serves nobody; to move the manager here, stop the \
          other copy and restart this one; for one more manager, empty this data folder and start it with --join"
     )]
-    Copy { address: String },
+    Duplicate { address: String },
     #[error("{0}")]
     Failed(String),
 }

@@ -454,7 +454,9 @@ pub(super) async fn ensure_not_duplicate(opened: &OpenedStore) -> Result<(), Sta
     // This process does not answer yet, even if the previous address still leads to it.
     let timeouts = Timeouts { connect: force::CONNECT_TIMEOUT, ..Timeouts::default() };
     match connect_manager(&address, &opened.tls, timeouts).await {
-        Ok(found) if found.manager.id == own.manager.as_str() => Err(StartError::Copy { address }),
+        Ok(found) if found.manager.id == own.manager.as_str() => {
+            Err(StartError::Duplicate { address })
+        }
         _ => Ok(()),
     }
 }

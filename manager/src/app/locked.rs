@@ -88,18 +88,18 @@ async fn unlock_by_operator(
 async fn auto_unlock(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
     let program = wrapped.program.to_string();
     let [mut delay, max_delay] = RETRY_DELAYS;
-    api.set_trouble(format!("'{program} unwrap' has not answered yet"));
+    api.set_program_error(format!("'{program} unwrap' has not answered yet"));
     loop {
         let reason = match wrapped.open(number).await {
             Ok(key) => {
-                if api.take_key_of(&program, key).await {
+                if api.unlock_with_program_key(&program, key).await {
                     return;
                 }
                 format!("'{program} unwrap' printed a key that does not open this store")
             }
             Err(error) => error.to_string(),
         };
-        if api.set_trouble(reason.clone()) {
+        if api.set_program_error(reason.clone()) {
             tracing::warn!(why = reason, "the unlock program has failed, and is tried again");
         }
         tokio::time::sleep(delay).await;

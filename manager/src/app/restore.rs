@@ -151,7 +151,7 @@ fn restore_in(
 }
 
 /// Reads and checks a backup completely, as [`restore`] does, but writes nothing.
-pub fn check(from: &Path, unlock: &BackupKey) -> Result<RestoreSummary, RestoreError> {
+pub fn check_backup(from: &Path, unlock: &BackupKey) -> Result<RestoreSummary, RestoreError> {
     PreparedRestore::load(from, unlock, None).map(|prepared| prepared.restored)
 }
 
@@ -261,7 +261,7 @@ fn read_backup(
     let epoch = header.epochs.iter().max().map_or(1, |last| last + 1);
     let value_key = Arc::new(Key32::generate()?);
     let mut rows = Vec::new();
-    while let Some(mut batch) = reader.rows(rows.len() as u64)? {
+    while let Some(mut batch) = reader.next_rows(rows.len() as u64)? {
         for row in &mut batch {
             reseal(row, &reader, &cluster, epoch, &value_key)?;
         }

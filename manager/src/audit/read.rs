@@ -12,7 +12,7 @@ use keyhole_evidence::audit::CHANGE_START;
 
 /// The longest chunk of a line that is read at once, in bytes. The audit log writes no line of this
 /// length.
-pub const LONGEST_LINE: usize = 16 << 20;
+pub const MAX_LINE_BYTES: usize = 16 << 20;
 /// Release 0.3 wrote each change into one line, however long that was.
 const MAX_LEGACY_LINE_BYTES: u64 = 1 << 30;
 const BUFFER_BYTES: usize = 1 << 16;
@@ -47,12 +47,12 @@ pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
 /// The reader failed.
 pub fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
-    reader.take(LONGEST_LINE as u64).read_until(b'\n', line)?;
-    if line.len() == LONGEST_LINE
+    reader.take(MAX_LINE_BYTES as u64).read_until(b'\n', line)?;
+    if line.len() == MAX_LINE_BYTES
         && line.starts_with(CHANGE_START.as_bytes())
         && !line.ends_with(b"\n")
     {
-        reader.take(MAX_LEGACY_LINE_BYTES - LONGEST_LINE as u64).read_until(b'\n', line)?;
+        reader.take(MAX_LEGACY_LINE_BYTES - MAX_LINE_BYTES as u64).read_until(b'\n', line)?;
     }
     Ok(!line.is_empty())
 }

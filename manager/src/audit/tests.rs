@@ -37,7 +37,7 @@ fn opened_with(folder: &Path, config: &AuditConfig) -> AuditLog {
 }
 
 fn small() -> AuditConfig {
-    AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() }
+    AuditConfig { file_bytes: MIN_FILE_BYTES, ..AuditConfig::default() }
 }
 
 fn begin(audit: &AuditLog, checkpoint: ChainHead) {
@@ -68,7 +68,7 @@ fn verified_with(
     set(&mut verifier);
     for (_, path) in files(folder).unwrap() {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        verifier.file(&name, open(&path).unwrap()).unwrap();
+        verifier.verify_file(&name, open(&path).unwrap()).unwrap();
     }
     let report = verifier.finish();
     let texts = |findings: Vec<Finding>| {
@@ -80,7 +80,7 @@ fn verified_with(
 const INTACT: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
 fn checkpoint(audit: &AuditLog) -> Checkpoint {
-    audit.tend();
+    audit.flush();
     Checkpoint { head: audit.synced(), at: 1_790_000_000_000_000_000 }
 }
 
@@ -122,7 +122,7 @@ fn logging_continues_in_a_new_file_after_a_move() {
     let [first, second, moved] =
         ["audit-000001.jsonl", "audit-000002.jsonl", "old"].map(|name| folder.path().join(name));
     fs::rename(first, &moved).unwrap();
-    audit.tend();
+    audit.flush();
     audit.applied([&record(6)]);
     audit.applied([&record(7)]);
     assert_eq!(fs::read_to_string(&second).unwrap().lines().count(), 3);
@@ -145,7 +145,7 @@ fn selected_files_that_end_before_a_checkpoint_get_a_note() {
     let checkpoint = checkpoint(&audit);
     let verify = |bytes: &[u8]| {
         let mut verifier = Verifier::new(Some([("m".to_owned(), vec![checkpoint])].into()), false);
-        verifier.file("copy", bytes).unwrap();
+        verifier.verify_file("copy", bytes).unwrap();
         verifier.finish()
     };
     let cut = verify(&before);
@@ -254,8 +254,8 @@ fn floods_of_refusals_are_counted_not_written() {
         lines.iter().map(count).sum()
     };
     assert_eq!(total(&lines(folder.path())), u64::from(BURST));
-    audit.tend();
-    audit.tend();
+    audit.flush();
+    audit.flush();
     let lines = lines(folder.path());
     assert_eq!((lines.len(), total(&lines)), (written + 1, 1000), "each is told of once");
     assert!(lines[written]["suppressed"].is_u64(), "{}", lines[written]);
@@ -343,7 +343,7 @@ fn failed_writes_do_not_block_and_are_retried() {
     audit.applied([&record(2)]);
     assert_eq!(lines(folder.path()).len(), 0);
     *audit.shared.refusing() = false;
-    audit.tend();
+    audit.flush();
     assert_eq!(lines(folder.path()).len(), 2);
 }
 
@@ -366,7 +366,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let hanging = audit.shared.refusing();
     let began = Instant::now();
     (2..1000).for_each(|index| audit.applied([&record(index)]));
-    audit.tend();
+    audit.flush();
     audit.verify_checkpoint(ChainHead { seq: 1, hash: [0; 32] });
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
     wait_until("operators to be told", || audit.write_error().is_some());
@@ -377,7 +377,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     drop(hanging);
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
     wait_until("the disk to answer", || audit.write_error().is_none());
-    audit.tend();
+    audit.flush();
     let found = lines(folder.path());
     let indexes: Vec<_> = found.iter().filter_map(|line| line["index"].as_u64()).collect();
     assert!(indexes.into_iter().eq(1..1000), "all lines, in their order");
@@ -434,7 +434,7 @@ fn a_batch_is_split_where_the_queue_is_full() {
     audit.applied(&Vec::from_iter(
         (MAX_PENDING_LINES as u64 - 3..MAX_PENDING_LINES as u64 + 4).map(record),
     ));
-    assert_eq!((audit.waiting_lines(), audit.lost_lines()), (MAX_PENDING_LINES, 3));
+    assert_eq!((audit.pending_lines(), audit.lost_lines()), (MAX_PENDING_LINES, 3));
 }
 
 /// Writes an audit log of several files, and makes a checkpoint after every tenth change. Returns
@@ -686,8 +686,8 @@ fn a_node_may_remove_only_the_lines_that_it_has_declared() {
             text += &(line + "\n");
             last = next;
         }
-        let mut verifier = Verifier::of_node(None, true);
-        verifier.file("opens.jsonl", text.as_bytes()).unwrap();
+        let mut verifier = Verifier::for_node(None, true);
+        verifier.verify_file("opens.jsonl", text.as_bytes()).unwrap();
         let found = verifier.finish();
         assert_eq!([found.problems.len(), found.notes.len()], [problems, notes], "{found:?}");
         assert_eq!(found.writer, "n");
@@ -738,7 +738,7 @@ fn a_large_change_is_split_within_one_file_and_written_only_once() {
 #[test]
 fn a_long_line_of_release_0_3_is_read_whole() {
     let folder = tempfile::tempdir().unwrap();
-    let line = format!(r#"{{"index":1,"details":["{}"]}}"#, "x".repeat(LONGEST_LINE));
+    let line = format!(r#"{{"index":1,"details":["{}"]}}"#, "x".repeat(MAX_LINE_BYTES));
     let audit = opened(folder.path());
     audit.shared.write(audit.lock(), [line]);
     drop(audit);

@@ -132,7 +132,7 @@ impl Verifier {
     /// As [`Self::new`], for the audit log of a node. A node keeps only a few files, and says so
     /// when it removes one.
     #[must_use]
-    pub fn of_node(
+    pub fn for_node(
         checkpoints: Option<BTreeMap<String, Vec<Checkpoint>>>,
         has_all_files: bool,
     ) -> Self {
@@ -153,7 +153,7 @@ impl Verifier {
     ///
     /// # Errors
     /// The file cannot be read.
-    pub fn file(&mut self, name: &str, mut reader: impl BufRead) -> io::Result<()> {
+    pub fn verify_file(&mut self, name: &str, mut reader: impl BufRead) -> io::Result<()> {
         if !self.may_precede_chain() {
             self.report_stray();
         }

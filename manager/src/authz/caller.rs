@@ -61,7 +61,7 @@ pub enum Caller {
 }
 
 impl Caller {
-    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         let extensions = request.extensions();
         match (extensions.get::<LocalPeer>(), extensions.get::<PeerInfo>()) {
             (Some(local), None) => Self::Local(*local),
@@ -74,7 +74,7 @@ impl Caller {
 
     /// Whether the request came over the operator socket.
     pub(crate) fn is_local<T>(request: &Request<T>) -> bool {
-        matches!(Self::of(request), Self::Local(_))
+        matches!(Self::from_request(request), Self::Local(_))
     }
 
     /// The caller's identity for the audit log. It does not say what the caller may do.

@@ -21,14 +21,14 @@ pub struct Denial {
     /// `Unauthenticated` if the caller did not prove an identity, else `PermissionDenied`.
     pub code: Code,
     /// The reason that the caller sees.
-    pub why: String,
+    pub reason: String,
     /// If the caller is a manager that was removed, the id in its certificate.
     pub removed_manager: Option<String>,
 }
 
 impl Denial {
     pub(super) fn new(code: Code, why: impl Into<String>) -> Self {
-        Self { code, why: why.into(), removed_manager: None }
+        Self { code, reason: why.into(), removed_manager: None }
     }
 }
 
@@ -210,18 +210,18 @@ impl Subject for MemberNode {
 
 /// Another manager that is a member of the cluster now.
 #[derive(Debug)]
-pub struct FellowManager {
+pub struct MemberManager {
     member: u64,
 }
 
-impl FellowManager {
+impl MemberManager {
     /// The other manager's Raft id. 0 as long as this manager has not received the cluster's state.
     pub fn member(&self) -> u64 {
         self.member
     }
 }
 
-impl Subject for FellowManager {
+impl Subject for MemberManager {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         let identity = manager_identity(caller, state)?;
         if state.cluster().is_none() {
@@ -269,7 +269,7 @@ fn manager_identity<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIde
     match identity.role {
         Role::Manager if state.was_removed(&identity.id) => Err(Denial {
             code: Code::PermissionDenied,
-            why: format!("manager {} was removed from this cluster", identity.id),
+            reason: format!("manager {} was removed from this cluster", identity.id),
             removed_manager: Some(identity.id.clone()),
         }),
         Role::Manager => Ok(identity),
@@ -282,17 +282,17 @@ fn manager_identity<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIde
 
 /// Any caller that has reached the TLS port, even without a certificate.
 #[derive(Debug)]
-pub struct Stranger {
+pub struct UnauthenticatedCaller {
     address: String,
 }
 
-impl Stranger {
+impl UnauthenticatedCaller {
     pub fn address(&self) -> &str {
         &self.address
     }
 }
 
-impl Subject for Stranger {
+impl Subject for UnauthenticatedCaller {
     fn admit(caller: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denial> {
         match caller {
             Caller::Remote(peer) => Ok(Self { address: peer.addr.to_string() }),
@@ -472,7 +472,7 @@ mod tests {
         let addr = ([127, 0, 0, 1], 1).into();
         let peer = PeerInfo { addr, identity: Some(identity), exporter: [0; 32] };
         let admitted = OperatorSubject::admit(&Caller::Remote(Box::new(peer)), &state(), act);
-        admitted.err().map(|denied| denied.why)
+        admitted.err().map(|denied| denied.reason)
     }
 
     #[test]

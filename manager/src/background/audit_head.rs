@@ -33,7 +33,7 @@ pub(crate) async fn commit_audit_head(manager: &Manager, by: &Authorized<OwnWork
     let audit = manager.audit.clone();
     let sync = tokio::task::spawn_blocking(move || {
         audit.verify_checkpoint(noted);
-        audit.tend();
+        audit.flush();
         audit.synced()
     });
     let Ok(head) = sync.await else { return };

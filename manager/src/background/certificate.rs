@@ -82,7 +82,7 @@ async fn sleep_until(millis: u64, not_before: u64) {
 /// Gets a new certificate for this manager. If the manager has the root CA's key, it issues the
 /// certificate itself. Otherwise it asks another manager.
 async fn renew(manager: &Manager, by: &Authorized<OwnWork>) -> Result<(), String> {
-    let identity = match manager.without_keys() {
+    let identity = match manager.missing_keys_error() {
         None => issue_own(manager, by)?,
         Some(_) => request_from_peers(manager).await?,
     };

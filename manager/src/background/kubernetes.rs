@@ -20,7 +20,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Does nothing outside Kubernetes.
-pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+pub(crate) async fn reconcile_kubernetes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let Some(api) = &manager.kubernetes else { return };
     let mut published: Option<(Vec<u8>, Instant)> = None;
     loop {
@@ -28,7 +28,7 @@ pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnW
             .view(&by, |state| state.cluster().map(|cluster| cluster.ca_certificate.clone()));
         if !manager.own_replica(&by).status().is_leader {
             published = None;
-            *manager.kubernetes_trouble.lock() = None;
+            *manager.kubernetes_error.lock() = None;
         } else if let Some(root) = root
 && published.as_ref().is_none_or(|(known, at)| *known != root || at.elapsed() > RECONCILE_INTERVAL)
             // A leader that was cut off may have an old root CA.
@@ -37,7 +37,7 @@ pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnW
             let outcome = reconcile(&manager, &by, api, &root).await;
             published = outcome.is_ok().then(|| (root, Instant::now()));
             let before =
-                std::mem::replace(&mut *manager.kubernetes_trouble.lock(), outcome.clone().err());
+                std::mem::replace(&mut *manager.kubernetes_error.lock(), outcome.clone().err());
             if let Err(why) = outcome {
                 if before.as_ref() != Some(&why) {
                     tracing::warn!(why, "cannot keep Kubernetes and this cluster in step");
@@ -65,7 +65,7 @@ async fn reconcile(
             .map(|node| (node.id, node.machine.clone()))
             .collect()
     });
-    let machines = api.machines().await.map_err(|error| error.to_string())?;
+    let machines = api.machine_uids().await.map_err(|error| error.to_string())?;
     for (id, _) in nodes.into_iter().filter(|(_, machine)| !machines.contains(machine)) {
         tracing::warn!(node = %id, "removing a node, because Kubernetes no longer has its machine");
         manager.propose_if_due(by, Command::RemoveNode { id, is_forced: false }).await?;

@@ -90,7 +90,7 @@ async fn step(
     let command = match next_step {
         CaStep::Nothing => return Ok(false),
         CaStep::Propose(command) => *command,
-        CaStep::NewCa if would_leave_behind(manager, by).await.is_some() => {
+        CaStep::NewCa if ca_rotation_blocker(manager, by).await.is_some() => {
             // This check asks all managers for their nodes. Without a pause, every change would
             // cause another check.
             tokio::time::sleep(RETRY_DELAY).await;
@@ -110,7 +110,7 @@ async fn step(
 }
 
 /// The reason why there cannot be a new root CA now. `None` if a new root CA is possible.
-pub(crate) async fn would_leave_behind<A: Action>(
+pub(crate) async fn ca_rotation_blocker<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
 ) -> Option<String> {
@@ -177,7 +177,7 @@ fn needs_new_certificate<A: Action>(manager: &Manager, by: &Authorized<A>) -> bo
 
 /// Waits until this manager has a certificate of the current root CA. After a change of the CA,
 /// this takes a moment. Fails if it takes too long.
-pub(crate) async fn succeeded<A: Action>(
+pub(crate) async fn wait_for_current_certificate<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
 ) -> Result<(), Status> {

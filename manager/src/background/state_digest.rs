@@ -19,11 +19,11 @@ pub(crate) async fn compare_state_digests(manager: Arc<Manager>, by: Authorized<
         tokio::time::sleep(CHECK_INTERVAL).await;
         let differing = if manager.replica_status(&by).is_leader {
             let others = ClusterSessions::gather(&manager, BTreeSet::new()).await;
-            others.differing(&manager, &by).await
+            others.diverged(&manager, &by).await
         } else {
             Vec::new()
         };
-        manager.differing.store(differing.len(), Ordering::Relaxed);
+        manager.diverged_peers.store(differing.len(), Ordering::Relaxed);
         if differing != known && !differing.is_empty() {
             tracing::error!(managers = ?differing, "these managers have other secrets or settings than this one; see \
                 'Managers differ' in docs/MANAGERS.md");

@@ -185,7 +185,7 @@ fn next_request(
     // New keys have to lock out managers that have lost their vote. If this leader is such a
     // manager, it makes no request. Instead, it transfers leadership, and the next leader makes the
     // request.
-    if request.is_some() && manager.without_keys().is_some() {
+    if request.is_some() && manager.missing_keys_error().is_some() {
         return Ok(None);
     }
     Ok(request)
@@ -209,7 +209,7 @@ async fn rewrite_store(
     let kek = if locked {
         unlock_key(manager, by, number)?
     } else {
-        KeyFile::new(locations.file.clone()).next().map_err(|error| {
+        KeyFile::new(locations.file.clone()).next_key().map_err(|error| {
             format!("{error}; if only you can write there, put a key beside it (docs/KEYS.md)")
         })?
     };

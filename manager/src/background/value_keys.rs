@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Generates a new value key, sealed for all voting managers. Also generates new join tokens,
 /// because they depend on the value key.
-pub(crate) fn new_key(state: &State, cluster: &Cluster) -> Result<NewKey, String> {
+pub(crate) fn new_value_key(state: &State, cluster: &Cluster) -> Result<NewKey, String> {
     let failed = |e: &dyn std::fmt::Display| format!("cannot make a value key: {e}");
     let epoch = cluster.epoch + 1;
     let key = Key32::generate().map_err(|e| failed(&e))?;
@@ -86,7 +86,7 @@ async fn step(
         // A new key has to lock out managers that have lost their vote. If this leader is such a
         // manager, it makes no key. Instead, it transfers leadership, and the next leader makes the
         // key.
-        ValueKeyStep::Rotate(_) if manager.without_keys().is_some() => return Ok(false),
+        ValueKeyStep::Rotate(_) if manager.missing_keys_error().is_some() => return Ok(false),
         ValueKeyStep::Rotate(new) => {
             tracing::info!(
                 epoch = new.epoch,
@@ -106,7 +106,7 @@ fn next_step(
     cursor: &mut Option<SecretId>,
 ) -> Result<ValueKeyStep, String> {
     if cluster.rekey {
-        return Ok(ValueKeyStep::Rotate(Box::new(new_key(state, cluster)?)));
+        return Ok(ValueKeyStep::Rotate(Box::new(new_value_key(state, cluster)?)));
     }
     if state.values_under_old_keys() == 0 {
         // An operator may have removed the last value under an old key. Then no value has to be

@@ -17,7 +17,7 @@ type ChunkSender = mpsc::Sender<Result<v1::BackupPart, Status>>;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Splits the written bytes into chunks, with backpressure from the client.
-pub(crate) struct PartWriter {
+pub(crate) struct ChunkWriter {
     sender: ChunkSender,
     /// The next chunk, without its data.
     chunk: v1::BackupPart,
@@ -25,13 +25,13 @@ pub(crate) struct PartWriter {
     timeout: Duration,
 }
 
-impl PartWriter {
+impl ChunkWriter {
     pub(crate) fn new(sender: ChunkSender, chunk: v1::BackupPart, timeout: Duration) -> Self {
         Self { sender, chunk, bytes: Vec::new(), timeout }
     }
 }
 
-impl Write for PartWriter {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes.extend_from_slice(bytes);
         if self.bytes.len() >= CHUNK_BYTES {
@@ -68,7 +68,8 @@ mod tests {
     #[tokio::test]
     async fn a_backup_times_out_if_the_client_stops_reading() {
         let (sender, mut receiver) = mpsc::channel(1);
-        let mut out = PartWriter::new(sender, v1::BackupPart::default(), Duration::from_millis(50));
+        let mut out =
+            ChunkWriter::new(sender, v1::BackupPart::default(), Duration::from_millis(50));
         let written = tokio::task::spawn_blocking(move || {
             out.write_all(&[1; CHUNK_BYTES])?;
             out.write_all(&[2; CHUNK_BYTES])

@@ -134,7 +134,7 @@ impl<R: Read> BackupReader<R> {
 
     /// The next rows. `None` after the last row, if the whole backup is correct. `rows_read` is the
     /// number of rows that were read before.
-    pub fn rows(&mut self, rows_read: u64) -> Result<Option<Vec<Row>>, BackupError> {
+    pub fn next_rows(&mut self, rows_read: u64) -> Result<Option<Vec<Row>>, BackupError> {
         let digest = self.input.digest();
         match read_record(&mut self.input)? {
             // The decryption has already found that no byte was changed. So a row with unknown

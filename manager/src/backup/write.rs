@@ -26,14 +26,14 @@ use crate::store::LogPosition;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// What a backup is encrypted with.
-pub(crate) enum SealTo {
+pub(crate) enum BackupEncryption {
     Passphrase(SecretString),
     /// The public keys of one or more recipients. Each recipient can open the backup with their own
     /// private key.
     Recipients(Vec<Box<dyn age::Recipient + Send>>),
 }
 
-impl SealTo {
+impl BackupEncryption {
     /// Parses the recipients of a request.
     ///
     /// # Errors
@@ -120,7 +120,7 @@ impl PendingBackup {
     /// Prepares a backup of `rows`, the rows of the replicated state at `position`. Also opens the
     /// keys that are sealed in these rows. This function blocks its thread, so do not call it in an
     /// async task.
-    pub(crate) fn of(
+    pub(crate) fn new(
         (position, rows): (LogPosition, SnapshotData),
         own: &MemberKey,
         at: Timestamp,
@@ -245,7 +245,8 @@ mod tests {
         let other = "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa";
         let recipients = [pq, other].map(str::to_owned);
         assert!(
-            SealTo::recipients(&recipients).is_ok_and(|recipients| recipients.encryptor().is_ok())
+            BackupEncryption::recipients(&recipients)
+                .is_ok_and(|recipients| recipients.encryptor().is_ok())
         );
     }
 
@@ -286,7 +287,7 @@ mod tests {
             BackupKey::Identities(SecretBytes::copy_from(&mut text).unwrap())
         };
         let opened = |format| {
-            let to = SealTo::Recipients(vec![Box::new(identity.to_public())]);
+            let to = BackupEncryption::Recipients(vec![Box::new(identity.to_public())]);
             let mut file = Vec::new();
             let mut out = to.encryptor().unwrap().wrap_output(&mut file).unwrap();
             out.write_all(MAGIC).unwrap();

@@ -14,7 +14,7 @@ use super::{CaError, ImportError, ImportedCa, RootCa, certificate_record, cross_
 /// The imported CA and the CA `former` (DER and PKCS #8) also sign a cross certificate for each
 /// other. Bad input gives an [`ImportError`]. Any other error means that the CA passed the checks,
 /// but could not be used.
-pub fn brought(
+pub fn imported_ca(
     certificate: Vec<u8>,
     key_pem: &SecretBytes,
     former: RootCa<'_>,
@@ -30,6 +30,6 @@ pub fn brought(
 }
 
 /// Decodes the record in which a manager keeps its own certificate.
-pub fn kept(bytes: &SecretBytes) -> Result<(), String> {
+pub fn stored_certificate(bytes: &SecretBytes) -> Result<(), String> {
     certificate_record::from_secret(bytes).map(drop)
 }

@@ -77,7 +77,7 @@ impl ImportedCa {
 
     /// Checks this CA. Returns the data that the replicated state needs to make this CA the next
     /// root CA.
-    pub(crate) fn follow(
+    pub(crate) fn prepare_rotation(
         &self,
         state: &State,
         cluster: &Cluster,

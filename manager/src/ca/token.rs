@@ -74,7 +74,7 @@ pub(crate) fn current_token(
 
 /// The role of the token that a joining machine sent, or `None` if the token is not valid. Each
 /// comparison takes constant time.
-pub(crate) fn role_of(cluster: &Cluster, token: &JoinToken) -> Option<TokenRole> {
+pub(crate) fn verify_token(cluster: &Cluster, token: &JoinToken) -> Option<TokenRole> {
     let worker = token.verify(&cluster.worker_token.hash);
     let manager = token.verify(&cluster.manager_token.hash);
     match (worker, manager) {
@@ -84,8 +84,8 @@ pub(crate) fn role_of(cluster: &Cluster, token: &JoinToken) -> Option<TokenRole>
     }
 }
 
-/// As [`role_of`], for a token with an expiry. Does not check whether it has expired.
-pub(crate) fn role_of_ending(
+/// As [`verify_token`], for a token with an expiry. Does not check whether it has expired.
+pub(crate) fn verify_expiring_token(
     cluster: &Cluster,
     token: &JoinToken,
     keyring: &Keyring,

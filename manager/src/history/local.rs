@@ -31,7 +31,7 @@ enum QueryInput {
     Tail,
 }
 
-pub(crate) async fn of_own_files<A: Action>(
+pub(crate) async fn query_local<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     question: &v1::AuditQuestion,

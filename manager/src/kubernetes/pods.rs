@@ -15,7 +15,7 @@ const STATUS_LAG_NANOS: u64 = 2_000_000_000;
 
 /// What Kubernetes says about a pod.
 #[derive(Debug, Clone)]
-pub(crate) enum PodAnswer {
+pub(crate) enum PodLookup {
     Found(PodStatus),
     /// It is deleted, or being deleted.
     Gone,
@@ -37,19 +37,19 @@ pub(crate) struct PodStatus {
 }
 
 impl KubernetesApi {
-    pub(crate) async fn pod(&self, pod: &Pod) -> Result<PodAnswer, ApiError> {
+    pub(crate) async fn pod(&self, pod: &Pod) -> Result<PodLookup, ApiError> {
         match self.server.call(Method::GET, &path(pod), None).await {
             Ok(found)
                 if found["metadata"]["uid"] == pod.uid
                     && found["metadata"]["deletionTimestamp"].is_null() =>
             {
-                Ok(PodAnswer::Found(status(&found)))
+                Ok(PodLookup::Found(status(&found)))
             }
             Ok(_) | Err(ApiError::Refused { status: StatusCode::NOT_FOUND, .. }) => {
-                Ok(PodAnswer::Gone)
+                Ok(PodLookup::Gone)
             }
             Err(ApiError::Refused { status: StatusCode::FORBIDDEN, .. }) => {
-                Ok(PodAnswer::Forbidden)
+                Ok(PodLookup::Forbidden)
             }
             Err(error) => Err(error),
         }

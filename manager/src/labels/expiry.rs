@@ -12,7 +12,7 @@ use keyhole_domain::{Labels, Timestamp, Version};
 use keyhole_state::Secret;
 use keyhole_state::plan::labels::{EXPIRY_LABEL, edit_labels};
 
-use crate::certificates::of_certificates;
+use crate::certificates::certificate_expiry;
 
 /// One second in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
@@ -21,7 +21,7 @@ const SECOND: u64 = 1_000_000_000;
 /// certificates unless it is 0.
 pub(crate) fn value_expiry(value: &[u8], explicit: u64) -> Option<Timestamp> {
     if explicit == 0 {
-        return of_certificates(value);
+        return certificate_expiry(value);
     }
     // The label has no fractions of a second.
     Some(Timestamp(explicit / SECOND * SECOND))

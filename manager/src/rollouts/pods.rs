@@ -9,7 +9,7 @@ use keyhole_state::Platform;
 
 use super::{ObservedRollout, sanitize};
 use crate::authz::{Action, Authorized};
-use crate::kubernetes::{ApiError, KubernetesApi, PodAnswer, PodStatus};
+use crate::kubernetes::{ApiError, KubernetesApi, PodLookup, PodStatus};
 use crate::manager::Manager;
 
 /// The other connections stay free for the tokens of pods that start.
@@ -64,7 +64,7 @@ async fn add_pod_statuses(
 ) -> Result<(), ApiError> {
     let calls = stream::iter(pods.clone())
         .map(|(task, pod)| async move { api.pod(&pod).await.map(|answer| (task, answer)) });
-    let answers: BTreeMap<TaskId, PodAnswer> =
+    let answers: BTreeMap<TaskId, PodLookup> =
         calls.buffer_unordered(CONCURRENT_CALLS).try_collect().await?;
     let mut evictable = BTreeSet::new();
     if evicts {
@@ -78,7 +78,7 @@ async fn add_pod_statuses(
         }
     }
     seen.is_without_pod_rights |=
-        answers.values().any(|answer| matches!(answer, PodAnswer::Forbidden));
+        answers.values().any(|answer| matches!(answer, PodLookup::Forbidden));
     let platform = |task, status: &PodStatus| {
         if status.is_job {
             Platform::Job
@@ -90,16 +90,16 @@ async fn add_pod_statuses(
             Platform::Supervised
         }
     };
-    seen.replicas.retain(|replica| !matches!(answers.get(&replica.id.task), Some(PodAnswer::Gone)));
-    seen.exits.retain(|exit| !matches!(answers.get(&exit.id.task), Some(PodAnswer::Gone)));
+    seen.replicas.retain(|replica| !matches!(answers.get(&replica.id.task), Some(PodLookup::Gone)));
+    seen.exits.retain(|exit| !matches!(answers.get(&exit.id.task), Some(PodLookup::Gone)));
     for replica in &mut seen.replicas {
-        if let Some(PodAnswer::Found(status)) = answers.get(&replica.id.task) {
+        if let Some(PodLookup::Found(status)) = answers.get(&replica.id.task) {
             replica.id.platform = platform(replica.id.task, status);
             set_health(replica, status);
         }
     }
     for exit in &mut seen.exits {
-        if let Some(PodAnswer::Found(status)) = answers.get(&exit.id.task) {
+        if let Some(PodLookup::Found(status)) = answers.get(&exit.id.task) {
             exit.id.platform = platform(exit.id.task, status);
             exit.is_restarted = !status.is_ready && status.is_past_start && !status.is_job;
         }

@@ -10,14 +10,14 @@ use age::pq::Identity;
 use age::secrecy::ExposeSecret;
 use keyhole_evidence::audit::{Event, Present, Query, Question, SecretNames, Who};
 use keyhole_manager::audit::{
-    AuditConfig, AuditFiles, AuditLog, ChainHead, LEAST_FILE_BYTES, Verifier, VerifyReport, files,
+    AuditConfig, AuditFiles, AuditLog, ChainHead, MIN_FILE_BYTES, Verifier, VerifyReport, files,
     node_checkpoints, open,
 };
 use keyhole_manager::backup::{BackupKey, BackupReader};
 use keyhole_manager::codec::{
     decode_envelope, decode_row, encode_envelope, encode_row, row_from_bytes,
 };
-use keyhole_manager::other_managers::read_sessions;
+use keyhole_manager::other_managers::decode_sessions_reply;
 use keyhole_manager::raft::{SnapshotData, SnapshotInput, decoders};
 use keyhole_manager::store::StoreIdentity;
 use keyhole_proto::v1;
@@ -50,7 +50,7 @@ pub(crate) fn command(bytes: &[u8]) {
 /// Reads the input as an entry of the log, as a vote, and as each of the calls between managers.
 pub(crate) fn peer(bytes: &[u8]) {
     let all = [
-        read_sessions,
+        decode_sessions_reply,
         decoders::log_entry,
         decoders::vote,
         decoders::applied,
@@ -105,7 +105,7 @@ pub(crate) fn backup(bytes: &[u8]) {
 fn read_backup(bytes: &[u8], unlock: &BackupKey) {
     let Ok(mut reader) = BackupReader::open(bytes, unlock) else { return };
     let mut seen = 0;
-    while let Ok(Some(rows)) = reader.rows(seen) {
+    while let Ok(Some(rows)) = reader.next_rows(seen) {
         seen += rows.len() as u64;
     }
 }
@@ -138,13 +138,13 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
         fs::write(folder.join(name), file).expect("it is ours");
     }
     let reports = [false, true].map(|all| verify(Verifier::new(None, all)));
-    verify(Verifier::of_node(None, true));
+    verify(Verifier::for_node(None, true));
     let _damaged = node_checkpoints(&audit_files(), &audit_files());
     run_all_queries(&AuditFiles(folder.into()));
     assert!(
         reports.iter().flat_map(|report| &report.problems).all(|problem| !problem.what.is_empty())
     );
-    let config = AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() };
+    let config = AuditConfig { file_bytes: MIN_FILE_BYTES, ..AuditConfig::default() };
     let audit = AuditLog::open(folder, &config).expect("any bytes are followed");
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
@@ -184,7 +184,7 @@ fn audit_files() -> Vec<PathBuf> {
 fn verify(mut verifier: Verifier) -> VerifyReport {
     for path in audit_files() {
         let file = open(&path).expect("it is there");
-        verifier.file(&path.display().to_string(), file).expect("it is in memory");
+        verifier.verify_file(&path.display().to_string(), file).expect("it is in memory");
     }
     verifier.finish()
 }
@@ -197,9 +197,9 @@ pub(crate) fn template(bytes: &[u8]) {
         return;
     };
     let value = parts.next().unwrap_or_default();
-    if let Ok(rendered) =
-        keyhole_manager::fill::fill(&template, |_| keyhole_secmem::SecretBytes::joined(&[value]))
-    {
+    if let Ok(rendered) = keyhole_manager::fill::render_template(&template, |_| {
+        keyhole_secmem::SecretBytes::joined(&[value])
+    }) {
         assert!(rendered.value.len() <= keyhole_domain::MAX_SECRET_BYTES);
     }
 }

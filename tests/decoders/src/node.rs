@@ -93,7 +93,7 @@ pub(crate) fn identity(bytes: &[u8]) {
     fs::set_permissions(store.path(), Permissions::from_mode(0o600)).expect("it is ours");
     let _ = store.load();
     let kept = SecretBytes::copy_from(&mut bytes.to_vec()).expect("there is memory");
-    let _ = ca::decoders::kept(&kept);
+    let _ = ca::decoders::stored_certificate(&kept);
     fs::write(FOLDER.path().join("tasks.json"), bytes).expect("the folder is ours");
     let _ = TaskRegistry::restore(FOLDER.path(), "boot".to_owned(), &CGROUPS);
 }

@@ -55,7 +55,7 @@ pub(crate) fn root(bytes: &[u8]) {
             assert_subject_round_trips(&root);
         }
         let previous = RootCa { certificate: &PREVIOUS_ROOT.0, key: &PREVIOUS_ROOT.1 };
-        match decoders::brought(root, &key, previous, NOW) {
+        match decoders::imported_ca(root, &key, previous, NOW) {
             Ok(()) | Err(CaError::Imported(_)) => {}
             Err(error) => panic!("it is taken, and then: {error}"),
         }

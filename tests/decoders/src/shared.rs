@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 use keyhole_domain::{
     ClusterId, Constraint, FileMode, GrantSpec, SecretId, SecretName, Target, ValueKey, Version,
 };
+use keyhole_manager::certificate_expiry;
 use keyhole_manager::keys::Kek;
-use keyhole_manager::of_certificates;
 use keyhole_manager::seal::open_value;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::SealedValue;
@@ -30,7 +30,7 @@ pub(crate) fn certificate(bytes: &[u8]) {
     let _ = PeerIdentity::from_der(bytes, 1_800_000_000);
     let _ = (csr_public_key(bytes), key_id(bytes));
     let _ = LiveTls::new(None, vec![bytes.to_vec()]);
-    let _ = of_certificates(bytes);
+    let _ = certificate_expiry(bytes);
     let mut chain: Vec<_> = pieces(bytes).map(<[u8]>::to_vec).collect();
     if let Some(mut key) = chain.pop() {
         let key = SecretBytes::copy_from(&mut key).expect("there is memory");

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use keyhole_manager::audit::{AuditConfig, LEAST_FILE_BYTES};
+use keyhole_manager::audit::{AuditConfig, MIN_FILE_BYTES};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::text::size;
 
@@ -26,9 +26,9 @@ impl AuditOptions {
     pub(crate) fn config(self) -> Result<AuditConfig, Failure> {
         let defaults = AuditConfig::default();
         let file_bytes = self.audit_file_size.unwrap_or(defaults.file_bytes);
-        if file_bytes < LEAST_FILE_BYTES {
+        if file_bytes < MIN_FILE_BYTES {
             return Err(Failure::usage("--audit-file-size is below 4KiB, the smallest size"));
         }
-        Ok(AuditConfig { file_bytes, keep: self.audit_keep, syslog: self.audit_syslog })
+        Ok(AuditConfig { file_bytes, retention: self.audit_keep, syslog: self.audit_syslog })
     }
 }

@@ -11,7 +11,7 @@ use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host::ManagerAddress;
-use keyhole_manager::audit::{LONGEST_LINE, next_line, open};
+use keyhole_manager::audit::{MAX_LINE_BYTES, next_line, open};
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -144,7 +144,7 @@ impl OpenAuditFile {
         let mut more = Vec::new();
         while next_line(&mut self.reader, &mut more).map_err(|e| read_failure(&self.path, &e))? {
             self.partial_line.append(&mut more);
-            if self.partial_line.ends_with(b"\n") || self.partial_line.len() >= LONGEST_LINE {
+            if self.partial_line.ends_with(b"\n") || self.partial_line.len() >= MAX_LINE_BYTES {
                 let line = std::mem::take(&mut self.partial_line);
                 return Ok(Some(String::from_utf8_lossy(&line).into_owned()));
             }

@@ -117,7 +117,7 @@ impl AuditVerifyArgs {
             )
         };
         let now = console.now();
-        let mut verifier = Verifier::of_node(checkpoints, self.files.is_empty());
+        let mut verifier = Verifier::for_node(checkpoints, self.files.is_empty());
         read_all(&mut verifier, files)?;
         let report = verifier.finish();
         let checkpoint_summary = match &report.newest {
@@ -188,7 +188,7 @@ fn read_all(verifier: &mut Verifier, files: &[PathBuf]) -> Result<(), Failure> {
     for path in files {
         let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy();
         open(path)
-            .and_then(|file| verifier.file(&name, file))
+            .and_then(|file| verifier.verify_file(&name, file))
             .map_err(|error| read_failure(path, &error))?;
     }
     Ok(())

@@ -384,7 +384,8 @@ async fn check(
     global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let backup = app::check(from, unlock).map_err(|error| Failure::new(error.to_string()))?;
+    let backup =
+        app::check_backup(from, unlock).map_err(|error| Failure::new(error.to_string()))?;
     console.line(&format!(
         "can be restored: cluster {} as of {}, {} secrets, {} services, {} nodes",
         backup.cluster,

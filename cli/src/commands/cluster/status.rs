@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_manager::api::operator::can_change;
+use keyhole_manager::api::operator::is_writable;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
@@ -84,7 +84,7 @@ pub(in crate::commands) fn finish_check(
 /// The exit code of `--check`.
 pub(in crate::commands) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
     match cluster.health.as_str() {
-        _ if cluster.locked || !can_change(cluster) => EXIT_UNUSABLE,
+        _ if cluster.locked || !is_writable(cluster) => EXIT_UNUSABLE,
         "ok" => 0,
         _ => 1,
     }
@@ -93,7 +93,7 @@ pub(in crate::commands) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
 /// Succeeds if the cluster accepts changes, or if this manager is locked. `--wait` returns for a
 /// locked manager, because the operator has to unlock it next.
 fn require_ready(cluster: v1::ClusterInfo) -> Result<v1::ClusterInfo, Failure> {
-    if cluster.locked || can_change(&cluster) {
+    if cluster.locked || is_writable(&cluster) {
         Ok(cluster)
     } else {
         Err(Failure::new(cluster.health))

@@ -109,11 +109,11 @@ impl NodeStream {
     /// end.
     async fn send_changes(&mut self, sender: &Sender) -> Result<(), StreamEnd> {
         let node = self.by.subject().id();
-        if !self.manager.still_member(node) {
+        if !self.manager.is_still_member(node) {
             let reason = format!("node {node} was removed from this cluster; join it again");
             return Err(StreamEnd::Closed(Status::permission_denied(reason)));
         }
-        if let Some(status) = self.manager.without_nodes() {
+        if let Some(status) = self.manager.cannot_serve_nodes() {
             return Err(StreamEnd::Closed(status));
         }
         let Some(wanted) = self.ticket.begin() else {

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tonic::transport::server::Connected;
 
 use crate::authz::{LocalPeer, is_in_operator_group, operator_group};
-use crate::key_file::followed;
+use crate::key_file::resolve_symlinks;
 
 const BACKLOG: u32 = 128;
 /// How long to wait after a connection could not be accepted. Without this pause, a lasting error
@@ -53,7 +53,7 @@ impl OperatorSocket {
     /// it.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
         // The packaged manager may not write beside the node's sockets, so its socket is behind a link.
-        let path = &followed(path.to_owned());
+        let path = &resolve_symlinks(path.to_owned());
         let failed = |doing| {
             move |source| SocketError::Io { doing, path: path.display().to_string(), source }
         };

@@ -15,17 +15,17 @@ use keyhole_state::plan::apply::{ApplyAction, ExistingSecret, find_existing, lab
 use keyhole_state::{Command, Mismatch, Rejection, RotateItem, Secret};
 use tonic::Status;
 
-use super::expiries::{ExpiringVersion, initial_labels, note_expiries};
+use super::expiries::{ExpiringVersion, initial_labels, record_expiries};
 use super::key_pairs::KeyPairs;
 use super::origins::record_import;
-use super::replies::{ValueWarnings, all_changed};
+use super::replies::{ValueWarnings, secrets_changed};
 use super::values::{EmptyValue, SealingKey, is_stored_as, open_sent, seal_info};
 use super::{canaries, non_empty, results, templates, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
 use crate::labels::expiry::VersionExpiries;
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
@@ -55,9 +55,9 @@ impl From<Status> for AttemptError {
 
 impl AttemptError {
     /// Whether a concurrent command changed the secrets or the value key after this attempt read them.
-    fn was_overtaken(&self) -> bool {
+    fn lost_race(&self) -> bool {
         let Self::Refused(CommandRefusal::Rejected(reason)) = self else { return false };
-        results::was_overtaken(reason)
+        results::lost_race(reason)
             || matches!(
                 reason,
                 Rejection::OutOfSequence { .. }
@@ -112,10 +112,10 @@ pub(super) async fn apply(
     };
     let mut attempt = 1;
     loop {
-        let _turn = results::turn(manager, attempt).await;
+        let _turn = results::retry_lock(manager, attempt).await;
         match run.attempt().await {
             Ok(()) => return Ok(run.into_reply()),
-            Err(error) if error.was_overtaken() && attempt < ATTEMPTS => attempt += 1,
+            Err(error) if error.lost_race() && attempt < MAX_PROPOSE_ATTEMPTS => attempt += 1,
             Err(AttemptError::Refused(refused)) => {
                 return Err(run.report_partial_failure(refused.into()));
             }
@@ -193,7 +193,7 @@ impl ApplyRun<'_> {
                 mismatches: changes.mismatches,
             });
         }
-        let mut commands = manager.check_together(by, commands)?;
+        let mut commands = manager.check_batch(by, commands)?;
         let mut rotation = commands.split_off(indices.len()).pop();
 
         self.warnings = changes.warnings;
@@ -214,7 +214,7 @@ impl ApplyRun<'_> {
             );
         }
         self.propose_all(indices, commands).await?;
-        note_expiries(manager, by, equal.expiring).await;
+        record_expiries(manager, by, equal.expiring).await;
         for index in changes.redated {
             self.done[index].labelled = true;
         }
@@ -226,8 +226,8 @@ impl ApplyRun<'_> {
         }
         if let Some(rotation) = rotation {
             let done = manager.propose(by, rotation).await?;
-            note_expiries(manager, by, changes.expiring).await;
-            for (index, secret) in rotated.into_iter().zip(all_changed(manager, by, &done)?) {
+            record_expiries(manager, by, changes.expiring).await;
+            for (index, secret) in rotated.into_iter().zip(secrets_changed(manager, by, &done)?) {
                 self.done[index].secret = Some(report.add_to(secret));
                 self.done[index].rotated = true;
             }
@@ -284,7 +284,7 @@ impl ApplyRun<'_> {
                 let item: &mut Applied = &mut self.done[index];
                 match outcome {
                     Ok(done) if creates => {
-                        item.secret = all_changed(manager, by, &done)?.pop();
+                        item.secret = secrets_changed(manager, by, &done)?.pop();
                         item.created = true;
                     }
                     Ok(_) => item.labelled = true,
@@ -373,7 +373,7 @@ impl ApplyRun<'_> {
             let expires =
                 changes.warnings.check_expiry(id, &item.secret, &value, request.expires_at);
             let Some(secret) = secret else {
-                pairs.bring(id, &value)?;
+                pairs.add_value(id, &value)?;
                 if !is_done {
                     changes.new.push((index, self.create_command(key, id, item, value, expires)?));
                 }
@@ -383,7 +383,7 @@ impl ApplyRun<'_> {
                 is_stored_as(manager, by, ValueKey { secret: id, version }, &value)
             })?;
             if matches!(action, ApplyAction::Rotate | ApplyAction::UpToDate) {
-                pairs.bring(id, &value)?;
+                pairs.add_value(id, &value)?;
             }
             if let Some(version) = secret.unrecorded_import(action) {
                 changes.imports.push((id, version));

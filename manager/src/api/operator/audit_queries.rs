@@ -35,7 +35,7 @@ pub(super) async fn query(
     }
     let parties = [service, node, actor].iter().filter(|name| !name.is_empty()).count();
     match query.kind() {
-        AuditKind::Tail => return history::of_own_files(manager, by, &query, by.scope()).await,
+        AuditKind::Tail => return history::query_local(manager, by, &query, by.scope()).await,
         AuditKind::Access => return access(manager, by, query).await,
         AuditKind::Exposed if parties != 1 => {
             return Err(invalid("give one of --node, --service and --operator"));
@@ -43,7 +43,7 @@ pub(super) async fn query(
         _ => {}
     }
     let unknown = manager.read_scoped(by, |scoped| resolve_names(scoped, &mut query));
-    let mut answer = history::of_cluster(manager, by, &query, by.scope()).await?;
+    let mut answer = history::query_cluster(manager, by, &query, by.scope()).await?;
     // The rows for `unused_grants` are about all secrets.
     let has_rows = !answer.rows.is_empty() && query.kind() != AuditKind::Unused;
     if let Some(unknown) = unknown
@@ -235,7 +235,7 @@ async fn access(
     })?;
     let mut gaps = Vec::new();
     if query.since != 0 {
-        let lost = history::of_cluster(manager, by, &query, by.scope()).await?;
+        let lost = history::query_cluster(manager, by, &query, by.scope()).await?;
         let subject = |row: &v1::AuditRow| (row.action.clone(), row.actor.clone());
         let mut listed: BTreeSet<_> = rows.iter().map(subject).collect();
         rows.extend(lost.rows.into_iter().filter(|row| listed.insert(subject(row))));

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::authz::{Action, Authorized, act};
-use crate::backup::{PartWriter, PendingBackup, SealTo};
+use crate::backup::{BackupEncryption, ChunkWriter, PendingBackup};
 use crate::clock;
 use crate::manager::Manager;
 use crate::seal::{InputFor, input_aad, input_info, open_input};
@@ -54,10 +54,10 @@ pub(super) async fn start(
     let v1::BackupRequest { recipients, confirms, .. } = request;
     let at = clock::now();
     if confirms {
-        manager.audit.backup_begins(by.actor(), &recipients);
+        manager.audit.backup_started(by.actor(), &recipients);
     } else {
         let command = Command::NoteBackup { recipients: recipients.clone() };
-        manager.propose_of(&by, at, command).await?;
+        manager.propose_at(&by, at, command).await?;
     }
     // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
     let encryptor = tokio::task::spawn_blocking(move || to.encryptor())
@@ -66,13 +66,13 @@ pub(super) async fn start(
     let rows = manager.rows(&by).await?;
     tokio::task::spawn_blocking(move || {
         let written = encryptor.and_then(|encryptor| {
-            let backup = PendingBackup::of(rows, manager.keyring.own(), at)?;
+            let backup = PendingBackup::new(rows, manager.keyring.own(), at)?;
             let first = v1::BackupPart {
                 header: Some(backup.header().clone()),
                 data: Vec::new().into(),
                 unconfirmed: confirms,
             };
-            let mut out = PartWriter::new(chunks.clone(), first, READER_TIMEOUT);
+            let mut out = ChunkWriter::new(chunks.clone(), first, READER_TIMEOUT);
             backup.write(encryptor, &mut out)
         });
         match written {
@@ -102,7 +102,7 @@ async fn confirm_stored(
     let recipients = manager.unconfirmed_backups().remove(&at).ok_or_else(|| {
         Status::failed_precondition("this manager has restarted since it made the backup")
     })?;
-    manager.propose_of(by, at, Command::NoteBackup { recipients }).await?;
+    manager.propose_at(by, at, Command::NoteBackup { recipients }).await?;
     Ok(())
 }
 
@@ -110,7 +110,7 @@ fn encryption_target(
     manager: &Manager,
     by: &Authorized<act::Backup>,
     request: &v1::BackupRequest,
-) -> Result<SealTo, Status> {
+) -> Result<BackupEncryption, Status> {
     match (&request.passphrase, request.recipients.as_slice()) {
         (None, []) => Err(invalid("give a passphrase or recipients to encrypt the backup")),
         (Some(_), [_, ..]) => {
@@ -119,7 +119,7 @@ fn encryption_target(
         (None, all) if all.len() > MAX_RECIPIENTS => {
             Err(invalid(format!("{} recipients given; the limit is {MAX_RECIPIENTS}", all.len())))
         }
-        (None, all) => SealTo::recipients(all).map_err(invalid),
+        (None, all) => BackupEncryption::recipients(all).map_err(invalid),
         (Some(input), []) => {
             let exporter = by.subject().exporter();
             let info = input_info(&manager.own.cluster, manager.own.manager.as_str(), exporter);
@@ -129,7 +129,7 @@ fn encryption_target(
                     "the passphrase does not open ({error}); if the manager has just restarted, run the command again"
                 ))
             })?;
-            SealTo::passphrase(&opened).map_err(invalid)
+            BackupEncryption::passphrase(&opened).map_err(invalid)
         }
     }
 }

@@ -12,10 +12,10 @@ use tonic::Status;
 use super::cluster_info::describe;
 use super::store_keys;
 use crate::authz::{Authorized, act};
-use crate::background::root_ca::would_leave_behind;
-use crate::background::value_keys::new_key;
+use crate::background::root_ca::ca_rotation_blocker;
+use crate::background::value_keys::new_value_key;
 use crate::ca::{self, CaError, ImportedCa};
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::other_managers::ClusterSessions;
 use crate::seal::{InputFor, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
@@ -112,12 +112,12 @@ pub(super) async fn rotate_keys(
 ) -> Reply<v1::ClusterInfo> {
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
-            new_key(state, cluster).map_err(|e| internal("cannot rotate the value keys", e))
+            new_value_key(state, cluster).map_err(|e| internal("cannot rotate the value keys", e))
         })?;
         match manager.propose(by, Command::RotateKeyring(Box::new(new))).await {
             Ok(_) => break,
-            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. })) if attempt < ATTEMPTS => {
-            }
+            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. }))
+                if attempt < MAX_PROPOSE_ATTEMPTS => {}
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -132,13 +132,13 @@ pub(super) async fn rotate_ca(
     request: v1::RotateCaRequest,
 ) -> Reply<v1::ClusterInfo> {
     let imported = request.brought.map(|sent| open_imported_ca(manager, by, sent)).transpose()?;
-    if let Some(reason) = would_leave_behind(manager, by).await {
+    if let Some(reason) = ca_rotation_blocker(manager, by).await {
         return Err(Status::failed_precondition(reason));
     }
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
             let new = match &imported {
-                Some(root) => root.follow(state, cluster, manager.keyring.own()),
+                Some(root) => root.prepare_rotation(state, cluster, manager.keyring.own()),
                 None => ca::new_ca(state, cluster, manager.keyring.own()),
             };
             new.map_err(|error| match error {
@@ -148,7 +148,8 @@ pub(super) async fn rotate_ca(
         })?;
         match manager.propose(by, Command::RotateCa(Box::new(new))).await {
             Ok(_) => break,
-            Err(CommandRefusal::Rejected(Rejection::CaRaced { .. })) if attempt < ATTEMPTS => {}
+            Err(CommandRefusal::Rejected(Rejection::CaRaced { .. }))
+                if attempt < MAX_PROPOSE_ATTEMPTS => {}
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -227,8 +228,8 @@ async fn rotate_token(
         })?;
         match manager.propose(by, Command::RotateToken { role, token }).await {
             Ok(_) => break,
-            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. })) if attempt < ATTEMPTS => {
-            }
+            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. }))
+                if attempt < MAX_PROPOSE_ATTEMPTS => {}
             Err(refused) => return Err(refused.into()),
         }
     }

@@ -22,9 +22,9 @@ pub(super) async fn describe<A: Action>(
     let applied = manager.digest().index;
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
     let managers = managers::describe_all(manager, by, Some(&sessions)).await;
-    let connected = sessions.connected();
+    let connected = sessions.connected_count();
     let raft = manager.replica_status(by);
-    let differing = sessions.differing(manager, by).await;
+    let differing = sessions.diverged(manager, by).await;
     let lagging = sessions.lagging(manager, by, applied).await;
     let health = health(&raft, &managers, &sessions, &differing, &lagging);
     manager.view_cluster(by, |state, cluster| {
@@ -34,7 +34,7 @@ pub(super) async fn describe<A: Action>(
 }
 
 /// Whether the cluster has a leader and a quorum.
-pub fn can_change(cluster: &v1::ClusterInfo) -> bool {
+pub fn is_writable(cluster: &v1::ClusterInfo) -> bool {
     let managers = &cluster.managers;
     let voters = managers.iter().filter(|manager| manager.voter);
     let reached = voters.clone().filter(|manager| manager.reached).count();
@@ -66,7 +66,7 @@ fn health(
         );
     }
     let health = match votes {
-        Health::Whole => sessions.audits_waiting().next().map(|(member, reason)| {
+        Health::Whole => sessions.audit_write_errors().next().map(|(member, reason)| {
             format!(
                 "manager {member} cannot write its audit: {reason}; the new lines wait in memory"
             )
@@ -101,12 +101,12 @@ fn manager_problems(
             "manager {member} lacks the newest changes; it may still be catching up"
         ));
     }
-    for (member, reason) in sessions.kubernetes_troubles() {
+    for (member, reason) in sessions.kubernetes_errors() {
         problems.push(format!(
             "new pods and machines may fail, because manager {member} is out of step with Kubernetes: {reason}"
         ));
     }
-    for (member, reason) in sessions.unlock_troubles() {
+    for (member, reason) in sessions.unlock_errors() {
         problems.push(format!("manager {member} {reason}"));
     }
     // Scripts that restart managers one at a time look only at the health.

@@ -92,12 +92,13 @@ async fn stream_progress(
     let mut last_report = None;
     loop {
         session_changes.borrow_and_update();
-        if let Err(removed) = manager.still_operator(by) {
+        if let Err(removed) = manager.check_still_operator(by) {
             // If the operator has disconnected, nobody needs this answer.
             let _ = sender.send(Err(rejected(&removed))).await;
             return;
         }
-        let has_revision = |node| manager.sessions.has(node, revision).or_else(|| remote.has(node));
+        let has_revision =
+            |node| manager.sessions.has(node, revision).or_else(|| remote.is_delivered(node));
         pending.retain(|(node, _)| has_revision(*node) != Some(true));
         if !pending.is_empty() && manager.view(by, State::revision) != checked_at {
             // Nodes that have lost their last task in the meantime need nothing.
@@ -124,7 +125,8 @@ async fn stream_progress(
         // lost its manager soon connects to another one.
         let awaits_reconnect =
             !progress.unreachable.is_empty() && Instant::now() < reconnect_deadline;
-        let is_complete = progress.waiting.is_empty() && !remote.is_awaited() && !awaits_reconnect;
+        let is_complete =
+            progress.waiting.is_empty() && !remote.awaits_first_reports() && !awaits_reconnect;
         let mut is_unsent = last_report.as_ref() != Some(&progress);
         if is_unsent && (is_complete || Instant::now() >= next_report) {
             if sender.send(Ok(progress.clone())).await.is_err() {
@@ -140,7 +142,7 @@ async fn stream_progress(
         sessions::pause(pending.len()).await;
         tokio::select! {
             changed = session_changes.changed() => if changed.is_err() { return },
-            () = remote.moved() => {}
+            () = remote.changed() => {}
             () = sleep_until(next_report), if is_unsent => {}
             () = sleep_until(reconnect_deadline), if awaits_reconnect => {}
         }

@@ -24,7 +24,7 @@ pub(super) struct ExpiringVersion {
 }
 
 /// The versions already exist, so a failure is only logged. The reply then has no expiry date.
-pub(super) async fn note_expiries<A: Action>(
+pub(super) async fn record_expiries<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     versions: Vec<ExpiringVersion>,

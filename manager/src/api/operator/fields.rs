@@ -9,7 +9,7 @@ use tonic::Status;
 use super::templates::{copy_to_locked_memory, new_template};
 use super::{OperatorAction, results};
 use crate::authz::Authorized;
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -77,8 +77,8 @@ async fn find_or_create<A: OperatorAction>(
                 return Ok(id);
             }
             Err(CommandRefusal::Rejected(rejection))
-                if attempt < ATTEMPTS
-                    && (results::was_overtaken(&rejection)
+                if attempt < MAX_PROPOSE_ATTEMPTS
+                    && (results::lost_race(&rejection)
                         || matches!(rejection, Rejection::Exists { .. })) =>
             {
                 attempt += 1

@@ -47,11 +47,11 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     }
 
     /// Records that the command sets a secret to `value`. Call this for unchanged values too.
-    pub(super) fn bring(&mut self, id: SecretId, value: &SecretBytes) -> Result<(), Status> {
+    pub(super) fn add_value(&mut self, id: SecretId, value: &SecretBytes) -> Result<(), Status> {
         let before = self.current_keys(id)?;
         if before != PublicKeys::default() || self.known.iter().any(|pair| pair.involves(id)) {
             self.before.insert(id, before);
-            self.after.insert(id, PublicKeys::of(value.as_slice()));
+            self.after.insert(id, PublicKeys::parse(value.as_slice()));
         }
         Ok(())
     }
@@ -90,14 +90,15 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     fn pairs(&self) -> BTreeSet<(SecretId, SecretId)> {
         let mut keys: BTreeMap<&Vec<u8>, Vec<SecretId>> = BTreeMap::new();
         for (id, before) in &self.before {
-            if let Some(key) = &before.of_private_key {
+            if let Some(key) = &before.from_private_key {
                 keys.entry(key).or_default().push(*id);
             }
         }
         let mut pairs: BTreeSet<_> =
             self.known.iter().map(|pair| (pair.certificate.secret, pair.key.secret)).collect();
         for (certificate, before) in &self.before {
-            let matching = before.certified.iter().filter_map(|key| keys.get(key)).flatten();
+            let matching =
+                before.from_certificates.iter().filter_map(|key| keys.get(key)).flatten();
             pairs.extend(matching.map(|key| (*certificate, *key)));
         }
         pairs
@@ -105,8 +106,8 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
 
     /// Whether one half stops being a certificate or a key. With `--force`, the pair is then forgotten.
     fn is_dissolved(&self, certificate: SecretId, key: SecretId) -> bool {
-        self.after.get(&certificate).is_some_and(|keys| keys.certified.is_empty())
-            || self.after.get(&key).is_some_and(|keys| keys.of_private_key.is_none())
+        self.after.get(&certificate).is_some_and(|keys| keys.from_certificates.is_empty())
+            || self.after.get(&key).is_some_and(|keys| keys.from_private_key.is_none())
     }
 
     /// The warning, if a pair does not match after the command.
@@ -118,7 +119,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     ) -> Result<Option<(SecretId, String)>, Status> {
         let next = |id| self.after.get(&id).or_else(|| self.before.get(&id));
         let (Some(first), Some(second)) = (next(certificate), next(key)) else { return Ok(None) };
-        if first.fits(second) {
+        if first.matches_key(second) {
             return Ok(None);
         }
         let name = |id| {
@@ -131,8 +132,8 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         // The two files may also have been swapped.
         let replaces_both = self.after.contains_key(&certificate)
             && self.after.contains_key(&key)
-            && [first, second].iter().any(|keys| !keys.certified.is_empty())
-            && [first, second].iter().any(|keys| keys.of_private_key.is_some());
+            && [first, second].iter().any(|keys| !keys.from_certificates.is_empty())
+            && [first, second].iter().any(|keys| keys.from_private_key.is_some());
         if replaces_both && !force {
             return Err(Status::failed_precondition(format!(
                 "{pair} would no longer match, so nothing was changed; check the files, or add --force"
@@ -163,6 +164,6 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         });
         let Some(version) = version else { return Ok(PublicKeys::default()) };
         let value = stored_value(self.manager, self.by, id, version)?;
-        Ok(value.map(|value| PublicKeys::of(value.as_slice())).unwrap_or_default())
+        Ok(value.map(|value| PublicKeys::parse(value.as_slice())).unwrap_or_default())
     }
 }

@@ -118,7 +118,7 @@ impl LockedApi {
         if !self.0.sealed.opens_with(&kek) {
             tracing::warn!(?by, "a wrong unlock key was given");
             self.0.audit.refused(&by, act::Unlock::NAME, "a wrong unlock key");
-            self.0.audit.tend();
+            self.0.audit.flush();
             tokio::time::sleep(WRONG_KEY_DELAY).await;
             return Err(Status::permission_denied(
                 "the key does not open this manager's store: invalid key provided; if the unlock key was replaced while \
@@ -130,7 +130,11 @@ impl LockedApi {
     }
 
     /// Tries the key from the `--unlock-with` program. Returns whether it opens the database.
-    pub(crate) async fn take_key_of(&self, program: &str, key: keyhole_secmem::Key32) -> bool {
+    pub(crate) async fn unlock_with_program_key(
+        &self,
+        program: &str,
+        key: keyhole_secmem::Key32,
+    ) -> bool {
         let mut slot = self.0.kek.lock().await;
         let kek = Kek::from_key(key, UNLOCK_KEY);
         let is_valid = self.0.sealed.opens_with(&kek);
@@ -142,14 +146,14 @@ impl LockedApi {
     }
 
     /// Sets the program's error for the status. Returns whether it has changed.
-    pub(crate) fn set_trouble(&self, reason: String) -> bool {
+    pub(crate) fn set_program_error(&self, reason: String) -> bool {
         let mut program_error = self.0.program_error.lock();
         program_error.replace(reason) != *program_error
     }
 
     fn accept(&self, slot: &mut Option<Kek>, kek: Kek, by: &Actor, program: Option<&str>) {
         self.0.audit.unlocked(by, program);
-        self.0.audit.tend();
+        self.0.audit.flush();
         *slot = Some(kek);
         self.0.opened.send_replace(true);
     }
@@ -176,7 +180,7 @@ impl LockedApi {
 /// Returns the caller, if it is a local process of root or of a member of the group `keyhole`. A
 /// locked manager refuses all others.
 fn require_admin<T>(request: &Request<T>) -> Reply<Actor> {
-    match Caller::of(request) {
+    match Caller::from_request(request) {
         caller @ Caller::Local(peer) if peer.is_admin() => Ok(caller.actor()),
         _ => Err(Status::permission_denied(
             "only root and members of the group 'keyhole' may unlock this manager, on its machine",

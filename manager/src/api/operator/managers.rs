@@ -127,7 +127,7 @@ pub(super) async fn transfer_leader(
         Some(leader) if leader == to => to,
         _ => {
             manager.propose(by, Command::TransferLeader { to }).await?;
-            manager.hand_over(to).await?
+            manager.transfer_leadership(to).await?
         }
     };
     describe_one(manager, by, to).await
@@ -152,7 +152,7 @@ async fn prepare_vote_removal<A: Action>(
     let started = Instant::now();
     loop {
         let elapsed = started.elapsed();
-        let (_, progress) = manager.progress().await?;
+        let (_, progress) = manager.replication_progress().await?;
         let raft = manager.replica_status(by);
         let voting: BTreeSet<u64> =
             raft.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
@@ -168,7 +168,7 @@ async fn prepare_vote_removal<A: Action>(
         match voters {
             Ok(voters) => {
                 if raft.leader == Some(id) {
-                    manager.hand_over(0).await?;
+                    manager.transfer_leadership(0).await?;
                 }
                 return Ok(voters);
             }
@@ -224,7 +224,7 @@ pub(super) async fn describe_all<A: Action>(
     by: &Authorized<A>,
     sessions: Option<&ClusterSessions>,
 ) -> Vec<v1::ManagerInfo> {
-    let progress = manager.progress().await.ok();
+    let progress = manager.replication_progress().await.ok();
     let raft = manager.replica_status(by);
     let failures = manager.peers().failures();
     let facts = ManagerFacts { raft, progress, failures, sessions };
@@ -282,7 +282,7 @@ impl ManagerFacts<'_> {
             away_since: if reached {
                 0
             } else {
-                self.offline_for(member, progress).map_or(0, clock::began)
+                self.offline_for(member, progress).map_or(0, clock::nanos_ago)
             },
             is_stalled: progress.is_some_and(|progress| progress.stall.is_some()),
             problems: self.problems(member).to_vec(),

@@ -16,7 +16,7 @@ use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::codec::{WireForm, revision_out};
 use crate::labels;
-use crate::manager::{Manager, PIECE};
+use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::other_managers::ClusterSessions;
 use crate::status::{invalid, rejected};
 
@@ -27,11 +27,11 @@ pub(super) async fn list(
     by: &Authorized<act::ListNodes>,
     _: v1::ListRequest,
 ) -> Reply<v1::NodeList> {
-    let sessions = ClusterSessions::gather_with_away(manager).await;
+    let sessions = ClusterSessions::gather_detailed(manager).await;
     let nodes = manager
-        .view_all(by, |scoped, last: Option<NodeId>| {
+        .list_paged(by, |scoped, last: Option<NodeId>| {
             let start = last.map_or(Bound::Unbounded, Bound::Excluded);
-            let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(PIECE);
+            let nodes = scoped.state.nodes().range((start, Bound::Unbounded)).take(LIST_PAGE_SIZE);
             nodes.map(|(id, node)| (*id, info(&sessions, scoped.state, node))).collect()
         })
         .await;
@@ -43,7 +43,7 @@ pub(super) async fn inspect(
     by: &Authorized<act::InspectNode>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::NodeInfo> {
-    let sessions = ClusterSessions::gather_with_away(manager).await;
+    let sessions = ClusterSessions::gather_detailed(manager).await;
     manager.view(by, |state| {
         let node = state.find_node(&request.object, LookupIntent::Show);
         node.map(|node| info(&sessions, state, node)).map_err(|e| rejected(&e))
@@ -77,7 +77,7 @@ pub(super) async fn update(
             })
         })
         .await?;
-    let sessions = ClusterSessions::gather_with_away(manager).await;
+    let sessions = ClusterSessions::gather_detailed(manager).await;
     manager.view(by, |state| match state.nodes().get(&id) {
         Some(node) => Ok(info(&sessions, state, node)),
         None => Err(Status::not_found(format!("node {id} not found"))),
@@ -124,7 +124,7 @@ pub(super) async fn remove(
         .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
     manager.propose(by, Command::RemoveNode { id, is_forced }).await?;
     if has_tasks && !is_connected {
-        manager.audit.reads_never_come(id);
+        manager.audit.reads_lost(id);
     }
     Ok(v1::Removed {
         id: id.to_string(),
@@ -157,6 +157,6 @@ pub(super) fn info(sessions: &ClusterSessions, state: &State, node: &Node) -> v1
         version: session.peer.version,
         tasks: u32::try_from(tasks).unwrap_or(u32::MAX),
         spared_tasks: 0,
-        away_since: sessions.away(node.id).map_or(0, clock::began),
+        away_since: sessions.offline_duration(node.id).map_or(0, clock::nanos_ago),
     }
 }

@@ -14,9 +14,9 @@ use super::OperatorAction;
 use super::backup::MAX_RECIPIENTS;
 use super::managers::voter_addresses;
 use crate::authz::{Authorized, act};
-use crate::background::root_ca::succeeded;
-use crate::backup::SealTo;
-use crate::ca::{self, CertificateHolder, issue_until, number_of};
+use crate::background::root_ca::wait_for_current_certificate;
+use crate::backup::BackupEncryption;
+use crate::ca::{self, CertificateHolder, ca_number_for_authority, issue_until};
 use crate::clock;
 use crate::codec::WireForm;
 use crate::manager::{Manager, entropy};
@@ -74,7 +74,7 @@ fn check_recipients(role: keyhole_state::Role, scope: &Scope, recipients: &[Stri
         (false, 0) => Ok(()),
         (false, _) => Err(invalid("only the role backup has recipients; leave out --recipient")),
         (true, 1..=MAX_RECIPIENTS) if !scope.is_limited() => {
-            SealTo::recipients(recipients).map(drop).map_err(invalid)
+            BackupEncryption::recipients(recipients).map(drop).map_err(invalid)
         }
         (true, _) => Err(invalid(format!(
             "the role backup needs 1 to {MAX_RECIPIENTS} recipients and no scope; give --recipient age1..."
@@ -100,12 +100,13 @@ pub(super) async fn renew(
         return Err(invalid("the request is for another key than the operator's"));
     }
     let not_after = clock::unix_seconds().saturating_add(operator.seconds);
-    let shown =
-        manager.view_cluster(by, |_, cluster| Ok(number_of(cluster, by.subject().authority())))?;
+    let shown = manager.view_cluster(by, |_, cluster| {
+        Ok(ca_number_for_authority(cluster, by.subject().authority()))
+    })?;
     manager.propose(by, Command::RenewOperator { id, not_after, ca_number: shown }).await?;
     // After the renewal, the operator trusts only the current root CA, and may call again at once.
     // So this manager first waits until it has a certificate of that CA itself.
-    succeeded(manager, by).await?;
+    wait_for_current_certificate(manager, by).await?;
     issue_certificate(manager, by, id, &request.csr)
 }
 

@@ -13,13 +13,13 @@ use keyhole_state::problems::{
 use keyhole_state::{LookupIntent, Scope, Secret, State};
 use tonic::Status;
 
-use super::cluster_info::{self, can_change};
+use super::cluster_info::{self, is_writable};
 use super::rollouts;
 use crate::authz::{Action, Authorized};
 use crate::clock;
 use crate::codec::problem_out;
 use crate::labels::expiry::VersionExpiries;
-use crate::manager::{Manager, PIECE};
+use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::other_managers::ClusterSessions;
 use crate::questions::NodeAnswers;
 use crate::reads;
@@ -51,7 +51,7 @@ pub(crate) async fn list<A: Action>(
     };
     let (cluster, sessions, answers) = tokio::join!(
         cluster,
-        ClusterSessions::gather_with_away(manager),
+        ClusterSessions::gather_detailed(manager),
         reads::gather(manager, question, &nodes)
     );
     let cluster = cluster?;
@@ -144,7 +144,7 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
     };
     ClusterFacts {
         health: health.to_owned(),
-        can_change: is_current && can_change(cluster),
+        can_change: is_current && is_writable(cluster),
         managers: cluster.managers.iter().map(manager_facts).collect(),
         ca_ends: Timestamp(cluster.ca_expires_at),
         certificate_ends: Timestamp(cluster.certificate_expires_at),
@@ -181,7 +181,7 @@ fn classify_answer(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswe
         Some(_) => NodeAnswer::TooOld,
         None if sessions.view(node).connected => NodeAnswer::Silent,
         None => {
-            let since = Timestamp(sessions.away(node).map_or(0, clock::began));
+            let since = Timestamp(sessions.offline_duration(node).map_or(0, clock::nanos_ago));
             NodeAnswer::Away(Absence { since })
         }
     }
@@ -200,7 +200,7 @@ async fn add_secrets<A: Action>(
         last = manager.view(by, |state| {
             let scoped = state.scoped_to(scope);
             let mut last_of_batch = None;
-            for secret in scoped.secrets_after(last).take(PIECE) {
+            for secret in scoped.secrets_after(last).take(LIST_PAGE_SIZE) {
                 add_secret(secret, facts);
                 if scoped.users_of(secret.id).is_empty()
                     && state.templates_of(secret.id).next().is_none()

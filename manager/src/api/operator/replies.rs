@@ -10,7 +10,7 @@ use keyhole_state::{Outcome, ScopedState};
 use tonic::Status;
 
 use crate::authz::{Action, Authorized};
-use crate::certificates::hides_certificate;
+use crate::certificates::has_unreadable_certificate;
 use crate::codec::revision_out;
 use crate::labels::expiry::{self, VersionExpiries};
 use crate::manager::{AppliedCommand, Manager};
@@ -33,7 +33,7 @@ impl ValueWarnings {
         explicit: u64,
     ) -> Option<Timestamp> {
         let expires = expiry::value_expiry(value.as_slice(), explicit);
-        if expires.is_none() && hides_certificate(value.as_slice()) {
+        if expires.is_none() && has_unreadable_certificate(value.as_slice()) {
             let text = format!(
                 "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \
                  with 'keyhole secret apply --expires DATE'"
@@ -69,13 +69,13 @@ pub(super) fn secret_changed<A: Action>(
     by: &Authorized<A>,
     applied: &AppliedCommand,
 ) -> Reply<v1::SecretChanged> {
-    let changed = all_changed(manager, by, applied)?.pop();
+    let changed = secrets_changed(manager, by, applied)?.pop();
     changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", applied.outcome)))
 }
 
 /// The reply to a change of several secrets. It has the versions that this change created, even if
 /// there are newer versions by now.
-pub(super) fn all_changed<A: Action>(
+pub(super) fn secrets_changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     applied: &AppliedCommand,

@@ -16,7 +16,7 @@ use tonic::Status;
 use super::values::{EmptyValue, SealingKey, open_stored};
 use super::{OperatorAction, to_status};
 use crate::authz::Authorized;
-use crate::fill::{FillError, FilledTemplate, fill, is_line};
+use crate::fill::{RenderedTemplate, TemplateRenderError, is_single_line, render_template};
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
 
@@ -50,7 +50,7 @@ impl From<RenderError> for Status {
 }
 
 /// Runs work that may take seconds, while other threads answer heartbeats and requests.
-pub(super) fn off_runtime<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => block_in_place(work),
         _ => work(),
@@ -75,20 +75,20 @@ pub(super) fn render_one<A: OperatorAction>(
             .ok_or_else(|| internal("a template lacks an input", number))?;
         open_stored(manager, by, input.key, &input.value)
     };
-    let rendered = fill(template, open).map_err(|error| match error {
-        FillError::Input(status) => status.into(),
-        FillError::Value(placeholder, fault) => blocked(pending, placeholder, &fault),
-        FillError::Lock(error) => internal("cannot fill a template", error).into(),
+    let rendered = render_template(template, open).map_err(|error| match error {
+        TemplateRenderError::Input(status) => status.into(),
+        TemplateRenderError::Value(placeholder, fault) => blocked(pending, placeholder, &fault),
+        TemplateRenderError::Lock(error) => internal("cannot fill a template", error).into(),
     })?;
     let warnings = warnings(pending, &rendered);
     Ok((rendered.value, warnings))
 }
 
-fn warnings(pending: &PendingResult, rendered: &FilledTemplate<'_>) -> Vec<String> {
+fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<String> {
     if let Some(field) = pending.field_label() {
         return match &rendered.value {
             value if value.is_empty() => vec![format!("{field} is empty")],
-            value if is_line(value) => vec![format!(
+            value if is_single_line(value) => vec![format!(
                 "{field} ends with a newline, which programs get as a part of the value"
             )],
             _ => Vec::new(),
@@ -162,11 +162,11 @@ pub(super) fn render_results<A: OperatorAction>(
     changed: &[RotateItem],
     empty: EmptyValue,
 ) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
-    Ok(within_budget(manager, by, changed, empty, &mut RenderBudget::default())?)
+    Ok(render_within_budget(manager, by, changed, empty, &mut RenderBudget::default())?)
 }
 
 /// As [`render_results`], for a request that renders more than once.
-pub(super) fn within_budget<'a, A: OperatorAction>(
+pub(super) fn render_within_budget<'a, A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     changed: impl IntoIterator<Item = &'a RotateItem>,
@@ -177,7 +177,7 @@ pub(super) fn within_budget<'a, A: OperatorAction>(
     if pending.is_empty() {
         return Ok(Default::default());
     }
-    off_runtime(|| render_all(manager, by, pending, empty, budget))
+    run_blocking(|| render_all(manager, by, pending, empty, budget))
 }
 
 fn render_all<A: OperatorAction>(
@@ -230,7 +230,7 @@ fn render_all<A: OperatorAction>(
 }
 
 /// Whether a command lost a race with another one, and must be built again from the new state.
-pub(super) fn was_overtaken(refusal: &Rejection) -> bool {
+pub(super) fn lost_race(refusal: &Rejection) -> bool {
     matches!(
         refusal,
         Rejection::VersionRaced { .. } | Rejection::Epoch { .. } | Rejection::ResultsRaced
@@ -239,6 +239,6 @@ pub(super) fn was_overtaken(refusal: &Rejection) -> bool {
 
 /// Serialises retries. Otherwise, only one of many concurrent rotations of a template's inputs would
 /// succeed in each round.
-pub(super) async fn turn(manager: &Manager, attempt: usize) -> Option<MutexGuard<'_, ()>> {
-    if attempt > 1 { Some(manager.repetitions.lock().await) } else { None }
+pub(super) async fn retry_lock(manager: &Manager, attempt: usize) -> Option<MutexGuard<'_, ()>> {
+    if attempt > 1 { Some(manager.retry_lock.lock().await) } else { None }
 }

@@ -8,12 +8,12 @@ use keyhole_state::{Command, Outcome, Rejection, RotateItem, State};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::replies::{ValueWarnings, all_changed, secret_changed};
+use super::replies::{ValueWarnings, secret_changed, secrets_changed};
 use super::secrets::find;
 use super::values::{EmptyValue, open_stored};
 use super::{abandoned_canaries, results};
 use crate::authz::{Authorized, act};
-use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};
+use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::{invalid, rejected};
 
 type By = Authorized<act::RollbackSecret>;
@@ -63,14 +63,17 @@ async fn roll_back(
 ) -> Reply<Vec<v1::SecretChanged>> {
     let mut attempt = 1;
     loop {
-        let _turn = results::turn(manager, attempt).await;
+        let _turn = results::retry_lock(manager, attempt).await;
         let plan = manager
             .view(by, |state| RollbackPlan::new(state, requested))
             .map_err(|e| rejected(&e))?;
         let mut pairs = KeyPairs::new(manager, by);
         let mut warnings = ValueWarnings::default();
         for &RotateItem { id, version, ref value } in &plan.items {
-            pairs.bring(id, &open_stored(manager, by, ValueKey { secret: id, version }, value)?)?;
+            pairs.add_value(
+                id,
+                &open_stored(manager, by, ValueKey { secret: id, version }, value)?,
+            )?;
             warnings.extend(manager.view(by, |state| exposure_warnings(state, id, version)));
         }
         warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items)));
@@ -80,15 +83,15 @@ async fn roll_back(
             results::render_results(manager, by, &plan.items, EmptyValue::Allowed)?;
         let level = manager.view(by, State::level);
         let Some(command) = plan.command(level, results, broken.mismatches) else {
-            return all_changed(manager, by, &unchanged(manager, by, &plan.targets));
+            return secrets_changed(manager, by, &unchanged(manager, by, &plan.targets));
         };
         match manager.propose(by, command).await {
             Ok(applied) => {
-                let secrets = all_changed(manager, by, &applied)?.into_iter();
+                let secrets = secrets_changed(manager, by, &applied)?.into_iter();
                 return Ok(secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect());
             }
             Err(CommandRefusal::Rejected(rejection))
-                if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>
+                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
             {
                 attempt += 1
             }

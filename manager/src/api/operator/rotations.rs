@@ -16,13 +16,13 @@ use keyhole_state::{
 use tonic::Status;
 
 use super::credential_users::usage;
-use super::expiries::{ExpiringVersion, note_expiries};
+use super::expiries::{ExpiringVersion, record_expiries};
 use super::replies::secret_changed;
 use super::values::{EmptyValue, SealingKey, open_sent, seal_info};
 use super::{OperatorAction, results, rollouts, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
-use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager, entropy};
+use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
@@ -253,7 +253,7 @@ async fn deliver(
     let run = manager.view(by, |state| parse_run(state, &delivery.run)).map_err(to_status)?;
     let mut attempt = 1;
     loop {
-        let _turn = results::turn(manager, attempt).await;
+        let _turn = results::retry_lock(manager, attempt).await;
         let next = manager.view(by, |state| {
             state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
         });
@@ -281,12 +281,12 @@ async fn deliver(
             Ok(applied) => {
                 let expiring = expires.map(|at| ExpiringVersion { id, version: next, at });
                 // The role `rotator` may not change labels.
-                let own = Authorized::of_member(manager.own.member);
-                note_expiries(manager, &own, expiring.into_iter().collect()).await;
+                let own = Authorized::for_own_work(manager.own.member);
+                record_expiries(manager, &own, expiring.into_iter().collect()).await;
                 return secret_changed(manager, by, &applied).map(|changed| report.add_to(changed));
             }
             Err(CommandRefusal::Rejected(rejection))
-                if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>
+                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
             {
                 attempt += 1;
             }

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::{nodes, secrets, services};
 use crate::authz::{Authorized, act};
 use crate::labels;
-use crate::manager::{Manager, PIECE};
+use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::other_managers::ClusterSessions;
 use crate::status::invalid;
 
@@ -30,7 +30,7 @@ pub(super) async fn search(
         Of::Secrets => {
             (found.secrets, found.next) =
                 collect_page(manager, by, &request, |page, scoped, after| {
-                    let batch = scoped.state.secrets_by_name(after).take(PIECE);
+                    let batch = scoped.state.secrets_by_name(after).take(LIST_PAGE_SIZE);
                     page.scan(
                         batch.map(|secret| {
                             (secret.name.as_str(), secret_hit(scoped, secret, &needle))
@@ -42,7 +42,7 @@ pub(super) async fn search(
         Of::Services => {
             (found.services, found.next) =
                 collect_page(manager, by, &request, |page, scoped, after| {
-                    let batch = scoped.state.services_by_name(after).take(PIECE);
+                    let batch = scoped.state.services_by_name(after).take(LIST_PAGE_SIZE);
                     page.scan(batch.map(|service| {
                         (service.name.as_str(), service_hit(scoped, service, &needle))
                     }));
@@ -50,7 +50,7 @@ pub(super) async fn search(
                 .await;
         }
         Of::Nodes => {
-            let sessions = ClusterSessions::gather_with_away(manager).await;
+            let sessions = ClusterSessions::gather_detailed(manager).await;
             (found.nodes, found.next) =
                 collect_page(manager, by, &request, |page, scoped, after| {
                     let hits = matching_nodes(scoped.state, after, &needle);

@@ -43,7 +43,7 @@ pub(super) async fn secret_status(
         ))
     })?;
     let reports =
-        if is_rotated { Some(ClusterSessions::gather_with_away(manager).await) } else { None };
+        if is_rotated { Some(ClusterSessions::gather_detailed(manager).await) } else { None };
     let inquiry = Inquiry::make(manager, &poll, questions).await;
     manager.read_scoped(by, |scoped| {
         let secret =

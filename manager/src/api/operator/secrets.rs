@@ -22,12 +22,12 @@ use super::{OperatorAction, canaries, results, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels;
 use crate::labels::expiry::VersionExpiries;
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager, PIECE, entropy};
+use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
-pub(super) use super::expiries::note_expiries;
-pub(super) use super::replies::{ValueWarnings, all_changed};
+pub(super) use super::expiries::record_expiries;
+pub(super) use super::replies::{ValueWarnings, secrets_changed};
 pub(super) use super::values::{EmptyValue, open_stored};
 
 type Reply<T> = Result<T, Status>;
@@ -72,7 +72,9 @@ pub(super) async fn create(
         match manager.propose(by, Command::CreateSecret { id, name, labels, value }).await {
             Ok(applied) => return Ok(warnings.add_to(secret_changed(manager, by, &applied)?)),
             // The value key was replaced in the meantime, so seal the value again.
-            Err(CommandRefusal::Rejected(Rejection::Epoch { .. })) if attempt < ATTEMPTS => {
+            Err(CommandRefusal::Rejected(Rejection::Epoch { .. }))
+                if attempt < MAX_PROPOSE_ATTEMPTS =>
+            {
                 attempt += 1
             }
             Err(refused) => return Err(refused.into()),
@@ -90,7 +92,7 @@ pub(super) async fn rotate(
     }
     let mut attempt = 1;
     loop {
-        let _turn = results::turn(manager, attempt).await;
+        let _turn = results::retry_lock(manager, attempt).await;
         let SealedRotation { items, mismatches, expiring, mut warnings } =
             seal_rotation(manager, by, &request)?;
         let empty = EmptyValue::policy(manager, by, request.allow_empty);
@@ -100,8 +102,8 @@ pub(super) async fn rotate(
             canaries::wrap_in_canary(manager, by, rotation, request.trial.as_ref()).await?;
         match manager.propose(by, rotation).await {
             Ok(applied) => {
-                note_expiries(manager, by, expiring).await;
-                let secrets = all_changed(manager, by, &applied)?.into_iter();
+                record_expiries(manager, by, expiring).await;
+                let secrets = secrets_changed(manager, by, &applied)?.into_iter();
                 return Ok(v1::SecretsChanged {
                     secrets: secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect(),
                 });
@@ -109,7 +111,7 @@ pub(super) async fn rotate(
             // Another rotation was faster, or the value key was replaced. Each value is sealed for
             // one version and under one key. So seal all values again.
             Err(CommandRefusal::Rejected(rejection))
-                if results::was_overtaken(&rejection) && attempt < ATTEMPTS =>
+                if results::lost_race(&rejection) && attempt < MAX_PROPOSE_ATTEMPTS =>
             {
                 attempt += 1;
             }
@@ -154,7 +156,7 @@ fn seal_rotation(
         let value =
             open_sent(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
         let expires = warnings.check_expiry(id, &item.secret, &value, request.expires_at);
-        pairs.bring(id, &value)?;
+        pairs.add_value(id, &value)?;
         manager.read_scoped(by, |scoped| warnings.warn_of_idle_projects(scoped, id));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
@@ -225,7 +227,7 @@ async fn forget_previous(
             Ok(_) => names.push(name.to_string()),
             // Somebody else has changed the service. The secret may have to stay now.
             Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
-                if attempt < ATTEMPTS =>
+                if attempt < MAX_PROPOSE_ATTEMPTS =>
             {
                 attempt += 1;
             }
@@ -241,8 +243,8 @@ pub(super) async fn list(
     _: v1::ListRequest,
 ) -> Reply<v1::SecretList> {
     let secrets = manager
-        .view_all(by, |scoped, last| {
-            let batch = scoped.secrets_after(last).take(PIECE);
+        .list_paged(by, |scoped, last| {
+            let batch = scoped.secrets_after(last).take(LIST_PAGE_SIZE);
             batch.map(|secret| (secret.id, info(scoped, secret))).collect()
         })
         .await;

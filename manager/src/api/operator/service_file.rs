@@ -41,7 +41,7 @@ pub(super) async fn apply(
         Err(fault) => return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() }),
     };
     let is_done = request.dry_run || changes.is_empty();
-    manager.check_together(by, vec![Command::ApplyServices { changes }])?;
+    manager.check_batch(by, vec![Command::ApplyServices { changes }])?;
     if is_done {
         return Ok(reply(diffs, field_warnings));
     }
@@ -94,7 +94,7 @@ fn check_fields(
             if let FieldPlan::New { template, warnings } =
                 plan_field(manager, by, grant, key).map_err(fault)?
             {
-                let checked = manager.check_together(by, vec![Command::WriteTemplate(template)]);
+                let checked = manager.check_batch(by, vec![Command::WriteTemplate(template)]);
                 checked.map_err(|refused| fault(refused.into()))?;
                 found.extend(warnings);
             }

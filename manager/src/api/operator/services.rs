@@ -20,7 +20,7 @@ use super::{OperatorAction, non_empty, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::manager::{AppliedCommand, Manager, PIECE, entropy};
+use crate::manager::{AppliedCommand, LIST_PAGE_SIZE, Manager, entropy};
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -101,8 +101,8 @@ pub(super) async fn list(
     _: v1::ListRequest,
 ) -> Reply<v1::ServiceList> {
     let services = manager
-        .view_all(by, |scoped, last| {
-            let batch = scoped.services_after(last).take(PIECE);
+        .list_paged(by, |scoped, last| {
+            let batch = scoped.services_after(last).take(LIST_PAGE_SIZE);
             batch.map(|service| (service.id, info(scoped, service))).collect()
         })
         .await;

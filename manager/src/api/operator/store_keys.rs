@@ -10,7 +10,7 @@ use tonic::Status;
 use super::cluster_info::describe;
 use crate::authz::{Action, Authorized, act};
 use crate::background::store_keys::{new_store_keys, open_unlock_key};
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::{internal, invalid};
 
 type Reply<T> = Result<T, Status>;
@@ -98,7 +98,7 @@ async fn renew<A: Action>(
         match manager.propose(by, Command::RenewStoreKeys(Box::new(new))).await {
             Ok(_) => break,
             Err(CommandRefusal::Rejected(Rejection::StoreKeysRaced { .. }))
-                if attempt < ATTEMPTS => {}
+                if attempt < MAX_PROPOSE_ATTEMPTS => {}
             Err(refused) => return Err(refused.into()),
         }
     }

@@ -19,7 +19,7 @@ use super::values::{EmptyValue, SealingKey, open_sent, open_stored, seal_info};
 use super::{OperatorAction, results, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{internal, invalid, rejected};
 
@@ -39,7 +39,7 @@ pub(super) async fn apply(
     let mut attempt = 0;
     'attempts: loop {
         attempt += 1;
-        let _turn = results::turn(manager, attempt).await;
+        let _turn = results::retry_lock(manager, attempt).await;
         let info = seal_info(manager, by);
         let mut opener = InputOpener::new(&manager.input_key, &info);
         let mut pending = Vec::new();
@@ -58,7 +58,7 @@ pub(super) async fn apply(
             }
         }
         let (replies, commands): (Vec<_>, Vec<_>) = pending.into_iter().unzip();
-        let commands = match manager.check_together(by, commands) {
+        let commands = match manager.check_batch(by, commands) {
             Err(refused) if should_retry(&refused, attempt) => continue,
             checked => checked?,
         };
@@ -81,8 +81,8 @@ pub(super) async fn apply(
 
 fn should_retry(refused: &CommandRefusal, attempt: usize) -> bool {
     let CommandRefusal::Rejected(rejection) = refused else { return false };
-    attempt < ATTEMPTS
-        && (results::was_overtaken(rejection)
+    attempt < MAX_PROPOSE_ATTEMPTS
+        && (results::lost_race(rejection)
             || matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))
 }
 
@@ -219,7 +219,7 @@ pub(super) fn new_template<A: OperatorAction>(
     }
     let key = SealingKey::current(manager, by)?;
     let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };
-    let (value, mut warnings) = results::off_runtime(|| {
+    let (value, mut warnings) = results::run_blocking(|| {
         results::render_one(&pending, manager, by, &template, &mut Default::default())
     })?;
     let result = results::seal(&pending, &key, value)?;

@@ -9,7 +9,7 @@ use flate2::write::GzEncoder;
 use super::*;
 
 fn config(keep: Option<Duration>) -> AuditConfig {
-    AuditConfig { file_bytes: 64 << 10, keep, ..AuditConfig::default() }
+    AuditConfig { file_bytes: 64 << 10, retention: keep, ..AuditConfig::default() }
 }
 
 /// Writes an audit log of three files, the last of which is current.
@@ -120,7 +120,7 @@ fn a_decompression_bomb_is_read_in_bounded_chunks() {
     let mut line = Vec::new();
     let mut bytes = 0;
     while next_line(&mut reader, &mut line).unwrap() {
-        assert!(line.len() <= LONGEST_LINE);
+        assert!(line.len() <= MAX_LINE_BYTES);
         bytes += line.len();
     }
     assert_eq!(bytes, 100 << 20);
@@ -151,7 +151,7 @@ fn files_that_are_too_old_are_removed_and_the_audit_says_so() {
     let audit = opened_with(folder, &config(Some(keep)));
     audit.applied([&record(10_000)]);
     wait_until("the first file to be removed", || {
-        audit.tend();
+        audit.flush();
         names(folder) == COMPRESSED[1..]
     });
     assert!(begun.elapsed() >= keep / 24, "the clock may have been wrong for a moment");

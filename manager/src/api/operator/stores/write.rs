@@ -19,7 +19,7 @@ use crate::api::operator::key_pairs::KeyPairs;
 use crate::api::operator::results::{self, RenderBudget, RenderError, ResultReport};
 use crate::api::operator::secrets::{self, EmptyValue, ValueWarnings};
 use crate::authz::{Action, Authorized, act};
-use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
+use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::{internal, rejected};
 
 pub(super) async fn write_items(
@@ -29,8 +29,8 @@ pub(super) async fn write_items(
 ) -> Reply<v1::FollowStoreReply> {
     let mut attempt = 1;
     loop {
-        let _turn = results::turn(manager, attempt).await;
-        let mut plan = results::off_runtime(|| SyncPlan::new(manager, by, writes))?;
+        let _turn = results::retry_lock(manager, attempt).await;
+        let mut plan = results::run_blocking(|| SyncPlan::new(manager, by, writes))?;
         if plan.items.is_empty() {
             return Ok(plan.reply(Vec::new()));
         }
@@ -47,19 +47,19 @@ pub(super) async fn write_items(
             mismatches: std::mem::take(&mut plan.mismatches),
         };
         if let Some((versions, known)) = dry_run {
-            manager.check_together(by, vec![command])?;
+            manager.check_batch(by, vec![command])?;
             return Ok(v1::FollowStoreReply { known, ..plan.reply(versions) });
         }
         match manager.propose(by, command).await {
             Ok(done) => {
                 // The role `rotator` may not change labels.
-                let own = Authorized::of_member(manager.own.member);
-                secrets::note_expiries(manager, &own, expiring.into_iter().flatten().collect())
+                let own = Authorized::for_own_work(manager.own.member);
+                secrets::record_expiries(manager, &own, expiring.into_iter().flatten().collect())
                     .await;
-                return Ok(plan.reply(secrets::all_changed(manager, by, &done)?));
+                return Ok(plan.reply(secrets::secrets_changed(manager, by, &done)?));
             }
             Err(CommandRefusal::Rejected(why))
-                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+                if results::lost_race(&why) && attempt < MAX_PROPOSE_ATTEMPTS =>
             {
                 attempt += 1
             }
@@ -127,7 +127,7 @@ impl SyncPlan {
     fn render(&mut self, manager: &Manager, by: &By) -> Reply<()> {
         let mut budget = RenderBudget::default();
         (self.results, self.report) = loop {
-            match results::within_budget(
+            match results::render_within_budget(
                 manager,
                 by,
                 self.changed(),
@@ -161,7 +161,7 @@ impl SyncPlan {
     fn check_key_pairs(&mut self, manager: &Manager, by: &By) -> Reply<()> {
         let mut pairs = KeyPairs::new(manager, by);
         for &RotateItem { id, version, ref value } in self.changed() {
-            pairs.bring(
+            pairs.add_value(
                 id,
                 &secrets::open_stored(manager, by, ValueKey { secret: id, version }, value)?,
             )?;
