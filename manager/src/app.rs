@@ -59,7 +59,7 @@ use crate::background::trust::maintain_trusted_roots;
 use crate::background::value_keys::maintain_value_keys;
 use crate::background::wrapped_key::{TestedWrappedKeys, maintain_wrapped_key};
 use crate::manager::Manager;
-use crate::raft::{RaftHandle, keep_membership, resign_when_stalled};
+use crate::raft::{RaftHandle, reconcile_membership, resign_when_stalled};
 use crate::store::Store;
 use init::{OpenedStore, announce_address, ensure_not_duplicate};
 use locked::UnlockedStore;
@@ -289,7 +289,7 @@ fn spawn_background_tasks(
     tasks.spawn(survey_kubernetes(manager.clone(), by()));
     tasks.spawn(reconcile_kubernetes(manager.clone(), by()));
     tasks.spawn(lead_rollouts(manager.clone(), by()));
-    tasks.spawn(keep_membership(replica.clone()));
+    tasks.spawn(reconcile_membership(replica.clone()));
     tasks.spawn(resign_when_stalled(replica.clone()));
     tasks.spawn(announce_address(replica.clone(), manager.own.clone()));
     tasks
@@ -357,7 +357,7 @@ impl Supervisor {
                 tokio::time::timeout(SHUTDOWN_TIMEOUT, commit_audit_head(&self.manager, &by)).await;
             // Transfer leadership, so that the other managers need not wait for an election
             // timeout. This fails if this manager does not lead, or if no other manager can lead.
-            match self.replica.hand_over(None).await {
+            match self.replica.transfer_leadership(None).await {
                 Ok(to) => tracing::info!(to, "transferred leadership"),
                 Err(reason) => tracing::debug!(why = reason, "did not transfer leadership"),
             }

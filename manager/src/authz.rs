@@ -235,7 +235,7 @@ impl AuthorizationGate {
                 Err(match denied.removed_manager {
                     // `removed_status` makes the removed manager stop. So send it only
                     // when Raft no longer counts this manager's vote.
-                    Some(id) if !self.replica.votes(&id) => removed_status(denied.reason),
+                    Some(id) if !self.replica.is_voter(&id) => removed_status(denied.reason),
                     _ => Status::new(denied.code, denied.reason),
                 })
             }

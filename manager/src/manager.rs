@@ -198,7 +198,7 @@ impl Manager {
         {
             *login_uid = None;
         }
-        let via = self.keyring.own().member();
+        let via = self.keyring.member_key().member();
         let envelope = Envelope { at, actor, via, command };
         // Reject a forbidden command early. This saves a log entry, and the audit log rate-limits
         // such refusals. The state checks the command again when it is applied.
@@ -228,7 +228,7 @@ impl Manager {
         commands: Vec<Command>,
     ) -> Result<Vec<Command>, CommandRefusal> {
         let at = clock::now();
-        let via = self.keyring.own().member();
+        let via = self.keyring.member_key().member();
         let envelopes: Vec<Envelope> = commands
             .into_iter()
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
@@ -340,7 +340,7 @@ impl Manager {
     /// is 0, the member with the most log entries becomes the leader. Fails if this manager does
     /// not lead.
     pub(crate) async fn transfer_leadership_local(&self, to: u64) -> Result<u64, String> {
-        self.replica.hand_over((to != 0).then_some(to)).await
+        self.replica.transfer_leadership((to != 0).then_some(to)).await
     }
 
     /// Transfers leadership to member `to`, even if another manager leads now. Returns the new
@@ -364,7 +364,7 @@ impl Manager {
         let reply = loop {
             let status = self.replica.status();
             if status.is_leader {
-                return Ok((status.last_log, status.others));
+                return Ok((status.last_log, status.followers));
             }
             let (leader, peer) = self.leader(&status)?;
             let call = |mut client: PeerClient<Channel>| async move {
@@ -380,15 +380,15 @@ impl Manager {
         let followers = reply.members.into_iter().map(|member: v1::MemberProgress| {
             let progress = FollowerProgress {
                 matched: member.matched,
-                silent: member.silent_millis.map(Duration::from_millis),
-                went_back: member.went_back,
+                since_contact: member.silent_millis.map(Duration::from_millis),
+                log_reverted: member.went_back,
                 stall: match (member.takes_no_entries, member.cannot_call_leader) {
-                    (true, _) => Some(Stall::TakesNoEntries),
+                    (true, _) => Some(Stall::CannotReplicate),
                     (_, true) => Some(Stall::CannotCallLeader),
                     _ => None,
                 },
                 failure: member.failure,
-                failing: member.failing_millis.map(Duration::from_millis),
+                failing_for: member.failing_millis.map(Duration::from_millis),
             };
             (member.member, progress)
         });
@@ -695,7 +695,7 @@ impl Manager {
     fn drop_keys_and_wake_work(&self, only_secrets: bool) {
         let key_count = self.replica.read(|state| {
             let cluster = state.cluster()?;
-            self.keyring.follow(cluster);
+            self.keyring.sync_epochs(cluster);
             Some(cluster.keyring.len())
         });
         self.work_due.send_if_modified(|()| !only_secrets || key_count > Some(1));
@@ -703,7 +703,7 @@ impl Manager {
 
     fn handle_change(&self, change: &StateChange) {
         self.drop_keys_and_wake_work(change.only_secrets);
-        if change.callers {
+        if change.callers_changed {
             self.disconnect_removed_callers();
         }
         let incarnation = self.replica.read(|state| state.revision().incarnation);

@@ -74,7 +74,7 @@ impl ClusterSessions {
             .filter_map(|offline| {
                 Some((offline.node.parse().ok()?, Duration::from_millis(offline.millis)))
             });
-        for (node, duration) in remote.chain(manager.sessions.away()) {
+        for (node, duration) in remote.chain(manager.sessions.offline_nodes()) {
             let shortest = sessions.offline.entry(node).or_insert(duration);
             *shortest = duration.min(*shortest);
         }
@@ -332,7 +332,7 @@ fn session_in(session: v1::NodeSession) -> Option<(NodeId, SessionView)> {
             run: 0,
         },
         revision: revision_in(session.revision),
-        shown: ShownSecrets::There(Arc::new(
+        shown: ShownSecrets::Remote(Arc::new(
             session.shown.into_iter().filter_map(shown_task_in).collect(),
         )),
     };
@@ -395,7 +395,7 @@ fn local_report(manager: &Manager) -> v1::SessionsReply {
         voters: manager.voters().into_iter().collect(),
         level: NEWEST_LEVEL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        running_millis: u64::try_from(manager.sessions.running().as_millis()).unwrap_or(u64::MAX),
+        running_millis: u64::try_from(manager.sessions.uptime().as_millis()).unwrap_or(u64::MAX),
         ..v1::SessionsReply::default()
     }
 }
@@ -408,7 +408,7 @@ pub(crate) fn sessions_reply(
     let sessions = &manager.sessions;
     if let Some(run) = &request.run {
         let node = run.node.parse().ok();
-        let other = node.and_then(|node| sessions.other_run(node, run.run, run.suspected));
+        let other = node.and_then(|node| sessions.duplicate_address(node, run.run, run.suspected));
         let other_run = other.unwrap_or_default();
         return v1::SessionsReply { other_run, ..v1::SessionsReply::default() };
     }
@@ -421,7 +421,7 @@ pub(crate) fn sessions_reply(
     if !request.away {
         return v1::SessionsReply { nodes, ..local_report(manager) };
     }
-    let offline = sessions.away().into_iter().map(|(node, duration)| v1::AwayNode {
+    let offline = sessions.offline_nodes().into_iter().map(|(node, duration)| v1::AwayNode {
         node: node.to_string(),
         millis: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
     });
@@ -557,7 +557,7 @@ pub(crate) fn stream_progress(
             changes.borrow_and_update();
             let mut reply = v1::WatchSessionsReply::default();
             for node in &nodes {
-                match sessions.has(*node, revision) {
+                match sessions.has_revision(*node, revision) {
                     Some(true) => reply.delivered.push(node.to_string()),
                     Some(false) => reply.waiting.push(node.to_string()),
                     None => {}
@@ -569,7 +569,7 @@ pub(crate) fn stream_progress(
                     return;
                 }
             }
-            sessions::pause(nodes.len()).await;
+            sessions::throttle(nodes.len()).await;
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
                 () = sender.closed() => return,

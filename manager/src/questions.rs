@@ -30,11 +30,11 @@ struct Table {
 
 impl NodePoller {
     /// Registers the assignment stream through which `node` is polled.
-    pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<StreamItem>) {
+    pub(crate) fn register(&self, node: NodeId, stream: &mpsc::Sender<StreamItem>) {
         self.0.lock().nodes.insert(node, stream.downgrade());
     }
 
-    pub(crate) fn answered(&self, node: NodeId, answer: v1::ReadsAnswer) {
+    pub(crate) fn handle_answer(&self, node: NodeId, answer: v1::ReadsAnswer) {
         if let Some(pending) = self.0.lock().pending.get(&answer.question) {
             // Nobody waits for a late answer.
             let _late = pending.send((node, answer));
@@ -81,17 +81,17 @@ impl NodePoller {
 pub(crate) struct NodeAnswers(pub(crate) BTreeMap<NodeId, v1::ReadsAnswer>);
 
 impl NodeAnswers {
-    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, &v1::ReadsAnswer)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &v1::ReadsAnswer)> {
         self.0.iter().map(|(node, answer)| (*node, answer))
     }
 
-    pub(crate) fn of_node(&self, node: NodeId) -> Option<&v1::ReadsAnswer> {
+    pub(crate) fn get(&self, node: NodeId) -> Option<&v1::ReadsAnswer> {
         self.0.get(&node)
     }
 
     /// Indexes the reads by node and task. Only for a poll about a single secret.
     pub(crate) fn by_task(&self) -> HashMap<(NodeId, TaskId), &v1::SecretReads> {
-        self.all()
+        self.iter()
             .flat_map(|(node, answer)| answer.reads.iter().map(move |reads| (node, reads)))
             .filter_map(|(node, reads)| Some(((node, reads.task.parse().ok()?), reads)))
             .collect()
@@ -112,13 +112,13 @@ mod tests {
         let (first, mut parts) = mpsc::channel(2);
         let (second, _stuck) = mpsc::channel(1);
         second.send(Ok(v1::AssignmentPart::default())).await.unwrap();
-        questions.join(node(1), &first);
-        questions.join(node(2), &second);
+        questions.register(node(1), &first);
+        questions.register(node(2), &second);
         let answers = questions.clone();
         tokio::spawn(async move {
             let question = parts.recv().await.unwrap().unwrap().question.unwrap();
             let reads = vec![v1::SecretReads { version: 7, ..Default::default() }];
-            answers.answered(
+            answers.handle_answer(
                 node(1),
                 v1::ReadsAnswer { question: question.number, reads, ..Default::default() },
             );
@@ -126,7 +126,7 @@ mod tests {
         let all = [node(1), node(2), node(3)].into();
         let result = questions.poll(v1::ReadsQuestion::default(), &all).await;
         assert_eq!(result.0[&node(1)].reads[0].version, 7);
-        assert_eq!((result.of_node(node(2)), result.of_node(node(3))), (None, None));
+        assert_eq!((result.get(node(2)), result.get(node(3))), (None, None));
         // Its stream has ended.
         drop(first);
         assert!(questions.poll(v1::ReadsQuestion::default(), &[node(1)].into()).await.0.is_empty());

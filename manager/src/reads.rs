@@ -15,7 +15,7 @@ use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::State;
 
-pub(crate) use holders::{Inquiry, gather_each, reported_holders};
+pub(crate) use holders::{HolderReports, poll_per_secret, reported_holders};
 pub(crate) use records::process_out;
 
 use crate::manager::Manager;
@@ -23,7 +23,7 @@ use crate::other_managers;
 use crate::questions::NodeAnswers;
 
 /// The exits in a node's answer that happened since the secret's version became current.
-pub(crate) fn current_ends(
+pub(crate) fn exits_on_current_versions(
     state: &State,
     node: NodeId,
     answer: &v1::ReadsAnswer,
@@ -55,7 +55,7 @@ pub(crate) fn current_ends(
 }
 
 /// Polls `nodes`, including those connected to other managers.
-pub(crate) async fn gather(
+pub(crate) async fn poll_nodes(
     manager: &Manager,
     question: v1::ReadsQuestion,
     nodes: &BTreeSet<NodeId>,
@@ -100,7 +100,7 @@ pub(crate) async fn gather(
 }
 
 /// Polls this manager's nodes on behalf of another manager.
-pub(crate) async fn tell(
+pub(crate) async fn poll_for_peer(
     manager: &Manager,
     question: &v1::ReadsQuestion,
     nodes: &[String],

@@ -19,12 +19,12 @@ use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 use crate::{clock, reads};
 
-pub(crate) const SERVICES_PER_QUESTION: usize = 32;
+pub(crate) const SERVICES_PER_POLL: usize = 32;
 
 /// A rollout as it was when the nodes were polled, and their reports.
 pub(crate) struct ObservedRollout {
     pub(crate) rollout: Rollout,
-    pub(crate) seen: Observation,
+    pub(crate) observation: Observation,
     /// How long before the poll the oldest report was made, in nanoseconds.
     pub(crate) age: u64,
 }
@@ -47,7 +47,7 @@ pub(crate) fn unobserved(state: &State, services: &[ServiceId]) -> Vec<ObservedR
         silent.retain(|node| state.joins_rollouts(*node));
         ObservedRollout {
             rollout: rollout.clone(),
-            seen: Observation { now: clock::now(), silent, ..Default::default() },
+            observation: Observation { now: clock::now(), silent, ..Default::default() },
             age: 0,
         }
     });
@@ -66,7 +66,7 @@ pub(crate) async fn observe<A: Action>(
         return all;
     }
     let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    for chunk in all.chunks_mut(SERVICES_PER_QUESTION) {
+    for chunk in all.chunks_mut(SERVICES_PER_POLL) {
         let nodes = nodes_to_poll(chunk, &sessions);
         let questions: BTreeMap<ServiceId, v1::HealthQuestion> = manager.view(by, |state| {
             chunk
@@ -84,12 +84,12 @@ pub(crate) async fn observe<A: Action>(
             ..Default::default()
         };
         let now = clock::now();
-        let answers = reads::gather(manager, question, &nodes).await;
+        let answers = reads::poll_nodes(manager, question, &nodes).await;
         for observed in chunk {
             let Some(question) = questions.get(&observed.rollout.service) else { continue };
-            observed.seen.now = now;
+            observed.observation.now = now;
             manager.view(by, |state| {
-                for (node, answer) in answers.all() {
+                for (node, answer) in answers.iter() {
                     if let Some(report) =
                         answer.health.iter().find(|report| report.service == question.service)
                     {
@@ -107,7 +107,7 @@ pub(crate) async fn observe<A: Action>(
 fn nodes_to_poll(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -> BTreeSet<NodeId> {
     let mut connected = BTreeSet::new();
     let mut behind = BTreeSet::new();
-    for ObservedRollout { rollout, seen, .. } in rollouts {
+    for ObservedRollout { rollout, observation: seen, .. } in rollouts {
         for node in std::mem::take(&mut seen.silent) {
             let session = sessions.view(node);
             if !session.connected {

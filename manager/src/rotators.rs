@@ -28,15 +28,15 @@ pub(crate) struct RotatorReports {
 }
 
 impl RotatorReports {
-    pub(crate) fn note(&self, secret: SecretName, watch: Watch) {
+    pub(crate) fn record(&self, secret: SecretName, watch: Watch) {
         self.secrets.lock().insert(secret, (Instant::now(), watch));
     }
 
-    pub(crate) fn note_unproven(&self, secret: SecretName, unproven: v1::UnprovenCredential) {
+    pub(crate) fn record_unproven(&self, secret: SecretName, unproven: v1::UnprovenCredential) {
         self.unproven.lock().insert(secret, unproven);
     }
 
-    pub(crate) fn note_section(&self, section: SectionName, mut report: v1::SectionReport) {
+    pub(crate) fn record_section(&self, section: SectionName, mut report: v1::SectionReport) {
         let mut sections = self.sections.lock();
         let reports = sections.entry(section).or_default();
         // A restarted rotator has forgotten its last success.

@@ -19,7 +19,7 @@ use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealError, SealInfo, Stream
 
 /// What a value from an operator is for. The CLI binds the value to this purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InputFor {
+pub enum InputPurpose {
     /// The first version of a new secret.
     Create,
     /// The next version of a secret.
@@ -34,7 +34,7 @@ pub enum InputFor {
     RotateCa,
 }
 
-impl InputFor {
+impl InputPurpose {
     fn label(self) -> &'static str {
         match self {
             Self::Create => "create",
@@ -64,7 +64,7 @@ pub fn input_info(cluster: &ClusterId, manager: &str, exporter: Option<&[u8; 32]
 /// The associated data of a value from the CLI: the operation, and a name. For a secret, this is
 /// the name that the operator typed.
 #[must_use]
-pub fn input_aad(operation: InputFor, name: &str) -> Aad {
+pub fn input_aad(operation: InputPurpose, name: &str) -> Aad {
     Aad::new().text(operation.label()).text(name)
 }
 

@@ -21,7 +21,7 @@ const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
 /// Sleeps between two scans of this many nodes. Each node reports a change separately, but 10,000
 /// nodes need not be scanned more than ten times a second.
-pub(crate) async fn pause(nodes: usize) {
+pub(crate) async fn throttle(nodes: usize) {
     let pause = Duration::from_micros(10 * nodes as u64);
     // A timer cannot wait for less than a millisecond.
     if pause >= Duration::from_millis(1) {
@@ -134,14 +134,14 @@ pub struct SessionView {
 #[derive(Debug, Clone)]
 pub enum ShownSecrets {
     /// Reported to this manager: the node's assignment.
-    Here(Option<Arc<Assignment>>),
+    Local(Option<Arc<Assignment>>),
     /// Reported to another manager: the grants of each task, with their versions.
-    There(Arc<BTreeMap<TaskId, Vec<(GrantId, Version)>>>),
+    Remote(Arc<BTreeMap<TaskId, Vec<(GrantId, Version)>>>),
 }
 
 impl Default for ShownSecrets {
     fn default() -> Self {
-        Self::Here(None)
+        Self::Local(None)
     }
 }
 
@@ -150,8 +150,8 @@ impl ShownSecrets {
     /// has not reported that task.
     pub fn task(&self, id: TaskId) -> Option<Vec<(GrantId, Version)>> {
         match self {
-            Self::There(tasks) => tasks.get(&id).cloned(),
-            Self::Here(assignment) => {
+            Self::Remote(tasks) => tasks.get(&id).cloned(),
+            Self::Local(assignment) => {
                 let tasks = &assignment.as_ref()?.tasks;
                 let task = &tasks[tasks.binary_search_by_key(&id, |task| task.id).ok()?];
                 Some(task.grants.iter().map(|grant| (grant.id, grant.value.version)).collect())
@@ -162,8 +162,8 @@ impl ShownSecrets {
     /// The grants of all tasks, with their versions.
     pub fn tasks(&self) -> BTreeMap<TaskId, Vec<(GrantId, Version)>> {
         match self {
-            Self::There(tasks) => BTreeMap::clone(tasks),
-            Self::Here(assignment) => {
+            Self::Remote(tasks) => BTreeMap::clone(tasks),
+            Self::Local(assignment) => {
                 let tasks = assignment.iter().flat_map(|assignment| &assignment.tasks);
                 tasks.filter_map(|task| Some((task.id, self.task(task.id)?))).collect()
             }
@@ -183,7 +183,7 @@ impl Default for NodeSessions {
 impl NodeSessions {
     /// Adds a new stream to a node that already has the revision `last`. The new stream replaces
     /// the node's previous stream.
-    pub fn open(&self, node: NodeId, peer: Peer, last: Revision) -> SessionTicket {
+    pub fn open(&self, node: NodeId, peer: Peer, last: Revision) -> SessionGuard {
         let wake = Arc::new(Notify::new());
         let mut table = self.table();
         table.next += 1;
@@ -210,7 +210,7 @@ impl NodeSessions {
         table.sessions.insert(node, session);
         drop(table);
         self.notify_watchers();
-        SessionTicket { sessions: self.clone(), node, stream, wake }
+        SessionGuard { sessions: self.clone(), node, stream, wake }
     }
 
     /// Called when a change was applied. `nodes` are those whose assignment it may have changed.
@@ -254,7 +254,7 @@ impl NodeSessions {
     }
 
     /// Whether a connected node has a revision. `None` if the node is not connected.
-    pub fn has(&self, node: NodeId, revision: Revision) -> Option<bool> {
+    pub fn has_revision(&self, node: NodeId, revision: Revision) -> Option<bool> {
         let table = self.table();
         let session = table.sessions.get(&node).filter(|s| s.stream.is_some())?;
         Some(session.has(revision, table.latest))
@@ -270,14 +270,14 @@ impl NodeSessions {
             connected: session.stream.is_some(),
             peer: session.peer.clone(),
             revision: session.revision(table.latest),
-            shown: ShownSecrets::Here(session.delivered.clone()),
+            shown: ShownSecrets::Local(session.delivered.clone()),
         }
     }
 
     /// The address of another process with the identity of this node, if one is connected. `run` is
     /// the number of the asking process. If it is `suspected` to be a copy, the other process also
     /// counts for some time after it was connected.
-    pub fn other_run(&self, node: NodeId, run: u64, suspected: bool) -> Option<String> {
+    pub fn duplicate_address(&self, node: NodeId, run: u64, suspected: bool) -> Option<String> {
         let table = self.table();
         let session = table.sessions.get(&node)?;
         let is_present = session.stream.is_some()
@@ -290,12 +290,12 @@ impl NodeSessions {
     }
 
     /// Whether this manager has run long enough to know which nodes were connected a short time ago.
-    pub fn knows_who_left(&self) -> bool {
+    pub fn knows_recent_disconnects(&self) -> bool {
         self.shared.started_at.elapsed() >= TAKEOVER_DELAY
     }
 
     /// The nodes that were connected to this manager, with the time since their last stream ended.
-    pub fn away(&self) -> Vec<(NodeId, Duration)> {
+    pub fn offline_nodes(&self) -> Vec<(NodeId, Duration)> {
         let table = self.table();
         table
             .sessions
@@ -305,7 +305,7 @@ impl NodeSessions {
     }
 
     /// How long this manager has been running.
-    pub fn running(&self) -> Duration {
+    pub fn uptime(&self) -> Duration {
         self.shared.started_at.elapsed()
     }
 
@@ -315,7 +315,7 @@ impl NodeSessions {
     }
 
     /// How many nodes are connected.
-    pub fn connected(&self) -> usize {
+    pub fn connected_count(&self) -> usize {
         self.table().sessions.values().filter(|session| session.stream.is_some()).count()
     }
 
@@ -336,16 +336,16 @@ impl NodeSessions {
 /// The entry of one stream in the table. When this value is dropped, the node counts as
 /// disconnected, unless it has a newer stream.
 #[derive(Debug)]
-pub struct SessionTicket {
+pub struct SessionGuard {
     sessions: NodeSessions,
     node: NodeId,
     stream: u64,
     wake: Arc<Notify>,
 }
 
-impl SessionTicket {
+impl SessionGuard {
     /// Waits until a change concerns this node, or until another stream has replaced this one.
-    pub async fn woken(&self) {
+    pub async fn notified(&self) {
         self.wake.notified().await;
     }
 
@@ -382,7 +382,7 @@ impl SessionTicket {
     }
 }
 
-impl Drop for SessionTicket {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         let disconnected = self.with_session(|session| {
             session.stream = None;
@@ -406,7 +406,7 @@ mod tests {
         Revision { incarnation: 1, index }
     }
 
-    fn send(guard: &SessionTicket, index: u64) {
+    fn send(guard: &SessionGuard, index: u64) {
         let changes = guard.begin().unwrap();
         guard.finish(changes, at(index), Some(Arc::default()));
     }
@@ -414,15 +414,15 @@ mod tests {
     #[test]
     fn a_node_has_what_it_reported_and_what_did_not_concern_it_since() {
         let sessions = NodeSessions::default();
-        assert_eq!(sessions.has(node(1), at(1)), None);
+        assert_eq!(sessions.has_revision(node(1), at(1)), None);
         let guard = sessions.open(node(1), Peer::default(), Revision::default());
         send(&guard, 5);
-        assert_eq!(sessions.has(node(1), at(5)), Some(false));
+        assert_eq!(sessions.has_revision(node(1), at(5)), Some(false));
         sessions.reported(node(1), at(5));
-        assert_eq!(sessions.has(node(1), at(5)), Some(true));
-        assert_eq!(sessions.has(node(1), at(6)), Some(false));
+        assert_eq!(sessions.has_revision(node(1), at(5)), Some(true));
+        assert_eq!(sessions.has_revision(node(1), at(6)), Some(false));
         sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
-        assert_eq!(sessions.has(node(1), at(6)), Some(true));
+        assert_eq!(sessions.has_revision(node(1), at(6)), Some(true));
         assert_eq!(sessions.view(node(1)).revision, at(6));
     }
 
@@ -435,11 +435,11 @@ mod tests {
         sessions.applied(at(6), Selection::All);
         let changes = guard.begin().unwrap();
         sessions.applied(at(7), Selection::Only(&BTreeSet::new()));
-        assert_eq!(sessions.has(node(1), at(6)), Some(false));
+        assert_eq!(sessions.has_revision(node(1), at(6)), Some(false));
         guard.finish(changes, at(7), Some(Arc::default()));
-        assert_eq!(sessions.has(node(1), at(6)), Some(false), "sent, not reported");
+        assert_eq!(sessions.has_revision(node(1), at(6)), Some(false), "sent, not reported");
         sessions.reported(node(1), at(7));
-        assert_eq!(sessions.has(node(1), at(7)), Some(true));
+        assert_eq!(sessions.has_revision(node(1), at(7)), Some(true));
     }
 
     /// While one change is being sent, another change may come that does not concern the node. If
@@ -453,42 +453,56 @@ mod tests {
         sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
         guard.finish(changes, at(5), Some(Arc::default()));
         sessions.reported(node(1), at(5));
-        assert_eq!(sessions.has(node(1), at(6)), Some(true));
+        assert_eq!(sessions.has_revision(node(1), at(6)), Some(true));
         sessions.applied(at(7), Selection::All);
         let changes = guard.begin().unwrap();
         sessions.applied(at(8), Selection::Only(&BTreeSet::new()));
         sessions.applied(at(9), Selection::All);
         guard.finish(changes, at(7), None);
-        assert_eq!(sessions.has(node(1), at(8)), Some(false), "there is more to look at");
+        assert_eq!(sessions.has_revision(node(1), at(8)), Some(false), "there is more to look at");
     }
 
     #[test]
     fn a_revision_from_an_earlier_stream_counts_once_reported() {
         let sessions = NodeSessions::default();
         let guard = sessions.open(node(1), Peer::default(), at(5));
-        assert_eq!(sessions.has(node(1), at(5)), Some(false), "its callers may not see it yet");
+        assert_eq!(
+            sessions.has_revision(node(1), at(5)),
+            Some(false),
+            "its callers may not see it yet"
+        );
         sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
-        assert_eq!(sessions.has(node(1), at(6)), Some(false));
+        assert_eq!(sessions.has_revision(node(1), at(6)), Some(false));
         sessions.reported(node(1), at(5));
-        assert_eq!(sessions.has(node(1), at(5)), Some(true));
+        assert_eq!(sessions.has_revision(node(1), at(5)), Some(true));
         send(&guard, 5);
-        assert_eq!(sessions.has(node(1), at(5)), Some(true));
+        assert_eq!(sessions.has_revision(node(1), at(5)), Some(true));
         let shown = sessions.view(node(1)).shown;
-        assert!(matches!(shown, ShownSecrets::Here(Some(_))), "it was reported before it was sent");
+        assert!(
+            matches!(shown, ShownSecrets::Local(Some(_))),
+            "it was reported before it was sent"
+        );
     }
 
     #[test]
     fn a_cloned_node_is_detected_during_failover() {
         let sessions = NodeSessions::default();
         let peer = |run| Peer { address: "a:1".to_owned(), run, ..Peer::default() };
-        assert_eq!(sessions.other_run(node(1), 7, true), None);
+        assert_eq!(sessions.duplicate_address(node(1), 7, true), None);
         let guard = sessions.open(node(1), peer(5), Revision::default());
-        assert_eq!(sessions.other_run(node(1), 7, false).as_deref(), Some("a:1"));
-        assert_eq!(sessions.other_run(node(1), 5, true), None, "it is the node itself");
-        assert!(sessions.other_run(node(1), 0, false).is_some(), "a copy with an older program");
+        assert_eq!(sessions.duplicate_address(node(1), 7, false).as_deref(), Some("a:1"));
+        assert_eq!(sessions.duplicate_address(node(1), 5, true), None, "it is the node itself");
+        assert!(
+            sessions.duplicate_address(node(1), 0, false).is_some(),
+            "a copy with an older program"
+        );
         drop(guard);
-        assert_eq!(sessions.other_run(node(1), 7, false), None, "a node that was started again");
-        assert_eq!(sessions.other_run(node(1), 7, true).as_deref(), Some("a:1"));
+        assert_eq!(
+            sessions.duplicate_address(node(1), 7, false),
+            None,
+            "a node that was started again"
+        );
+        assert_eq!(sessions.duplicate_address(node(1), 7, true).as_deref(), Some("a:1"));
     }
 
     #[test]
@@ -499,10 +513,10 @@ mod tests {
         assert!(first.begin().is_none());
         drop(first);
         assert!(sessions.view(node(1)).connected, "the old one's end is not the new one's");
-        assert_eq!(sessions.away(), []);
+        assert_eq!(sessions.offline_nodes(), []);
         drop(second);
         assert!(!sessions.view(node(1)).connected);
-        assert!(matches!(*sessions.away(), [(left, _)] if left == node(1)));
-        assert_eq!(sessions.has(node(1), at(0)), None);
+        assert!(matches!(*sessions.offline_nodes(), [(left, _)] if left == node(1)));
+        assert_eq!(sessions.has_revision(node(1), at(0)), None);
     }
 }

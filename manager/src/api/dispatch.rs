@@ -65,7 +65,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let stream = open_stream(&self.0, by, version, level, request.into_inner()).await?;
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
         if answers {
-            self.0.poller.join(node, &sender);
+            self.0.poller.register(node, &sender);
         }
         tokio::spawn(stream.run(sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -128,7 +128,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let by = self.0.authorize::<act::Report, _>(&request)?;
         let mut answers = request.into_inner();
         while let Some(answer) = answers.message().await? {
-            self.0.poller.answered(by.subject().id(), answer);
+            self.0.poller.handle_answer(by.subject().id(), answer);
         }
         Ok(Response::new(v1::ReportReply::default()))
     }
@@ -237,7 +237,7 @@ async fn refuse_clone(
     last: Revision,
 ) -> Result<(), Status> {
     let node = by.subject().id();
-    let mut other = manager.sessions.other_run(node, run.run, run.suspected);
+    let mut other = manager.sessions.duplicate_address(node, run.run, run.suspected);
     // Other managers may take a second to answer. So ask them only if this process may be a copy: if
     // it was just started, or does not run all tasks of the node.
     let may_be_clone = other.is_none()
@@ -247,7 +247,7 @@ async fn refuse_clone(
     if may_be_clone {
         other = other_managers::find_duplicate_node(manager, run.clone()).await;
     }
-    if other.is_none() && run.suspected && !manager.sessions.knows_who_left() {
+    if other.is_none() && run.suspected && !manager.sessions.knows_recent_disconnects() {
         return Err(Status::unavailable(
             "this manager has just started, and another process with the identity of this node may still connect; \
              this one has to wait half a minute",

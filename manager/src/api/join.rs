@@ -22,7 +22,7 @@ use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue, toke
 use crate::clock;
 use crate::kubernetes::{self, KubernetesApi, TokenError};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
-use crate::raft::REACH_TIMEOUT;
+use crate::raft::UNREACHABLE_AFTER;
 use crate::seal::seal_keys_for;
 use crate::status::{internal, invalid};
 
@@ -171,7 +171,7 @@ async fn add_member(
                 seal_key,
                 voter: true,
             };
-            let keys = seal_keys_for(cluster, manager.keyring.own(), &member)
+            let keys = seal_keys_for(cluster, manager.keyring.member_key(), &member)
                 .map_err(|e| internal("cannot seal the cluster's keys", e))?;
             Ok((member, keys))
         })?;
@@ -218,9 +218,9 @@ async fn remove_former_member(
         let Some(id) = former else { return Ok(()) };
         let elapsed = started.elapsed();
         let (_, progress) = manager.replication_progress().await?;
-        let silent = progress.get(&id).map(|former| former.silent.unwrap_or(elapsed));
+        let silent = progress.get(&id).map(|former| former.since_contact.unwrap_or(elapsed));
         match silent {
-            Some(silent) if silent >= REACH_TIMEOUT => {
+            Some(silent) if silent >= UNREACHABLE_AFTER => {
                 tracing::warn!(
                     address,
                     manager = id,
@@ -365,10 +365,12 @@ fn issue_certificate<A: Action>(
 ) -> Result<v1::Certificate, Status> {
     manager.view_cluster(by, |state, cluster| {
         let leaf =
-            issue(cluster, manager.keyring.own(), holder, csr).map_err(|error| match error {
-                CaError::Certificate(error) => invalid(error),
-                error => internal("cannot issue a certificate", error),
-            })?;
+            issue(cluster, manager.keyring.member_key(), holder, csr).map_err(
+                |error| match error {
+                    CaError::Certificate(error) => invalid(error),
+                    error => internal("cannot issue a certificate", error),
+                },
+            )?;
         let members = state.members().values();
         Ok(v1::Certificate {
             id: holder.id.to_string(),

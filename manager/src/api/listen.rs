@@ -34,7 +34,7 @@ use super::metrics::{RequestDurations, new_request_durations};
 use super::operator::{LockedApi, OperatorApi};
 use super::peers::PeerApi;
 use crate::authz::drop_unauthorized_body;
-use crate::raft::MAX_CALL;
+use crate::raft::MAX_MESSAGE_BYTES;
 use socket::ConnectionCount;
 pub use socket::{OperatorSocket, SocketError};
 use timing::TimingLayer;
@@ -120,8 +120,8 @@ impl GrpcServices {
             incoming(listener, manager.tls.clone(), ServerLimits::default(), connections);
         let dispatch = DispatchServer::new(self.dispatch.clone());
         let peer = PeerServer::new(self.peer.clone())
-            .max_decoding_message_size(MAX_CALL)
-            .max_encoding_message_size(MAX_CALL);
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let ca = CaServer::new(self.ca.clone()).max_decoding_message_size(MAX_JOIN);
         server(&self.requests)
             .layer(MapRequestLayer::new(drop_unauthorized_body))

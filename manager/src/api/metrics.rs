@@ -192,7 +192,7 @@ impl DaemonReport for ServingReport {
             }
             state.nodes().len()
         });
-        let nodes = [("joined", joined), ("connected", manager.sessions.connected())];
+        let nodes = [("joined", joined), ("connected", manager.sessions.connected_count())];
         let help =
             "Nodes that have joined the cluster, and nodes that are connected to this manager";
         page.gauges("nodes", help, "state", nodes.map(|(state, count)| (state, count as f64)));
@@ -223,7 +223,7 @@ fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
         page.gauge("cluster_failure_tolerance", help, tolerance);
     }
     let others = |value: fn(&RaftStatus, &FollowerProgress) -> f64| {
-        let others = raft.others.iter();
+        let others = raft.followers.iter();
         others.map(move |(peer, progress)| (peer.to_string(), value(raft, progress)))
     };
     let help = "How long ago a manager answered the leader. Only the leader reports it";
@@ -231,7 +231,7 @@ fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
         "raft_peer_last_contact_seconds",
         help,
         "peer",
-        others(|_, peer| peer.silent.map_or(f64::INFINITY, |silent| silent.as_secs_f64())),
+        others(|_, peer| peer.since_contact.map_or(f64::INFINITY, |silent| silent.as_secs_f64())),
     );
     let help = "How many log entries a manager lacks. Only the leader reports it";
     page.gauges(
@@ -245,7 +245,7 @@ fn report_raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
 /// How many more voters may become unreachable until a majority is missing.
 fn failure_tolerance(raft: &RaftStatus) -> f64 {
     let reached = |id: &&u64| {
-        **id == raft.member || raft.others.get(*id).is_some_and(FollowerProgress::is_reached)
+        **id == raft.member || raft.followers.get(*id).is_some_and(FollowerProgress::is_reachable)
     };
     let needed = raft.voters.len() / 2 + 1;
     raft.voters.iter().filter(reached).count() as f64 - needed as f64

@@ -160,17 +160,17 @@ impl v1::peer_server::Peer for PeerApi {
             return Err(Status::failed_precondition("this manager does not lead"));
         }
         let members = status
-            .others
+            .followers
             .into_iter()
             .map(|(member, progress)| v1::MemberProgress {
                 member,
                 matched: progress.matched,
-                silent_millis: progress.silent.map(|silent| silent.as_millis() as u64),
-                went_back: progress.went_back,
-                takes_no_entries: progress.stall == Some(Stall::TakesNoEntries),
+                silent_millis: progress.since_contact.map(|silent| silent.as_millis() as u64),
+                went_back: progress.log_reverted,
+                takes_no_entries: progress.stall == Some(Stall::CannotReplicate),
                 cannot_call_leader: progress.stall == Some(Stall::CannotCallLeader),
                 failure: progress.failure,
-                failing_millis: progress.failing.map(|failing| failing.as_millis() as u64),
+                failing_millis: progress.failing_for.map(|failing| failing.as_millis() as u64),
             })
             .collect();
         Ok(Response::new(v1::ProgressReply { last_log: status.last_log, members }))
@@ -190,7 +190,9 @@ impl v1::peer_server::Peer for PeerApi {
         self.manager.authorize::<act::Forward, _>(&request)?;
         let request = request.get_ref();
         Ok(Response::new(match &request.reads {
-            Some(question) => reads::tell(&self.manager, question, &request.shown_on).await,
+            Some(question) => {
+                reads::poll_for_peer(&self.manager, question, &request.shown_on).await
+            }
             None => other_managers::sessions_reply(&self.manager, request),
         }))
     }

@@ -49,7 +49,7 @@ pub(super) async fn log_in(
     let holder = CertificateHolder { id: operator.id, role: Role::Operator };
     let expiry = clock::unix_seconds().saturating_add(operator.seconds);
     manager.view_cluster(by, |_, cluster| {
-        let leaf = issue_until(cluster, manager.keyring.own(), holder, &request.csr, expiry)
+        let leaf = issue_until(cluster, manager.keyring.member_key(), holder, &request.csr, expiry)
             .map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(v1::Certificate {
             id: operator.id.to_string(),

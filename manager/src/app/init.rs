@@ -271,7 +271,7 @@ async fn establish_identity(
         bootstrap(config, replica, &own, seal_key).await?;
     }
     replica.read(check_clock)?;
-    let tls = load_tls(replica, &own, keyring.own(), credentials).await?;
+    let tls = load_tls(replica, &own, keyring.member_key(), credentials).await?;
     Ok((own, keyring, tls))
 }
 

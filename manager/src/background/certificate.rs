@@ -132,6 +132,7 @@ fn issue_own(manager: &Manager, by: &Authorized<OwnWork>) -> Result<Identity, St
             .cluster()
             .ok_or(keyhole_state::Rejection::NotInitialised)
             .map_err(|e| rejected(&e).message().to_owned())?;
-        issue_own_identity(cluster, manager.keyring.own(), &manager.own).map_err(|e| e.to_string())
+        issue_own_identity(cluster, manager.keyring.member_key(), &manager.own)
+            .map_err(|e| e.to_string())
     })
 }

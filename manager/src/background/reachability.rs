@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::authz::{Authorized, OwnWork};
 use crate::clock;
 use crate::manager::Manager;
-use crate::raft::{FollowerProgress, REACH_TIMEOUT};
+use crate::raft::{FollowerProgress, UNREACHABLE_AFTER};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a manager must answer before it counts as reachable, so that a flaky network does not
@@ -43,7 +43,7 @@ pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWo
         }
         for (id, failure) in failures {
             let silent = failure.since.elapsed();
-            if silent < REACH_TIMEOUT {
+            if silent < UNREACHABLE_AFTER {
                 continue;
             }
             let last_failure = Instant::now();
@@ -53,10 +53,10 @@ pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWo
                 last_failure,
             });
             peer.last_failure = last_failure;
-            if !peer.reasons.contains(&failure.why) {
+            if !peer.reasons.contains(&failure.reason) {
                 let since = clock::rfc3339_ago(silent);
-                tracing::warn!("{} is out of reach since {since}: {}", peer.name, failure.why);
-                peer.reasons.push(failure.why);
+                tracing::warn!("{} is out of reach since {since}: {}", peer.name, failure.reason);
+                peer.reasons.push(failure.reason);
             }
         }
         unreachable.retain(|id, peer| {
@@ -65,7 +65,7 @@ pub(crate) async fn log_reachability(manager: Arc<Manager>, by: Authorized<OwnWo
             }
             // A follower does not call the other followers, so it does not know whether they are back.
             let is_leader = status.leader == Some(*id);
-            if is_leader || status.others.get(id).is_some_and(FollowerProgress::is_reached) {
+            if is_leader || status.followers.get(id).is_some_and(FollowerProgress::is_reachable) {
                 tracing::info!("{} is back", peer.name);
             }
             false

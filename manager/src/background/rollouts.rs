@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
-use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, sanitize};
+use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_POLL, observe, sanitize};
 
 /// A stream of commands must not make the leader go through all rollouts after each one.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
@@ -101,7 +101,7 @@ fn due_services(state: &State, schedule: &mut Schedule) -> Vec<ServiceId> {
     }
     let mut due: Vec<_> = schedule.iter().filter(|(_, next)| next.at <= now).collect();
     due.sort_by_key(|(_, next)| (!next.is_restarting, next.at));
-    due.into_iter().take(SERVICES_PER_QUESTION).map(|(id, _)| *id).collect()
+    due.into_iter().take(SERVICES_PER_POLL).map(|(id, _)| *id).collect()
 }
 
 fn load_factor(state: &State, service: ServiceId) -> f64 {
@@ -114,7 +114,7 @@ async fn advance(
     by: &Authorized<OwnWork>,
     observed: &ObservedRollout,
 ) -> Option<Step> {
-    let ObservedRollout { rollout, seen, .. } = observed;
+    let ObservedRollout { rollout, observation: seen, .. } = observed;
     let (assessment, is_paced, load_factor) = manager.view(by, |state| {
         let service = state.services().get(&rollout.service)?;
         if state.rollouts().get(&service.id)?.index != rollout.index {
@@ -160,7 +160,7 @@ async fn evict(
         let task = restart.replica.task;
         if restart.replica.platform == Platform::Pod
             && observed.rollout.ordered().any(|ordered| *ordered == restart.replica)
-            && observed.seen.replicas.iter().any(|replica| replica.id.task == task)
+            && observed.observation.replicas.iter().any(|replica| replica.id.task == task)
             && let Some(pod) = manager.view(by, |state| state.tasks().get(&task)?.pod.clone())
         {
             restart.refusal = api.evict(&pod).await.err().map(|error| sanitize(&error.to_string()));

@@ -101,7 +101,8 @@ async fn step(
                 "the root CA expires soon, or a manager that knew its key is gone: making a new CA"
             );
             let new = manager.view_cluster(by, |state, cluster| {
-                Ok(new_ca(state, cluster, manager.keyring.own()).map_err(|error| error.to_string()))
+                Ok(new_ca(state, cluster, manager.keyring.member_key())
+                    .map_err(|error| error.to_string()))
             });
             Command::RotateCa(Box::new(new.map_err(|status| status.message().to_owned())??))
         }

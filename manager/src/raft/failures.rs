@@ -20,7 +20,7 @@ pub struct PeerFailure {
     /// When the first call failed after the last answer.
     pub since: Instant,
     /// Why the last call failed, and what to do.
-    pub why: String,
+    pub reason: String,
     last: Instant,
 }
 
@@ -39,7 +39,7 @@ impl PeerFailures {
         let now = Instant::now();
         let previous = failures.get(&member).filter(|previous| previous.is_current());
         let since = previous.map_or(now, |previous| previous.since);
-        failures.insert(member, PeerFailure { since, why: describe(address, error), last: now });
+        failures.insert(member, PeerFailure { since, reason: describe(address, error), last: now });
     }
 
     pub(super) fn current(&self) -> BTreeMap<u64, PeerFailure> {

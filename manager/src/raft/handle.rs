@@ -14,7 +14,7 @@ use super::policy::{StartOptions, raft_config};
 use super::scan::RowScan;
 use super::shared_state::{LogObserver, SharedState, StateChange};
 use super::snapshot::SnapshotData;
-use super::status::{FollowerProgress, REACH_TIMEOUT, RaftStatus, status};
+use super::status::{FollowerProgress, RaftStatus, UNREACHABLE_AFTER, status};
 use super::types::{LogCommand, LogId, OnStop, Peer, TypeConfig, Vote, position};
 use crate::codec::encode_envelope;
 use crate::store::{LogPosition, OnFatal, RowLoader, Store, StoreError, StoreIdentity};
@@ -467,18 +467,22 @@ impl RaftHandle {
     /// Raft id. If `target` is `None`, the voter with the most entries is asked to lead.
     ///
     /// Fails if this manager does not lead, or if the transfer does not succeed in time.
-    pub async fn hand_over(&self, target: Option<u64>) -> Result<u64, String> {
+    pub async fn transfer_leadership(&self, target: Option<u64>) -> Result<u64, String> {
         let status = self.status();
         if !status.is_leader {
             return Err("this manager does not lead".to_owned());
         }
         let is_candidate = |(id, progress): &(&u64, &FollowerProgress)| {
             let is_voter = status.members.get(id).is_some_and(|(_, voter)| *voter);
-            let is_reachable = progress.silent.is_some_and(|silent| silent < REACH_TIMEOUT);
+            let is_reachable =
+                progress.since_contact.is_some_and(|silent| silent < UNREACHABLE_AFTER);
             is_voter && is_reachable && target.is_none_or(|to| to == **id)
         };
-        let best =
-            status.others.iter().filter(is_candidate).max_by_key(|(_, progress)| progress.matched);
+        let best = status
+            .followers
+            .iter()
+            .filter(is_candidate)
+            .max_by_key(|(_, progress)| progress.matched);
         let Some((&to, _)) = best else {
             return Err(match target {
                 Some(to) => format!("manager {to} has no vote, or cannot be reached"),
@@ -547,7 +551,7 @@ impl RaftHandle {
 
     /// Whether the manager with the id `name` in its certificate has a vote.
     #[must_use]
-    pub fn votes(&self, name: &str) -> bool {
+    pub fn is_voter(&self, name: &str) -> bool {
         self.status().members.values().any(|(peer, votes)| *votes && peer.name == name)
     }
 
@@ -555,17 +559,17 @@ impl RaftHandle {
     pub fn status(&self) -> RaftStatus {
         let mut status = status(&self.raft.metrics().borrow_watched());
         for member in self.peers.members_with_reverted_logs() {
-            if let Some(progress) = status.others.get_mut(&member) {
-                progress.went_back = true;
+            if let Some(progress) = status.followers.get_mut(&member) {
+                progress.log_reverted = true;
             }
         }
         for (member, failure) in self.peers.failures() {
-            if let Some(progress) = status.others.get_mut(&member) {
-                progress.failing = Some(failure.since.elapsed());
-                progress.failure = failure.why;
+            if let Some(progress) = status.followers.get_mut(&member) {
+                progress.failing_for = Some(failure.since.elapsed());
+                progress.failure = failure.reason;
             }
         }
-        for (member, progress) in &mut status.others {
+        for (member, progress) in &mut status.followers {
             progress.stall =
                 self.peers.stalls().follower_stall(*member, progress.matched < status.last_log);
         }

@@ -107,7 +107,7 @@ impl StateMachine {
                     changed.extend(rows);
                 }
                 Arc::make_mut(&mut change.nodes).extend(nodes);
-                change.callers |=
+                change.callers_changed |=
                     rows.iter().any(|key| matches!(key, RowKey::Operator(_) | RowKey::Member(_)));
                 change.only_secrets &= !rows.is_empty()
                     && rows.iter().all(|key| {
@@ -282,7 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.shared.publish(StateChange {
             index,
             nodes: nodes.into(),
-            callers: true,
+            callers_changed: true,
             only_secrets: false,
         });
         Ok(())

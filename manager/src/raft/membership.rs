@@ -7,7 +7,7 @@
 //! Invariant: the state decides which step is next. So a new leader continues where the previous
 //! leader stopped.
 use super::handle::RaftHandle;
-use super::status::{REACH_TIMEOUT, RaftStatus};
+use super::status::{RaftStatus, UNREACHABLE_AFTER};
 use super::types::Peer;
 use keyhole_state::{MembershipStep, RaftMembers};
 use openraft::ChangeMembers;
@@ -22,7 +22,7 @@ const CAUGHT_UP_ENTRIES: u64 = 200;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Keeps Raft's membership equal to the members in the state. Runs until Raft stops.
-pub async fn keep_membership(replica: RaftHandle) {
+pub async fn reconcile_membership(replica: RaftHandle) {
     let mut applied = replica.applied();
     let mut metrics = replica.raft().metrics();
     let mut server = replica.raft().server_metrics();
@@ -94,13 +94,13 @@ fn members(status: &RaftStatus) -> RaftMembers {
         .caught_up
         .iter()
         .copied()
-        .filter(|id| status.others[id].matched < status.membership)
+        .filter(|id| status.followers[id].matched < status.membership)
         .collect();
     members
 }
 
 fn is_caught_up(status: &RaftStatus, learner: u64) -> bool {
-    let Some(progress) = status.others.get(&learner) else { return false };
+    let Some(progress) = status.followers.get(&learner) else { return false };
     let lag = status.last_log.saturating_sub(progress.matched);
     // An unreachable learner must not get a vote. With one more voter that does not answer, a
     // majority would be harder to reach.
@@ -109,17 +109,17 @@ fn is_caught_up(status: &RaftStatus, learner: u64) -> bool {
 
 fn is_reachable(status: &RaftStatus, member: u64) -> bool {
     status
-        .others
+        .followers
         .get(&member)
-        .and_then(|progress| progress.silent)
-        .is_some_and(|silent| silent < REACH_TIMEOUT)
+        .and_then(|progress| progress.since_contact)
+        .is_some_and(|silent| silent < UNREACHABLE_AFTER)
 }
 
 async fn apply_step(replica: &RaftHandle, step: MembershipStep) -> Result<(), String> {
     tracing::info!(?step, "changing Raft's membership");
     let raft = replica.raft();
     let result = match step {
-        MembershipStep::HandOver => return replica.hand_over(None).await.map(drop),
+        MembershipStep::HandOver => return replica.transfer_leadership(None).await.map(drop),
         MembershipStep::AddLearner(id) => {
             let peer = replica.read(|state| state.members().get(&id).map(Peer::from));
             raft.add_learner(id, peer.ok_or("the member was removed")?, false).await

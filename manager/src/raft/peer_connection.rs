@@ -39,7 +39,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Largest message between managers, in bytes. Entries are sent in batches of up to 2 MiB, but a
 /// single entry may be larger.
-pub(crate) const MAX_CALL: usize = 21 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 21 << 20;
 
 /// The largest encoded command, in bytes. It leaves room for the rest of a call. Below cluster
 /// level 3, another manager may accept only calls of 16 MiB.
@@ -142,8 +142,8 @@ impl ExpectedPeer {
             return Err(PeerConnectError::WrongPeer { address, found, wanted: name });
         }
         Ok(PeerClient::new(connection.channel)
-            .max_decoding_message_size(MAX_CALL)
-            .max_encoding_message_size(MAX_CALL))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 }
 

@@ -557,7 +557,7 @@ fn send_chunks(
     if !send(Part::Start(start)) {
         return Ok(());
     }
-    snapshot.snapshot.chunks(&snapshot.meta, &mut |chunk| send(Part::Chunk(chunk)))
+    snapshot.snapshot.for_each_chunk(&snapshot.meta, &mut |chunk| send(Part::Chunk(chunk)))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
 use super::handle::RaftHandle;
-use super::status::{REACH_TIMEOUT, RaftStatus};
+use super::status::{RaftStatus, UNREACHABLE_AFTER};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time enough for the leader's lease to expire, and for several rounds of an election.
@@ -47,11 +47,12 @@ pub async fn resign_when_stalled(replica: RaftHandle) {
 }
 
 fn should_resign(status: &RaftStatus) -> bool {
-    let voters = status.others.iter().filter(|(member, _)| status.voters.contains(member));
+    let voters = status.followers.iter().filter(|(member, _)| status.voters.contains(member));
     let answering: Vec<_> = voters
         .map(|(_, follower)| follower)
         .filter(|follower| {
-            !follower.went_back && follower.silent.is_some_and(|silent| silent < REACH_TIMEOUT)
+            !follower.log_reverted
+                && follower.since_contact.is_some_and(|silent| silent < UNREACHABLE_AFTER)
         })
         .collect();
     let working = answering.iter().filter(|follower| follower.stall.is_none()).count();

@@ -48,7 +48,7 @@ pub struct StateChange {
     /// The nodes whose assignment (their tasks and secrets) may have changed.
     pub nodes: Arc<BTreeSet<NodeId>>,
     /// Whether an operator or a manager may have been added, changed or removed.
-    pub callers: bool,
+    pub callers_changed: bool,
     /// Whether each entry has changed secrets, and nothing else.
     pub only_secrets: bool,
 }

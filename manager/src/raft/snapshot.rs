@@ -31,7 +31,7 @@ pub enum SnapshotData {
 impl SnapshotData {
     /// Passes the chunks to `send` in order, until `send` returns `false`. This function blocks, so
     /// it must not run in an async task.
-    pub fn chunks(
+    pub fn for_each_chunk(
         &self,
         meta: &SnapshotMeta,
         send: &mut dyn FnMut(v1::SnapshotChunk) -> bool,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::status::{REACH_TIMEOUT, Stall};
+use super::status::{Stall, UNREACHABLE_AFTER};
 
 /// Calls of one kind have to fail for this long, without a success between them.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,7 +109,7 @@ impl Stalls {
         let links = self.0.lock();
         let link = links.get(&member).filter(|link| link.has_heartbeats())?;
         if is_behind && link.is_stalled(CallKind::Replicate) {
-            return Some(Stall::TakesNoEntries);
+            return Some(Stall::CannotReplicate);
         }
         link.cannot_call_leader.then_some(Stall::CannotCallLeader)
     }
@@ -117,7 +117,7 @@ impl Stalls {
 
 impl Link {
     fn has_heartbeats(&self) -> bool {
-        self.last_heartbeat.elapsed() < REACH_TIMEOUT
+        self.last_heartbeat.elapsed() < UNREACHABLE_AFTER
     }
 
     fn is_stalled(&self, kind: CallKind) -> bool {
@@ -155,7 +155,7 @@ mod tests {
         fail_after(&stalls, 3).await;
         assert_eq!(stalls.follower_stall(2, true), None);
         fail_after(&stalls, 3).await;
-        assert_eq!(stalls.follower_stall(2, true), Some(Stall::TakesNoEntries));
+        assert_eq!(stalls.follower_stall(2, true), Some(Stall::CannotReplicate));
         assert_eq!(stalls.follower_stall(2, false), None);
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let stalls = Stalls::default();
         fail_after(&stalls, 3).await;
         fail_after(&stalls, 3).await;
-        advance(REACH_TIMEOUT).await;
+        advance(UNREACHABLE_AFTER).await;
         stalls.record_heartbeat(2, false);
         assert_eq!(stalls.follower_stall(2, true), None);
     }

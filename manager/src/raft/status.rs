@@ -35,7 +35,7 @@ pub struct RaftStatus {
     /// Whether the membership is in joint consensus.
     pub joint: bool,
     /// On the leader: the progress of each other member.
-    pub others: BTreeMap<u64, FollowerProgress>,
+    pub followers: BTreeMap<u64, FollowerProgress>,
 }
 
 /// How far a member follows the leader's log, as the leader sees it.
@@ -45,14 +45,14 @@ pub struct FollowerProgress {
     pub matched: u64,
     /// How long ago the member last answered. `None` means that the member has never answered this
     /// leader.
-    pub silent: Option<Duration>,
+    pub since_contact: Option<Duration>,
     /// Whether the member's disk has lost entries that the member had acknowledged. Such a member
     /// gets no more entries, and has to join again.
-    pub went_back: bool,
+    pub log_reverted: bool,
     /// Why the member does not answer. Empty if it does, or if the reason is unknown.
     pub failure: String,
     /// How long ago the first call to the member failed after its last answer. `None` if it answers.
-    pub failing: Option<Duration>,
+    pub failing_for: Option<Duration>,
     /// Why the member is unusable, although it answers heartbeats.
     pub stall: Option<Stall>,
 }
@@ -61,7 +61,7 @@ pub struct FollowerProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stall {
     /// Log entries or snapshots do not reach it.
-    TakesNoEntries,
+    CannotReplicate,
     /// Its own calls do not reach the leader, so it can serve no requests.
     CannotCallLeader,
 }
@@ -69,16 +69,16 @@ pub enum Stall {
 impl FollowerProgress {
     /// Whether the member answers the leader and can follow it.
     #[must_use]
-    pub fn is_reached(&self) -> bool {
-        !self.went_back
+    pub fn is_reachable(&self) -> bool {
+        !self.log_reverted
             && self.stall.is_none()
-            && self.silent.is_some_and(|silent| silent < REACH_TIMEOUT)
+            && self.since_contact.is_some_and(|silent| silent < UNREACHABLE_AFTER)
     }
 }
 
 /// A member that has not answered for this long counts as unreachable. The leader sends a heartbeat
 /// five times a second.
-pub const REACH_TIMEOUT: Duration = Duration::from_secs(2);
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
 /// Reads the status from the metrics.
 pub(super) fn status(metrics: &RaftMetrics<TypeConfig>) -> RaftStatus {
@@ -102,7 +102,7 @@ pub(super) fn status(metrics: &RaftMetrics<TypeConfig>) -> RaftStatus {
             .collect(),
         voters: agreed.cloned().unwrap_or_default(),
         joint: membership.get_joint_config().len() > 1,
-        others: follower_progress(metrics),
+        followers: follower_progress(metrics),
     }
 }
 
@@ -117,7 +117,7 @@ fn follower_progress(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Followe
     for (id, matched) in metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id) {
         let progress = FollowerProgress {
             matched: matched.as_ref().map_or(0, |matched| matched.index),
-            silent: since_contact.get(id).copied(),
+            since_contact: since_contact.get(id).copied(),
             ..FollowerProgress::default()
         };
         followers.insert(*id, progress);

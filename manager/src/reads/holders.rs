@@ -17,16 +17,16 @@ use crate::questions::NodeAnswers;
 const CONCURRENT_POLLS: usize = 8;
 
 /// What the managers and the nodes have reported about one secret.
-pub(crate) struct Inquiry {
+pub(crate) struct HolderReports {
     pub(crate) sessions: ClusterSessions,
     /// For each carrier of the secret, the nodes that were asked and their answers.
     pub(crate) answers: Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)>,
 }
 
-impl Inquiry {
+impl HolderReports {
     /// Sends the [`questions`](keyhole_evidence::questions) for a secret. `template` supplies the other
     /// fields of each request.
-    pub(crate) async fn make(
+    pub(crate) async fn gather(
         manager: &Manager,
         template: &v1::ReadsQuestion,
         questions: BTreeMap<SecretId, BTreeSet<NodeId>>,
@@ -34,7 +34,7 @@ impl Inquiry {
         // Sessions first, so that no node answers from a view older than its confirmed revision.
         let nodes = questions.values().flatten().copied().collect();
         let sessions = ClusterSessions::gather(manager, nodes).await;
-        let answers = gather_each(manager, template, questions.into_iter().collect()).await;
+        let answers = poll_per_secret(manager, template, questions.into_iter().collect()).await;
         Self { sessions, answers }
     }
 
@@ -54,7 +54,7 @@ impl Inquiry {
             }
         }
         for (carrier, _, answers) in &self.answers {
-            for (node, answer) in answers.all() {
+            for (node, answer) in answers.iter() {
                 if let Some(report) = reports.get_mut(&node) {
                     report.answers.insert(*carrier, answer_in(answer));
                 }
@@ -85,7 +85,7 @@ pub(crate) fn reported_holders<'a>(
 }
 
 /// Polls each secret's nodes about that secret. `template` supplies the other fields of the request.
-pub(crate) async fn gather_each(
+pub(crate) async fn poll_per_secret(
     manager: &Manager,
     template: &v1::ReadsQuestion,
     questions: Vec<(SecretId, BTreeSet<NodeId>)>,
@@ -96,7 +96,7 @@ pub(crate) async fn gather_each(
                 NodeAnswers::default()
             } else {
                 let question = v1::ReadsQuestion { secret: secret.to_string(), ..template.clone() };
-                super::gather(manager, question, &nodes).await
+                super::poll_nodes(manager, question, &nodes).await
             };
             (secret, nodes, answers)
         })

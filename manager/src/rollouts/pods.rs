@@ -26,7 +26,7 @@ pub(super) async fn add_statuses<A: Action>(
         .kubernetes
         .as_ref()
         .ok_or_else(|| "this manager does not run in Kubernetes".to_owned());
-    for ObservedRollout { rollout, seen, .. } in rollouts {
+    for ObservedRollout { rollout, observation: seen, .. } in rollouts {
         let (pods, evicts) = manager.view(by, |state| {
             let spec = state.services().get(&rollout.service).map(|service| &service.spec);
             let running = state.tasks_of_service(rollout.service).filter(|task| task.end.is_none());

@@ -22,7 +22,7 @@ pub(super) fn add_report(
     node: NodeId,
     report: &v1::HealthReport,
 ) {
-    let ObservedRollout { rollout, seen, age } = observed;
+    let ObservedRollout { rollout, observation: seen, age } = observed;
     if !seen.silent.remove(&node) {
         return;
     }

@@ -166,7 +166,7 @@ pub struct Keyring {
 #[derive(Debug, Default)]
 struct OpenKeys {
     /// The epochs of the value keys that the state had for this member at the last
-    /// [`Keyring::follow`]. Only keys of these epochs are kept in `opened`.
+    /// [`Keyring::sync_epochs`]. Only keys of these epochs are kept in `opened`.
     ///
     /// Keys of other epochs are opened for each use. They are needed to send values from an older
     /// state to a node.
@@ -182,13 +182,13 @@ impl Keyring {
     }
 
     #[must_use]
-    pub fn own(&self) -> &MemberKey {
+    pub fn member_key(&self) -> &MemberKey {
         &self.own
     }
 
     /// Forgets the keys that the state no longer has for this member. Code that is still using such
     /// a key can finish. Then the key is wiped.
-    pub fn follow(&self, cluster: &Cluster) {
+    pub fn sync_epochs(&self, cluster: &Cluster) {
         let mut cache = self.cache();
         let own = |sealed: &SealedKey| sealed.seals.contains_key(&self.own.member);
         let available =
@@ -296,12 +296,12 @@ mod tests {
         let before = cluster(&pair, &[1, 2]);
         let after = cluster(&pair, &[2]);
         let ring = Keyring::new(MemberKey::new(1, pair));
-        ring.follow(&before);
+        ring.sync_epochs(&before);
         let reader = ring.key(&before, 1).unwrap();
         let second = ring.key(&before, 2).unwrap();
         assert!(Arc::ptr_eq(&reader, &ring.key(&before, 1).unwrap()), "it is opened once");
         let gone = Arc::downgrade(&reader);
-        ring.follow(&after);
+        ring.sync_epochs(&after);
         assert!(matches!(ring.key(&after, 1), Err(KeyringError::NoEpoch { epoch: 1 })));
         assert_eq!(reader.expose(), &[1; 32]);
         drop(reader);
@@ -316,7 +316,7 @@ mod tests {
         // For a demoted manager, the state has no sealed keys.
         let mut demoted = after;
         demoted.keyring.values_mut().for_each(|sealed| sealed.seals.clear());
-        ring.follow(&demoted);
+        ring.sync_epochs(&demoted);
         assert!(matches!(ring.key(&demoted, 2), Err(KeyringError::NoSeal { member: 1, .. })));
         let gone = Arc::downgrade(&second);
         drop(second);

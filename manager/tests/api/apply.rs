@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_manager::seal::InputFor;
+use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use keyhole_proto::v1::OperatorRole;
 use tonic::{Code, Status};
@@ -20,7 +20,7 @@ async fn request(
 ) -> v1::ApplySecretsRequest {
     let mut items = Vec::new();
     for (name, value) in values {
-        let value = Some(sealed_over(operator, exporter, InputFor::Apply, name, value).await);
+        let value = Some(sealed_over(operator, exporter, InputPurpose::Apply, name, value).await);
         items.push(v1::rotate_secrets_request::Item { secret: (*name).to_owned(), value });
     }
     v1::ApplySecretsRequest { items, ..Default::default() }

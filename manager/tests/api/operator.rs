@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::support::*;
-use keyhole_manager::seal::{InputFor, input_aad, input_info};
+use keyhole_manager::seal::{InputPurpose, input_aad, input_info};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::seal::{EdgePublicKey, StreamSealer};
@@ -49,11 +49,11 @@ async fn values_must_have_1_to_512000_bytes_and_be_sealed_for_the_request() {
     let large = create(&mut operator, "large", &vec![7; 512_001]).await;
     refused(large, Code::InvalidArgument, "512001");
     refused(create(&mut operator, "empty", b"").await, Code::InvalidArgument, "empty");
-    let value = Some(sealed(&mut operator, InputFor::Create, "a", b"x").await);
+    let value = Some(sealed(&mut operator, InputPurpose::Create, "a", b"x").await);
     let other_name = v1::CreateSecretRequest { name: "b".into(), value, ..Default::default() };
     let status = operator.create_secret(other_name).await;
     refused(status, Code::FailedPrecondition, "does not open");
-    let value = Some(sealed(&mut operator, InputFor::Rotate, "a", b"x").await);
+    let value = Some(sealed(&mut operator, InputPurpose::Rotate, "a", b"x").await);
     let other_use = v1::CreateSecretRequest { name: "a".into(), value, ..Default::default() };
     refused(operator.create_secret(other_use).await, Code::FailedPrecondition, "does not open");
     let none = v1::CreateSecretRequest { name: "a".into(), ..Default::default() };
@@ -134,7 +134,7 @@ async fn several_secrets_rotate_together_or_not_at_all() {
     }
     let mut items = Vec::new();
     for name in ["a", "b"] {
-        let value = Some(sealed(&mut operator, InputFor::Rotate, name, b"two").await);
+        let value = Some(sealed(&mut operator, InputPurpose::Rotate, name, b"two").await);
         items.push(v1::rotate_secrets_request::Item { secret: name.into(), value });
     }
     let request = v1::RotateSecretsRequest { items: items.clone(), ..Default::default() };
@@ -165,7 +165,8 @@ async fn several_values_come_in_one_hpke_context_and_in_their_order() {
     let (mut context, enc) = StreamSealer::new(&to, &info).unwrap();
     let mut items = ["a", "b", "c"].map(|name| {
         let value = SecretBytes::copy_from(&mut name.repeat(20).into_bytes()).unwrap();
-        let ciphertext = context.seal(&input_aad(InputFor::Rotate, name), &value).unwrap().into();
+        let ciphertext =
+            context.seal(&input_aad(InputPurpose::Rotate, name), &value).unwrap().into();
         let enc = if name == "a" { enc.clone().into() } else { Default::default() };
         let value = Some(v1::SealedInput { enc, ciphertext });
         v1::rotate_secrets_request::Item { secret: name.into(), value }

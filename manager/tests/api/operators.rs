@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use keyhole_manager::authz::act;
-use keyhole_manager::seal::InputFor;
+use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use keyhole_proto::v1::OperatorRole;
 use keyhole_state::Role;
@@ -178,11 +178,11 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
         value: Some(value),
         ..Default::default()
     };
-    let unbound = sealed(&mut ann, InputFor::Create, "web-b", b"new").await;
+    let unbound = sealed(&mut ann, InputPurpose::Create, "web-b", b"new").await;
     refused(ann.create_secret(value(unbound)).await, Code::FailedPrecondition, "does not open");
-    let bound = sealed_over(&mut ann, over, InputFor::Create, "web-b", b"new").await;
+    let bound = sealed_over(&mut ann, over, InputPurpose::Create, "web-b", b"new").await;
     ann.create_secret(value(bound)).await.unwrap();
-    let outside = sealed_over(&mut ann, over, InputFor::Create, "other", b"new").await;
+    let outside = sealed_over(&mut ann, over, InputPurpose::Create, "other", b"new").await;
     let outside = v1::CreateSecretRequest { name: "other".into(), ..value(outside) };
     let refusal = "secret other is not in the scope of operator ann";
     refused(ann.create_secret(outside).await, Code::PermissionDenied, refusal);

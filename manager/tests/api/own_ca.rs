@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use keyhole_manager::seal::InputFor;
+use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, GeneralSubtree, IsCa, Issuer,
@@ -33,7 +33,7 @@ async fn import_ca(
     certificate: &[u8],
     key: &str,
 ) -> Result<v1::ClusterInfo, Status> {
-    let key = Some(sealed(operator, InputFor::RotateCa, "CA key", key.as_bytes()).await);
+    let key = Some(sealed(operator, InputPurpose::RotateCa, "CA key", key.as_bytes()).await);
     let brought = Some(v1::BroughtCa { certificate: certificate.to_vec().into(), key });
     operator.rotate_ca(v1::RotateCaRequest { brought }).await.map(tonic::Response::into_inner)
 }
@@ -156,7 +156,7 @@ async fn a_malformed_mismatched_or_already_trusted_ca_key_is_refused() {
         let brought = Some(v1::BroughtCa { certificate: certificate.der().to_vec().into(), key });
         operator.rotate_ca(v1::RotateCaRequest { brought }).await
     };
-    let another = sealed(&mut operator, InputFor::Backup, "CA key", pem.as_bytes()).await;
+    let another = sealed(&mut operator, InputPurpose::Backup, "CA key", pem.as_bytes()).await;
     refused(sent(&mut operator, Some(another)).await, Code::FailedPrecondition, "does not open");
     refused(sent(&mut operator, None).await, bad, "key was not sent");
     assert_eq!(status(&mut operator).await.ca_number, 0, "nothing changed");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use keyhole_domain::{ClusterId, Revision, TaskId};
 use keyhole_manager::app::{self, ManagerConfig, RunningManager};
-use keyhole_manager::seal::{InputFor, input_aad, input_info, stream_aad, stream_info};
+use keyhole_manager::seal::{InputPurpose, input_aad, input_info, stream_aad, stream_info};
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
@@ -222,7 +222,7 @@ pub(crate) async fn unix(path: &Path) -> Result<Channel, tonic::transport::Error
 /// Seals a value as the CLI does.
 pub(crate) async fn sealed(
     operator: &mut Operator,
-    operation: InputFor,
+    operation: InputPurpose,
     name: &str,
     value: &[u8],
 ) -> v1::SealedInput {
@@ -234,7 +234,7 @@ pub(crate) async fn sealed(
 pub(crate) async fn sealed_over(
     operator: &mut Operator,
     exporter: Option<&[u8; 32]>,
-    operation: InputFor,
+    operation: InputPurpose,
     name: &str,
     value: &[u8],
 ) -> v1::SealedInput {
@@ -252,7 +252,7 @@ pub(crate) async fn create(
     name: &str,
     value: &[u8],
 ) -> Result<v1::SecretChanged, Status> {
-    let value = sealed(operator, InputFor::Create, name, value).await;
+    let value = sealed(operator, InputPurpose::Create, name, value).await;
     let request =
         v1::CreateSecretRequest { name: name.to_owned(), value: Some(value), ..Default::default() };
     operator.create_secret(request).await.map(tonic::Response::into_inner)
@@ -263,7 +263,7 @@ pub(crate) async fn rotate(
     name: &str,
     value: &[u8],
 ) -> Result<v1::SecretChanged, Status> {
-    let value = sealed(operator, InputFor::Rotate, name, value).await;
+    let value = sealed(operator, InputPurpose::Rotate, name, value).await;
     let item = v1::rotate_secrets_request::Item { secret: name.to_owned(), value: Some(value) };
     let request = v1::RotateSecretsRequest { items: vec![item], ..Default::default() };
     let mut changed = operator.rotate_secrets(request).await?.into_inner().secrets;

@@ -459,7 +459,7 @@ async fn snapshot_chunks(folder: &Path) -> (State, Vec<v1::SnapshotChunk>) {
         chunks.push(chunk);
         true
     };
-    snapshot.snapshot.chunks(&snapshot.meta, &mut keep).unwrap();
+    snapshot.snapshot.for_each_chunk(&snapshot.meta, &mut keep).unwrap();
     (before, chunks)
 }
 

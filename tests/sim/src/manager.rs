@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_manager::raft::{
-    Peers, REACH_TIMEOUT, RaftHandle, StartOptions, keep_membership, resign_when_stalled,
+    Peers, RaftHandle, StartOptions, UNREACHABLE_AFTER, reconcile_membership, resign_when_stalled,
 };
 use keyhole_manager::store::{OnFatal, RowLoader, Store, StoreWriter};
 use keyhole_state::{Command, State};
@@ -93,7 +93,7 @@ pub(crate) async fn run(world: World, member: u64) -> turmoil::Result {
     };
     let store = opened.expect("it was opened");
     world.lock().running.insert(member, RunningManager { replica: replica.clone(), store });
-    tokio::spawn(keep_membership(replica.clone()));
+    tokio::spawn(reconcile_membership(replica.clone()));
     tokio::spawn(resign_when_stalled(replica.clone()));
     tokio::spawn(watch_quorum(replica.clone()));
     tokio::spawn(nodes::dispatch(world.clone(), replica.clone()));
@@ -182,12 +182,13 @@ async fn execute(world: &World, member: u64, replica: &RaftHandle, order: Order)
             }
         }
         Order::RemoveLost(id) => {
-            let silent = replica.status().others.get(&id).map(|lost| lost.silent);
-            if silent.is_some_and(|silent| silent.is_none_or(|silent| silent >= REACH_TIMEOUT)) {
+            let silent = replica.status().followers.get(&id).map(|lost| lost.since_contact);
+            if silent.is_some_and(|silent| silent.is_none_or(|silent| silent >= UNREACHABLE_AFTER))
+            {
                 propose(Command::RemoveMember { id, voters: BTreeSet::new() }).await;
             }
         }
-        Order::HandOver => drop(replica.hand_over(None).await),
+        Order::HandOver => drop(replica.transfer_leadership(None).await),
         Order::ProveWritable => clients::prove_writable(world, member, replica).await,
     }
 }
@@ -203,8 +204,8 @@ fn voters_if_removable(replica: &RaftHandle, id: u64) -> Option<BTreeSet<u64>> {
         status.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
     let mut reached = voting.clone();
     reached.retain(|voter| {
-        let silent = status.others.get(voter).and_then(|other| other.silent);
-        *voter == status.member || silent.is_some_and(|silent| silent < REACH_TIMEOUT)
+        let silent = status.followers.get(voter).and_then(|other| other.since_contact);
+        *voter == status.member || silent.is_some_and(|silent| silent < UNREACHABLE_AFTER)
     });
     replica.read(|state: &State| {
         state.quorum_without(id, &voting, &reached).is_ok().then(|| state.voters())

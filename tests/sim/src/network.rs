@@ -243,7 +243,7 @@ impl RaftNetworkV2<TypeConfig> for SimClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         use v1::snapshot_part::Part;
         let mut parts = vec![Part::Start(self.peer.snapshot_start(&vote))];
-        let read = snapshot.snapshot.chunks(&snapshot.meta, &mut |chunk| {
+        let read = snapshot.snapshot.for_each_chunk(&snapshot.meta, &mut |chunk| {
             parts.push(Part::Chunk(chunk));
             true
         });

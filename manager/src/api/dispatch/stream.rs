@@ -21,7 +21,7 @@ use super::chunk::{AssignmentChange, AssignmentChunks};
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
-use crate::sessions::SessionTicket;
+use crate::sessions::SessionGuard;
 
 /// The first change is sent at once. Changes that follow within this time are sent together.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(5);
@@ -33,7 +33,7 @@ pub(super) struct NodeStream {
     by: Authorized<act::Assignments>,
     /// The newest cluster level that the node knows.
     level: u32,
-    ticket: SessionTicket,
+    ticket: SessionGuard,
     sealer: StreamSealer,
     /// HPKE's encapsulated key. It is sent with the first message.
     enc: Vec<u8>,
@@ -61,7 +61,7 @@ impl NodeStream {
         manager: Arc<Manager>,
         by: Authorized<act::Assignments>,
         level: u32,
-        ticket: SessionTicket,
+        ticket: SessionGuard,
         sealer: StreamSealer,
         enc: Vec<u8>,
     ) -> Self {
@@ -97,7 +97,7 @@ impl NodeStream {
             }
             let next = Instant::now() + COALESCE_INTERVAL;
             tokio::select! {
-                () = self.ticket.woken() => sleep_until(next).await,
+                () = self.ticket.notified() => sleep_until(next).await,
                 () = &mut expiry => return StreamEnd::Closed(Status::unauthenticated(
                     "the certificate of this connection has expired; connect again with the renewed one",
                 )),

@@ -26,7 +26,7 @@ use crate::codec::revision_out;
 use crate::labels;
 use crate::labels::expiry::VersionExpiries;
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
-use crate::seal::{InputFor, InputOpener};
+use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
 type By = Authorized<act::ApplySecrets>;
@@ -93,7 +93,13 @@ pub(super) async fn apply(
     let info = seal_info(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     for item in items {
-        drop(open_sent(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), empty)?);
+        drop(open_sent(
+            &mut opener,
+            InputPurpose::Apply,
+            &item.secret,
+            item.value.as_ref(),
+            empty,
+        )?);
     }
     if request.trial.is_some() && (request.template || !request.origin.is_empty()) {
         return Err(invalid("only values can go on trial, and no templates or files of a project"));
@@ -361,7 +367,7 @@ impl ApplyRun<'_> {
             // The values may share one HPKE context. Then each one opens only after the one before it.
             let value = open_sent(
                 &mut opener,
-                InputFor::Apply,
+                InputPurpose::Apply,
                 &item.secret,
                 item.value.as_ref(),
                 self.empty,

@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::authz::{Authorized, act};
 use crate::history::{self, gap};
 use crate::manager::Manager;
-use crate::reads::{self, Inquiry};
+use crate::reads::{self, HolderReports};
 use crate::status::{invalid, rejected};
 
 type By = Authorized<act::AskAudit>;
@@ -133,14 +133,14 @@ async fn unused_grants(
         polls.entry(grant.secret).or_default().extend(grant.tasks.iter().map(|(_, node)| *node));
     }
     let request = v1::ReadsQuestion { with_readers: true, ..Default::default() };
-    let answers = reads::gather_each(manager, &request, polls.into_iter().collect()).await;
+    let answers = reads::poll_per_secret(manager, &request, polls.into_iter().collect()).await;
     let answers: BTreeMap<_, _> =
         answers.into_iter().map(|(id, _, answers)| (id, answers)).collect();
     let mut unanswered = 0;
     for ((service, secret), UnreadGrant { secret: id, tasks }) in unread {
         let held: Option<Vec<bool>> = tasks
             .iter()
-            .map(|(task, node)| may_hold(answers.get(&id)?.of_node(*node)?, *task))
+            .map(|(task, node)| may_hold(answers.get(&id)?.get(*node)?, *task))
             .collect();
         match held {
             None => unanswered += 1,
@@ -218,7 +218,7 @@ async fn access(
         let secret = scoped.find_secret(&query.secret, LookupIntent::Show);
         secret.map(|secret| questions(scoped.state, secret.id)).unwrap_or_default()
     });
-    let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
+    let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
     let mut rows = manager.read_scoped(by, |scoped| {
         let secret =
             scoped.find_secret(&query.secret, LookupIntent::Show).map_err(|e| rejected(&e))?;

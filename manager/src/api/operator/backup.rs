@@ -18,7 +18,7 @@ use crate::authz::{Action, Authorized, act};
 use crate::backup::{BackupEncryption, ChunkWriter, PendingBackup};
 use crate::clock;
 use crate::manager::Manager;
-use crate::seal::{InputFor, input_aad, input_info, open_input};
+use crate::seal::{InputPurpose, input_aad, input_info, open_input};
 use crate::status::{internal, invalid, rejected};
 
 /// How many chunks may wait to be sent to the operator.
@@ -66,7 +66,7 @@ pub(super) async fn start(
     let rows = manager.rows(&by).await?;
     tokio::task::spawn_blocking(move || {
         let written = encryptor.and_then(|encryptor| {
-            let backup = PendingBackup::new(rows, manager.keyring.own(), at)?;
+            let backup = PendingBackup::new(rows, manager.keyring.member_key(), at)?;
             let first = v1::BackupPart {
                 header: Some(backup.header().clone()),
                 data: Vec::new().into(),
@@ -123,7 +123,7 @@ fn encryption_target(
         (Some(input), []) => {
             let exporter = by.subject().exporter();
             let info = input_info(&manager.own.cluster, manager.own.manager.as_str(), exporter);
-            let aad = input_aad(InputFor::Backup, "passphrase");
+            let aad = input_aad(InputPurpose::Backup, "passphrase");
             let opened = open_input(&manager.input_key, &info, &aad, input).map_err(|error| {
                 Status::failed_precondition(format!(
                     "the passphrase does not open ({error}); if the manager has just restarted, run the command again"

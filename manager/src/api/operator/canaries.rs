@@ -50,7 +50,7 @@ async fn choose_tasks<A: OperatorAction>(
     let tasks: Vec<_> = services.iter().flat_map(|service| &service.tasks).collect();
     let nodes: BTreeSet<NodeId> = tasks.iter().map(|(_, node)| *node).collect();
     let request = readers_request(tasks.iter().map(|(task, _)| *task));
-    let answers = reads::gather_each(
+    let answers = reads::poll_per_secret(
         manager,
         &request,
         secrets.iter().map(|id| (*id, nodes.clone())).collect(),
@@ -139,7 +139,7 @@ fn find_exit(
 ) -> Option<v1::ProgramEnd> {
     answers.iter().find_map(|(carrier, _, answers)| {
         let version = state.secrets().get(carrier)?.trial.as_ref()?.version.get();
-        let mut exits = answers.of_node(canary.node)?.ends.iter();
+        let mut exits = answers.get(canary.node)?.ends.iter();
         exits
             .find(|exit| {
                 exit.task == canary.task.as_str() && exit.version == version && !exit.restart

@@ -17,7 +17,7 @@ use crate::background::value_keys::new_value_key;
 use crate::ca::{self, CaError, ImportedCa};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::other_managers::ClusterSessions;
-use crate::seal::{InputFor, input_aad, input_info, open_input};
+use crate::seal::{InputPurpose, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
 
 type Reply<T> = Result<T, Status>;
@@ -138,8 +138,8 @@ pub(super) async fn rotate_ca(
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
             let new = match &imported {
-                Some(root) => root.prepare_rotation(state, cluster, manager.keyring.own()),
-                None => ca::new_ca(state, cluster, manager.keyring.own()),
+                Some(root) => root.prepare_rotation(state, cluster, manager.keyring.member_key()),
+                None => ca::new_ca(state, cluster, manager.keyring.member_key()),
             };
             new.map_err(|error| match error {
                 CaError::Imported(error) => invalid(error),
@@ -164,7 +164,7 @@ fn open_imported_ca(
     let key = sent.key.ok_or_else(|| invalid("the CA's key was not sent"))?;
     let info =
         input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter());
-    let aad = input_aad(InputFor::RotateCa, "CA key");
+    let aad = input_aad(InputPurpose::RotateCa, "CA key");
     let key = open_input(&manager.input_key, &info, &aad, &key).map_err(|error| {
         Status::failed_precondition(format!(
             "the CA's key does not open ({error}); if the manager has just restarted, run the command again"

@@ -6,7 +6,7 @@ use keyhole_proto::v1;
 
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
-use crate::reads::Inquiry;
+use crate::reads::HolderReports;
 
 /// `needed_by` in the reply lists the [`revocation_blockers`].
 pub(super) async fn usage(
@@ -16,7 +16,7 @@ pub(super) async fn usage(
     version: Option<Version>,
 ) -> v1::RotateAtSourceReply {
     let questions = manager.view(by, |state| questions(state, id));
-    let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
+    let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
     manager.read_scoped(by, |scoped| {
         let Some(secret) = scoped.state.secrets().get(&id) else { return Default::default() };
         let holders = inquiry.holders(scoped.state, secret);

@@ -97,8 +97,9 @@ async fn stream_progress(
             let _ = sender.send(Err(rejected(&removed))).await;
             return;
         }
-        let has_revision =
-            |node| manager.sessions.has(node, revision).or_else(|| remote.is_delivered(node));
+        let has_revision = |node| {
+            manager.sessions.has_revision(node, revision).or_else(|| remote.is_delivered(node))
+        };
         pending.retain(|(node, _)| has_revision(*node) != Some(true));
         if !pending.is_empty() && manager.view(by, State::revision) != checked_at {
             // Nodes that have lost their last task in the meantime need nothing.
@@ -139,7 +140,7 @@ async fn stream_progress(
         if is_complete {
             return;
         }
-        sessions::pause(pending.len()).await;
+        sessions::throttle(pending.len()).await;
         tokio::select! {
             changed = session_changes.changed() => if changed.is_err() { return },
             () = remote.changed() => {}

@@ -18,7 +18,7 @@ use crate::audit::AuditLog;
 use crate::authz::{Action, Caller, act};
 use crate::background::store_keys::UNLOCK_KEY;
 use crate::keys::Kek;
-use crate::seal::{InputFor, input_aad, input_info, open_input};
+use crate::seal::{InputPurpose, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
 use crate::store::SealedStore;
 
@@ -161,7 +161,7 @@ impl LockedApi {
     fn open(&self, request: &v1::UnlockRequest) -> Reply<keyhole_secmem::Key32> {
         let sealed = request.key.as_ref().ok_or_else(|| invalid("no key was sent"))?;
         let info = input_info(&self.0.cluster, &self.0.sealed.identity().manager, None);
-        let aad = input_aad(InputFor::Unlock, "unlock key");
+        let aad = input_aad(InputPurpose::Unlock, "unlock key");
         let opened = open_input(&self.0.input, &info, &aad, sealed).map_err(|error| {
             Status::failed_precondition(format!(
                 "the key that was sent does not open ({error}); if the manager has just restarted, run the \

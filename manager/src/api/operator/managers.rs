@@ -14,7 +14,7 @@ use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::raft::{FollowerProgress, PeerFailure, REACH_TIMEOUT, RaftStatus, Stall};
+use crate::raft::{FollowerProgress, PeerFailure, RaftStatus, Stall, UNREACHABLE_AFTER};
 use crate::seal::seal_keys_for;
 use crate::status::{internal, rejected};
 
@@ -61,7 +61,7 @@ pub(super) async fn promote(
     let keys = manager.view_cluster(by, |state, cluster| {
         let member =
             state.members().get(&id).ok_or_else(|| rejected(&Rejection::NoMember { id }))?;
-        seal_keys_for(cluster, manager.keyring.own(), member)
+        seal_keys_for(cluster, manager.keyring.member_key(), member)
             .map_err(|e| internal("cannot seal the cluster's keys", e))
     })?;
     manager.propose(by, Command::PromoteMember { id, keys }).await?;
@@ -156,7 +156,8 @@ async fn prepare_vote_removal<A: Action>(
         let raft = manager.replica_status(by);
         let voting: BTreeSet<u64> =
             raft.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect();
-        let silence = |id: &u64| progress.get(id).and_then(|other| other.silent).unwrap_or(elapsed);
+        let silence =
+            |id: &u64| progress.get(id).and_then(|other| other.since_contact).unwrap_or(elapsed);
         let reached = progress
             .keys()
             .filter(|id| silence(id) < elapsed)
@@ -173,8 +174,9 @@ async fn prepare_vote_removal<A: Action>(
                 return Ok(voters);
             }
             Err(refused) => {
-                let may_still_answer =
-                    voting.iter().any(|id| !reached.contains(id) && silence(id) < REACH_TIMEOUT);
+                let may_still_answer = voting
+                    .iter()
+                    .any(|id| !reached.contains(id) && silence(id) < UNREACHABLE_AFTER);
                 if !may_still_answer {
                     return Err(rejected(&refused));
                 }
@@ -259,7 +261,7 @@ impl ManagerFacts<'_> {
             _ => 0,
         };
         let reached =
-            leader || answers == Some(true) || progress.is_some_and(FollowerProgress::is_reached);
+            leader || answers == Some(true) || progress.is_some_and(FollowerProgress::is_reachable);
         let store_work = self.sessions.map(|sessions| sessions.store_work(member.id));
         let version = self.sessions.and_then(|sessions| sessions.version(member.id));
         v1::ManagerInfo {
@@ -303,7 +305,7 @@ impl ManagerFacts<'_> {
     ) -> Option<Duration> {
         // A new leader has never had an answer from a manager that was already offline.
         progress
-            .and_then(|progress| progress.silent.or(progress.failing))
+            .and_then(|progress| progress.since_contact.or(progress.failing_for))
             .or_else(|| Some(self.failures.get(&member.id)?.since.elapsed()))
     }
 
@@ -313,12 +315,12 @@ impl ManagerFacts<'_> {
         let progress = self.progress.as_ref().map(|(_, others)| others.get(&member.id));
         let slow = self.sessions.map_or("", |sessions| sessions.slow_disk(member.id));
         let text = match progress {
-            Some(Some(progress)) if progress.went_back => {
+            Some(Some(progress)) if progress.log_reverted => {
                 "its disk was restored from an old copy: remove it, empty its folder and join it again"
             }
             // A manager with a slow disk may answer the leader too late.
             _ if !slow.is_empty() => return format!("its disk is slow: {slow}"),
-            Some(Some(FollowerProgress { stall: Some(Stall::TakesNoEntries), .. })) => {
+            Some(Some(FollowerProgress { stall: Some(Stall::CannotReplicate), .. })) => {
                 "it answers heartbeats, but changes do not reach it: check the MTU and the bandwidth between the managers"
             }
             Some(Some(FollowerProgress { stall: Some(Stall::CannotCallLeader), .. })) => {
@@ -329,7 +331,7 @@ impl ManagerFacts<'_> {
                 Some(failure) => {
                     return format!(
                         "no leader is in reach, and the manager that was asked does not reach this one: {}",
-                        failure.why
+                        failure.reason
                     );
                 }
                 None => "no leader is in reach of the manager that was asked",

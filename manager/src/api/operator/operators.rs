@@ -127,8 +127,9 @@ fn issue_certificate<A: OperatorAction>(
             .operators()
             .get(&id)
             .ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
-        let leaf = issue_until(cluster, manager.keyring.own(), holder, csr, operator.not_after)
-            .map_err(|error| internal("cannot issue a certificate", error))?;
+        let leaf =
+            issue_until(cluster, manager.keyring.member_key(), holder, csr, operator.not_after)
+                .map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(v1::OperatorCertificate {
             operator: Some(info(state, operator)),
             cluster: cluster.id.to_string(),

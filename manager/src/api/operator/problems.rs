@@ -52,7 +52,7 @@ pub(crate) async fn list<A: Action>(
     let (cluster, sessions, answers) = tokio::join!(
         cluster,
         ClusterSessions::gather_detailed(manager),
-        reads::gather(manager, question, &nodes)
+        reads::poll_nodes(manager, question, &nodes)
     );
     let cluster = cluster?;
     let mut facts = ProblemFacts {
@@ -174,7 +174,7 @@ fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
 }
 
 fn classify_answer(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {
-    match answers.of_node(node) {
+    match answers.get(node) {
         Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => NodeAnswer::LostRecords,
         Some(answer) if answer.complete => NodeAnswer::Complete,
         Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodeAnswer::Cut,
@@ -236,7 +236,7 @@ fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
 }
 
 fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
-    for (node, answer) in answers.all() {
+    for (node, answer) in answers.iter() {
         facts.without_files.extend(answer.without_files.iter().map(|task| TaskWithoutFiles {
             node,
             service: task.service.clone(),
@@ -265,7 +265,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             }
         }
         facts.ends.extend(
-            reads::current_ends(state, node, answer)
+            reads::exits_on_current_versions(state, node, answer)
                 .filter(|exit| !exit.is_in_rollout)
                 .filter_map(|exit| exit_facts(state, &exit)),
         );

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::OperatorAction;
 use crate::authz::{Action, Authorized, act};
 use crate::manager::Manager;
-use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, unobserved};
+use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_POLL, observe, unobserved};
 use crate::status::rejected;
 
 pub(super) async fn status(
@@ -67,7 +67,7 @@ pub(super) async fn are_healthy<A: OperatorAction>(
 fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {
     let state = scoped.state;
     let service = state.services().get(&observed.rollout.service)?;
-    let report = Report::new(scoped, service, &observed.rollout, &observed.seen);
+    let report = Report::new(scoped, service, &observed.rollout, &observed.observation);
     let (phase, changed_half) = match report.assessment.phase {
         Phase::Healthy => (rollout_info::Phase::Healthy, None),
         Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
@@ -118,7 +118,7 @@ pub(super) async fn problems<A: Action>(
             .filter(|rollout| scoped.service(rollout.service).is_some())
             .collect();
         visible.sort_by_key(|rollout| Reverse(rollout.index));
-        let mut older = visible.split_off(visible.len().min(SERVICES_PER_QUESTION));
+        let mut older = visible.split_off(visible.len().min(SERVICES_PER_POLL));
         older.retain(|rollout| {
             rollout.progress.needs_attention() || !rollout.progress.restarts.is_empty()
         });
@@ -129,9 +129,12 @@ pub(super) async fn problems<A: Action>(
     observed.extend(observe(manager, by, &recent, Purpose::Show).await);
     manager.view(by, |state| {
         let viewer = state.scoped_to(scope);
-        let lines = observed.iter().filter_map(|ObservedRollout { rollout, seen, .. }| {
-            Some(Report::new(viewer, viewer.service(rollout.service)?, rollout, seen).problems())
-        });
+        let lines =
+            observed.iter().filter_map(|ObservedRollout { rollout, observation: seen, .. }| {
+                Some(
+                    Report::new(viewer, viewer.service(rollout.service)?, rollout, seen).problems(),
+                )
+            });
         lines.flatten().collect()
     })
 }

@@ -23,7 +23,7 @@ use super::{OperatorAction, results, rollouts, to_status};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
 use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
-use crate::seal::{InputFor, InputOpener};
+use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -147,11 +147,11 @@ pub(super) async fn step(
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Watch(watch) => {
-            manager.rotators.note(name.clone(), watch);
+            manager.rotators.record(name.clone(), watch);
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Unproven(unproven) => {
-            manager.rotators.note_unproven(name.clone(), unproven);
+            manager.rotators.record_unproven(name.clone(), unproven);
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Failed(problem) => {
@@ -263,7 +263,7 @@ async fn deliver(
             let mut opener = InputOpener::new(&manager.input_key, &info);
             let value = open_sent(
                 &mut opener,
-                InputFor::Rotate,
+                InputPurpose::Rotate,
                 name.as_str(),
                 delivery.value.as_ref(),
                 EmptyValue::Refused,

@@ -19,7 +19,7 @@ use crate::codec::revision_out;
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 use crate::questions::NodeAnswers;
-use crate::reads::Inquiry;
+use crate::reads::HolderReports;
 use crate::status::rejected;
 use crate::{clock, reads};
 
@@ -44,7 +44,7 @@ pub(super) async fn secret_status(
     })?;
     let reports =
         if is_rotated { Some(ClusterSessions::gather_detailed(manager).await) } else { None };
-    let inquiry = Inquiry::make(manager, &poll, questions).await;
+    let inquiry = HolderReports::gather(manager, &poll, questions).await;
     manager.read_scoped(by, |scoped| {
         let secret =
             scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
@@ -115,7 +115,10 @@ fn add_exits(
     answers: &NodeAnswers,
 ) {
     let state = scoped.state;
-    for exit in answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer)) {
+    for exit in answers
+        .iter()
+        .flat_map(|(node, answer)| reads::exits_on_current_versions(state, node, answer))
+    {
         if scoped.find_service(&exit.service, LookupIntent::Grant).is_ok() {
             status.ends.push(v1::ProgramEnd {
                 secret: status.id.clone(),
@@ -129,7 +132,7 @@ fn add_exits(
     for task in recently_ended(state, carrier) {
         let is_silent = task.claimed_at < carrier.current_since()
             && asked.contains(&task.node)
-            && answers.of_node(task.node).is_none_or(|answer| {
+            && answers.get(task.node).is_none_or(|answer| {
                 let ends_lost_at = answer.lost.map_or(0, |lost| lost.ends_at);
                 !answer.complete || ends_lost_at > carrier.current_since().0
             });
@@ -158,10 +161,10 @@ pub(super) async fn old_versions(
     _: v1::ListRequest,
 ) -> Result<v1::OldVersionList, Status> {
     let nodes = manager.view(by, |state| state.nodes().keys().copied().collect());
-    let answers = reads::gather(manager, v1::ReadsQuestion::default(), &nodes).await;
+    let answers = reads::poll_nodes(manager, v1::ReadsQuestion::default(), &nodes).await;
     manager.read_scoped(by, |scoped| {
         let holders = answers
-            .all()
+            .iter()
             .flat_map(|(node, answer)| reads::reported_holders(scoped.state, node, answer));
         let mut versions: Vec<_> =
             holders.filter_map(|(secret, holder)| old_version(scoped, secret, &holder)).collect();

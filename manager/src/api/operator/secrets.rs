@@ -23,7 +23,7 @@ use crate::authz::{Authorized, act};
 use crate::labels;
 use crate::labels::expiry::VersionExpiries;
 use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
-use crate::seal::{InputFor, InputOpener};
+use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
 pub(super) use super::expiries::record_expiries;
@@ -62,7 +62,7 @@ pub(super) async fn create(
             let info = seal_info(manager, by);
             let opener = &mut InputOpener::new(&manager.input_key, &info);
             let empty = EmptyValue::policy(manager, by, request.allow_empty);
-            open_sent(opener, InputFor::Create, &request.name, request.value.as_ref(), empty)?
+            open_sent(opener, InputPurpose::Create, &request.name, request.value.as_ref(), empty)?
         };
         let mut warnings = ValueWarnings::default();
         let expires = warnings.check_expiry(id, &request.name, &value, request.expires_at);
@@ -154,7 +154,7 @@ fn seal_rotation(
     let mut sealed = Vec::new();
     for (item, (id, version)) in items.iter().zip(next) {
         let value =
-            open_sent(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
+            open_sent(&mut opener, InputPurpose::Rotate, &item.secret, item.value.as_ref(), empty)?;
         let expires = warnings.check_expiry(id, &item.secret, &value, request.expires_at);
         pairs.add_value(id, &value)?;
         manager.read_scoped(by, |scoped| warnings.warn_of_idle_projects(scoped, id));

@@ -54,7 +54,7 @@ pub(super) async fn sync_step(
         Step::WriteAll(all) => reply = write_items(manager, by, &all.items).await?,
         Step::Report(mut report) => {
             sanitize(&mut report);
-            manager.rotators.note_section(authorize_section(by, &report.section)?, report);
+            manager.rotators.record_section(authorize_section(by, &report.section)?, report);
         }
     }
     Ok(reply)

@@ -20,7 +20,7 @@ use super::{OperatorAction, results, to_status};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
-use crate::seal::{InputFor, InputOpener};
+use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -46,7 +46,7 @@ pub(super) async fn apply(
         for (index, item) in request.items.iter().enumerate() {
             let text = open_sent(
                 &mut opener,
-                InputFor::Apply,
+                InputPurpose::Apply,
                 &item.secret,
                 item.value.as_ref(),
                 EmptyValue::Refused,

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::OperatorAction;
 use crate::authz::Authorized;
 use crate::manager::Manager;
-use crate::seal::{InputFor, InputOpener, input_aad, input_info, open_value, seal_value};
+use crate::seal::{InputOpener, InputPurpose, input_aad, input_info, open_value, seal_value};
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -45,7 +45,7 @@ impl SealingKey {
 /// secret in the request.
 pub(super) fn open_sent(
     opener: &mut InputOpener<'_>,
-    operation: InputFor,
+    operation: InputPurpose,
     name: &str,
     input: Option<&v1::SealedInput>,
     empty: EmptyValue,

@@ -109,8 +109,8 @@ impl Faults {
         if let Some(leader) = self.leader()
             && !self.rng.one_in(3)
         {
-            let others = self.world.lock().running[&leader].replica.status().others;
-            members.retain(|id| others.get(id).is_some_and(|other| !other.is_reached()));
+            let others = self.world.lock().running[&leader].replica.status().followers;
+            members.retain(|id| others.get(id).is_some_and(|other| !other.is_reachable()));
         }
         if let Some(member) = self.rng.pick(&members) {
             self.down.remove(&member);

@@ -77,9 +77,9 @@ impl Simulation<'_> {
             return false;
         };
         let reached = status
-            .others
+            .followers
             .iter()
-            .filter(|(_, other)| other.is_reached())
+            .filter(|(_, other)| other.is_reachable())
             .map(|(id, _)| *id)
             .chain([status.member])
             .collect();

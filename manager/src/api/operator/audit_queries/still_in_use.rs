@@ -13,7 +13,7 @@ use tonic::Status;
 use super::By;
 use crate::api::operator::values::open_stored;
 use crate::manager::Manager;
-use crate::reads::Inquiry;
+use crate::reads::HolderReports;
 
 /// How many secrets the nodes are asked about at the same time.
 const CONCURRENT_SECRETS: usize = 8;
@@ -69,7 +69,8 @@ async fn holders_of(manager: &Manager, by: &By, id: SecretId) -> Vec<Holder> {
     // After a backup, most secrets are on no node.
     let mut inquiry = None;
     if !questions.is_empty() {
-        inquiry = Some(Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await);
+        inquiry =
+            Some(HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await);
     }
     manager.view(by, |state| match (state.secrets().get(&id), &inquiry) {
         (None, _) => Vec::new(),

@@ -8,7 +8,7 @@ use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskStanding};
 use keyhole_wire::records::verdict_out;
 
-use crate::reads::{Inquiry, process_out};
+use crate::reads::{HolderReports, process_out};
 
 /// One service on one node, with one of its tasks and the secret in the task's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +22,7 @@ struct RowKey<'a> {
 struct Rows<'a> {
     scoped: ScopedState<'a>,
     secret: &'a Secret,
-    inquiry: &'a Inquiry,
+    inquiry: &'a HolderReports,
     reads: HashMap<SecretId, HashMap<(NodeId, TaskId), &'a v1::SecretReads>>,
 }
 
@@ -30,7 +30,7 @@ struct Rows<'a> {
 pub(super) fn task_rows<'a>(
     scoped: ScopedState<'a>,
     secret: &'a Secret,
-    inquiry: &'a Inquiry,
+    inquiry: &'a HolderReports,
     holders: &'a [Holder],
 ) -> (Vec<v1::TaskDelivery>, u32) {
     let mut holders_by_row: BTreeMap<RowKey<'_>, Vec<&Holder>> = BTreeMap::new();

@@ -13,7 +13,7 @@ use crate::api::operator::replies::ValueWarnings;
 use crate::api::operator::to_status;
 use crate::api::operator::values::{EmptyValue, SealingKey, is_stored_as, open_sent, seal_info};
 use crate::manager::{Manager, entropy};
-use crate::seal::{InputFor, InputOpener};
+use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
 /// What has to be written for an item.
@@ -93,7 +93,7 @@ fn open_values(manager: &Manager, by: &By, request: &Write) -> Reply<Vec<SecretB
         let sealed = field.value.as_ref();
         values.push(open_sent(
             &mut opener,
-            InputFor::Apply,
+            InputPurpose::Apply,
             &field.secret,
             sealed,
             EmptyValue::Refused,
