@@ -87,7 +87,7 @@ fn warn_about_environment(argv: &[OsString], console: &mut Console) {
     }
     if starts_unit(argv) {
         // An upgrade must not stop a service, so here a line without effect is only a warning.
-        for mistake in UnitFile::read().unwrap_or_default().mistakes(Cli::command) {
+        for mistake in UnitFile::read().unwrap_or_default().warnings(Cli::command) {
             console.warn(&mistake);
         }
     }
@@ -137,7 +137,7 @@ fn parse_quickly(argv: &[OsString]) -> Option<Cli> {
     }
     let mut args = argv[command_index(argv)?..].iter().map(|arg| arg.to_str());
     let command = Cli::only(args.next()??, args.next().flatten())?;
-    parse_with(LayeredCommand::of(command, argv).ok()?, argv).ok()
+    parse_with(LayeredCommand::load(command, argv).ok()?, argv).ok()
 }
 
 fn parse_with(mut layered: LayeredCommand, argv: &[OsString]) -> Result<Cli, ParseFailure> {
@@ -160,7 +160,7 @@ fn layered(argv: &[OsString]) -> Result<LayeredCommand, Failure> {
     if is_worker(argv) {
         return LayeredCommand::new(Cli::command(), &OptionsFile::default(), &[], argv);
     }
-    LayeredCommand::of(Cli::command(), argv)
+    LayeredCommand::load(Cli::command(), argv)
 }
 
 /// Whether this process is a node's worker, which serves the files to tasks.
@@ -216,14 +216,14 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
         Command::Run(run) => return run.run(&global, console),
         Command::Dev(dev) => return dev.run(&global, console),
         Command::DevPart(part) => return part.run(),
-        Command::Manager(manager) => match manager.daemon(Cli::command) {
+        Command::Manager(manager) => match manager.try_run_daemon(Cli::command) {
             Ok(outcome) => return outcome,
             Err(manager) => Command::Manager(manager),
         },
         Command::Completion(completion) => return completion.run(console),
         Command::Launcher(launcher) => return launcher.run(console),
         Command::Man(manual) => return manual.run(Cli::command(), console),
-        Command::Node(node) => match node.daemon() {
+        Command::Node(node) => match node.try_run_daemon() {
             Ok(outcome) => return outcome,
             Err(node) => Command::Node(node),
         },
@@ -233,7 +233,7 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
     // output, can block the main thread for a long time. Without the second thread, the manager
     // would get no answer to a keepalive, and would close the connection.
     // Brief commands block only before and after their requests, and save that thread's time.
-    let is_brief = matches!(&command, Command::Secret(secret) if secret.is_brief());
+    let is_brief = matches!(&command, Command::Secret(secret) if secret.is_one_shot());
     let mut builder =
         if is_brief { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     let runtime = builder
@@ -241,11 +241,11 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::new(format!("cannot start: {error}")))?;
-    runtime.block_on(ask(command, &global, console))
+    runtime.block_on(dispatch_async(command, &global, console))
 }
 
 /// Runs the commands that need an async runtime.
-async fn ask(
+async fn dispatch_async(
     command: Command,
     global: &GlobalOptions,
     console: &mut Console,
@@ -258,7 +258,7 @@ async fn ask(
         Command::Node(node) => node.run(global, console).await,
         Command::Cluster(cluster) => cluster.run(global, console, Cli::command).await,
         Command::Task(task) => task.run(global, console).await,
-        Command::Manager(manager) => manager.ask(global, console).await,
+        Command::Manager(manager) => manager.run(global, console).await,
         Command::Operator(operator) => operator.run(global, console).await,
         Command::Context(context) => context.run(global, console),
         Command::Audit(audit) => audit.run(global, console).await,

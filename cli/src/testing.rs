@@ -86,7 +86,7 @@ fn keyhole_with(fake: &FakeManager, args: &[&str]) -> CliOutput {
             .add_service(ControlServer::new(FakeNode))
             .serve_with_incoming(listener);
         let node = tokio::spawn(node);
-        let outcome = crate::ask(cli.command, &cli.global, &mut console).await;
+        let outcome = crate::dispatch_async(cli.command, &cli.global, &mut console).await;
         server.abort();
         node.abort();
         outcome

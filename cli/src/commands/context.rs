@@ -387,7 +387,8 @@ mod tests {
         let now = || 4_000_000_000_000_000_000;
         let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let outcome = runtime.block_on(crate::ask(cli.command, &cli.global, &mut console));
+        let outcome =
+            runtime.block_on(crate::dispatch_async(cli.command, &cli.global, &mut console));
         let text =
             |captured: &Captured| String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
         match outcome {

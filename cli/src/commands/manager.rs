@@ -127,7 +127,10 @@ pub(crate) struct ManagerRunArgs {
 
 impl ManagerCommand {
     /// Runs the manager until it stops if the command is `run`. Returns any other command as `Err`.
-    pub(crate) fn daemon(self, command_line: CommandLine) -> Result<Result<(), Failure>, Self> {
+    pub(crate) fn try_run_daemon(
+        self,
+        command_line: CommandLine,
+    ) -> Result<Result<(), Failure>, Self> {
         match self {
             Self::Run(options) => Ok(options.run(command_line)),
             other => Err(other),
@@ -135,7 +138,7 @@ impl ManagerCommand {
     }
 
     /// Runs the commands that send requests to the cluster.
-    pub(crate) async fn ask(
+    pub(crate) async fn run(
         self,
         global: &GlobalOptions,
         console: &mut Console,
@@ -170,7 +173,7 @@ impl ManagerRunArgs {
     pub(crate) fn unit_config(variables: &UnitEnvironment) -> Result<ManagerConfig, Failure> {
         let args = ["--existing", "--data-dir", UNIT_DATA_DIR];
         let file = variables.get("KEYHOLE_CONFIG").map(Path::new);
-        LayeredCommand::foresee::<Self>(&["manager", "run"], &args, file, Some(variables))?.config()
+        LayeredCommand::predict::<Self>(&["manager", "run"], &args, file, Some(variables))?.config()
     }
 
     pub(crate) fn config(self) -> Result<ManagerConfig, Failure> {

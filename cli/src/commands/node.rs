@@ -183,7 +183,7 @@ pub(crate) struct NodeStatusArgs {
 
 impl NodeCommand {
     /// Runs `run`, `worker` or `mounter` until it stops. Returns any other command as `Err`.
-    pub(crate) fn daemon(self) -> Result<Result<(), Failure>, Self> {
+    pub(crate) fn try_run_daemon(self) -> Result<Result<(), Failure>, Self> {
         match self {
             Self::Run(options) => Ok(options.logs.start().and_then(|()| start(*options))),
             Self::Worker(worker) => run_worker(worker),

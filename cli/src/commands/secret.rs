@@ -136,7 +136,7 @@ pub(crate) struct SecretCreateArgs {
 impl SecretCommand {
     /// Adds the subcommands to `secret`. For `create` and `rotate`, which must start fast, only the
     /// `typed` subcommand is built.
-    pub(crate) fn only(secret: clap::Command, typed: Option<&str>) -> clap::Command {
+    pub(crate) fn augment_for(secret: clap::Command, typed: Option<&str>) -> clap::Command {
         match typed {
             Some("create") => {
                 secret.subcommand(SecretCreateArgs::augment_args(clap::Command::new("create")))
@@ -149,10 +149,10 @@ impl SecretCommand {
 
     /// Whether the command reads all input before it connects, and prints only after its last
     /// request.
-    pub(crate) fn is_brief(&self) -> bool {
+    pub(crate) fn is_one_shot(&self) -> bool {
         match self {
             Self::Create(_) => true,
-            Self::Rotate(rotate) => rotate.is_brief(),
+            Self::Rotate(rotate) => rotate.is_one_shot(),
             _ => false,
         }
     }

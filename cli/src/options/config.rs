@@ -91,7 +91,7 @@ struct OptionDefault {
 impl LayeredCommand {
     /// Adds the defaults from the environment and the options file to `command`. `argv` is used only
     /// to find the options file and the explicit options.
-    pub(crate) fn of(command: Command, argv: &[OsString]) -> Result<Self, Failure> {
+    pub(crate) fn load(command: Command, argv: &[OsString]) -> Result<Self, Failure> {
         let options = match options_file(argv, std::env::var_os("KEYHOLE_CONFIG")) {
             Some(file) => OptionsFile::read(&file)?,
             None => OptionsFile::default(),
@@ -121,7 +121,7 @@ impl LayeredCommand {
 
     /// Predicts the options that the command at `path` will have when it is started with `args`.
     /// `unit` has the variables of its systemd unit; without it, those of this process apply.
-    pub(crate) fn foresee<A: Args + FromArgMatches>(
+    pub(crate) fn predict<A: Args + FromArgMatches>(
         path: &[&str],
         args: &[&str],
         file: Option<&Path>,

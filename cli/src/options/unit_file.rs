@@ -62,7 +62,7 @@ impl UnitFile {
     }
 
     /// A message for each line that does not do what its author intended.
-    pub(crate) fn mistakes(&self, command_line: CommandLine) -> Vec<String> {
+    pub(crate) fn warnings(&self, command_line: CommandLine) -> Vec<String> {
         if self.0.iter().any(|line| line.name.contains('\0')) {
             return vec![format!("{UNIT_FILE} is probably saved as UTF-16; save it as UTF-8")];
         }
@@ -191,7 +191,7 @@ mod tests {
     use crate::parse::args::Cli;
 
     fn mistakes(text: &str) -> Vec<String> {
-        UnitFile::parse(text).mistakes(Cli::command)
+        UnitFile::parse(text).warnings(Cli::command)
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl Cli {
     pub(crate) fn only(name: &str, next: Option<&str>) -> Option<clap::Command> {
         let command = clap::Command::new(name.to_owned());
         let command = match name {
-            "secret" => SecretCommand::only(command, next),
+            "secret" => SecretCommand::augment_for(command, next),
             "service" => ServiceCommand::augment_subcommands(command),
             "task" => task::TaskCommand::augment_subcommands(command),
             "run" => run::RunArgs::augment_args(command),

@@ -238,7 +238,7 @@ fn names(line: &PartialCommandLine, kind: NameKind) -> Option<Vec<(String, Strin
 
 /// The global options among the words typed so far.
 fn global(PartialCommandLine { typed, command }: &PartialCommandLine) -> Option<GlobalOptions> {
-    let command = LayeredCommand::of(command(), typed).ok()?.command.ignore_errors(true);
+    let command = LayeredCommand::load(command(), typed).ok()?.command.ignore_errors(true);
     let matches = command.try_get_matches_from(typed.iter()).ok()?;
     let mut global = GlobalOptions::from_arg_matches(&matches).ok()?;
     global.choose_manager(&matches).ok()?;

@@ -33,7 +33,7 @@ impl PackagedUnit {
     }
 
     fn compare_settings(&self, at_start: &ManagerConfig, file: &UnitFile, report: &mut UnitReport) {
-        let mut texts: Vec<String> = file.mistakes(self.command_line);
+        let mut texts: Vec<String> = file.warnings(self.command_line);
         match ManagerRunArgs::unit_config(&file.variables()) {
             Err(error) => texts.push(format!("would not start again: {error}")),
             Ok(next) => {

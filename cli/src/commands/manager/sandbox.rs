@@ -69,7 +69,7 @@ impl UnitSandbox {
         let before = fs::read_to_string(&file).unwrap_or_default();
         let configured = Self::for_unit(unit, before.contains(AS_ROOT)).and_then(|mut sandbox| {
             if let Some(options) = std::env::var_os("KEYHOLE_CONFIG") {
-                sandbox.read(Path::new(&options))?;
+                sandbox.check_readable(Path::new(&options))?;
             }
             configure(&mut sandbox).map(|()| sandbox.settings)
         });
@@ -152,7 +152,7 @@ impl UnitSandbox {
     }
 
     /// Checks that the user can read a file, if it exists.
-    pub(crate) fn read(&self, file: &Path) -> Result<(), Obstacle> {
+    pub(crate) fn check_readable(&self, file: &Path) -> Result<(), Obstacle> {
         self.check_access(file, OTHERS_READ)
     }
 
@@ -253,7 +253,7 @@ impl UnitSandbox {
     }
 
     /// Like [`Self::grant_dir`], for the folder of a file that the unit replaces by `FILE.next` or `FILE.new`.
-    pub(crate) fn take_folder_of(&mut self, configured: &Path) -> Result<(), Obstacle> {
+    pub(crate) fn grant_parent_dir(&mut self, configured: &Path) -> Result<(), Obstacle> {
         let file = follow_root_owned_links(configured);
         let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
         let Ok(metadata) = fs::metadata(folder) else { return Ok(()) };
@@ -277,7 +277,11 @@ impl UnitSandbox {
 
     /// Makes `path` a link to `target`, in a folder of the user. So the user can replace the file, but not its
     /// neighbours. A file that is at `path` moves there.
-    pub(crate) fn divert(&mut self, path: &Path, target: &Path) -> Result<(), Obstacle> {
+    pub(crate) fn replace_with_symlink(
+        &mut self,
+        path: &Path,
+        target: &Path,
+    ) -> Result<(), Obstacle> {
         let destination = path.parent().unwrap_or(path).join(target);
         let folder = destination.parent().unwrap_or(&destination);
         move_and_symlink(path, target, &destination).map_err(io_obstacle(path))?;

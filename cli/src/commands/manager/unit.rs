@@ -40,7 +40,7 @@ pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
         allow_unlock_program(sandbox, config)?;
         sandbox.grant_dir(&config.data_dir)?;
         sandbox.grant_dir(&config.data_dir.join("audit"))?;
-        sandbox.take_folder_of(&config.kek())?;
+        sandbox.grant_parent_dir(&config.kek())?;
         prepare_socket(sandbox, config)
     })
 }
@@ -48,7 +48,7 @@ pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
 fn allow_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     let Some(program) = &config.unlock_with else { return Ok(()) };
     if let Some(file) = program.file() {
-        sandbox.read(&file)?;
+        sandbox.check_readable(&file)?;
     }
     // The modes of the devices still protect them. ProtectClock= would allow only the clock.
     sandbox.set("PrivateDevices=no\nProtectClock=no");
@@ -100,7 +100,7 @@ fn prepare_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(
         let reason = format!("its socket is {}; use the default", config.socket.display());
         return Err(Obstacle::ChosenByRoot(reason));
     }
-    sandbox.divert(&config.socket, Path::new("manager/manager.sock"))?;
+    sandbox.replace_with_symlink(&config.socket, Path::new("manager/manager.sock"))?;
     // The socket inherits the group.
     let folder = config.socket.with_file_name("manager");
     chown(&folder, None, operator_group())

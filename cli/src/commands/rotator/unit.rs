@@ -16,7 +16,7 @@ const OWN_OPERATOR: &str = "/var/lib/keyhole/rotator/operator";
 /// Runs as root before each start of the unit.
 pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<(), Failure> {
     UnitSandbox::prepare("keyhole-rotator", |sandbox| {
-        sandbox.read(&files.file)?;
+        sandbox.check_readable(&files.file)?;
         for (source, settings) in config.sources() {
             if !SourcePaths::default().is_built_in(source) {
                 return Err(Obstacle::ChosenByRoot(format!(
@@ -31,15 +31,15 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
                 if let Some(path) = value.as_str().map(Path::new)
                     && path.is_absolute()
                 {
-                    sandbox.read(path)?;
+                    sandbox.check_readable(path)?;
                 }
             }
         }
         match &files.operator {
-            Some(file) if file != Path::new(OPERATOR_FILE) => sandbox.take_folder_of(file),
+            Some(file) if file != Path::new(OPERATOR_FILE) => sandbox.grant_parent_dir(file),
             // The user can remove the file behind the link.
             _ if Path::new(OPERATOR_FILE).symlink_metadata().is_ok() => {
-                sandbox.divert(Path::new(OPERATOR_FILE), Path::new(OWN_OPERATOR))
+                sandbox.replace_with_symlink(Path::new(OPERATOR_FILE), Path::new(OWN_OPERATOR))
             }
             _ => Err(Obstacle::ChosenByRoot(format!(
                 "it has no operator of its own in {OPERATOR_FILE}"

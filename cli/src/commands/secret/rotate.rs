@@ -39,7 +39,7 @@ pub(crate) struct SecretRotateArgs {
 
 impl SecretRotateArgs {
     /// Whether this is `NAME FILE`, and nothing follows the request.
-    pub(super) fn is_brief(&self) -> bool {
+    pub(super) fn is_one_shot(&self) -> bool {
         matches!(self.what.as_slice(), [name, _] if !name.contains('='))
             && !self.now
             && !self.canary.is_enabled()

@@ -32,7 +32,7 @@ impl UnitVariables {
     pub(super) fn read(command_line: CommandLine) -> Result<Self, Failure> {
         let file = UnitFile::read()
             .map_err(|error| Failure::new(format!("cannot read {UNIT_FILE}: {error}")))?;
-        match file.mistakes(command_line).as_slice() {
+        match file.warnings(command_line).as_slice() {
             [] => Ok(Self::from_file(&file)),
             mistakes => Err(Failure::new(mistakes.join("; "))),
         }
@@ -51,7 +51,7 @@ impl UnitVariables {
     pub(super) fn manager(&self, file: Option<&Path>) -> Result<ManagerConfig, Failure> {
         let config = match &self.existing {
             Some(variables) => ManagerRunArgs::unit_config(variables)?,
-            None => LayeredCommand::foresee::<ManagerRunArgs>(
+            None => LayeredCommand::predict::<ManagerRunArgs>(
                 &["manager", "run"],
                 &["--existing"],
                 file,
