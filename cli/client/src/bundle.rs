@@ -23,7 +23,7 @@ use zeroize::Zeroize;
 const FORMAT: u32 = 1;
 
 /// A role as the command line shows and accepts it.
-pub fn role_word(role: v1::OperatorRole) -> &'static str {
+pub fn role_name(role: v1::OperatorRole) -> &'static str {
     match role {
         v1::OperatorRole::Admin => "admin",
         v1::OperatorRole::Writer => "writer",
@@ -74,7 +74,7 @@ impl CredentialBundle {
         Self {
             format: FORMAT,
             description: String::new(),
-            role: role_word(operator.role()).to_owned(),
+            role: role_name(operator.role()).to_owned(),
             operator: operator.name,
             id: operator.id,
             secrets: operator.secrets,
@@ -89,13 +89,13 @@ impl CredentialBundle {
     }
 
     /// Whether both files trust the same root CAs.
-    pub fn is_of_ca_of(&self, other: &Self) -> bool {
+    pub fn has_same_ca(&self, other: &Self) -> bool {
         self.ca == other.ca
     }
 
     /// Copies what the operator set in the previous file: the description, and the managers'
     /// addresses if the operator gave them.
-    pub fn follow(&mut self, before: &Self) {
+    pub fn inherit_settings(&mut self, before: &Self) {
         self.description.clone_from(&before.description);
         if before.managers_given {
             self.managers.clone_from(&before.managers);
@@ -146,7 +146,7 @@ impl CredentialBundle {
         let failed =
             |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));
         let _ = fs::remove_file(&new);
-        let mut file = NewFile::create(&new)?;
+        let mut file = NewCredentialsFile::create(&new)?;
         file.write(self)?;
         // The running rotator must still be able to read a file that root replaces.
         if let Ok(old) = fs::symlink_metadata(path)
@@ -171,7 +171,7 @@ impl CredentialBundle {
     }
 
     /// TLS settings with this operator's certificate.
-    pub fn live(&self) -> Result<LiveTls, String> {
+    pub fn tls(&self) -> Result<LiveTls, String> {
         let roots = certificates("ca", &self.ca)?;
         LiveTls::new(Some(self.identity()?), roots).map_err(|error| error.to_string())
     }
@@ -189,13 +189,13 @@ fn certificates(field: &str, text: &str) -> Result<Vec<Vec<u8>>, String> {
 /// A new credentials file. The file is created before the cluster is asked for anything, so that a
 /// wrong path fails early. When this value is dropped, the file is deleted, unless `keep` was
 /// called.
-pub struct NewFile {
+pub struct NewCredentialsFile {
     path: PathBuf,
     file: File,
     kept: bool,
 }
 
-impl NewFile {
+impl NewCredentialsFile {
     /// Creates the file with mode 0600. Returns an error if there is already a file at `path`.
     pub fn create(path: &Path) -> Result<Self, Failure> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(
@@ -227,7 +227,7 @@ impl NewFile {
     }
 }
 
-impl Drop for NewFile {
+impl Drop for NewCredentialsFile {
     fn drop(&mut self) {
         if !self.kept {
             // Ignore an error, because `drop` cannot return it.
@@ -248,7 +248,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ann.toml");
         let original = bundle("ann", 4_000_000_000);
-        let mut file = NewFile::create(&path).unwrap();
+        let mut file = NewCredentialsFile::create(&path).unwrap();
         file.write(&original).unwrap();
         file.keep();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
@@ -256,10 +256,10 @@ mod tests {
         assert_eq!((&*read.operator, &*read.role), ("ann", "writer"));
         assert_eq!((&read.managers, &read.secrets), (&original.managers, &original.secrets));
         assert_eq!(read.identity().unwrap().subject().not_after, 4_000_000_000);
-        read.live().unwrap();
-        let taken = NewFile::create(&path).err().unwrap().to_string();
+        read.tls().unwrap();
+        let taken = NewCredentialsFile::create(&path).err().unwrap().to_string();
         assert!(taken.contains("not overwritten"), "{taken}");
-        drop(NewFile::create(&folder.path().join("dropped")).unwrap());
+        drop(NewCredentialsFile::create(&folder.path().join("dropped")).unwrap());
         assert!(!folder.path().join("dropped").exists());
     }
 
@@ -271,7 +271,7 @@ mod tests {
             before.managers_given = given;
             let mut renewed = bundle("ann", 4_000_000_000);
             let learned = renewed.managers.clone();
-            renewed.follow(&before);
+            renewed.inherit_settings(&before);
             assert_eq!(renewed.managers, if given { before.managers.clone() } else { learned });
             assert_eq!(renewed.managers_given, given, "the next renewal knows it too");
         }
@@ -307,7 +307,7 @@ mod tests {
         let read = |bytes: &[u8]| {
             fs::write(&path, bytes).unwrap();
             let read = CredentialBundle::read(&path).map_err(|failure| failure.to_string());
-            let used = read.and_then(|read| read.live().and(read.key()).map(drop));
+            let used = read.and_then(|read| read.tls().and(read.key()).map(drop));
             let error = used.err().unwrap_or_default();
             assert!(!error.contains(secret) && !error.contains(char::is_control), "{error:?}");
             error.is_empty()

@@ -134,11 +134,11 @@ async fn connect_and_probe(
 
 /// Connects to the node at a unix socket.
 pub async fn node(path: &Path) -> Result<ControlClient<Channel>, Failure> {
-    node_for(path, Duration::ZERO).await
+    node_waiting(path, Duration::ZERO).await
 }
 
 /// As [`node`], but extends the response timeout by `wait`.
-pub async fn node_for(path: &Path, wait: Duration) -> Result<ControlClient<Channel>, Failure> {
+pub async fn node_waiting(path: &Path, wait: Duration) -> Result<ControlClient<Channel>, Failure> {
     let response_timeout = RESPONSE_TIMEOUT.saturating_add(wait);
     let channel = unix(path, response_timeout).await.map_err(|error| {
         let advice = match error.kind() {

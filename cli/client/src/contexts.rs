@@ -16,7 +16,7 @@ use keyhole_terminal::text::time;
 use keyhole_wire::tls::{ConnectError, Exporter};
 use tonic::transport::Channel;
 
-use crate::bundle::{CredentialBundle, NewFile};
+use crate::bundle::{CredentialBundle, NewCredentialsFile};
 use crate::connection::{self, UnusableManager};
 use crate::options::global::GlobalOptions;
 use crate::options::host::has_manager;
@@ -40,7 +40,7 @@ pub struct ContextStore {
 
 impl ContextStore {
     /// Finds the folder of contexts: `--context-dir`, or `.keyhole/contexts` in the home folder.
-    pub fn of(global: &GlobalOptions) -> Result<Self, Failure> {
+    pub fn open(global: &GlobalOptions) -> Result<Self, Failure> {
         let requested = match &global.host {
             Some(_) => Some(DEFAULT.to_owned()),
             None => global.context.clone(),
@@ -57,7 +57,7 @@ impl ContextStore {
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
     /// or if `--host` is given.
-    pub fn chosen(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
+    pub fn selected_context(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
         if global.host.is_some() {
             return Ok(None);
         }
@@ -67,13 +67,13 @@ impl ContextStore {
         if !has_home && !is_named && has_manager() {
             return Ok(None);
         }
-        let contexts = match Self::of(global) {
+        let contexts = match Self::open(global) {
             Ok(contexts) => contexts,
             // Without a home directory, `context use` cannot have set a context.
             Err(_) if global.context.is_none() => return Ok(None),
             Err(failure) => return Err(failure),
         };
-        let name = match contexts.meant() {
+        let name = match contexts.selected_name() {
             // A service's user may not be able to read its home directory.
             Err(_) if !has_home && !is_named => return Ok(None),
             name => name?,
@@ -85,7 +85,7 @@ impl ContextStore {
     }
 
     /// The name of the context that this command uses.
-    pub fn meant(&self) -> Result<String, Failure> {
+    pub fn selected_name(&self) -> Result<String, Failure> {
         match &self.requested {
             Some(name) => Ok(name.clone()),
             None => self.current(),
@@ -102,7 +102,7 @@ impl ContextStore {
     }
 
     /// Makes a context the current one.
-    pub fn choose(&self, name: &str) -> Result<(), Failure> {
+    pub fn set_current(&self, name: &str) -> Result<(), Failure> {
         let file = self.folder.join(CURRENT_FILE);
         if name == DEFAULT {
             return match fs::remove_file(file) {
@@ -202,7 +202,7 @@ impl ContextStore {
 }
 
 fn write_new_bundle(path: &Path, bundle: &CredentialBundle) -> Result<(), Failure> {
-    let mut file = NewFile::create(path)?;
+    let mut file = NewCredentialsFile::create(path)?;
     file.write(bundle)?;
     file.keep();
     Ok(())
@@ -237,7 +237,7 @@ pub struct Context {
 impl Context {
     /// Connects to the context's managers, and uses the first one that accepts requests.
     pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
-        let live = self.bundle.live().map_err(|reason| self.unusable(&reason))?;
+        let live = self.bundle.tls().map_err(|reason| self.unusable(&reason))?;
         let expires_at = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
         let now = time::now();
         if expires_at < now {

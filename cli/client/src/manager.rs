@@ -34,7 +34,7 @@ pub struct ManagerClient {
 impl ManagerClient {
     /// Connects to the manager of the current context or of `--host`.
     pub async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
-        let client = Self::connect_for(global, Duration::ZERO).await?;
+        let client = Self::connect_waiting(global, Duration::ZERO).await?;
         Ok(Self { options: Some(Arc::new(global.clone())), ..client })
     }
 
@@ -48,8 +48,8 @@ impl ManagerClient {
     }
 
     /// As [`Self::connect`], but extends the response timeout by `wait`.
-    pub async fn connect_for(global: &GlobalOptions, wait: Duration) -> Result<Self, Failure> {
-        if let Some(context) = ContextStore::chosen(global)? {
+    pub async fn connect_waiting(global: &GlobalOptions, wait: Duration) -> Result<Self, Failure> {
+        if let Some(context) = ContextStore::selected_context(global)? {
             return Self::connect_to_context(&context).await;
         }
         let (channel, exporter) = match &global.host {
@@ -88,7 +88,7 @@ impl ManagerClient {
 
     /// Refuses `feature` below a cluster level. An older manager would silently drop it from the request.
     pub async fn require_level(&mut self, level: u32, feature: &str) -> Result<(), Failure> {
-        if self.receiver().await?.level >= level {
+        if self.seal_recipient().await?.level >= level {
             return Ok(());
         }
         Err(Failure::new(format!(
@@ -98,14 +98,14 @@ impl ManagerClient {
     }
 
     /// Gets the public key with which values are sealed (encrypted) for this manager.
-    pub async fn receiver(&mut self) -> Result<SealRecipient, Failure> {
+    pub async fn seal_recipient(&mut self) -> Result<SealRecipient, Failure> {
         let key = self.api.get_seal_key(v1::GetSealKeyRequest {}).await?;
         SealRecipient::new(key.get_ref(), self.exporter.as_ref())
     }
 }
 
 /// A request about one object.
-pub fn object(text: &str) -> v1::ObjectRequest {
+pub fn object_request(text: &str) -> v1::ObjectRequest {
     v1::ObjectRequest { object: text.to_owned() }
 }
 
@@ -121,13 +121,13 @@ pub fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
 }
 
 /// Renews a context's certificate without saving it. Also returns its expiry time.
-pub async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure> {
+pub async fn renew_certificate(context: &Context) -> Result<(Context, u64), Failure> {
     let mut manager = ManagerClient::connect_to_context(context).await?;
     let key = context.bundle.key().map_err(|reason| context.unusable(&reason))?;
     let request = v1::RenewOperatorRequest { csr: csr_of(&key).map_err(Failure::new)?.into() };
     let renewed = manager.api.renew_operator(request).await?.into_inner();
     let mut bundle = CredentialBundle::new(&renewed, &key);
-    bundle.follow(&context.bundle);
+    bundle.inherit_settings(&context.bundle);
     let context = Context { name: context.name.clone(), folder: context.folder.clone(), bundle };
     Ok((context, renewed.operator.unwrap_or_default().expires_at))
 }

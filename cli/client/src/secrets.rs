@@ -26,7 +26,7 @@ pub enum SecretChange {
     /// The secret keeps another value, because the one from the request's origin has not changed.
     Kept,
     /// The secret had this value and these labels already.
-    Nothing,
+    Unchanged,
 }
 
 /// A secret that has the wanted value and labels now.
@@ -46,7 +46,7 @@ impl From<v1::secrets_applied::Item> for AppliedSecret {
             (_, true, _) => SecretChange::Rotated,
             _ if item.kept => SecretChange::Kept,
             (.., true) => SecretChange::Labelled,
-            _ => SecretChange::Nothing,
+            _ => SecretChange::Unchanged,
         };
         Self { secret: item.secret.unwrap_or_default(), change, inputs: item.inputs }
     }
@@ -59,7 +59,7 @@ impl AppliedSecret {
             SecretChange::Created => "would be created",
             SecretChange::Rotated => "would be rotated",
             SecretChange::Labelled => "would get new labels",
-            SecretChange::Kept | SecretChange::Nothing => "unchanged",
+            SecretChange::Kept | SecretChange::Unchanged => "unchanged",
         };
         let mut lines = format!("{name}: {change}\n");
         for result in &self.secret.results {
@@ -77,7 +77,7 @@ impl fmt::Display for AppliedSecret {
             SecretChange::Rotated => "rotated",
             SecretChange::Labelled => "new labels",
             SecretChange::Kept => "not taken from its unchanged file",
-            SecretChange::Nothing => "unchanged",
+            SecretChange::Unchanged => "unchanged",
         };
         let from = match (self.change, self.inputs.as_slice()) {
             (SecretChange::Created | SecretChange::Rotated, [only]) => format!(" from {only}"),
@@ -121,8 +121,8 @@ pub async fn apply<V: Borrow<SecretBytes>>(
     if request.template {
         manager.require_level(2, "a template").await?;
     }
-    let items = seal(&manager.receiver().await?, SealPurpose::Apply, items)?;
-    let refused = refused(&items);
+    let items = seal(&manager.seal_recipient().await?, SealPurpose::Apply, items)?;
+    let refused = refusal_for(&items);
     let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;
     Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(AppliedSecret::from).collect())
 }
@@ -159,14 +159,16 @@ pub fn seal<V: Borrow<SecretBytes>>(
 }
 
 /// The fields of an item of a store, for [`seal`].
-pub fn values_of(item: &NamedItem) -> impl Iterator<Item = Result<(String, SecretBytes), Failure>> {
+pub fn item_values(
+    item: &NamedItem,
+) -> impl Iterator<Item = Result<(String, SecretBytes), Failure>> {
     item.secrets.iter().map(|(name, value)| {
         Ok((name.to_string(), SecretBytes::joined(&[value.as_slice()]).map_err(Failure::new)?))
     })
 }
 
 /// Turns a refusal of these items into a failure. If there is only one item, it has the item's name.
-pub fn refused(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
+pub fn refusal_for(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
     let only = match items {
         [item] => Some(item.secret.clone()),
         _ => None,
@@ -190,7 +192,7 @@ pub async fn remove(manager: &mut ManagerClient, secret: &str) -> Result<v1::Rem
 }
 
 /// Says which services can no longer be rolled back after [`remove`]. `None` if all can.
-pub fn lost_rollbacks(removed: &v1::Removed) -> Option<String> {
+pub fn lost_rollback_warning(removed: &v1::Removed) -> Option<String> {
     let services = match removed.services.as_slice() {
         [] => return None,
         [service] => format!("service {service}"),

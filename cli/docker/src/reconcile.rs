@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::seal::SealPurpose;
-use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollbacks, remove};
+use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
 use keyhole_domain::{MAX_REQUEST_BYTES, TakenVersions};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
@@ -51,7 +51,7 @@ impl<'a> Reconciler<'a> {
     pub(crate) async fn connect(session: &'a DockerSession) -> Result<Self, Failure> {
         let mut manager = session.manager().await?;
         let mut facts = ClusterFacts::default();
-        match manager.receiver().await {
+        match manager.seal_recipient().await {
             Ok(receiver) => {
                 facts.level = receiver.level;
                 facts.knows_origins = receiver.knows_origins;
@@ -121,7 +121,7 @@ impl<'a> Reconciler<'a> {
                 file.secret == name && matches!(file.field.as_deref(), None | Some("host" | "url"))
             });
             if delivers_address
-                && let Ok(status) = self.manager.api.secret_status(object(&name)).await
+                && let Ok(status) = self.manager.api.secret_status(object_request(&name)).await
                 && status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback)
             {
                 self.session.warn(&format!(
@@ -159,7 +159,7 @@ impl<'a> Reconciler<'a> {
             self.release_secret(secret).await?;
             removed = remove(&mut self.manager, secret).await;
         }
-        if let Some(warning) = lost_rollbacks(&removed?) {
+        if let Some(warning) = lost_rollback_warning(&removed?) {
             self.session.warn(&warning);
         }
         Ok(())
@@ -167,7 +167,7 @@ impl<'a> Reconciler<'a> {
 
     /// Removes the references to a secret from its stack's templates and from retired services.
     async fn release_secret(&mut self, secret: &str) -> Result<(), Failure> {
-        let secret = self.manager.api.inspect_secret(object(secret)).await?.into_inner();
+        let secret = self.manager.api.inspect_secret(object_request(secret)).await?.into_inner();
         let owner = plan::describe_owner(&secret.labels);
         // Docker's client removes the secrets of a stack in the order of their names, so an input may come first.
         for name in &secret.templates {
@@ -191,13 +191,13 @@ impl<'a> Reconciler<'a> {
 
     /// The service with exactly this name. The manager would also match an id prefix.
     pub(crate) async fn service(&mut self, name: &str) -> Result<Option<v1::ServiceInfo>, Failure> {
-        let found = if_found(self.manager.api.inspect_service(object(name)).await);
+        let found = if_found(self.manager.api.inspect_service(object_request(name)).await);
         Ok(found.map_err(about(name))?.filter(|service| service.name == name))
     }
 
     /// The secret with exactly this name or id.
     pub(crate) async fn secret(&mut self, name: &str) -> Result<Option<v1::SecretInfo>, Failure> {
-        let found = if_found(self.manager.api.inspect_secret(object(name)).await);
+        let found = if_found(self.manager.api.inspect_secret(object_request(name)).await);
         Ok(found.map_err(about(name))?.filter(|secret| secret.name == name || secret.id == name))
     }
 
@@ -298,7 +298,7 @@ impl<'a> Reconciler<'a> {
             PlanStep::CreateService(request) => drop(api.create_service(request).await?),
             PlanStep::UpdateService(request) => drop(api.update_service(request).await?),
             PlanStep::RemoveService { id } => {
-                drop(if_found(api.remove_service(object(&id)).await)?)
+                drop(if_found(api.remove_service(object_request(&id)).await)?)
             }
         }
         Ok(())
@@ -328,7 +328,8 @@ impl<'a> Reconciler<'a> {
                 TakenVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
             labels.insert(TakenVersions::LABEL.to_owned(), taken.to_string());
         }
-        let value = Some(self.manager.receiver().await?.seal(SealPurpose::Create, name, value)?);
+        let value =
+            Some(self.manager.seal_recipient().await?.seal(SealPurpose::Create, name, value)?);
         let request = v1::CreateSecretRequest {
             name: name.to_owned(),
             labels,
@@ -387,7 +388,7 @@ impl<'a> Reconciler<'a> {
             self.session.warn(warning);
         }
         match applied.change {
-            secrets::SecretChange::Nothing => {}
+            secrets::SecretChange::Unchanged => {}
             secrets::SecretChange::Kept => self.session.warn(&format!(
                 "secret {name} keeps version {version}, which has another value than its file; the file counts again \
                  when it changes"

@@ -8,7 +8,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::options::labels;
 use keyhole_client::secrets::apply;
 use keyhole_domain::{SHORT_ID_LEN, SecretName, check_value_len};
@@ -64,7 +64,7 @@ async fn find(
 ) -> Result<v1::SecretInfo, Failure> {
     let allows_prefix = accepts_short_ids || name_or_id.len() >= SHORT_ID_LEN;
     let not_found = || Status::not_found(format!("secret {name_or_id} not found"));
-    let found = match manager.api.inspect_secret(object(name_or_id)).await {
+    let found = match manager.api.inspect_secret(object_request(name_or_id)).await {
         Ok(found) if allows_prefix || found.get_ref().name == name_or_id => Ok(found.into_inner()),
         Ok(_) => Err(not_found()),
         Err(ambiguous) if !allows_prefix && ambiguous.code() == tonic::Code::InvalidArgument => {
@@ -231,7 +231,7 @@ fn parse_labels(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
         .flatten()
         .map(|(key, value)| (key.clone(), text(value).to_owned()))
         .collect();
-    labels::valid(labels)
+    labels::validate(labels)
 }
 
 /// Takes the value out of a spec. The program's allocator wipes the intermediate buffers.

@@ -273,7 +273,7 @@ impl ClusterCaArgs {
             return console.line(pem::encode_config(&certificate, line_ending).trim_end());
         }
         let imported = match imported {
-            Some(ca) => Some(ca.sealed_for(&manager.receiver().await?)?),
+            Some(ca) => Some(ca.sealed_for(&manager.seal_recipient().await?)?),
             None => None,
         };
         let request = v1::RotateCaRequest { brought: imported };
@@ -281,7 +281,7 @@ impl ClusterCaArgs {
         let number = cluster.ca_number;
         // Renew this operator's certificate too. Otherwise the cluster would have to trust the
         // previous CA until the old certificate expires.
-        if let Some(context) = ContextStore::chosen(global)? {
+        if let Some(context) = ContextStore::selected_context(global)? {
             let name = context.name.clone();
             operator::renew_context(global, context).await.map_err(|failure| {
                 Failure::new(format!(

@@ -135,13 +135,13 @@ pub(crate) struct ContextRmArgs {
 
 impl ContextCommand {
     pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        let contexts = ContextStore::of(global)?;
+        let contexts = ContextStore::open(global)?;
         match self {
             Self::Create(create) => create.run(&contexts, console),
             Self::Ls(options) => list(&contexts, &options, console),
-            Self::Show => console.line(&contexts.meant()?),
+            Self::Show => console.line(&contexts.selected_name()?),
             Self::Use(chosen) => {
-                contexts.choose(&chosen.name)?;
+                contexts.set_current(&chosen.name)?;
                 let option = match (&global.host, &global.context) {
                     (Some(_), _) => Some("--host or KEYHOLE_HOST"),
                     (None, Some(_)) => Some("--context or KEYHOLE_CONTEXT"),
@@ -167,7 +167,7 @@ impl ContextCreateArgs {
             bundle.managers_given = true;
         }
         bundle.description = self.description;
-        bundle.live().map_err(|reason| {
+        bundle.tls().map_err(|reason| {
             Failure::new(format!("cannot use {}: {reason}", self.from.display()))
         })?;
         contexts.create(&self.name, &bundle)?;
@@ -191,7 +191,7 @@ fn list(
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
-    let current = contexts.meant()?;
+    let current = contexts.selected_name()?;
     let default =
         ContextRow { name: DEFAULT.to_owned(), current: current == DEFAULT, bundle: None };
     let stored = contexts.names()?.into_iter().map(|name| ContextRow {
@@ -253,8 +253,9 @@ fn certificate_expiry(bundle: &CredentialBundle) -> u64 {
 impl ContextInspectArgs {
     fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
         let inspection = InspectFormat::new(&self.options)?;
-        let names = if self.contexts.is_empty() { vec![contexts.meant()?] } else { self.contexts };
-        let current = contexts.meant()?;
+        let names =
+            if self.contexts.is_empty() { vec![contexts.selected_name()?] } else { self.contexts };
+        let current = contexts.selected_name()?;
         let mut found = Vec::new();
         for name in names {
             let bundle = match name.as_str() {
@@ -315,7 +316,7 @@ fn pretty(InspectedContext { name, bundle, .. }: &InspectedContext, now: u64) ->
 impl ContextRmArgs {
     fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
         let current = contexts.current()?;
-        let effective = contexts.meant()?;
+        let effective = contexts.selected_name()?;
         let mut outcome = Ok(());
         for name in &self.contexts {
             let removed = if [&current, &effective].contains(&name) && !self.force {
@@ -326,7 +327,9 @@ impl ContextRmArgs {
                 contexts.remove(name)
             };
             match removed {
-                Ok(()) if *name == current => contexts.choose(DEFAULT).and(console.line(name))?,
+                Ok(()) if *name == current => {
+                    contexts.set_current(DEFAULT).and(console.line(name))?
+                }
                 Ok(()) => console.line(name)?,
                 Err(failure) => {
                     console.report(&failure.about(name), 1);
@@ -346,7 +349,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use clap::{CommandFactory, FromArgMatches};
-    use keyhole_client::bundle::NewFile;
+    use keyhole_client::bundle::NewCredentialsFile;
     use tempfile::TempDir;
 
     use super::*;
@@ -370,7 +373,7 @@ mod tests {
     /// certificate expires one day after the time on the clock of these tests.
     fn home() -> TempDir {
         let home = tempfile::tempdir().unwrap();
-        let mut file = NewFile::create(&home.path().join("ann.toml")).unwrap();
+        let mut file = NewCredentialsFile::create(&home.path().join("ann.toml")).unwrap();
         file.write(&keyhole_client::testing::bundle("ann", 4_000_086_400)).unwrap();
         file.keep();
         home
@@ -470,14 +473,14 @@ mod tests {
         let dir = home.path().join("contexts").display().to_string();
         let argv = ["keyhole", "--context-dir", &dir, "--context", "default", "secret", "ls"];
         let cli = Cli::from_arg_matches(&Cli::command().get_matches_from(argv)).unwrap();
-        assert!(ContextStore::chosen(&cli.global).unwrap().is_none());
+        assert!(ContextStore::selected_context(&cli.global).unwrap().is_none());
     }
 
     #[test]
     fn an_expired_certificate_is_reported_with_the_remedy() {
         let home = home();
         let path = home.path().join("old.toml");
-        let mut file = NewFile::create(&path).unwrap();
+        let mut file = NewCredentialsFile::create(&path).unwrap();
         file.write(&keyhole_client::testing::bundle("ann", 1_000_000_000)).unwrap();
         file.keep();
         let path = path.display().to_string();

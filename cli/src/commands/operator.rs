@@ -8,9 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use keyhole_client::bundle::{CredentialBundle, NewFile, role_word};
+use keyhole_client::bundle::{CredentialBundle, NewCredentialsFile, role_name};
 use keyhole_client::contexts::{Context, ContextStore};
-use keyhole_client::manager::{ManagerClient, about, object, removed_name, renewed_bundle};
+use keyhole_client::manager::{
+    ManagerClient, about, object_request, removed_name, renew_certificate,
+};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
@@ -186,7 +188,7 @@ impl OperatorCreateArgs {
                 "--out - would show the operator's key at a terminal: send the output to a file",
             ));
         }
-        let file = if is_piped { None } else { Some(NewFile::create(&out)?) };
+        let file = if is_piped { None } else { Some(NewCredentialsFile::create(&out)?) };
         let (key, csr) = key_and_csr().map_err(Failure::new)?;
         request.csr = csr.into();
         let created =
@@ -211,7 +213,7 @@ impl OperatorCreateArgs {
 
 async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
     value::protect_process()?;
-    let context = ContextStore::chosen(global)?.ok_or_else(|| {
+    let context = ContextStore::selected_context(global)?.ok_or_else(|| {
         Failure::usage("only a context has a certificate to renew; name one with --context")
     })?;
     let (context, expires_at) = renew_context(global, context).await?;
@@ -230,7 +232,7 @@ pub(super) async fn renew_context(
     context: Context,
 ) -> Result<(Context, u64), Failure> {
     let (updated, expires_at) = renew_once(global, &context).await?;
-    if updated.bundle.is_of_ca_of(&context.bundle) {
+    if updated.bundle.has_same_ca(&context.bundle) {
         Ok((updated, expires_at))
     } else {
         renew_once(global, &updated).await
@@ -238,8 +240,8 @@ pub(super) async fn renew_context(
 }
 
 async fn renew_once(global: &GlobalOptions, context: &Context) -> Result<(Context, u64), Failure> {
-    let (context, expires_at) = renewed_bundle(context).await?;
-    ContextStore::of(global)?.replace(&context)?;
+    let (context, expires_at) = renew_certificate(context).await?;
+    ContextStore::open(global)?.replace(&context)?;
     Ok((context, expires_at))
 }
 
@@ -265,7 +267,7 @@ async fn list(
             id: &operator.id,
             name: &operator.name,
             labels: None,
-            others: &[("role", role_word(operator.role()))],
+            others: &[("role", role_name(operator.role()))],
         };
         Filter::admit(&options.filters, &subject)
     });
@@ -279,7 +281,7 @@ fn row(operator: &v1::OperatorInfo, now: u64) -> Datum {
     Datum::Record(vec![
         ("ID", cell(&operator.id)),
         ("Name", cell(&operator.name)),
-        ("Role", role_word(operator.role()).into()),
+        ("Role", role_name(operator.role()).into()),
         ("Secrets", cell(&patterns(&operator.secrets))),
         ("Services", cell(&patterns(&operator.services))),
         (
@@ -299,7 +301,7 @@ impl OperatorInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.inspect_operator(object(name)).await?.into_inner())
+            Ok(manager.api.inspect_operator(object_request(name)).await?.into_inner())
         };
         let (found, outcome) = for_each(console, &self.operators, fetch).await;
         let now = console.now();
@@ -313,7 +315,7 @@ fn datum(operator: &v1::OperatorInfo) -> Datum {
     Datum::Record(vec![
         ("ID", (&operator.id).into()),
         ("Name", (&operator.name).into()),
-        ("Role", role_word(operator.role()).into()),
+        ("Role", role_name(operator.role()).into()),
         ("Secrets", list(&operator.secrets)),
         ("Services", list(&operator.services)),
         ("CreatedAt", Datum::time(operator.created_at)),
@@ -329,7 +331,7 @@ fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
     pretty_lines(&[
         ("ID", operator.id.clone()),
         ("Name", operator.name.clone()),
-        ("Role", role_word(operator.role()).to_owned()),
+        ("Role", role_name(operator.role()).to_owned()),
         ("Secrets", patterns(&operator.secrets)),
         ("Services", patterns(&operator.services)),
         ("Created at", time::rfc3339(operator.created_at)),
@@ -345,7 +347,7 @@ impl OperatorRmArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
-            let removed = manager.api.remove_operator(object(name)).await?.into_inner();
+            let removed = manager.api.remove_operator(object_request(name)).await?.into_inner();
             console.note(&format!(
                 "This lists the values that they may know: keyhole audit exposed --operator {}",
                 removed.id

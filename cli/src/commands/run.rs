@@ -102,7 +102,7 @@ impl RunArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(ControlClient<Channel>, v1::NodeTask), Failure> {
-        let mut node = connection::node_for(&global.node_socket, self.wait).await?;
+        let mut node = connection::node_waiting(&global.node_socket, self.wait).await?;
         let request =
             v1::RunTaskRequest { service: self.service.clone(), wait_millis: millis(self.wait) };
         let task = console

@@ -190,7 +190,7 @@ impl SecretCreateArgs {
         }
         let name: SecretName =
             self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
-        let labels = labels::checked(&self.label)?;
+        let labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
         let file = match self.file {
             Some(file) => file,
@@ -203,7 +203,7 @@ impl SecretCreateArgs {
         };
         let value = self.value.read(console, name.as_str(), &file)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let receiver = manager.receiver().await?;
+        let receiver = manager.seal_recipient().await?;
         let request = v1::CreateSecretRequest {
             value: Some(receiver.seal(SealPurpose::Create, name.as_str(), &value)?),
             name: self.name,

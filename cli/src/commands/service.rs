@@ -7,7 +7,7 @@ mod file;
 mod show;
 
 use clap::{Args, Subcommand};
-use keyhole_client::manager::{ManagerClient, object, removed_name};
+use keyhole_client::manager::{ManagerClient, object_request, removed_name};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::{Constraint, GrantSpec};
 use keyhole_proto::v1;
@@ -118,7 +118,7 @@ impl ServicePsArgs {
         let table = TaskTable::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.service_tasks(object(name)).await?.into_inner().tasks)
+            Ok(manager.api.service_tasks(object_request(name)).await?.into_inner().tasks)
         };
         let (found, outcome) = for_each(console, &self.services, fetch).await;
         if outcome.is_ok() || !found.is_empty() {
@@ -135,7 +135,7 @@ impl ServiceRmArgs {
         }
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
-            let removed = manager.api.remove_service(object(name)).await?.into_inner();
+            let removed = manager.api.remove_service(object_request(name)).await?.into_inner();
             removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed_name(removed, name))
         };
@@ -151,7 +151,7 @@ impl ServiceRmArgs {
         let mut services: Vec<v1::ServiceInfo> = Vec::new();
         for name in &self.services {
             // The removal itself reports a service that does not exist.
-            if let Ok(found) = manager.api.inspect_service(object(name)).await {
+            if let Ok(found) = manager.api.inspect_service(object_request(name)).await {
                 services.push(found.into_inner());
             }
         }

@@ -115,7 +115,7 @@ impl TaskAddArgs {
             allow_delegated: self.allow_delegated,
             wait_millis: millis(self.wait),
         };
-        let mut node = connection::node_for(&global.node_socket, self.wait).await?;
+        let mut node = connection::node_waiting(&global.node_socket, self.wait).await?;
         let response = node.add_task(request);
         let task = console.while_waiting("the task's files", response).await?.into_inner();
         if task.state != "Running" {

@@ -255,7 +255,7 @@ async fn fetch_names(
         return Ok(tasks.into_iter().map(|task| (task.id, task.service)).collect());
     }
     if kind == NameKind::Context {
-        let names = ContextStore::of(global)?.names()?;
+        let names = ContextStore::open(global)?.names()?;
         return Ok(names.into_iter().map(|name| (name, "context".to_owned())).collect());
     }
     let mut api = ManagerClient::connect(global).await?.api;

@@ -22,12 +22,12 @@ impl FromStr for Label {
 }
 
 /// Checks labels by the same rules as the manager. If a key is given twice, the last value counts.
-pub fn checked(labels: &[Label]) -> Result<BTreeMap<String, String>, Failure> {
-    valid(labels.iter().map(|l| (l.key.clone(), l.value.clone())).collect())
+pub fn to_map(labels: &[Label]) -> Result<BTreeMap<String, String>, Failure> {
+    validate(labels.iter().map(|l| (l.key.clone(), l.value.clone())).collect())
 }
 
 /// Returns the labels if the manager accepts them.
-pub fn valid(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
+pub fn validate(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
     Labels::new(labels.clone()).map_err(Failure::new)?;
     Ok(labels)
 }
@@ -50,7 +50,7 @@ mod tests {
 
     fn check(texts: &[&str]) -> Result<BTreeMap<String, String>, String> {
         let labels: Vec<Label> = texts.iter().map(|t| t.parse().unwrap()).collect();
-        checked(&labels).map_err(|failure| failure.to_string())
+        to_map(&labels).map_err(|failure| failure.to_string())
     }
 
     #[test]

@@ -13,9 +13,9 @@ use keyhole_wire::tls::certificate::key_and_csr;
 use tokio::process::Command;
 use tonic::Code;
 
-use crate::bundle::{CredentialBundle, NewFile};
+use crate::bundle::{CredentialBundle, NewCredentialsFile};
 use crate::connection;
-use crate::manager::{ManagerClient, about, object};
+use crate::manager::{ManagerClient, about, object_request};
 use crate::options::global::GlobalOptions;
 use crate::secrets::{apply, remove};
 
@@ -48,7 +48,8 @@ impl Registration {
         login.parse::<SecretName>().map_err(Failure::usage)?;
         let mut node = connection::node(&global.node_socket).await?;
         let node = node.node_status(v1::NodeStatusRequest {}).await?.into_inner();
-        let hostname = manager.api.inspect_node(object(&node.id)).await?.into_inner().hostname;
+        let hostname =
+            manager.api.inspect_node(object_request(&node.id)).await?.into_inner().hostname;
         Ok(Self {
             secret: secret.clone(),
             node_socket: global.node_socket.clone(),
@@ -72,7 +73,7 @@ impl Registration {
         manager: &mut ManagerClient,
         setup: &mut Setup,
     ) -> Result<SecretBytes, Failure> {
-        match manager.api.inspect_secret(object(&self.login)).await {
+        match manager.api.inspect_secret(object_request(&self.login)).await {
             Ok(_) => grant(manager, &self.login, &self.hostname).await?,
             Err(status) if status.code() == Code::NotFound => {
                 return setup.login().map_err(Failure::new);
@@ -174,10 +175,10 @@ async fn extend_operator(
     if !secrets.contains(&secret) {
         secrets.push(secret);
     }
-    let file = if old.is_none() { Some(NewFile::create(path)?) } else { None };
+    let file = if old.is_none() { Some(NewCredentialsFile::create(path)?) } else { None };
     let (key, csr) = key_and_csr().map_err(Failure::new)?;
     if let Some(known) = known {
-        manager.api.remove_operator(object(&known.id)).await?;
+        manager.api.remove_operator(object_request(&known.id)).await?;
     }
     let request = v1::CreateOperatorRequest {
         name: name.clone(),
@@ -192,7 +193,7 @@ async fn extend_operator(
     let issued = manager.api.create_operator(request).await.map_err(about(&name))?;
     let mut bundle = CredentialBundle::new(issued.get_ref(), &key);
     if let Some(old) = &old {
-        bundle.follow(old);
+        bundle.inherit_settings(old);
     }
     match file {
         Some(mut file) => file.write(&bundle).map(|()| file.keep()),
@@ -205,7 +206,7 @@ async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Resu
     // Only the rotator's task sees the file, and its user has another id on each machine.
     let grants =
         vec![v1::GrantInput { source: admin.to_owned(), mode: 0o444, ..Default::default() }];
-    match manager.api.inspect_service(object(SERVICE)).await {
+    match manager.api.inspect_service(object_request(SERVICE)).await {
         Ok(service) => {
             let spec = service.into_inner().spec.unwrap_or_default();
             if spec.grants.iter().any(|grant| grant.secret_name == admin) {

@@ -280,7 +280,7 @@ impl QueryOptions {
             ));
         }
         let kind = query.kind();
-        let mut manager = ManagerClient::connect_for(global, SCAN_TIMEOUT).await?;
+        let mut manager = ManagerClient::connect_waiting(global, SCAN_TIMEOUT).await?;
         let answer = manager.api.ask_audit(query).await?.into_inner();
         let rows: Vec<_> = answer.rows.iter().map(|entry| row(kind, entry, now)).collect();
         // The exit code must report a gap even if `head` has closed the pipe.

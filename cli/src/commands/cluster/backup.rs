@@ -112,7 +112,7 @@ impl ClusterBackupArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let passphrase = match passphrase {
             Some(passphrase) => {
-                let receiver = manager.receiver().await?;
+                let receiver = manager.seal_recipient().await?;
                 Some(receiver.seal(SealPurpose::Backup, "passphrase", &passphrase)?)
             }
             None => None,

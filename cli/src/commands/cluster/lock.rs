@@ -73,7 +73,7 @@ impl ClusterUnlockArgs {
             return Err(Failure::new("this manager is not locked"));
         }
         let key = typed_secret(console, "unlock key", MAX_KEY_INPUT_BYTES)?;
-        let receiver = manager.receiver().await?;
+        let receiver = manager.seal_recipient().await?;
         let key = receiver.seal(SealPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
         console.while_waiting("the manager to serve", wait_until_serving(global)).await

@@ -2,7 +2,7 @@
 //! cluster's managers.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object, removed_name};
+use keyhole_client::manager::{ManagerClient, about, object_request, removed_name};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, for_each};
@@ -119,7 +119,7 @@ impl ManagerSelection {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let promote = async |console: &mut Console, name: &str| {
-            let member = manager.api.promote_manager(object(name)).await?.into_inner();
+            let member = manager.api.promote_manager(object_request(name)).await?.into_inner();
             print_role_change(console, &member)
         };
         for_each(console, &self.managers, promote).await.1
@@ -132,7 +132,7 @@ impl ManagerSelection {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let demote = async |console: &mut Console, name: &str| {
-            let member = manager.api.demote_manager(object(name)).await?.into_inner();
+            let member = manager.api.demote_manager(object_request(name)).await?.into_inner();
             print_role_change(console, &member)
         };
         let (demoted, outcome) = for_each(console, &self.managers, demote).await;
@@ -152,7 +152,7 @@ impl ManagerSelection {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
-            let removed = manager.api.remove_manager(object(name)).await?.into_inner();
+            let removed = manager.api.remove_manager(object_request(name)).await?.into_inner();
             console.line(&removed_name(removed, name))
         };
         for_each(console, &self.managers, remove).await.1

@@ -1,7 +1,7 @@
 //! `keyhole node ls`, `inspect`, `update`, `ps` and `rm`: commands about the cluster's nodes.
 
 use clap::{Args, ValueEnum};
-use keyhole_client::manager::{ManagerClient, about, object, removed_name};
+use keyhole_client::manager::{ManagerClient, about, object_request, removed_name};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_proto::v1;
@@ -128,7 +128,7 @@ impl NodeInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.inspect_node(object(name)).await?.into_inner())
+            Ok(manager.api.inspect_node(object_request(name)).await?.into_inner())
         };
         let (found, outcome) = for_each(console, &self.nodes, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;
@@ -235,7 +235,7 @@ impl NodeUpdateArgs {
         let availability = self.availability.map(Availability::to_proto).unwrap_or_default();
         let mut request = v1::UpdateNodeRequest {
             node: self.node.clone(),
-            label_add: labels::checked(&self.label_add)?,
+            label_add: labels::to_map(&self.label_add)?,
             label_rm: self.label_rm,
             availability: availability.into(),
             spare_tasks: !self.force && !is_drain && console.can_ask(),
@@ -259,7 +259,8 @@ async fn confirm_drain(
     console: &mut Console,
 ) -> Result<(), Failure> {
     let mut manager = ManagerClient::connect(global).await?;
-    let tasks = manager.api.node_tasks(object(node)).await.map_err(about(node))?.into_inner().tasks;
+    let tasks =
+        manager.api.node_tasks(object_request(node)).await.map_err(about(node))?.into_inner().tasks;
     let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
     let losing = tasks.iter().filter(|task| has_files(task, &services)).count();
     if losing == 0 {
@@ -328,7 +329,7 @@ impl NodeReplaceArgs {
 }
 
 async fn fetch_node(manager: &mut ManagerClient, name: &str) -> Result<v1::NodeInfo, Failure> {
-    Ok(manager.api.inspect_node(object(name)).await.map_err(about(name))?.into_inner())
+    Ok(manager.api.inspect_node(object_request(name)).await.map_err(about(name))?.into_inner())
 }
 
 /// Says how to fix the first constraint of `service` that still refers to the old node.
@@ -407,7 +408,7 @@ impl NodePsArgs {
         let table = TaskTable::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.node_tasks(object(name)).await?.into_inner().tasks)
+            Ok(manager.api.node_tasks(object_request(name)).await?.into_inner().tasks)
         };
         let (found, outcome) = for_each(console, &self.nodes, fetch).await;
         if outcome.is_ok() || !found.is_empty() {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use keyhole_client::bundle::CredentialBundle;
 use keyhole_client::contexts::Context;
-use keyhole_client::manager::{ManagerClient, object, renewed_bundle};
+use keyhole_client::manager::{ManagerClient, object_request, renew_certificate};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::rotator::OPERATOR_FILE;
 use keyhole_client::seal::SealPurpose;
@@ -119,7 +119,7 @@ impl RotatorClient {
     /// Whether a secret with exactly this name exists.
     pub(super) async fn has_secret(&self, name: &SecretName) -> bool {
         let found = self
-            .call(async |manager| manager.api.inspect_secret(object(name.as_str())).await)
+            .call(async |manager| manager.api.inspect_secret(object_request(name.as_str())).await)
             .await;
         found.is_ok_and(|found| found.get_ref().name == name.as_str())
     }
@@ -153,7 +153,7 @@ fn until_renewal(context: &Context) -> Result<Duration, Failure> {
 
 /// Renews and saves the rotator's certificate. If the managers issue none, the old one stays in use.
 async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
-    match renewed_bundle(&context).await {
+    match renew_certificate(&context).await {
         Ok((context, _)) => {
             context.bundle.replace(path)?;
             Ok(context)
@@ -191,7 +191,7 @@ impl Managers for RotatorClient {
     ) -> Result<u64, ManagerError> {
         self.call(async |manager| {
             let unavailable = |failure: Failure| Status::unavailable(failure.to_string());
-            let receiver = manager.receiver().await.map_err(unavailable)?;
+            let receiver = manager.seal_recipient().await.map_err(unavailable)?;
             let value = receiver
                 .seal(SealPurpose::Rotate, secret.as_str(), &credential.value)
                 .map_err(unavailable)?;

@@ -2,7 +2,7 @@
 
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::seal::SealPurpose;
-use keyhole_client::secrets::{seal, values_of};
+use keyhole_client::secrets::{item_values, seal};
 use keyhole_domain::SectionName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::{Step, Write, WriteAll};
@@ -36,8 +36,10 @@ impl StoreManagers for RotatorClient {
     }
 
     async fn can_batch(&self) -> Result<bool, ManagerError> {
-        self.call(async |manager| Ok(manager.receiver().await.map_err(unavailable)?.level >= 3))
-            .await
+        self.call(async |manager| {
+            Ok(manager.seal_recipient().await.map_err(unavailable)?.level >= 3)
+        })
+        .await
     }
 
     async fn write_items(
@@ -46,11 +48,11 @@ impl StoreManagers for RotatorClient {
         items: &[NamedItem],
     ) -> Result<Option<v1::FollowStoreReply>, ManagerError> {
         self.call(async |manager| {
-            let receiver = manager.receiver().await.map_err(unavailable)?;
+            let receiver = manager.seal_recipient().await.map_err(unavailable)?;
             let mut writes = writes.to_vec();
             for (write, item) in writes.iter_mut().zip(items) {
                 write.fields =
-                    seal(&receiver, SealPurpose::Apply, values_of(item)).map_err(unavailable)?;
+                    seal(&receiver, SealPurpose::Apply, item_values(item)).map_err(unavailable)?;
             }
             // A manager of 0.3 knows only `Step::Write`.
             let step = if receiver.level < 3 && writes.len() == 1 {

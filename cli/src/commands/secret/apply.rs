@@ -1,7 +1,7 @@
 //! `keyhole secret apply`: creates or rotates secrets, idempotently.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::seal::SealPurpose;
@@ -58,7 +58,7 @@ impl SecretApplyArgs {
                 .parse::<SecretName>()
                 .map_err(|error| Failure::new(error).about(&item.name))?;
         }
-        let labels = labels::checked(&self.label)?;
+        let labels = labels::to_map(&self.label)?;
         let expires_at = self.expiry.expires_at(console)?;
         if self.value.generate {
             let request = v1::CreateSecretRequest {
@@ -123,16 +123,19 @@ async fn generate_if_missing(
 ) -> Result<AppliedSecret, Failure> {
     let name = request.name.clone();
     let mut label_add = request.labels.clone();
-    request.value =
-        Some(manager.receiver().await?.seal(SealPurpose::Create, &name, &value::generate()?)?);
+    request.value = Some(manager.seal_recipient().await?.seal(
+        SealPurpose::Create,
+        &name,
+        &value::generate()?,
+    )?);
     let (secret, change) = match manager.api.create_secret(request).await {
         Err(status) if status.code() == Code::AlreadyExists => {
-            let found = manager.api.inspect_secret(object(&name)).await?.into_inner();
+            let found = manager.api.inspect_secret(object_request(&name)).await?.into_inner();
             label_add.retain(|key, value| found.labels.get(key) != Some(value));
             if label_add.is_empty() {
                 (
                     v1::SecretChanged { name, version: found.current, ..Default::default() },
-                    SecretChange::Nothing,
+                    SecretChange::Unchanged,
                 )
             } else {
                 let request =

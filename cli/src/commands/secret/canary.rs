@@ -16,7 +16,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(in crate::commands) use self::judge::describe_task;
-use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::secrets::{result_lines, rollouts};
 use keyhole_terminal::console::Console;
@@ -95,7 +95,9 @@ impl CanaryOptions {
         let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for item in items {
             // The request itself reports a secret that does not exist.
-            let Ok(status) = manager.api.secret_status(object(&item.name)).await else { continue };
+            let Ok(status) = manager.api.secret_status(object_request(&item.name)).await else {
+                continue;
+            };
             let status = status.into_inner();
             for task in status.tasks {
                 if !task.task.is_empty() && task.entitled >= status.current {
@@ -290,7 +292,7 @@ impl CanaryRun<'_> {
         let mut statuses = Vec::new();
         for v1::SecretChanged { id, name, version, .. } in self.secrets {
             let status = self
-                .with_retry(async |manager| manager.api.secret_status(object(id)).await)
+                .with_retry(async |manager| manager.api.secret_status(object_request(id)).await)
                 .await?;
             if status.trial.as_ref().is_none_or(|trial| trial.version != *version) {
                 return Err(Failure::new(format!(

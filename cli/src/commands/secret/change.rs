@@ -103,7 +103,7 @@ impl SecretUpdateArgs {
                 "nothing to update: give --label-add, --label-rm or --origin-rm (a new value comes with 'keyhole secret rotate')",
             ));
         }
-        let label_add = labels::checked(&self.label_add)?;
+        let label_add = labels::to_map(&self.label_add)?;
         let mut manager = ManagerClient::connect(global).await?;
         if self.origin_rm {
             manager.require_level(2, "--origin-rm").await?;

@@ -8,7 +8,7 @@ use clap::{ArgGroup, Args};
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
-use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, result_lines, values_of};
+use keyhole_client::secrets::{AppliedSecret, SecretChange, apply, item_values, result_lines};
 use keyhole_domain::{SecretName, SectionName};
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
@@ -66,7 +66,7 @@ impl SecretImportArgs {
         let section = SectionName::with_prefix(self.prefix.as_deref().unwrap_or_default())
             .map_err(Failure::usage)?;
         let request = v1::ApplySecretsRequest {
-            labels: labels::checked(&self.label)?,
+            labels: labels::to_map(&self.label)?,
             dry_run: self.dry_run,
             ..Default::default()
         };
@@ -87,7 +87,7 @@ impl SecretImportArgs {
         };
         let mut manager = ManagerClient::connect(global).await?;
         // An older manager would commit the dry run.
-        if !manager.receiver().await?.knows_origins {
+        if !manager.seal_recipient().await?.knows_origins {
             return Err(Failure::new(
                 "this manager is older than 0.3, and cannot import; upgrade the managers",
             ));
@@ -124,7 +124,7 @@ impl SecretImportArgs {
         request: &v1::ApplySecretsRequest,
     ) -> Result<(), Failure> {
         let dry_run = v1::ApplySecretsRequest { dry_run: true, ..request.clone() };
-        let planned = apply(manager, values_of(item), dry_run).await?;
+        let planned = apply(manager, item_values(item), dry_run).await?;
         for ((name, _), planned) in item.secrets.iter().zip(planned) {
             if planned.change == SecretChange::Rotated && !self.force {
                 let others = if item.secrets.len() > 1 {
@@ -245,7 +245,7 @@ async fn write_batches(
     let mut rotations = 0;
     while let Some(range) = batches.pop() {
         let batch = &items[range.clone()];
-        match apply(manager, batch.iter().flat_map(values_of), request.clone()).await {
+        match apply(manager, batch.iter().flat_map(item_values), request.clone()).await {
             Ok(applied) => {
                 if applied.iter().any(|secret| secret.change == SecretChange::Rotated) {
                     rotations += 1;

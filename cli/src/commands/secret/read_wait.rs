@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::secrets::rollouts;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1::{self, rollout_info::Phase};
@@ -105,7 +105,7 @@ async fn poll(
 ) -> Result<(Vec<v1::SecretDelivery>, Instant, v1::RolloutList), Status> {
     let mut statuses = Vec::new();
     for secret in changed {
-        statuses.push(manager.api.secret_status(object(&secret.id)).await?.into_inner());
+        statuses.push(manager.api.secret_status(object_request(&secret.id)).await?.into_inner());
     }
     Ok((statuses, Instant::now(), rollouts(manager, changed).await?.into_inner()))
 }

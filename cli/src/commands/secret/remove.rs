@@ -3,7 +3,7 @@
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_client::secrets::{lost_rollbacks, remove};
+use keyhole_client::secrets::{lost_rollback_warning, remove};
 use keyhole_terminal::console::{Console, for_each};
 use keyhole_terminal::failure::Failure;
 
@@ -24,7 +24,7 @@ impl SecretRmArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = remove(&mut manager, name).await?;
-            if let Some(warning) = lost_rollbacks(&removed) {
+            if let Some(warning) = lost_rollback_warning(&removed) {
                 console.warn(&warning);
             }
             removed.warnings.iter().for_each(|warning| console.warn(warning));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::secrets::rollouts;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1::{self, rollout_info::Phase};
@@ -39,7 +39,7 @@ pub(super) async fn run(
     let mut with_canary = Vec::new();
     for name in &names {
         // The request itself reports a secret that does not exist.
-        let Ok(status) = manager.api.secret_status(object(name)).await else { continue };
+        let Ok(status) = manager.api.secret_status(object_request(name)).await else { continue };
         let status = status.into_inner();
         if status.trial.is_some() {
             with_canary.push(status.name);
@@ -230,7 +230,7 @@ impl RotationWatch {
             // The tasks may be outside the rotator's scope but inside the operator's.
             if self.new_version.is_some() && !self.last_problem.is_empty() {
                 let status =
-                    manager.api.secret_status(object(&rotation.secret)).await?.into_inner();
+                    manager.api.secret_status(object_request(&rotation.secret)).await?.into_inner();
                 for user in readers::users(&status) {
                     console.warn(&format!("{name}: {user}"));
                 }
@@ -275,7 +275,7 @@ impl RotationWatch {
         }
         let rotator = manager
             .api
-            .secret_status(object(&rotation.secret))
+            .secret_status(object_request(&rotation.secret))
             .await?
             .into_inner()
             .rotator
@@ -344,7 +344,7 @@ async fn wait_for_delivery(
 ) -> Result<v1::SecretDelivery, Failure> {
     let began = Instant::now();
     loop {
-        let status = manager.api.secret_status(object(secret)).await?.into_inner();
+        let status = manager.api.secret_status(object_request(secret)).await?.into_inner();
         let is_pending = status
             .tasks
             .iter()

@@ -1,7 +1,7 @@
 //! `keyhole secret rotate`: replaces the value of one secret, or of several secrets in one step.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets;
@@ -71,8 +71,8 @@ impl SecretRotateArgs {
             reject_if_rotator_managed(&mut manager, &self.what[0]).await?;
         }
         let trial = self.canary.request(&mut manager).await?;
-        let items = secrets::seal(&manager.receiver().await?, SealPurpose::Rotate, values)?;
-        let refused = secrets::refused(&items);
+        let items = secrets::seal(&manager.seal_recipient().await?, SealPurpose::Rotate, values)?;
+        let refused = secrets::refusal_for(&items);
         let request = v1::RotateSecretsRequest {
             items,
             trial,
@@ -100,7 +100,7 @@ async fn reject_if_rotator_managed(
     secret: &str,
 ) -> Result<(), Failure> {
     let v1::SecretInfo { id, name, .. } =
-        manager.api.inspect_secret(object(secret)).await?.into_inner();
+        manager.api.inspect_secret(object_request(secret)).await?.into_inner();
     let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
     if rotations.iter().any(|rotation| rotation.secret == id) {
         return Err(Failure::new(format!(

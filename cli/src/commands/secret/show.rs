@@ -1,7 +1,7 @@
 //! `keyhole secret ls`, `inspect` and `history`: show everything about secrets except their values.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels;
 use keyhole_proto::v1;
@@ -87,7 +87,7 @@ impl SecretInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.inspect_secret(object(name)).await?.into_inner())
+            Ok(manager.api.inspect_secret(object_request(name)).await?.into_inner())
         };
         let (found, outcome) = for_each(console, &self.secrets, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;
@@ -204,7 +204,7 @@ impl SecretHistoryArgs {
     ) -> Result<(), Failure> {
         let listing = Listing::new(&HISTORY, &self.list)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let secret = manager.api.inspect_secret(object(&self.secret)).await;
+        let secret = manager.api.inspect_secret(object_request(&self.secret)).await;
         let secret = secret.map_err(about(&self.secret))?.into_inner();
         let mut versions = secret.versions;
         versions.sort_by_key(|version| std::cmp::Reverse(version.version));

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
@@ -116,7 +116,8 @@ async fn confirm_removals(
     let mut removed = Vec::new();
     for item in manager.api.apply_services(dry_run).await?.into_inner().items {
         if item.change == "removed" {
-            removed.push(manager.api.inspect_service(object(&item.name)).await?.into_inner());
+            removed
+                .push(manager.api.inspect_service(object_request(&item.name)).await?.into_inner());
         }
     }
     file_loss_warning(&removed).map_or(Ok(()), |loss| confirm(console, &loss))
@@ -133,7 +134,12 @@ impl ServiceExportArgs {
         let mut services = if self.services.is_empty() { all.clone() } else { Vec::new() };
         for name in &self.services {
             services.push(
-                manager.api.inspect_service(object(name)).await.map_err(about(name))?.into_inner(),
+                manager
+                    .api
+                    .inspect_service(object_request(name))
+                    .await
+                    .map_err(about(name))?
+                    .into_inner(),
             );
         }
         console.print(&file::write(services, &all).map_err(Failure::new)?)

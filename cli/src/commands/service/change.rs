@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, about, object};
+use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels::{self, Label};
 use keyhole_client::options::update::{UPDATE_OPTIONS, UpdateOptions};
@@ -144,7 +144,7 @@ impl ServiceCreateArgs {
         let name = self.service.or(self.name).unwrap_or_default();
         let name: keyhole_domain::ServiceName =
             name.parse().map_err(|error| Failure::new(error).about(&name))?;
-        let mut labels = labels::checked(&self.label)?;
+        let mut labels = labels::to_map(&self.label)?;
         add_on_rotate(&mut labels, self.on_rotate);
         let request = v1::CreateServiceRequest {
             name: name.to_string(),
@@ -170,7 +170,7 @@ impl ServiceCreateArgs {
 
 impl ServiceUpdateArgs {
     fn request(&self) -> Result<v1::UpdateServiceRequest, Failure> {
-        let mut label_add = labels::checked(&self.label_add)?;
+        let mut label_add = labels::to_map(&self.label_add)?;
         add_on_rotate(&mut label_add, self.on_rotate);
         Ok(v1::UpdateServiceRequest {
             service: self.service.clone(),
@@ -249,7 +249,7 @@ impl ServiceRollbackArgs {
     ) -> Result<(), Failure> {
         self.wait.reject_read()?;
         let mut manager = ManagerClient::connect(global).await?;
-        let changed = manager.api.rollback_service(object(&self.service)).await;
+        let changed = manager.api.rollback_service(object_request(&self.service)).await;
         let changed = changed.map_err(about(&self.service))?.into_inner();
         print_warnings(console, &changed);
         console.line(&changed.name)?;
@@ -263,7 +263,7 @@ async fn fetch_service(
     manager: &mut ManagerClient,
     name: &str,
 ) -> Result<v1::ServiceInfo, Failure> {
-    Ok(manager.api.inspect_service(object(name)).await.map_err(about(name))?.into_inner())
+    Ok(manager.api.inspect_service(object_request(name)).await.map_err(about(name))?.into_inner())
 }
 
 /// A manager before 0.3 would silently ignore these options, and grant more than intended.
@@ -326,7 +326,7 @@ async fn verify_reads_stored(
     manager: &mut ManagerClient,
     changed: &v1::ServiceChanged,
 ) -> Result<(), Failure> {
-    let service = manager.api.inspect_service(object(&changed.id)).await?.into_inner();
+    let service = manager.api.inspect_service(object_request(&changed.id)).await?.into_inner();
     if service.spec.unwrap_or_default().grants.iter().any(|grant| !grant.reads.is_empty()) {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! `keyhole service ls` and `inspect`: show services.
 
 use clap::Args;
-use keyhole_client::manager::{ManagerClient, object};
+use keyhole_client::manager::{ManagerClient, object_request};
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::labels;
 use keyhole_client::options::update::format_monitor;
@@ -92,7 +92,7 @@ impl ServiceInspectArgs {
         let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
-            Ok(manager.api.inspect_service(object(name)).await?.into_inner())
+            Ok(manager.api.inspect_service(object_request(name)).await?.into_inner())
         };
         let (found, outcome) = for_each(console, &self.services, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;

@@ -1,6 +1,6 @@
 //! The pages of one service and of one node.
 
-use keyhole_client::manager::object;
+use keyhole_client::manager::object_request;
 use keyhole_domain::OnRotate;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
@@ -14,8 +14,9 @@ use super::components::{
 use super::route::ObjectKind;
 
 pub(super) async fn service(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
-    let service = ctx.manager.api.inspect_service(object(name)).await?.into_inner();
-    let tasks = ctx.manager.api.service_tasks(object(&service.id)).await?.into_inner().tasks;
+    let service = ctx.manager.api.inspect_service(object_request(name)).await?.into_inner();
+    let tasks =
+        ctx.manager.api.service_tasks(object_request(&service.id)).await?.into_inner().tasks;
     let mut spec = service.spec.unwrap_or_default();
     let on_rotate = spec.labels.remove(OnRotate::LABEL);
     let facts = html! {
@@ -63,8 +64,8 @@ fn grant_row(grant: &v1::GrantInfo) -> [Markup; 5] {
 }
 
 pub(super) async fn node(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
-    let node = ctx.manager.api.inspect_node(object(name)).await?.into_inner();
-    let tasks = ctx.manager.api.node_tasks(object(&node.id)).await?.into_inner().tasks;
+    let node = ctx.manager.api.inspect_node(object_request(name)).await?.into_inner();
+    let tasks = ctx.manager.api.node_tasks(object_request(&node.id)).await?.into_inner().tasks;
     let facts = html! {
         p { (labels(&node.labels)) }
         dl.card {

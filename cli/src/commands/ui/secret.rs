@@ -1,6 +1,6 @@
 //! The page of one secret: its rollout progress, tasks, versions, and who has access.
 
-use keyhole_client::manager::object;
+use keyhole_client::manager::object_request;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
@@ -38,14 +38,14 @@ const SEGMENTS: [(Segment, &str, Tone); 7] = [
 const SHOWN_NODES: usize = 8;
 
 pub(super) async fn page(name: &str, ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
-    let secret = ctx.manager.api.inspect_secret(object(name)).await?.into_inner();
+    let secret = ctx.manager.api.inspect_secret(object_request(name)).await?.into_inner();
     let query = v1::AuditQuestion {
         kind: v1::AuditKind::Access.into(),
         secret: secret.name.clone(),
         ..Default::default()
     };
     let access = ctx.audit(query).await?;
-    let mut status = ctx.manager.api.secret_status(object(&secret.id)).await?.into_inner();
+    let mut status = ctx.manager.api.secret_status(object_request(&secret.id)).await?.into_inner();
     status.tasks = status::one_per_task(&status);
     let order = |task: &v1::TaskDelivery| std::cmp::Reverse(status::progress(task));
     status.tasks.sort_by(|a, b| {
