@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         let succeeded = complete::print_candidates(&shell, &argv, Cli::command);
         return if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let mut console = Console::process();
+    let mut console = Console::stdio();
     let failure = match parse(&argv) {
         Ok(cli) => {
             console.output = cli.global.output;
@@ -68,8 +68,11 @@ fn main() -> ExitCode {
             }
         }
     };
-    let exit =
-        if uses_child_exit_codes(&argv) { failure.exit_code_of_run() } else { failure.exit_code() };
+    let exit = if uses_child_exit_codes(&argv) {
+        failure.wrapper_exit_code()
+    } else {
+        failure.exit_code()
+    };
     console.report(&failure, exit);
     ExitCode::from(exit)
 }

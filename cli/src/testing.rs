@@ -72,7 +72,7 @@ fn keyhole_with(fake: &FakeManager, args: &[&str]) -> CliOutput {
     let cli = Cli::from_arg_matches(&matches).unwrap();
     let out = Buffer::default();
     let err = Buffer::default();
-    let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);
+    let mut console = Console::with_streams(Box::new(out.clone()), Box::new(err.clone()), now);
     console.output = cli.global.output;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let outcome = runtime.block_on(async {

@@ -54,7 +54,7 @@ pub async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(),
 
 /// Runs `keyhole docker serve` until it receives a signal.
 pub async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure> {
-    let mut signals = HandledSignals::take()?;
+    let mut signals = HandledSignals::install()?;
     let engine = DockerEngine::find(&DockerArgs::default()).await?;
     let proxy = Proxy::new(DockerSession::new(engine, global));
     let server = proxy.listen(socket)?;
@@ -83,7 +83,7 @@ async fn run_docker(mut args: DockerArgs, global: &GlobalOptions) -> Result<(), 
         return Err(not_deployed(NO_EXTENSION));
     }
     // Handle signals first, so that the socket's directory is removed on exit.
-    let mut signals = HandledSignals::take()?;
+    let mut signals = HandledSignals::install()?;
     let engine = DockerEngine::find(&args).await?;
     if replayed.can_repeat {
         let mut session = DockerSession::new(engine.clone(), global);
@@ -133,7 +133,7 @@ async fn dry_run(
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     tokio::select! {
         status = command.status() => status.map_err(|error| program::spawn_error(&error))?,
-        signal = signals.next() => return Err(Failure::ended(signal.exit_code())),
+        signal = signals.next() => return Err(Failure::exited(signal.exit_code())),
     };
     let Some(refusal) = session.dry_run.as_ref().and_then(DryRun::refusal) else {
         return Ok(());
@@ -143,8 +143,8 @@ async fn dry_run(
 
 fn not_deployed(refusal: impl Display) -> Failure {
     // Docker's client would have exited with 1.
-    Console::process().report(&Failure::new(format!("nothing was deployed: {refusal}")), 1);
-    Failure::ended(1)
+    Console::stdio().report(&Failure::new(format!("nothing was deployed: {refusal}")), 1);
+    Failure::exited(1)
 }
 
 async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Failure> {
@@ -162,7 +162,8 @@ async fn run_compose(args: DockerArgs, global: &GlobalOptions) -> Result<(), Fai
             .await;
     }
     if resolver.command_line.verb == "down" {
-        run_to_completion(&mut resolver.original_command(), &mut HandledSignals::take()?).await?;
+        run_to_completion(&mut resolver.original_command(), &mut HandledSignals::install()?)
+            .await?;
         // The containers are gone, so a failed cleanup does not fail the command.
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
         return Ok(());
@@ -185,7 +186,7 @@ async fn run_compose_proxied(
     args: &DockerArgs,
     add_arguments: impl FnOnce(&mut Command),
 ) -> Result<(), Failure> {
-    let mut signals = HandledSignals::take()?;
+    let mut signals = HandledSignals::install()?;
     let socket = PrivateSocket::open(proxy)?;
     let mut command = program::docker();
     // A compose file may pass DOCKER_HOST on to a container, so this variable stays as it is.

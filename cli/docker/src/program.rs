@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use keyhole_terminal::child::{EndRequest, HandledSignals, exit_code, signal};
+use keyhole_terminal::child::{HandledSignals, StopRequest, exit_code, signal};
 use keyhole_terminal::failure::Failure;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
@@ -51,15 +51,15 @@ pub(crate) async fn run_to_completion(
                     status = child.wait() => break status,
                     request = signals.next() => match request {
                         // The terminal has sent the signal to the docker command too.
-                        EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
-        EndRequest::Interrupt(received) | EndRequest::End(received) => signal(&child, received),
-                        EndRequest::Now => {}
+                        StopRequest::Interrupt(_) if io::stdin().is_terminal() => {}
+        StopRequest::Interrupt(received) | StopRequest::Terminate(received) => signal(&child, received),
+                        StopRequest::Kill => {}
                     },
                 }
     };
     match status.map(exit_code) {
         Ok(0) => Ok(()),
-        Ok(code) => Err(Failure::ended(code)),
+        Ok(code) => Err(Failure::exited(code)),
         Err(error) => Err(Failure::new(format!("cannot wait for the docker command: {error}"))),
     }
 }
@@ -72,7 +72,7 @@ pub(crate) async fn output(arguments: &[OsString]) -> Result<String, Failure> {
     let output = child.wait_with_output().await.map_err(|error| spawn_error(&error))?;
     match exit_code(output.status) {
         0 => Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned()),
-        code => Err(Failure::ended(code)),
+        code => Err(Failure::exited(code)),
     }
 }
 

@@ -85,9 +85,9 @@ async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure>
             id: &secret.id,
             name: &secret.name,
             labels: Some(&secret.labels),
-            others: &[],
+            properties: &[],
         };
-        Filter::admit(&filters, &subject)
+        Filter::matches(&filters, &subject)
     });
     let simulated = session.dry_run.iter().flat_map(|dry_run| dry_run.objects("secrets"));
     Ok(json_response(

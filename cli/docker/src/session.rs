@@ -74,7 +74,7 @@ impl DockerSession {
     pub(crate) fn warn(&self, text: &str) {
         let mut warned = self.warned.lock();
         if self.dry_run.is_none() && warned.insert(text.to_owned()) {
-            Console::process().warn(text);
+            Console::stdio().warn(text);
         }
     }
 
@@ -88,7 +88,7 @@ impl DockerSession {
     /// Reports progress, on a terminal only.
     pub(crate) fn hint(&self, text: &str) {
         if self.dry_run.is_none() {
-            Console::process().hint(text);
+            Console::stdio().hint(text);
         }
     }
 }

@@ -202,8 +202,8 @@ fn list(
     let mut entries: Vec<ContextRow> = std::iter::once(default).chain(stored).collect();
     entries.retain(|entry| {
         let subject =
-            FilterSubject { id: &entry.name, name: &entry.name, labels: None, others: &[] };
-        Filter::admit(&options.filters, &subject)
+            FilterSubject { id: &entry.name, name: &entry.name, labels: None, properties: &[] };
+        Filter::matches(&options.filters, &subject)
     });
     let now = console.now();
     let rows: Vec<_> = entries.iter().map(|entry| row(entry, now)).collect();
@@ -388,7 +388,7 @@ mod tests {
         let out = Captured::default();
         let err = Captured::default();
         let now = || 4_000_000_000_000_000_000;
-        let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);
+        let mut console = Console::with_streams(Box::new(out.clone()), Box::new(err.clone()), now);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let outcome =
             runtime.block_on(crate::dispatch_async(cli.command, &cli.global, &mut console));

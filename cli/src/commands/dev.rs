@@ -26,7 +26,7 @@ use keyhole_client::options::host::ManagerAddress;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
-use keyhole_terminal::child::{self, EndRequest, HandledSignals, exit_code};
+use keyhole_terminal::child::{self, HandledSignals, StopRequest, exit_code};
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use tokio::time::Instant;
@@ -98,7 +98,7 @@ impl DevArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         // Install the handlers first, so that no signal kills this process before it has cleaned up.
-        let mut signals = HandledSignals::take()?;
+        let mut signals = HandledSignals::install()?;
         let (env, sweep_failures) = DevEnvironment::create(self.mount.as_deref())?;
         for failure in sweep_failures {
             console.warn(&failure.to_string());
@@ -131,7 +131,7 @@ impl DevArgs {
     ) -> Result<(), Failure> {
         tokio::select! {
             started = self.start(global, env, daemons) => started?,
-            request = signals.next() => return Err(Failure::ended(request.exit_code())),
+            request = signals.next() => return Err(Failure::exited(request.exit_code())),
         }
         if self.ui {
             let server = UiServer::bind(global, 0).await?;
@@ -286,23 +286,23 @@ async fn run_task(
         let request = tokio::select! {
             status = task.wait() => return match status.map(exit_code) {
                 Ok(0) => Ok(()),
-                Ok(code) => Err(Failure::ended(code)),
+                Ok(code) => Err(Failure::exited(code)),
                 Err(error) => Err(Failure::new(format!("cannot wait for the command: {error}"))),
             },
             failure = daemons.wait_for_exit() => return Err(failure),
             request = signals.next() => request,
-            () = sleep_until(deadline) => EndRequest::Now,
+            () = sleep_until(deadline) => StopRequest::Kill,
         };
         match request {
             // The terminal sends Ctrl-C to the command too, which decides whether to exit.
-            EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
-            EndRequest::Interrupt(signal) => child::signal(&task, signal),
-            EndRequest::End(signal) if deadline.is_none() => {
+            StopRequest::Interrupt(_) if io::stdin().is_terminal() => {}
+            StopRequest::Interrupt(signal) => child::signal(&task, signal),
+            StopRequest::Terminate(signal) if deadline.is_none() => {
                 child::signal(&task, signal);
                 deadline = Some(Instant::now() + TERM_TIMEOUT);
             }
-            EndRequest::End(_) | EndRequest::Now => {
-                return Err(Failure::ended(request.exit_code()));
+            StopRequest::Terminate(_) | StopRequest::Kill => {
+                return Err(Failure::exited(request.exit_code()));
             }
         }
     }

@@ -278,7 +278,7 @@ impl NodeRunArgs {
 
 impl NodeStatusArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
+        let inspection = InspectFormat::for_single_object(self.format.as_deref(), console.output)?;
         let status = if self.wait {
             let connected = async || require_connected(fetch_status(global).await?);
             self.timeout.retry(console, "the node to reach a manager", connected).await?

@@ -267,9 +267,9 @@ async fn list(
             id: &operator.id,
             name: &operator.name,
             labels: None,
-            others: &[("role", role_name(operator.role()))],
+            properties: &[("role", role_name(operator.role()))],
         };
-        Filter::admit(&options.filters, &subject)
+        Filter::matches(&options.filters, &subject)
     });
     operators.sort_by(|a, b| natural::compare(&a.name, &b.name));
     let now = console.now();

@@ -262,7 +262,7 @@ mod tests {
             ("/etc/passwd", 126),
         ] {
             let failure = find_program(Path::new(program)).unwrap_err();
-            assert_eq!(failure.exit_code_of_run(), code, "{program}: {failure}");
+            assert_eq!(failure.wrapper_exit_code(), code, "{program}: {failure}");
         }
     }
 }

@@ -130,7 +130,7 @@ impl ServicePsArgs {
 
 impl ServiceRmArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
-        if !self.force && console.can_ask() {
+        if !self.force && console.is_interactive() {
             self.confirm_removal(global, console).await?;
         }
         let mut manager = ManagerClient::connect(global).await?;

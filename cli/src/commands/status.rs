@@ -79,7 +79,7 @@ impl StatusArgs {
 
     /// Returns the exit code for `--check`.
     async fn show(&self, global: &GlobalOptions, console: &mut Console) -> Result<u8, Failure> {
-        let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
+        let inspection = InspectFormat::for_single_object(self.format.as_deref(), console.output)?;
         let mut manager = match ManagerClient::connect(global).await {
             Ok(manager) => manager,
             Err(failure) => {

@@ -12,7 +12,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
-use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, truncate_id};
 use keyhole_terminal::text::{natural, time};
 
 /// Default limit for waiting until a task has its files.
@@ -170,9 +170,9 @@ impl TaskLsArgs {
                 id: &task.id,
                 name: &task.service,
                 labels: None,
-                others: &[("service", &task.service), ("state", &task.state)],
+                properties: &[("service", &task.service), ("state", &task.state)],
             };
-            Filter::admit(&self.list.filters, &subject)
+            Filter::matches(&self.list.filters, &subject)
         });
         tasks.sort_by(|a, b| {
             natural::compare(&a.service, &b.service).then_with(|| a.since.cmp(&b.since))
@@ -186,7 +186,7 @@ impl TaskLsArgs {
 
 fn row(task: &v1::NodeTask, full_ids: bool, now: u64) -> Datum {
     Datum::Record(vec![
-        ("ID", cell(short(&task.id, full_ids))),
+        ("ID", cell(truncate_id(&task.id, full_ids))),
         ("Service", cell(&task.service)),
         ("State", cell(&task.state)),
         ("Since", time::ago(task.since, now).into()),

@@ -75,7 +75,7 @@ mod tests {
 
     #[tokio::test]
     async fn retry_continues_after_failures_and_times_out_with_the_last_error() {
-        let mut console = Console::of(Box::new(io::sink()), Box::new(io::sink()), || 0);
+        let mut console = Console::with_streams(Box::new(io::sink()), Box::new(io::sink()), || 0);
         let attempts = Cell::new(0);
         let second = async || {
             attempts.set(attempts.get() + 1);

@@ -11,21 +11,21 @@ use crate::failure::Failure;
 
 /// Why a child should stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EndRequest {
+pub enum StopRequest {
     /// Ctrl-C or Ctrl-\ was typed.
     Interrupt(Signal),
     /// SIGTERM was sent, or the terminal was closed.
-    End(Signal),
+    Terminate(Signal),
     /// The child did not exit in time, and has to be killed.
-    Now,
+    Kill,
 }
 
-impl EndRequest {
+impl StopRequest {
     /// The exit code of a process that this signal killed, as a shell reports it.
     pub fn exit_code(self) -> u8 {
         let signal = match self {
-            Self::Interrupt(signal) | Self::End(signal) => signal,
-            Self::Now => Signal::KILL,
+            Self::Interrupt(signal) | Self::Terminate(signal) => signal,
+            Self::Kill => Signal::KILL,
         };
         u8::try_from(128 + signal.as_raw()).unwrap_or(u8::MAX)
     }
@@ -40,7 +40,7 @@ pub struct HandledSignals {
 }
 
 impl HandledSignals {
-    pub fn take() -> Result<Self, Failure> {
+    pub fn install() -> Result<Self, Failure> {
         let listen = |kind| {
             unix::signal(kind)
                 .map_err(|error| Failure::new(format!("cannot wait for signals: {error}")))
@@ -53,19 +53,19 @@ impl HandledSignals {
         })
     }
 
-    pub async fn next(&mut self) -> EndRequest {
+    pub async fn next(&mut self) -> StopRequest {
         tokio::select! {
-            _ = self.interrupt.recv() => EndRequest::Interrupt(Signal::INT),
-            _ = self.quit.recv() => EndRequest::Interrupt(Signal::QUIT),
-            _ = self.terminate.recv() => EndRequest::End(Signal::TERM),
-            _ = self.hangup.recv() => EndRequest::End(Signal::HUP),
+            _ = self.interrupt.recv() => StopRequest::Interrupt(Signal::INT),
+            _ = self.quit.recv() => StopRequest::Interrupt(Signal::QUIT),
+            _ = self.terminate.recv() => StopRequest::Terminate(Signal::TERM),
+            _ = self.hangup.recv() => StopRequest::Terminate(Signal::HUP),
         }
     }
 }
 
 /// Whether this is one of the signals in [`HandledSignals`]. A terminal or a supervisor may send these
 /// signals to a whole process group.
-pub fn ends_a_group(signal: i32) -> bool {
+pub fn is_group_signal(signal: i32) -> bool {
     [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].map(Signal::as_raw).contains(&signal)
 }
 
@@ -90,8 +90,8 @@ mod tests {
 
     #[test]
     fn exit_codes_are_those_of_shells() {
-        assert_eq!(EndRequest::Interrupt(Signal::INT).exit_code(), 130);
-        assert_eq!(EndRequest::End(Signal::TERM).exit_code(), 143);
-        assert_eq!(EndRequest::Now.exit_code(), 137);
+        assert_eq!(StopRequest::Interrupt(Signal::INT).exit_code(), 130);
+        assert_eq!(StopRequest::Terminate(Signal::TERM).exit_code(), 143);
+        assert_eq!(StopRequest::Kill.exit_code(), 137);
     }
 }

@@ -39,7 +39,7 @@ pub struct Console {
 
 impl Console {
     /// The streams and the clock of this process.
-    pub fn process() -> Self {
+    pub fn stdio() -> Self {
         Self {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
@@ -52,7 +52,7 @@ impl Console {
     }
 
     /// Streams and a clock for a test.
-    pub fn of(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
+    pub fn with_streams(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
         Self {
             out,
             err,
@@ -114,14 +114,14 @@ impl Console {
 
     /// Writes a question to standard error, without a newline. So the answer is typed on the same
     /// line.
-    pub fn ask(&mut self, text: &str) {
+    pub fn prompt(&mut self, text: &str) {
         let _ = self.err.write_all(text.as_bytes());
         let _ = self.err.flush();
     }
 
     /// Whether a person can answer a question: standard input and standard error are terminals, and
     /// the output is not meant for a program.
-    pub fn can_ask(&self) -> bool {
+    pub fn is_interactive(&self) -> bool {
         self.is_terminal && self.output == OutputFormat::Text && io::stdin().is_terminal()
     }
 

@@ -76,7 +76,7 @@ impl Failure {
     }
 
     /// Exits with this code and no message, usually on behalf of a child.
-    pub fn ended(code: u8) -> Self {
+    pub fn exited(code: u8) -> Self {
         Self::with_kind(Kind::Exited(code), "")
     }
 
@@ -143,7 +143,7 @@ impl Failure {
 
     /// The exit code of `run` and `dev`. As with `docker run`, Keyhole's own failures give 125 to
     /// 127, and all other codes come from the command.
-    pub fn exit_code_of_run(&self) -> u8 {
+    pub fn wrapper_exit_code(&self) -> u8 {
         match self.kind {
             Kind::CannotExecute => 126,
             Kind::CommandNotFound => 127,
@@ -199,7 +199,7 @@ impl Failure {
     }
 
     /// The failure to tell the managers that the operator has seen the unlock key.
-    pub fn unseen_unlock_key(status: &Status) -> Self {
+    pub fn unacknowledged_unlock_key(status: &Status) -> Self {
         let message = format!(
             "the key was shown, but the managers could not be told ({}), so their stores keep the old keys: run \
              'keyhole cluster unlock-key' again",
@@ -290,10 +290,10 @@ mod tests {
         assert_eq!(Failure::new("x").exit_code(), 1);
         assert_eq!(Failure::reported().exit_code(), 1);
         assert_eq!(Failure::from(Status::not_found("x")).exit_code(), 1);
-        assert_eq!(Failure::new("x").exit_code_of_run(), 125);
-        assert_eq!(Failure::usage("x").exit_code_of_run(), 125);
-        assert_eq!(Failure::cannot_execute("x").exit_code_of_run(), 126);
-        assert_eq!(Failure::command_not_found("x").exit_code_of_run(), 127);
+        assert_eq!(Failure::new("x").wrapper_exit_code(), 125);
+        assert_eq!(Failure::usage("x").wrapper_exit_code(), 125);
+        assert_eq!(Failure::cannot_execute("x").wrapper_exit_code(), 126);
+        assert_eq!(Failure::command_not_found("x").wrapper_exit_code(), 127);
     }
 
     #[test]

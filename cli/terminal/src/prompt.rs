@@ -20,13 +20,13 @@ use crate::failure::Failure;
 
 /// Describes a destructive change, and asks whether to continue. The default is no.
 ///
-/// The caller checks [`Console::can_ask`] first, because a script cannot answer.
+/// The caller checks [`Console::is_interactive`] first, because a script cannot answer.
 pub fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
-    console.ask(&format!("{} Continue? [y/N] ", crate::text::printable(loss)));
+    console.prompt(&format!("{} Continue? [y/N] ", crate::text::printable(loss)));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
     if !answer.ends_with('\n') {
-        console.ask("\n");
+        console.prompt("\n");
     }
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" if read.is_ok() => Ok(()),
@@ -59,7 +59,7 @@ enum Key {
 
 /// Asks a question and reads at most `limit` bytes, until the key `until` is pressed. The terminal
 /// does not show the answer.
-pub fn hidden(
+pub fn read_hidden(
     console: &mut Console,
     question: &str,
     limit: usize,
@@ -79,7 +79,7 @@ pub fn hidden(
     raw.special_codes[SpecialCodeIndex::VTIME] = 0;
     tcsetattr(&stdin, OptionalActions::Drain, &raw).map_err(|e| terminal_error(&e))?;
     // Print the question only now, so that even a very fast answer is hidden.
-    console.ask(question);
+    console.prompt(question);
     let outcome = answer.read(&stdin, |byte| key(&original, until, byte));
     if !matches!(outcome, Ok(PromptOutcome::Complete)) {
         // Discard the rest of a long paste. Otherwise the shell would run this rest as commands,
@@ -87,7 +87,7 @@ pub fn hidden(
         let _ = tcflush(&stdin, QueueSelector::IFlush);
     }
     tcsetattr(&stdin, OptionalActions::Now, &original).map_err(|e| terminal_error(&e))?;
-    console.ask("\n");
+    console.prompt("\n");
     match outcome.map_err(|e| terminal_error(&e))? {
         PromptOutcome::Complete => Ok(answer.into_bytes()),
         PromptOutcome::TooLong => Err(Failure::new(format!(

@@ -5,7 +5,7 @@ use keyhole_proto::v1;
 use crate::failure::Failure;
 use crate::render::datum::Datum;
 use crate::render::filter::{Filter, FilterSubject};
-use crate::render::listing::{Columns, ListOptions, Listing, cell, short};
+use crate::render::listing::{Columns, ListOptions, Listing, cell, truncate_id};
 use crate::text::{natural, time};
 
 /// Options of `service ps` and `node ps`.
@@ -79,9 +79,9 @@ impl<'a> TaskTable<'a> {
             id: &task.id,
             name: &format!("{}.{}", task.service_name, task.id),
             labels: None,
-            others: &others,
+            properties: &others,
         };
-        Filter::admit(&self.options.list.filters, &subject)
+        Filter::matches(&self.options.list.filters, &subject)
     }
 }
 
@@ -97,10 +97,10 @@ fn row(task: &v1::TaskInfo, no_trunc: bool, now: u64) -> Datum {
         ended => ended,
     };
     let node = match task.node_hostname.as_str() {
-        "" => short(&task.node_id, no_trunc),
+        "" => truncate_id(&task.node_id, no_trunc),
         name => name,
     };
-    let id = short(&task.id, no_trunc);
+    let id = truncate_id(&task.id, no_trunc);
     Datum::Record(vec![
         ("ID", cell(id)),
         ("Name", cell(&format!("{}.{id}", task.service_name))),

@@ -29,7 +29,7 @@ pub fn manager_role(manager: &v1::ManagerInfo) -> &'static str {
 }
 
 /// Quotes a text, if a shell would not read it as one word.
-pub fn shell_word(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "@_-.,=/:".contains(letter)) {
         text.to_owned()
     } else {

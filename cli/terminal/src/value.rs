@@ -14,7 +14,7 @@ use keyhole_secmem::{ReadError, SecretBytes, harden};
 
 use crate::console::Console;
 use crate::failure::Failure;
-use crate::prompt::{EndKey, hidden};
+use crate::prompt::{EndKey, read_hidden};
 
 const GENERATED_BYTES: usize = 32;
 
@@ -65,7 +65,7 @@ impl ValueOptions {
         if source.as_os_str() == "-" && io::stdin().is_terminal() {
             let prompt =
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
-            let mut value = hidden(console, &prompt, MAX_SECRET_BYTES, EndKey::CtrlD)?;
+            let mut value = read_hidden(console, &prompt, MAX_SECRET_BYTES, EndKey::CtrlD)?;
             trim_newline(&mut value);
             return self.reject_empty(name, value);
         }
@@ -159,13 +159,13 @@ fn trim_newline(value: &mut SecretBytes) {
 
 /// Reads a key or a token from the terminal, without showing it, or from standard input. `what` is its
 /// name in prompts and errors.
-pub fn typed_secret(
+pub fn prompt_secret(
     console: &mut Console,
     what: &str,
     limit: usize,
 ) -> Result<SecretBytes, Failure> {
     if io::stdin().is_terminal() {
-        return hidden(console, &format!("Enter {what}: "), limit, EndKey::Enter);
+        return read_hidden(console, &format!("Enter {what}: "), limit, EndKey::Enter);
     }
     SecretBytes::read_from(io::stdin().as_fd(), limit).map_err(|error| {
         Failure::new(match error {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     fn console() -> Console {
-        Console::of(Box::new(io::sink()), Box::new(io::sink()), || 0)
+        Console::with_streams(Box::new(io::sink()), Box::new(io::sink()), || 0)
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl From<ComposeError> for Failure {
     /// Prints Docker Compose's error output.
     fn from(error: ComposeError) -> Self {
         let _ = io::stderr().write_all(&error.stderr);
-        Self::ended(error.code)
+        Self::exited(error.code)
     }
 }
 

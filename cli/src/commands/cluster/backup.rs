@@ -23,7 +23,7 @@ use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::prompt::{EndKey, hidden};
+use keyhole_terminal::prompt::{EndKey, read_hidden};
 use keyhole_terminal::text::{natural, time};
 use keyhole_terminal::value::protect_process;
 use keyhole_wire::unlock_key::unlock_key_text;
@@ -486,7 +486,7 @@ fn prompt_passphrase(console: &mut Console, prompt: &str) -> Result<SecretBytes,
             "no passphrase: give --passphrase-file FILE, or run this command at a terminal and type it",
         ));
     }
-    hidden(console, prompt, MAX_PASSPHRASE_BYTES, EndKey::Enter)
+    read_hidden(console, prompt, MAX_PASSPHRASE_BYTES, EndKey::Enter)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use keyhole_manager::unlock::UnlockProgram;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::value::{protect_process, typed_secret};
+use keyhole_terminal::value::{prompt_secret, protect_process};
 use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo};
 use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
 use tokio::time::Instant;
@@ -72,7 +72,7 @@ impl ClusterUnlockArgs {
         if status.is_ok_and(|status| !status.get_ref().locked) {
             return Err(Failure::new("this manager is not locked"));
         }
-        let key = typed_secret(console, "unlock key", MAX_KEY_INPUT_BYTES)?;
+        let key = prompt_secret(console, "unlock key", MAX_KEY_INPUT_BYTES)?;
         let receiver = manager.seal_recipient().await?;
         let key = receiver.seal(SealPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
@@ -126,7 +126,11 @@ async fn fetch_unlock_key(
 /// under new keys only after this message.
 async fn acknowledge_key(manager: &mut ManagerClient, number: u64) -> Result<(), Failure> {
     let request = v1::UnlockKeyRequest { seen: number, ..Default::default() };
-    manager.api.unlock_key(request).await.map_err(|status| Failure::unseen_unlock_key(&status))?;
+    manager
+        .api
+        .unlock_key(request)
+        .await
+        .map_err(|status| Failure::unacknowledged_unlock_key(&status))?;
     Ok(())
 }
 

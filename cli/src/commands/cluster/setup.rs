@@ -27,7 +27,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::value::{protect_process, typed_secret};
+use keyhole_terminal::value::{prompt_secret, protect_process};
 use keyhole_wire::token::JoinToken;
 
 use crate::commands::cluster::lock;
@@ -377,7 +377,7 @@ fn read_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
             "A manager prints the token with 'keyhole cluster join-token -q {role}'."
         ));
     }
-    let input = typed_secret(console, "join token", MAX_TOKEN_INPUT_BYTES)?;
+    let input = prompt_secret(console, "join token", MAX_TOKEN_INPUT_BYTES)?;
     let text = std::str::from_utf8(input.as_slice()).unwrap_or_default();
     JoinToken::parse(text).map_err(Failure::new)
 }

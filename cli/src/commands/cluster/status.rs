@@ -48,7 +48,7 @@ impl ClusterStatusArgs {
         console: &mut Console,
     ) -> Result<v1::ClusterInfo, Failure> {
         let brief = self.check && self.format.is_none();
-        let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
+        let inspection = InspectFormat::for_single_object(self.format.as_deref(), console.output)?;
         let cluster = if self.wait {
             let ready = async || require_ready(fetch_status(global).await?);
             self.timeout.retry(console, "the manager", ready).await?
@@ -78,7 +78,7 @@ pub(in crate::commands) fn finish_check(
         console.report(&failure, EXIT_UNUSABLE);
         EXIT_UNUSABLE
     });
-    if exit == 0 { Ok(()) } else { Err(Failure::ended(exit)) }
+    if exit == 0 { Ok(()) } else { Err(Failure::exited(exit)) }
 }
 
 /// The exit code of `--check`.

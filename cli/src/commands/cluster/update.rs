@@ -67,7 +67,7 @@ impl ClusterUpdateArgs {
                  --level",
             ));
         }
-        if !self.force && console.can_ask() {
+        if !self.force && console.is_interactive() {
             self.confirm_losses(global, console).await?;
         }
         let unconstrained = match self.unconstrained {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use keyhole_terminal::text::shell_word;
+use keyhole_terminal::text::shell_quote;
 
 use super::environment::DevEnvironment;
 
@@ -34,7 +34,7 @@ pub(super) fn hint(env: &DevEnvironment, more: &str) -> String {
 }
 
 fn quoted(path: impl AsRef<Path>) -> String {
-    shell_word(&path.as_ref().display().to_string())
+    shell_quote(&path.as_ref().display().to_string())
 }
 
 #[cfg(test)]

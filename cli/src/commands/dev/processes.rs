@@ -217,8 +217,8 @@ impl Daemon {
         let status = match child.wait().await {
             // Such a signal was probably sent to the whole process group of `keyhole dev`. A daemon
             // that has just started may still be in this group. So the daemon itself did not fail.
-            Ok(status) if status.signal().is_some_and(child::ends_a_group) => {
-                return Failure::ended(exit_code(status));
+            Ok(status) if status.signal().is_some_and(child::is_group_signal) => {
+                return Failure::exited(exit_code(status));
             }
             Ok(status) => status.to_string(),
             Err(error) => error.to_string(),

@@ -78,9 +78,9 @@ pub(crate) async fn list(
             id: &manager.id,
             name: &manager.hostname,
             labels: None,
-            others: &[("status", manager_status(manager)), ("role", manager_role(manager))],
+            properties: &[("status", manager_status(manager)), ("role", manager_role(manager))],
         };
-        Filter::admit(&options.filters, &subject)
+        Filter::matches(&options.filters, &subject)
     });
     managers.sort_by(|a, b| {
         natural::compare(&a.hostname, &b.hostname).then_with(|| a.member.cmp(&b.member))

@@ -58,9 +58,9 @@ pub(crate) async fn list(
             id: &node.id,
             name: &node.hostname,
             labels: Some(&node.labels),
-            others: &[("status", status(node)), ("availability", availability(node))],
+            properties: &[("status", status(node)), ("availability", availability(node))],
         };
-        Filter::admit(&options.filters, &subject)
+        Filter::matches(&options.filters, &subject)
     });
     nodes.sort_by(|a, b| natural::compare(&a.hostname, &b.hostname).then_with(|| a.id.cmp(&b.id)));
     let now = console.now();
@@ -229,7 +229,7 @@ impl NodeUpdateArgs {
             ));
         }
         let is_drain = self.availability == Some(Availability::Drain);
-        if is_drain && !self.force && console.can_ask() {
+        if is_drain && !self.force && console.is_interactive() {
             confirm_drain(&self.node, global, console).await?;
         }
         let availability = self.availability.map(Availability::to_proto).unwrap_or_default();
@@ -238,7 +238,7 @@ impl NodeUpdateArgs {
             label_add: labels::to_map(&self.label_add)?,
             label_rm: self.label_rm,
             availability: availability.into(),
-            spare_tasks: !self.force && !is_drain && console.can_ask(),
+            spare_tasks: !self.force && !is_drain && console.is_interactive(),
         };
         let mut manager = ManagerClient::connect(global).await?;
         let mut changed =

@@ -77,8 +77,8 @@ pub(super) async fn run(
         let name = name.as_str();
         let rotation =
             known.iter().find(|rotation| rotation.name == name).cloned().unwrap_or_default();
-        let subject = FilterSubject { id: &rotation.secret, name, labels: None, others: &[] };
-        if Filter::admit(&options.filters, &subject) {
+        let subject = FilterSubject { id: &rotation.secret, name, labels: None, properties: &[] };
+        if Filter::matches(&options.filters, &subject) {
             rows.push(secret_row(name, section, &rotation, now));
         }
     }
@@ -90,8 +90,8 @@ pub(super) async fn run(
             let name = section.name.to_string();
             let report =
                 reports.iter().find(|report| report.section == name).cloned().unwrap_or_default();
-            let subject = FilterSubject { id: "", name: &name, labels: None, others: &[] };
-            if Filter::admit(&options.filters, &subject) {
+            let subject = FilterSubject { id: "", name: &name, labels: None, properties: &[] };
+            if Filter::matches(&options.filters, &subject) {
                 rows.push(store_row(section, &report, now));
             }
         }

@@ -5,7 +5,7 @@
 
 use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
-use keyhole_terminal::text::shell_word;
+use keyhole_terminal::text::shell_quote;
 use keyhole_wire::records::hold_kind_in;
 
 use super::readers::{outdated, task_location};
@@ -79,8 +79,8 @@ fn immediate_action(
         }
         ("", "") => "reload the program, or replace the pod".to_owned(),
         ("", container) => format!("{action} the container {container}"),
-        (unit, _) if needs_restart => format!("systemctl restart {}", shell_word(unit)),
-        (unit, _) => format!("systemctl reload-or-restart {}", shell_word(unit)),
+        (unit, _) if needs_restart => format!("systemctl restart {}", shell_quote(unit)),
+        (unit, _) => format!("systemctl reload-or-restart {}", shell_quote(unit)),
     }
 }
 
@@ -94,7 +94,7 @@ fn set_reads_command(
     if task.target.is_empty() || source.parse::<SecretName>().is_err() {
         return format!("give its grant reads={reads}");
     }
-    let grant = shell_word(&format!("source={source},target={},reads={reads}", task.target));
+    let grant = shell_quote(&format!("source={source},target={},reads={reads}", task.target));
     format!("keyhole service update --secret-add {grant} {}", task.service)
 }
 

@@ -43,9 +43,9 @@ pub(super) async fn list(
             id: &secret.id,
             name: &secret.name,
             labels: Some(&secret.labels),
-            others: &[],
+            properties: &[],
         };
-        Filter::admit(&options.filters, &subject)
+        Filter::matches(&options.filters, &subject)
     });
     secrets.sort_by(|a, b| natural::compare(&a.name, &b.name));
     let now = console.now();
@@ -213,9 +213,13 @@ impl SecretHistoryArgs {
         for version in &versions {
             let number = version.version.to_string();
             let others = [("current", yes_no(version.current)), ("pinned", yes_no(version.pinned))];
-            let subject =
-                FilterSubject { id: &number, name: &secret.name, labels: None, others: &others };
-            if Filter::admit(&self.list.filters, &subject) {
+            let subject = FilterSubject {
+                id: &number,
+                name: &secret.name,
+                labels: None,
+                properties: &others,
+            };
+            if Filter::matches(&self.list.filters, &subject) {
                 rows.push(version_row(version, now));
             }
         }

@@ -11,7 +11,7 @@ use keyhole_terminal::console::Console;
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
-use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, truncate_id};
 use keyhole_terminal::text::natural;
 
 use super::delivery::WaitOptions;
@@ -105,9 +105,13 @@ impl SecretStatusArgs {
         }
         let others =
             [("service", task.service.as_str()), ("node", &task.hostname), ("state", state(task))];
-        let subject =
-            FilterSubject { id: &task.task, name: &task.service, labels: None, others: &others };
-        Filter::admit(&self.list.filters, &subject)
+        let subject = FilterSubject {
+            id: &task.task,
+            name: &task.service,
+            labels: None,
+            properties: &others,
+        };
+        Filter::matches(&self.list.filters, &subject)
     }
 
     async fn fetch(&self, manager: &mut ManagerClient) -> Result<v1::SecretDelivery, Failure> {
@@ -230,7 +234,7 @@ fn row(task: &v1::TaskDelivery, full_ids: bool, now: u64) -> Datum {
         version => version.to_string(),
     };
     Datum::Record(vec![
-        ("ID", cell(short(&task.task, full_ids))),
+        ("ID", cell(truncate_id(&task.task, full_ids))),
         ("Service", cell(&task.service)),
         ("Node", cell(&task.hostname)),
         ("NodeID", cell(&task.node)),

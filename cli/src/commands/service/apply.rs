@@ -61,7 +61,7 @@ impl ServiceApplyArgs {
         }
         let request =
             v1::ApplyServicesRequest { services, owner, prune: self.prune, dry_run: self.dry_run };
-        if self.prune && !self.force && !self.dry_run && console.can_ask() {
+        if self.prune && !self.force && !self.dry_run && console.is_interactive() {
             confirm_removals(&mut manager, &request, console).await?;
         }
         let v1::ServicesApplied { items, revision, fault } =

@@ -11,7 +11,7 @@ use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::filter::{Filter, FilterSubject};
 use keyhole_terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
-use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use keyhole_terminal::render::listing::{Columns, ListOptions, Listing, cell, truncate_id};
 use keyhole_terminal::text::{natural, time};
 
 pub(super) static COLUMNS: Columns = Columns {
@@ -45,9 +45,9 @@ pub(super) async fn list(
             id: &service.id,
             name: &service.name,
             labels: service.spec.as_ref().map(|spec| &spec.labels),
-            others: &[],
+            properties: &[],
         };
-        Filter::admit(&options.filters, &subject)
+        Filter::matches(&options.filters, &subject)
     });
     services.sort_by(|a, b| natural::compare(&a.name, &b.name));
     // Shorten ids in the table, as Docker does. Output for programs has full ids.
@@ -60,7 +60,7 @@ pub(super) async fn list(
 fn row(service: &v1::ServiceInfo, full_ids: bool, now: u64) -> Datum {
     let spec = service.spec.clone().unwrap_or_default();
     Datum::Record(vec![
-        ("ID", cell(short(&service.id, full_ids))),
+        ("ID", cell(truncate_id(&service.id, full_ids))),
         ("Name", cell(&service.name)),
         ("Tasks", service.running.to_string().into()),
         ("Secrets", spec.grants.len().to_string().into()),

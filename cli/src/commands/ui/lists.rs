@@ -2,7 +2,7 @@
 
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::render::listing::short;
+use keyhole_terminal::render::listing::truncate_id;
 use maud::{Markup, html};
 
 use super::components::{
@@ -123,7 +123,7 @@ pub(super) fn node_table(nodes: &[v1::NodeInfo], ctx: &PageContext<'_>) -> Marku
         [
             html! {
                 (node_link(&node.id, &node.hostname))
-                @if nodes.iter().filter(|other| other.hostname == node.hostname).count() > 1 { " " code.quiet { (short(&node.id, false)) } }
+                @if nodes.iter().filter(|other| other.hostname == node.hostname).count() > 1 { " " code.quiet { (truncate_id(&node.id, false)) } }
             },
             node_state(node, ctx),
             text(node.tasks),

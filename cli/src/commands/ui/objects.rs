@@ -4,7 +4,7 @@ use keyhole_client::manager::object_request;
 use keyhole_domain::OnRotate;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::render::listing::short;
+use keyhole_terminal::render::listing::truncate_id;
 use maud::{Markup, html};
 
 use super::components::{
@@ -94,7 +94,7 @@ fn task_table(mut tasks: Vec<v1::TaskInfo>, ctx: &PageContext<'_>) -> Markup {
             html! { (state(tone, &task.state.to_lowercase())) " " bdi.quiet { (task.reason) } },
             link(ObjectKind::Service, &task.service_name),
             node_link(&task.node_id, &task.node_hostname),
-            html! { code { @if task.pod.is_empty() { (short(&task.id, false)) } @else { (task.pod) } } },
+            html! { code { @if task.pod.is_empty() { (truncate_id(&task.id, false)) } @else { (task.pod) } } },
             ctx.ago(task.claimed_at),
         ]
     });

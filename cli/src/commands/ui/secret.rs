@@ -4,7 +4,7 @@ use keyhole_client::manager::object_request;
 use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
 use keyhole_terminal::failure::Failure;
-use keyhole_terminal::render::listing::short;
+use keyhole_terminal::render::listing::truncate_id;
 use keyhole_terminal::text::{natural, size, time};
 use maud::{Markup, html};
 
@@ -133,7 +133,7 @@ fn tasks(status: &v1::SecretDelivery, ctx: &PageContext<'_>) -> Markup {
             html! { @if let Some((_, word, tone)) = segment { (state(*tone, word)) } },
             html! { (link(ObjectKind::Service, &task.service)) @if !task.template.is_empty() { span.quiet { " through " (task.template) } } },
             node_link(&task.node, &task.hostname),
-            html! { code { @if task.pod.is_empty() { (short(&task.task, false)) } @else { (task.pod) } } @if let Some(name) = readers::workload(task) { " " (name) } },
+            html! { code { @if task.pod.is_empty() { (truncate_id(&task.task, false)) } @else { (task.pod) } } @if let Some(name) = readers::workload(task) { " " (name) } },
             html! { @if task.version == 0 { "none" } @else { (task.version) } @if task.version != task.entitled { span.quiet { " → " (task.entitled) } } },
             html! { bdi { (readers::last_read(task, ctx.now).replacen(", Less ", ", less ", 1).replacen(", About ", ", about ", 1)) @if let Some(program) = program { ": " (program) } } },
         ]

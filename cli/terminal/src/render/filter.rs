@@ -49,7 +49,7 @@ pub struct FilterSubject<'a> {
     /// The object's labels, if this kind of object has labels.
     pub labels: Option<&'a BTreeMap<String, String>>,
     /// Other properties. A filter compares the whole value, and ignores upper and lower case.
-    pub others: &'a [(&'static str, &'a str)],
+    pub properties: &'a [(&'static str, &'a str)],
 }
 
 impl Filter {
@@ -68,8 +68,8 @@ impl Filter {
         for filter in filters.iter().filter(|filter| filter.key == key) {
             let is_known = known.iter().any(|value| {
                 let subject =
-                    FilterSubject { id: "", name: "", labels: None, others: &[(key, value)] };
-                Self::admit(std::slice::from_ref(filter), &subject)
+                    FilterSubject { id: "", name: "", labels: None, properties: &[(key, value)] };
+                Self::matches(std::slice::from_ref(filter), &subject)
             });
             if !is_known {
                 return Err(format!(
@@ -83,7 +83,7 @@ impl Filter {
     }
 
     /// Whether `subject` passes the filters.
-    pub fn admit(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
+    pub fn matches(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
         let mut by_identity = filters.iter().filter(|f| f.is_identity_filter()).peekable();
         let identity_matches =
             by_identity.peek().is_none() || by_identity.any(|f| f.matches_identity(subject));
@@ -124,7 +124,7 @@ impl Filter {
         // node.
         let mut same_key = all.iter().filter(|f| f.key == self.key);
         same_key.any(|filter| {
-            let mut others = subject.others.iter().filter(|(key, _)| *key == filter.key);
+            let mut others = subject.properties.iter().filter(|(key, _)| *key == filter.key);
             others.any(|(_, value)| match &filter.pattern {
                 Some(pattern) => pattern.matches(&value.to_ascii_lowercase()),
                 None => value.eq_ignore_ascii_case(&filter.value),
@@ -140,13 +140,13 @@ mod tests {
     fn admits(filters: &[&str]) -> bool {
         let filters: Vec<Filter> = filters.iter().map(|f| f.parse().unwrap()).collect();
         let labels = BTreeMap::from([("env".into(), "prod".into()), ("bare".into(), "".into())]);
-        Filter::admit(
+        Filter::matches(
             &filters,
             &FilterSubject {
                 id: "abc123",
                 name: "db_password",
                 labels: Some(&labels),
-                others: &[("node", "alpha")],
+                properties: &[("node", "alpha")],
             },
         )
     }
@@ -178,8 +178,9 @@ mod tests {
     #[test]
     fn versions_do_not_match_by_prefix() {
         let filter = ["id=1".parse().unwrap()];
-        let admits =
-            |id| Filter::admit(&filter, &FilterSubject { id, name: "", labels: None, others: &[] });
+        let admits = |id| {
+            Filter::matches(&filter, &FilterSubject { id, name: "", labels: None, properties: &[] })
+        };
         assert!(admits("1") && !admits("10") && admits("1234567890123456789012345"));
     }
 

@@ -46,7 +46,7 @@ impl InspectFormat {
     }
 
     /// Checks the format of a command that shows one object. Without a format, it is for people.
-    pub fn of_one(format: Option<&str>, output: OutputFormat) -> Result<Self, Failure> {
+    pub fn for_single_object(format: Option<&str>, output: OutputFormat) -> Result<Self, Failure> {
         match format {
             None | Some("") if output == OutputFormat::Json => Self::lines("{{json .}}", ""),
             None | Some("" | "pretty") => Ok(Self::Pretty),
@@ -156,7 +156,10 @@ mod tests {
         let show = |format, output| {
             let datum = |name: &&str| Datum::Record(vec![("Name", (*name).into())]);
             let pretty = |name: &&str| format!("pretty {name}\n");
-            InspectFormat::of_one(format, output).unwrap().show(&["a"], datum, pretty).unwrap()
+            InspectFormat::for_single_object(format, output)
+                .unwrap()
+                .show(&["a"], datum, pretty)
+                .unwrap()
         };
         for (format, output, text) in [
             (None, OutputFormat::Text, "pretty a\n"),

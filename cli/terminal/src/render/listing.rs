@@ -141,7 +141,7 @@ pub fn cell(text: &str) -> Datum {
 }
 
 /// Shortens an id to its first twelve characters, as Docker does, unless `no_trunc` is set.
-pub fn short(id: &str, no_trunc: bool) -> &str {
+pub fn truncate_id(id: &str, no_trunc: bool) -> &str {
     if no_trunc { id } else { id.get(..12).unwrap_or(id) }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollout_info::Phase;
-use keyhole_terminal::render::listing::short;
+use keyhole_terminal::render::listing::truncate_id;
 use keyhole_wire::records::hold_kind_in;
 
 use crate::commands::secret::{read_wait, readers};
@@ -70,7 +70,7 @@ pub(in crate::commands) fn describe_task(canary: &v1::CanaryInfo) -> String {
     let v1::CanaryInfo { task, service, hostname, pod, .. } = canary;
     let service = if service.is_empty() { "a service that you do not see" } else { service };
     let pod = if pod.is_empty() { String::new() } else { format!(" in pod {pod}") };
-    format!("task {} of {service}{pod} on {hostname}", short(task, false))
+    format!("task {} of {service}{pod} on {hostname}", truncate_id(task, false))
 }
 
 pub(super) fn canary_tasks(
