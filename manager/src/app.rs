@@ -132,7 +132,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         // see that nobody answers.
         tracing::error!("{reason}");
         let metrics_server = MetricsServer::start(metrics);
-        metrics_server.report(RefusingReport(reason.to_string()));
+        metrics_server.set_report(RefusingReport(reason.to_string()));
         let served = refuse_all(reason.to_string(), OperatorSocket::bind(&socket)?, signalled);
         return served.await.map_err(|e| StartError::serve("the operator socket", e));
     }
@@ -215,7 +215,7 @@ async fn start_unlocked(
         peer: PeerApi::new(manager.clone()),
         requests: new_request_durations(),
     };
-    metrics_server.report(ServingReport::new(manager.clone(), services.requests.clone()));
+    metrics_server.set_report(ServingReport::new(manager.clone(), services.requests.clone()));
     let (stop, stopped) = watch::channel(false);
     let tasks = spawn_background_tasks(&manager, &replica, &config, by_program, is_untested);
     let (close_socket, socket_closing) = watch::channel(false);

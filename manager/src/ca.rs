@@ -22,7 +22,7 @@ use keyhole_state::Cluster;
 use keyhole_wire::tls::certificate::{
     CertificateError, backdated, ca_params, csr_public_key, leaf_params,
 };
-use keyhole_wire::tls::{Role, RootError, key_id, subject_of};
+use keyhole_wire::tls::{Role, RootError, ca_subject, key_id};
 use rcgen::{
     BasicConstraints, IsCa, Issuer, KeyIdMethod, KeyPair, PKCS_ECDSA_P256_SHA256, SigningKey,
 };
@@ -127,7 +127,7 @@ pub(crate) fn cross_sign(
 ) -> Result<Vec<u8>, CaError> {
     let (from, to) = validity(former.certificate);
     let mut params = ca_params(cluster, from, until.min(to))?;
-    params.distinguished_name = subject_of(new.certificate)?;
+    params.distinguished_name = ca_subject(new.certificate)?;
     params.key_identifier_method = KeyIdMethod::PreSpecified(key_id(new.certificate));
     // Do not limit the length of chains. After further changes of the root, a chain may have
     // several cross certificates, each from one root to the next.

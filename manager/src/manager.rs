@@ -16,7 +16,7 @@ use keyhole_secmem::Key32;
 use keyhole_state::problems::Problem;
 use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
 use keyhole_wire::seal::EdgeKeyPair;
-use keyhole_wire::tls::{ChosenConnections, Connections, LiveTls, Role};
+use keyhole_wire::tls::{Connections, LiveTls, Role, SelectedConnections};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -540,7 +540,7 @@ impl Manager {
     ) -> usize {
         let connections = self.connections.clone();
         let tls = self.tls.clone();
-        let closed = tokio::task::spawn_blocking(move || connections.strange(&tls).close()).await;
+        let closed = tokio::task::spawn_blocking(move || connections.untrusted(&tls).close()).await;
         // If the check has panicked, close all connections. Trusted peers can reconnect.
         closed.unwrap_or_else(|_panicked| self.connections.close_all())
     }
@@ -711,27 +711,26 @@ impl Manager {
         self.sessions.applied(revision, Selection::Only(&change.nodes));
         for node in change.nodes.iter().filter(|node| !self.is_still_member(**node)) {
             self.sessions.forget(*node);
-            close_soon(self.connections.of_peer(node.as_str()));
+            close_soon(self.connections.for_peer(node.as_str()));
         }
     }
 
     /// Closes the connections of removed operators and managers. If a removed manager connects
     /// again, it gets the answer that it was removed.
     fn disconnect_removed_callers(&self) {
-        close_soon(self.connections.gone(Role::Operator, |id| {
+        close_soon(self.connections.for_removed_peers(Role::Operator, |id| {
             self.replica
                 .read(|state| id.parse().is_ok_and(|id| state.operators().contains_key(&id)))
         }));
-        close_soon(
-            self.connections
-                .gone(Role::Manager, |id| !self.replica.read(|state| state.was_removed(id))),
-        );
+        close_soon(self.connections.for_removed_peers(Role::Manager, |id| {
+            !self.replica.read(|state| state.was_removed(id))
+        }));
     }
 }
 
 /// Closes connections after [`REMOVED_CALLER_TIMEOUT`], so that the callers can first read the
 /// reason. Until then, their requests are refused.
-fn close_soon(connections: ChosenConnections) {
+fn close_soon(connections: SelectedConnections) {
     tokio::spawn(async move {
         tokio::time::sleep(REMOVED_CALLER_TIMEOUT).await;
         connections.close();

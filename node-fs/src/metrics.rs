@@ -28,7 +28,7 @@ pub(crate) struct WorkerReport {
 }
 
 impl DaemonReport for WorkerReport {
-    fn measure(&self, page: &mut MetricsPage) {
+    fn collect_metrics(&self, page: &mut MetricsPage) {
         let AgentStatus { manager, disconnected_at, .. } = self.tasks.agent().status();
         let disconnected_seconds = match &manager {
             Some(_) => 0.0,

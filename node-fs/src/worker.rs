@@ -248,7 +248,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         .block_on(async { components.start() })
         .map_err(failed("start the thread for reloads"))?;
     report_ready(inherited.reporter, meter, waiting)?;
-    metrics.report(report);
+    metrics.set_report(report);
     tracing::info!(worker_starts, "serving");
     Ok(session.run()?)
 }

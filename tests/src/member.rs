@@ -14,7 +14,7 @@ use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo, StreamOpener};
-use keyhole_wire::tls::{Identity, LiveTls, certificate, connect, fetch_unpinned};
+use keyhole_wire::tls::{Identity, LiveTls, certificate, connect, connect_unverified};
 use keyhole_wire::token::JoinToken;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -52,7 +52,7 @@ impl Member {
         let address = address.to_string();
         let token_text = token.trim();
         let token = JoinToken::parse(token_text)?;
-        let unpinned = fetch_unpinned(&address).await?;
+        let unpinned = connect_unverified(&address).await?;
         let root = CaClient::new(unpinned).get_root_ca(v1::GetRootCaRequest {}).await?;
         let root = root.into_inner().certificate.to_vec();
         ensure!(token.pins(&root), "the manager's root is not the token's");

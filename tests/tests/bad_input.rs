@@ -20,7 +20,7 @@ use keyhole_tests::member::Member;
 use keyhole_tests::{
     Clock, Cluster, Daemon, ENOENT, Ground, Machine, NodeOptions, Probe, plain_command, wait,
 };
-use keyhole_wire::tls::{LiveTls, connect, fetch_unpinned};
+use keyhole_wire::tls::{LiveTls, connect, connect_unverified};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -176,7 +176,8 @@ fn idle_connections_do_not_block_other_clients() {
     let strangers: Vec<Channel> = runtime().block_on(async {
         let mut strangers = Vec::new();
         for _ in 0..300 {
-            strangers.push(fetch_unpinned(&address).await.expect("strangers may ask for the root"));
+            strangers
+                .push(connect_unverified(&address).await.expect("strangers may ask for the root"));
         }
         strangers
     });
@@ -223,7 +224,7 @@ fn oversized_messages_are_rejected() {
         let request = v1::CreateSecretRequest { name, ..Default::default() };
         assert_refused(operator.create_secret(request).await, Code::OutOfRange, "8388608");
 
-        let stranger = fetch_unpinned(&address.to_string()).await.unwrap();
+        let stranger = connect_unverified(&address.to_string()).await.unwrap();
         let request = v1::JoinRequest { token: huge.clone(), ..Default::default() };
         assert_refused(CaClient::new(stranger).join(request).await, Code::OutOfRange, "4096");
 
@@ -262,7 +263,7 @@ fn requests_in_a_newer_format_are_rejected() {
         let mut operator = OperatorClient::new(connect_unix(machine.cluster.socket()).await);
         let answer = operator.list_nodes(newer(v1::ListRequest {})).await;
         assert_refused(answer, Code::FailedPrecondition, reason);
-        let stranger = fetch_unpinned(&address).await.unwrap();
+        let stranger = connect_unverified(&address).await.unwrap();
         let answer = CaClient::new(stranger).get_root_ca(newer(v1::GetRootCaRequest {})).await;
         assert_refused(answer, Code::FailedPrecondition, reason);
         let mut node = ControlClient::new(connect_unix(&machine.node.socket()).await);

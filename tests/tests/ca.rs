@@ -13,7 +13,7 @@ use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_tests::member::Member;
 use keyhole_tests::{Clock, Cluster, Ground, Node, NodeOptions, Probe, free_address, wait};
 use keyhole_wire::tls::certificate::ca_params;
-use keyhole_wire::tls::{EXPIRED_CERTIFICATE_TIMEOUT, LiveTls, connect};
+use keyhole_wire::tls::{CERTIFICATE_GRACE_PERIOD, LiveTls, connect};
 use prost::Message;
 use rustix::process::Signal;
 
@@ -185,7 +185,7 @@ fn the_leader_rotates_a_root_ca_that_expires_soon() {
         ["ca.pem", "ca.key"].map(|name| managers[0].ground().folder().join(name));
     // The CA expires soon, but just late enough for the managers to accept it.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-    let until = now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + 10 + 6;
+    let until = now + CERTIFICATE_GRACE_PERIOD.as_secs() + 10 + 6;
     let pair = rcgen::KeyPair::generate();
     let id = managers[0].ok(["cluster", "status", "-f", "{{.ID}}"]);
     let pair = pair.expect("a key");

@@ -90,7 +90,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
     let subject = stored.identity.subject();
     let now = format!(
         "{} {} of cluster {} until {}, {} key bytes, {} roots, managers {:?}\n",
-        subject.role.word(),
+        subject.role.as_str(),
         subject.id,
         subject.cluster,
         subject.not_after,

@@ -21,14 +21,14 @@ use crate::format::USER_AGENT;
 /// Why HTTP/2 could not be started.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum SpeakError {
+pub enum HandshakeError {
     #[error(transparent)]
     Setup(#[from] Error),
     /// The connection failed with an OS or TLS error.
     #[error(transparent)]
     Stream(io::Error),
     #[error("the connection ended before the server answered")]
-    Silent,
+    ClosedEarly,
 }
 
 /// The connection was already closed when a request was made on it.
@@ -54,7 +54,7 @@ pub fn never_sent(status: &Status) -> bool {
 ///
 /// A server that is stopping may still accept a connection, but never serve it. Without this wait,
 /// the first request on such a connection would be lost without an error.
-pub async fn speak<S>(endpoint: Endpoint, stream: S) -> Result<Channel, SpeakError>
+pub async fn handshake<S>(endpoint: Endpoint, stream: S) -> Result<Channel, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -67,19 +67,19 @@ where
     let channel = endpoint.user_agent(USER_AGENT)?.connect_with_connector(connector).await?;
     match first_read.await {
         Ok(Ok(())) => Ok(channel),
-        Ok(Err(error)) => Err(SpeakError::Stream(error)),
-        Err(_dropped) => Err(SpeakError::Silent),
+        Ok(Err(error)) => Err(HandshakeError::Stream(error)),
+        Err(_dropped) => Err(HandshakeError::ClosedEarly),
     }
 }
 
-/// A stream that reports the result of its first read to [`speak`].
+/// A stream that reports the result of its first read to [`handshake`].
 struct FirstRead<S> {
     stream: S,
     sender: Option<oneshot::Sender<io::Result<()>>>,
 }
 
 impl<S: AsyncRead + Unpin> FirstRead<S> {
-    /// Reports a write error to [`speak`] if nothing has been read yet. It first tries to read a
+    /// Reports a write error to [`handshake`] if nothing has been read yet. It first tries to read a
     /// TLS alert from the server, which explains more than "broken pipe".
     fn report_write_error(&mut self, cx: &mut Context<'_>, error: io::Error) -> io::Error {
         let Some(sender) = self.sender.take() else { return error };

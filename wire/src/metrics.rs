@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub use page::{MetricsPage, seconds};
+pub use page::{MetricsPage, duration_histogram};
 pub use prometheus_client::metrics::counter::Counter;
 pub use prometheus_client::metrics::family::Family;
 pub use prometheus_client::metrics::histogram::Histogram;
@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A daemon's metrics and readiness, evaluated on each request.
 pub trait DaemonReport: Send + Sync + 'static {
     /// Adds the metrics to the page. This must not wait for a disk, a network or another process.
-    fn measure(&self, page: &mut MetricsPage);
+    fn collect_metrics(&self, page: &mut MetricsPage);
 
     /// Whether the daemon can do its work now. The error is one line with the reason.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
@@ -54,7 +54,7 @@ pub trait DaemonReport: Send + Sync + 'static {
 pub struct StartingReport;
 
 impl DaemonReport for StartingReport {
-    fn measure(&self, _: &mut MetricsPage) {}
+    fn collect_metrics(&self, _: &mut MetricsPage) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         std::future::ready(Err("still starting; the log says what it waits for".to_owned())).boxed()
@@ -77,7 +77,7 @@ impl std::fmt::Debug for dyn DaemonReport {
 }
 
 impl MetricsServer {
-    /// Listens on `address` (`HOST:PORT`), if one is given. Until [`Self::report`] is called, the
+    /// Listens on `address` (`HOST:PORT`), if one is given. Until [`Self::set_report`] is called, the
     /// endpoints report that the daemon is starting. Must be called in a tokio runtime.
     ///
     /// The daemon works without its endpoints, so a failure to bind is logged and retried.
@@ -92,7 +92,7 @@ impl MetricsServer {
     }
 
     /// Answers all further requests from this report.
-    pub fn report(&self, report: impl DaemonReport) {
+    pub fn set_report(&self, report: impl DaemonReport) {
         self.report.send_replace(Arc::new(report));
     }
 }
@@ -154,7 +154,7 @@ fn routes(current: ReportReceiver) -> Router {
 async fn metrics(State(current): State<ReportReceiver>) -> Response {
     let report = current.borrow().clone();
     let mut page = MetricsPage::new();
-    report.measure(&mut page);
+    report.collect_metrics(&mut page);
     ([(CONTENT_TYPE, page::CONTENT_TYPE)], page.text()).into_response()
 }
 

@@ -126,7 +126,7 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
     }
 }
 
-pub fn hold_kind_out(kind: HoldKind) -> v1::HoldKind {
+pub fn hold_kind_to_proto(kind: HoldKind) -> v1::HoldKind {
     match kind {
         HoldKind::Open => v1::HoldKind::Open,
         HoldKind::Mount => v1::HoldKind::Mount,
@@ -140,7 +140,7 @@ pub fn hold_kind_out(kind: HoldKind) -> v1::HoldKind {
 
 /// A kind that only a newer node knows is treated as an open descriptor, which no setting can
 /// override.
-pub fn hold_kind_in(holder: &v1::Holder) -> HoldKind {
+pub fn hold_kind_from_proto(holder: &v1::Holder) -> HoldKind {
     match v1::HoldKind::try_from(holder.kind) {
         Ok(v1::HoldKind::Read) if !holder.open => HoldKind::Read,
         Ok(v1::HoldKind::Mount) => HoldKind::Mount,
@@ -152,7 +152,7 @@ pub fn hold_kind_in(holder: &v1::Holder) -> HoldKind {
     }
 }
 
-pub fn verdict_out(verdict: Verdict) -> v1::Verdict {
+pub fn verdict_to_proto(verdict: Verdict) -> v1::Verdict {
     match verdict {
         Verdict::No => v1::Verdict::No,
         Verdict::NotKnown => v1::Verdict::NotKnown,

@@ -11,7 +11,7 @@ const SUFFIX_BYTES: usize = 40;
 
 /// Truncates an overlong message, and appends the number of omitted bytes.
 #[must_use]
-pub fn cut(text: String) -> String {
+pub fn truncate_message(text: String) -> String {
     if text.len() <= MAX_BYTES {
         return text;
     }
@@ -21,11 +21,11 @@ pub fn cut(text: String) -> String {
 
 /// Truncates the message of `status` if it is too long.
 #[must_use]
-pub fn with_short_message(status: Status) -> Status {
+pub fn truncate_status(status: Status) -> Status {
     if status.message().len() <= MAX_BYTES {
         return status;
     }
-    Status::new(status.code(), cut(status.message().to_owned()))
+    Status::new(status.code(), truncate_message(status.message().to_owned()))
 }
 
 /// The name of a code in gRPC's documentation, such as `NOT_FOUND`.
@@ -59,10 +59,10 @@ mod tests {
     #[test]
     fn truncates_at_a_char_boundary_and_reports_the_omitted_bytes() {
         let at_limit = "x".repeat(MAX_BYTES);
-        assert_eq!(cut(at_limit.clone()), at_limit);
+        assert_eq!(truncate_message(at_limit.clone()), at_limit);
         for letter in ["x", "é", "\u{1f511}"] {
             let text = letter.repeat(MAX_BYTES + 1);
-            let cut = cut(text.clone());
+            let cut = truncate_message(text.clone());
             assert!(cut.len() <= MAX_BYTES, "{letter}: {}", cut.len());
             let (begin, missing) = cut.split_once("... and ").unwrap();
             let missing: usize = missing.strip_suffix(" more bytes").unwrap().parse().unwrap();
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn truncation_keeps_the_code() {
-        let status = with_short_message(Status::not_found("x".repeat(MAX_BYTES + 1)));
+        let status = truncate_status(Status::not_found("x".repeat(MAX_BYTES + 1)));
         assert_eq!(status.code(), tonic::Code::NotFound);
         assert!(status.message().len() <= MAX_BYTES, "{}", status.message().len());
     }

@@ -19,14 +19,14 @@ mod verify;
 
 pub use client::{
     ConnectError, Exporter, ManagerConnection, Timeouts, claimed_cluster, connect, connect_manager,
-    fetch_unpinned,
+    connect_unverified,
 };
-pub use connections::{ChosenConnections, Connections};
+pub use connections::{Connections, SelectedConnections};
 pub use identity::{Identity, IdentityError};
 pub use live::LiveTls;
 pub use peer::{PeerIdentity, PeerIdentityError, key_id};
 pub use role::Role;
-pub use root::{MAX_ROOT_BYTES, RootError, check_chain, check_root, subject_of};
+pub use root::{MAX_ROOT_BYTES, RootError, ca_subject, check_chain, check_root};
 pub use server::{PeerInfo, ServerLimits, TlsConn, incoming};
 pub use trust::TlsError;
 
@@ -38,7 +38,7 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 /// The grace period for client certificates, so that a machine that was switched off can still
 /// renew. It applies after a certificate expires, and also before it becomes valid. During the
 /// grace period, the client is marked as `expired` and may only renew its certificate.
-pub const EXPIRED_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const CERTIFICATE_GRACE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const ALPN: &[u8] = b"h2";
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-keyhole-v1";

@@ -123,7 +123,7 @@ impl JoinToken {
     /// The expiry in Unix seconds, assuming that this is an expiring token. Only a manager can
     /// verify that it is.
     #[must_use]
-    pub fn claimed_end(&self) -> u32 {
+    pub fn claimed_expiry(&self) -> u32 {
         let [a, b, c, d, ..] = *self.secret;
         u32::from_be_bytes([a, b, c, d])
     }

@@ -13,7 +13,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::failure::Failure;
-use keyhole_wire::http2::{self, SpeakError};
+use keyhole_wire::http2::{self, HandshakeError};
 use keyhole_wire::tls::{self, ConnectError, Exporter, LiveTls};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
@@ -160,9 +160,9 @@ async fn unix(path: &Path, response_timeout: Duration) -> io::Result<Channel> {
         .await
         .map_err(|_| connect_timed_out())??;
     let endpoint = Endpoint::from_static("http://keyhole.invalid").timeout(response_timeout);
-    let handshake = timeout(CONNECT_TIMEOUT, http2::speak(endpoint, stream)).await;
+    let handshake = timeout(CONNECT_TIMEOUT, http2::handshake(endpoint, stream)).await;
     handshake.map_err(|_| connect_timed_out())?.map_err(|error| match error {
-        SpeakError::Stream(error) => error,
+        HandshakeError::Stream(error) => error,
         other => io::Error::other(other),
     })
 }

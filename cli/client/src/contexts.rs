@@ -265,7 +265,7 @@ impl Context {
             matches!(
                 error,
                 UnusableManager::Connect(
-                    ConnectError::Foreign { .. } | ConnectError::Forgotten { .. }
+                    ConnectError::UnknownIssuer { .. } | ConnectError::RetiredCa { .. }
                 )
             )
         });

@@ -8,7 +8,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_terminal::failure::Failure;
 use keyhole_wire::tls;
-use keyhole_wire::tls::certificate::csr_of;
+use keyhole_wire::tls::certificate::csr_for_key;
 use tonic::transport::Channel;
 
 use crate::bundle::CredentialBundle;
@@ -124,7 +124,7 @@ pub fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
 pub async fn renew_certificate(context: &Context) -> Result<(Context, u64), Failure> {
     let mut manager = ManagerClient::connect_to_context(context).await?;
     let key = context.bundle.key().map_err(|reason| context.unusable(&reason))?;
-    let request = v1::RenewOperatorRequest { csr: csr_of(&key).map_err(Failure::new)?.into() };
+    let request = v1::RenewOperatorRequest { csr: csr_for_key(&key).map_err(Failure::new)?.into() };
     let renewed = manager.api.renew_operator(request).await?.into_inner();
     let mut bundle = CredentialBundle::new(&renewed, &key);
     bundle.inherit_settings(&context.bundle);

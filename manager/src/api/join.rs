@@ -326,7 +326,7 @@ fn check_join_token(
         let expiring = token::verify_expiring_token(cluster, &token, &manager.keyring);
         Ok((token.pins(&cluster.ca_certificate), token::verify_token(cluster, &token), expiring))
     })?;
-    if expiring.is_some() && u64::from(token.claimed_end()) < clock::unix_seconds() {
+    if expiring.is_some() && u64::from(token.claimed_expiry()) < clock::unix_seconds() {
         return refuse("the join token has expired; get another with 'keyhole cluster join-token'");
     }
     match (is_ours, permanent.or(expiring)) {

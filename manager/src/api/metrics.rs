@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Cluster, Scope, State};
-use keyhole_wire::metrics::{DaemonReport, Family, Histogram, MetricsPage, seconds};
+use keyhole_wire::metrics::{DaemonReport, Family, Histogram, MetricsPage, duration_histogram};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -38,14 +38,14 @@ pub(crate) type RequestDurations =
     Family<[(&'static str, &'static str); 2], Histogram, fn() -> Histogram>;
 
 pub(crate) fn new_request_durations() -> RequestDurations {
-    Family::new_with_constructor(seconds)
+    Family::new_with_constructor(duration_histogram)
 }
 
 /// The report of a manager that waits for its unlock key.
 pub(crate) struct LockedReport;
 
 impl DaemonReport for LockedReport {
-    fn measure(&self, page: &mut MetricsPage) {
+    fn collect_metrics(&self, page: &mut MetricsPage) {
         report_locked(page, true);
         report_problems(page, &[(ProblemKind::Locked.word().to_owned(), 1)].into());
     }
@@ -64,7 +64,7 @@ fn report_locked(page: &mut MetricsPage, locked: bool) {
 pub(crate) struct RefusingReport(pub(crate) String);
 
 impl DaemonReport for RefusingReport {
-    fn measure(&self, page: &mut MetricsPage) {
+    fn collect_metrics(&self, page: &mut MetricsPage) {
         report_locked(page, false);
         report_has_leader(page, false);
         report_problems(page, &unknown_problems());
@@ -158,7 +158,7 @@ impl ServingReport {
 }
 
 impl DaemonReport for ServingReport {
-    fn measure(&self, page: &mut MetricsPage) {
+    fn collect_metrics(&self, page: &mut MetricsPage) {
         let manager = &self.manager;
         let by = &self.by;
         report_locked(page, false);

@@ -43,7 +43,7 @@ use std::sync::Arc;
 use keyhole_proto::v1;
 use keyhole_state::Act;
 use keyhole_state::plan::PlanError;
-use keyhole_wire::status::with_short_message;
+use keyhole_wire::status::truncate_status;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
@@ -132,7 +132,7 @@ macro_rules! operator_api {
                 let work = $handler(&self.0, &by, request.into_inner());
                 $(let work = $wrapper(&self.0, &by, Box::pin(work));)?
                 let done = work.await;
-                done.inspect_err(|status| audit_scoped_not_found(&self.0, &by, status)).map(Response::new).map_err(with_short_message)
+                done.inspect_err(|status| audit_scoped_not_found(&self.0, &by, status)).map(Response::new).map_err(truncate_status)
             })*
 
             async fn get_seal_key(

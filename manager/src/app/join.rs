@@ -12,7 +12,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::certificate::key_and_csr;
-use keyhole_wire::tls::{Identity, LiveTls, Role, connect, fetch_unpinned};
+use keyhole_wire::tls::{Identity, LiveTls, Role, connect, connect_unverified};
 use keyhole_wire::token::JoinToken;
 use zeroize::Zeroizing;
 
@@ -108,7 +108,7 @@ pub(super) fn read_token(file: &Path) -> Result<JoinToken, StartError> {
 /// Fetches the root CA's certificate from a manager that is not verified yet. The certificate is
 /// accepted only if its digest is in the token.
 async fn pinned_root(address: &str, token: &JoinToken) -> Result<Vec<u8>, String> {
-    let channel = fetch_unpinned(address).await.map_err(|e| e.to_string())?;
+    let channel = connect_unverified(address).await.map_err(|e| e.to_string())?;
     let root = CaClient::new(channel).get_root_ca(v1::GetRootCaRequest {}).await;
     let root = root.map_err(|status| status.message().to_owned())?.into_inner().certificate;
     if token.pins(&root) {

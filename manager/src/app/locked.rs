@@ -65,7 +65,7 @@ pub(super) async fn wait_for_unlock(
             }
         }
     };
-    metrics_server.report(StartingReport);
+    metrics_server.set_report(StartingReport);
     tracing::info!("unlocked");
     let kek = api.into_key().await;
     Ok(kek.map(|kek| UnlockedStore { kek, audit, by_program }))
@@ -78,7 +78,7 @@ async fn unlock_by_operator(
     api: &LockedApi,
 ) -> Result<(), StartError> {
     let socket = OperatorSocket::bind(&config.socket)?;
-    metrics_server.report(LockedReport);
+    metrics_server.set_report(LockedReport);
     tracing::warn!(socket = %config.socket.display(),
         "locked: this manager waits for 'keyhole cluster unlock' on its machine");
     serve_locked(api.clone(), socket).await.map_err(|e| StartError::serve("the operator socket", e))

@@ -22,8 +22,8 @@ pub(crate) async fn maintain_trusted_roots(manager: Arc<Manager>, by: Authorized
         let forgotten = manager
             .view(&by, |state| state.cluster().map(Cluster::forgotten_roots))
             .unwrap_or_default();
-        if forgotten != manager.tls.forgotten()
-            && let Err(error) = manager.tls.set_forgotten(forgotten)
+        if forgotten != manager.tls.retired_roots()
+            && let Err(error) = manager.tls.set_retired_roots(forgotten)
         {
             tracing::error!(%error, "cannot update the list of forgotten root CAs");
         }

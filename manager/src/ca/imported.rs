@@ -9,7 +9,7 @@ use keyhole_state::{Cluster, NewCa, State};
 use keyhole_wire::pem;
 use keyhole_wire::tls::certificate::{backdated, leaf_params};
 use keyhole_wire::tls::{
-    EXPIRED_CERTIFICATE_TIMEOUT, Role, RootError, check_chain, check_root, key_id,
+    CERTIFICATE_GRACE_PERIOD, Role, RootError, check_chain, check_root, key_id,
 };
 use rcgen::{KeyPair, PublicKeyData};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -84,9 +84,9 @@ impl ImportedCa {
         own: &MemberKey,
     ) -> Result<NewCa, CaError> {
         let now = clock::unix_seconds();
-        // The previous CA stays trusted for `EXPIRED_CERTIFICATE_TIMEOUT`. The new CA must be valid
+        // The previous CA stays trusted for `CERTIFICATE_GRACE_PERIOD`. The new CA must be valid
         // for that long, plus one certificate lifetime.
-        let until = now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + cluster.certificate_seconds;
+        let until = now + CERTIFICATE_GRACE_PERIOD.as_secs() + cluster.certificate_seconds;
         check_root(&self.certificate, now..=until).map_err(ImportError::Root)?;
         let id = key_id(&self.certificate);
         if cluster.roots(clock::now()).iter().any(|root| key_id(root) == id) {

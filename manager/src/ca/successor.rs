@@ -6,7 +6,7 @@
 use keyhole_domain::Timestamp;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Cluster, FormerCa, Member, NewCa, State};
-use keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT;
+use keyhole_wire::tls::CERTIFICATE_GRACE_PERIOD;
 
 use super::{CaError, RootCa, cross_sign, new_root, validity};
 use crate::clock;
@@ -31,7 +31,7 @@ pub(crate) fn former_ca(
 
 /// A node that is off now may renew its certificate until this time, in Unix seconds.
 pub(crate) fn renewable_until() -> u64 {
-    clock::unix_seconds() + EXPIRED_CERTIFICATE_TIMEOUT.as_secs()
+    clock::unix_seconds() + CERTIFICATE_GRACE_PERIOD.as_secs()
 }
 
 pub(crate) fn timestamp_from_secs(unix: u64) -> Timestamp {

@@ -91,7 +91,7 @@ pub(crate) fn verify_expiring_token(
     keyring: &Keyring,
 ) -> Option<TokenRole> {
     [TokenRole::Worker, TokenRole::Manager].into_iter().find(|role| {
-        let own = current_token(cluster, *role, keyring, Some(token.claimed_end()));
+        let own = current_token(cluster, *role, keyring, Some(token.claimed_expiry()));
         own.is_ok_and(|own| token.verify(&own.hash()))
     })
 }
@@ -115,7 +115,7 @@ mod tests {
     fn a_tokens_expiry_cannot_be_changed() {
         let key = Key32::generate().unwrap();
         let expiring = |expiry| derive(b"root", TokenRole::Manager, &key, &[1; 32], Some(expiry));
-        assert_eq!(expiring(7).claimed_end(), 7);
+        assert_eq!(expiring(7).claimed_expiry(), 7);
         let secret = |expiry| {
             u128::from_str_radix(expiring(expiry).reveal().rsplit('-').next().unwrap(), 36).unwrap()
         };

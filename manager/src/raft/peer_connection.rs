@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// new leader (ADR 6).
 ///
 /// On a connection without calls, a keepalive finds out that the connection is dead. The keepalive
-/// takes [`Timeouts::ask`] plus [`Timeouts::answer`].
+/// takes [`Timeouts::keepalive_interval`] plus [`Timeouts::keepalive_timeout`].
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Largest message between managers, in bytes. Entries are sent in batches of up to 2 MiB, but a
@@ -138,7 +138,8 @@ impl ExpectedPeer {
         let connection = dial.dial(&address).await?;
         let found = connection.manager;
         if found.role != Role::Manager || found.cluster != cluster || found.id != name {
-            let found = format!("{} {} of cluster {}", found.role.word(), found.id, found.cluster);
+            let found =
+                format!("{} {} of cluster {}", found.role.as_str(), found.id, found.cluster);
             return Err(PeerConnectError::WrongPeer { address, found, wanted: name });
         }
         Ok(PeerClient::new(connection.channel)

@@ -3,7 +3,7 @@
 use keyhole_domain::{HoldKind, Timestamp, Version};
 use keyhole_evidence::{Answer, Doubt, Process, ServiceRead, TaskReads};
 use keyhole_proto::v1;
-use keyhole_wire::records::{hold_kind_in, hold_kind_out};
+use keyhole_wire::records::{hold_kind_from_proto, hold_kind_to_proto};
 
 pub(super) fn answer_in(answer: &v1::ReadsAnswer) -> Answer {
     let lost_at = answer.lost.map(|lost| lost.service_reads_at).filter(|at| *at != 0);
@@ -43,7 +43,7 @@ fn process_in(holder: &v1::Holder) -> Process {
         pid: Some(holder.pid).filter(|pid| *pid != 0),
         program: holder.program.clone(),
         version: Version::new(holder.version).ok_or(doubt),
-        kind: hold_kind_in(holder),
+        kind: hold_kind_from_proto(holder),
         read_at: Timestamp(holder.at),
         more: holder.more,
     }
@@ -57,7 +57,7 @@ pub(crate) fn process_out(process: &Process) -> Option<v1::Holder> {
         program: process.program.clone(),
         pid: process.pid.unwrap_or(0),
         open: process.kind == HoldKind::Open,
-        kind: hold_kind_out(process.kind).into(),
+        kind: hold_kind_to_proto(process.kind).into(),
         more: process.more,
         doubt: v1::Doubt::None.into(),
     })

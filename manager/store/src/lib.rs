@@ -92,7 +92,7 @@ impl SharedStore {
             memory: Mutex::new(memory),
             wake_writer: Default::default(),
             generation_lock: Default::default(),
-            commits: metrics::seconds(),
+            commits: metrics::duration_histogram(),
             speed: Default::default(),
         }
     }

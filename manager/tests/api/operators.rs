@@ -8,7 +8,7 @@ use keyhole_manager::seal::InputPurpose;
 use keyhole_proto::v1;
 use keyhole_proto::v1::OperatorRole;
 use keyhole_state::Role;
-use keyhole_wire::tls::certificate::{csr_of, key_and_csr};
+use keyhole_wire::tls::certificate::{csr_for_key, key_and_csr};
 use tonic::Code;
 
 use crate::support::*;
@@ -266,7 +266,7 @@ async fn an_expired_certificate_is_refused_even_on_an_open_connection() {
     let advice = "ask an administrator to remove this operator and create it again";
     refused(expired.await, Code::Unauthenticated, advice);
     let (mut ann, _) = operator.connect(&manager).await;
-    let csr = csr_of(&operator.key).unwrap().into();
+    let csr = csr_for_key(&operator.key).unwrap().into();
     let renewed = ann.renew_operator(v1::RenewOperatorRequest { csr }).await;
     refused(renewed, Code::Unauthenticated, advice);
 }
@@ -279,7 +279,7 @@ async fn a_certificate_is_renewed_for_its_own_key_and_nobody_else() {
     let request = |csr: Vec<u8>| v1::RenewOperatorRequest { csr: csr.into() };
     let (_, other) = key_and_csr().unwrap();
     refused(ann.renew_operator(request(other)).await, Code::InvalidArgument, "another key");
-    let own = || request(csr_of(&auditor.key).unwrap());
+    let own = || request(csr_for_key(&auditor.key).unwrap());
     let renewed = ann.renew_operator(own()).await.unwrap().into_inner();
     assert_eq!(renewed.operator.unwrap().id, auditor.id);
     let leaf = keyhole_wire::tls::PeerIdentity::from_der(&renewed.chain[0], 0).unwrap();
@@ -287,6 +287,6 @@ async fn a_certificate_is_renewed_for_its_own_key_and_nobody_else() {
     let mut root = manager.operator().await;
     refused(root.renew_operator(own()).await, Code::FailedPrecondition, "context");
     let mut ca = v1::ca_client::CaClient::new(channel(&manager, &auditor.live).await);
-    let machine = v1::RenewRequest { csr: csr_of(&auditor.key).unwrap().into() };
+    let machine = v1::RenewRequest { csr: csr_for_key(&auditor.key).unwrap().into() };
     refused(ca.renew(machine).await, Code::PermissionDenied, "not a member");
 }

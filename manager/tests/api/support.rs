@@ -102,7 +102,7 @@ impl TestManager {
 
     /// TLS settings of a caller that trusts this cluster, but has no certificate.
     pub(crate) async fn unauthenticated(&self) -> LiveTls {
-        let channel = keyhole_wire::tls::fetch_unpinned(&self.address()).await.unwrap();
+        let channel = keyhole_wire::tls::connect_unverified(&self.address()).await.unwrap();
         let root = CaClient::new(channel).get_root_ca(v1::GetRootCaRequest {}).await.unwrap();
         LiveTls::new(None, vec![root.into_inner().certificate.to_vec()]).unwrap()
     }

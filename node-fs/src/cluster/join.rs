@@ -16,7 +16,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_wire::tls::certificate::{CertificateError, key_and_csr};
 use keyhole_wire::tls::{
-    ConnectError, Identity, IdentityError, LiveTls, Role, TlsError, connect, fetch_unpinned,
+    ConnectError, Identity, IdentityError, LiveTls, Role, TlsError, connect, connect_unverified,
 };
 use keyhole_wire::token::{JoinToken, TokenError};
 use tonic::Code;
@@ -126,7 +126,7 @@ impl Membership {
     pub fn check_renewable(&self) -> Result<(), JoinError> {
         let not_after = self.tls.identity().map_or(u64::MAX, |own| own.subject().not_after);
         let expired = now().saturating_sub(not_after);
-        if expired > keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
+        if expired > keyhole_wire::tls::CERTIFICATE_GRACE_PERIOD.as_secs() {
             Err(JoinError::TooOld { days: expired / 86_400, identity: self.file.clone() })
         } else {
             Ok(())
@@ -213,7 +213,8 @@ impl IssuedCertificate {
             && found.id == reply.id
             && found.cluster.as_str() == reply.cluster;
         if !ours {
-            let found = format!("{} {} of cluster {}", found.role.word(), found.id, found.cluster);
+            let found =
+                format!("{} {} of cluster {}", found.role.as_str(), found.id, found.cluster);
             return Err(JoinError::NotOurs { addr: addr.to_owned(), found });
         }
         let not_before = found.not_before;
@@ -242,7 +243,7 @@ fn read_token(path: &Path) -> Result<JoinToken, JoinError> {
 /// Gets the root CA's certificate from a manager that is not verified yet. The certificate is
 /// trusted only if its digest is the same as in the token.
 async fn pinned_root(addr: &str, token: &JoinToken) -> Result<Vec<u8>, JoinError> {
-    let channel = fetch_unpinned(addr).await?;
+    let channel = connect_unverified(addr).await?;
     let root = CaClient::new(channel)
         .get_root_ca(v1::GetRootCaRequest {})
         .await

@@ -16,7 +16,7 @@ use std::time::Duration;
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_server::{Control, ControlServer};
 use keyhole_wire::format;
-use keyhole_wire::status::cut;
+use keyhole_wire::status::truncate_message;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::service::interceptor::InterceptorLayer;
 use tonic::transport::Server;
@@ -241,7 +241,7 @@ impl Control for ControlApi {
 
 impl From<TaskError> for Status {
     fn from(error: TaskError) -> Self {
-        let message = cut(error.to_string());
+        let message = truncate_message(error.to_string());
         match error {
             TaskError::Registry(RegistryError::Unknown { .. }) | TaskError::ShortId(_) => {
                 Self::not_found(message)

@@ -71,5 +71,5 @@ async fn needs_published_root(paths: &KubernetesPaths, membership: &Membership) 
     let address = membership.join.first()?;
     let roots = keyhole_wire::pem::certificates(&std::fs::read(paths.root_ca()).ok()?).ok()?;
     connect(address, &LiveTls::new(None, roots).ok()?).await.ok()?;
-    Some(matches!(connect(address, &membership.tls).await, Err(ConnectError::Foreign { .. })))
+    Some(matches!(connect(address, &membership.tls).await, Err(ConnectError::UnknownIssuer { .. })))
 }

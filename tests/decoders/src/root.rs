@@ -9,7 +9,7 @@ use keyhole_domain::ClusterId;
 use keyhole_manager::ca::{CaError, RootCa, decoders};
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::tls::certificate::ca_params;
-use keyhole_wire::tls::{check_chain, check_root, subject_of};
+use keyhole_wire::tls::{ca_subject, check_chain, check_root};
 use rcgen::{CertificateParams, KeyPair, PKCS_ED25519, SigningKey};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -64,7 +64,7 @@ pub(crate) fn root(bytes: &[u8]) {
 
 fn assert_subject_round_trips(root: &[u8]) {
     let mut params = CertificateParams::default();
-    params.distinguished_name = subject_of(root).expect("it was looked at");
+    params.distinguished_name = ca_subject(root).expect("it was looked at");
     let reissued = params.self_signed(&*KEY).expect("it can be signed");
     assert_eq!(subject(reissued.der()), subject(root), "who follows it has another name");
 }

@@ -81,7 +81,7 @@ async fn connect(dial: &SimDialer, address: &str) -> Result<ManagerConnection, C
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)
         .keep_alive_while_idle(true);
-    let channel = http2::speak(endpoint, stream).await;
+    let channel = http2::handshake(endpoint, stream).await;
     let channel = channel.map_err(|error| network(io::Error::other(error.to_string())))?;
     let manager = PeerIdentity {
         cluster: fixtures::cluster(),

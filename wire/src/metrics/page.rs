@@ -20,7 +20,7 @@ const DURATION_BUCKETS: [f64; 12] =
 
 /// A histogram for durations in seconds.
 #[must_use]
-pub fn seconds() -> Histogram {
+pub fn duration_histogram() -> Histogram {
     Histogram::new(DURATION_BUCKETS)
 }
 

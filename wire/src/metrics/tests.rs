@@ -10,7 +10,7 @@ use super::*;
 struct FixedReport(Result<(), &'static str>);
 
 impl DaemonReport for FixedReport {
-    fn measure(&self, page: &mut MetricsPage) {
+    fn collect_metrics(&self, page: &mut MetricsPage) {
         page.counter("things", "Things", 7);
         page.gauges("peers", "Peers", "peer", [("2", 0.5), ("3", f64::INFINITY), ("4", -1.0)]);
     }
@@ -59,13 +59,13 @@ async fn bind_is_retried_until_the_address_is_free() {
     drop(taken);
     let response = get_page(&address, "/readyz").await;
     assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("starting"), "{response}");
-    server.report(FixedReport(Err("not\nyet")));
+    server.set_report(FixedReport(Err("not\nyet")));
     let response = get_page(&address, "/readyz").await;
     assert!(
         response.starts_with("HTTP/1.1 503 ") && response.ends_with("\r\n\r\nnot yet\n"),
         "{response}"
     );
-    server.report(FixedReport(Ok(())));
+    server.set_report(FixedReport(Ok(())));
     let response = get_page(&address, "/readyz").await;
     assert!(
         response.starts_with("HTTP/1.1 200 ") && response.ends_with("\r\n\r\nok\n"),
@@ -90,7 +90,7 @@ async fn unauthenticated_callers_can_only_read_and_cannot_block_others() {
     let (taken, address) = bind_any_port().await;
     drop(taken);
     let server = MetricsServer::start(Some(address.clone()));
-    server.report(FixedReport(Ok(())));
+    server.set_report(FixedReport(Ok(())));
     assert!(get_page(&address, "/secrets").await.starts_with("HTTP/1.1 404 "));
     let post = "POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx";
     assert!(send(&address, post).await.starts_with("HTTP/1.1 405 "));

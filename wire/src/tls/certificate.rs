@@ -34,7 +34,7 @@ pub enum CertificateError {
     #[error("the request's key is not ECDSA P-256")]
     KeyKind,
     #[error("cannot make a certificate: {0}")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
     #[error("the kernel gave no random bytes: {0}")]
     Random(getrandom::Error),
     /// There is no locked memory left for the key.
@@ -61,7 +61,7 @@ pub fn leaf_params(
     params.distinguished_name.push(DnType::OrganizationName, cluster.as_str());
     params.distinguished_name.push(DnType::OrganizationalUnitName, role.unit());
     params.distinguished_name.push(DnType::CommonName, id);
-    for name in [id, role.word()] {
+    for name in [id, role.as_str()] {
         params.subject_alt_names.push(SanType::DnsName(name.try_into()?));
     }
     params.is_ca = IsCa::ExplicitNoCa;
@@ -97,12 +97,12 @@ pub fn ca_params(
 pub fn key_and_csr() -> Result<(SecretBytes, Vec<u8>), CertificateError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let secret = SecretBytes::copy_from(&mut key.serialize_der())?;
-    let request = csr_of(&secret)?;
+    let request = csr_for_key(&secret)?;
     Ok((secret, request))
 }
 
 /// Creates a CSR (DER) for an existing key (PKCS #8, DER).
-pub fn csr_of(key: &SecretBytes) -> Result<Vec<u8>, CertificateError> {
+pub fn csr_for_key(key: &SecretBytes) -> Result<Vec<u8>, CertificateError> {
     let der = PrivatePkcs8KeyDer::from(key.as_slice());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
@@ -113,7 +113,7 @@ pub fn csr_of(key: &SecretBytes) -> Result<Vec<u8>, CertificateError> {
 /// SHA-256 of a public key (SubjectPublicKeyInfo, DER).
 /// [`PeerIdentity::public_key`](super::PeerIdentity::public_key) is the same hash.
 #[must_use]
-pub fn digest_of(key: &PublicKey) -> [u8; 32] {
+pub fn public_key_digest(key: &PublicKey) -> [u8; 32] {
     Sha256::digest(key.subject_public_key_info()).into()
 }
 
@@ -164,7 +164,7 @@ mod tests {
         for role in [Role::Manager, Role::Node, Role::Operator] {
             let params = leaf_params(&cluster, role, "x", 0, 1).unwrap();
             let names = |text: &str| SanType::DnsName(text.try_into().unwrap());
-            assert_eq!(params.subject_alt_names, [names("x"), names(role.word())]);
+            assert_eq!(params.subject_alt_names, [names("x"), names(role.as_str())]);
             let serves = params.extended_key_usages.contains(&ExtendedKeyUsagePurpose::ServerAuth);
             assert_eq!(serves, role == Role::Manager);
             assert_eq!(params.is_ca, IsCa::ExplicitNoCa);
@@ -177,13 +177,13 @@ mod tests {
         let key = KeyPair::try_from(secret.as_slice()).unwrap();
         let public = csr_public_key(&csr).unwrap();
         assert_eq!(public.der_bytes(), key.der_bytes());
-        let again = csr_public_key(&csr_of(&secret).unwrap()).unwrap();
-        assert_eq!(digest_of(&again), digest_of(&public));
+        let again = csr_public_key(&csr_for_key(&secret).unwrap()).unwrap();
+        assert_eq!(public_key_digest(&again), public_key_digest(&public));
         let leaf =
             leaf_params(&ClusterId::from_entropy([1; 16]), Role::Operator, &"a".repeat(25), 0, 1);
         let leaf = leaf.unwrap().self_signed(&key).unwrap();
         let peer = crate::tls::PeerIdentity::from_der(leaf.der(), 0).unwrap();
-        assert_eq!(peer.public_key, digest_of(&public));
+        assert_eq!(peer.public_key, public_key_digest(&public));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::live::danger_unverified_config;
 use super::{EXPORTER_LABEL, LiveTls, PeerIdentity, SERVER_NAME, unix_now};
-use crate::http2::{self, SpeakError};
+use crate::http2::{self, HandshakeError};
 
 /// The head start of each resolved address over the next (RFC 8305). An unresponsive address would
 /// otherwise use up the whole timeout.
@@ -33,15 +33,19 @@ pub struct Timeouts {
     /// How long the connection may take to be established.
     pub connect: Duration,
     /// The idle time before a keepalive ping is sent.
-    pub ask: Duration,
+    pub keepalive_interval: Duration,
     /// The connection is closed if a ping is not acknowledged within this time.
-    pub answer: Duration,
+    pub keepalive_timeout: Duration,
 }
 
 impl Default for Timeouts {
     fn default() -> Self {
         let five_seconds = Duration::from_secs(5);
-        Self { connect: five_seconds, ask: five_seconds, answer: five_seconds }
+        Self {
+            connect: five_seconds,
+            keepalive_interval: five_seconds,
+            keepalive_timeout: five_seconds,
+        }
     }
 }
 
@@ -69,7 +73,7 @@ pub enum ConnectError {
     #[error(
         "{addr}: the manager's certificate is not signed by this cluster's CA; is it a manager of another cluster?"
     )]
-    Foreign { addr: String },
+    UnknownIssuer { addr: String },
     #[error("{addr}: its certificate is not a manager's; give the address of a manager")]
     NotAManager { addr: String },
     #[error("{addr}: the manager refuses this side's certificate: {reason}")]
@@ -79,7 +83,7 @@ pub enum ConnectError {
     #[error(
         "{addr}: the cluster no longer trusts this side's certificate, because the root CA that signed it was replaced"
     )]
-    Forgotten { addr: String },
+    RetiredCa { addr: String },
     #[error("{addr}: it does not speak TLS 1.3; is it a keyhole manager? ({source})")]
     NotTls { addr: String, source: RustlsError },
     #[error("{addr}: the manager ended the connection: {source}")]
@@ -121,7 +125,7 @@ pub async fn connect_manager(
 /// Connects without verifying the manager. Use the channel only to fetch the root CA, and check the
 /// root CA against a join token. Send nothing secret on this channel, and do not trust any other
 /// answer on it.
-pub async fn fetch_unpinned(addr: &str) -> Result<Channel, ConnectError> {
+pub async fn connect_unverified(addr: &str) -> Result<Channel, ConnectError> {
     let config = danger_unverified_config().map_err(|source| setup_error(addr, source))?;
     connect_with(addr, config, Timeouts::default()).await.map(|(channel, _, _)| channel)
 }
@@ -216,16 +220,18 @@ async fn http2_handshake(
     timeouts: Timeouts,
 ) -> Result<Channel, ConnectError> {
     let endpoint = Endpoint::from_static("http://manager")
-        .http2_keep_alive_interval(timeouts.ask)
-        .keep_alive_timeout(timeouts.answer)
+        .http2_keep_alive_interval(timeouts.keepalive_interval)
+        .keep_alive_timeout(timeouts.keepalive_timeout)
         .keep_alive_while_idle(true);
-    http2::speak(endpoint, tls).await.map_err(|error| match error {
-        SpeakError::Setup(source) => setup_error(addr, source),
-        SpeakError::Stream(source) if is_alert(&source, AlertDescription::CertificateRevoked) => {
-            ConnectError::Forgotten { addr: addr.to_owned() }
+    http2::handshake(endpoint, tls).await.map_err(|error| match error {
+        HandshakeError::Setup(source) => setup_error(addr, source),
+        HandshakeError::Stream(source)
+            if is_alert(&source, AlertDescription::CertificateRevoked) =>
+        {
+            ConnectError::RetiredCa { addr: addr.to_owned() }
         }
-        SpeakError::Stream(source) => classify_error(addr, source),
-        SpeakError::Silent => {
+        HandshakeError::Stream(source) => classify_error(addr, source),
+        HandshakeError::ClosedEarly => {
             ConnectError::Closed { addr: addr.to_owned(), source: closed_error() }
         }
     })
@@ -273,7 +279,7 @@ fn classify_certificate_error(addr: String, reason: &CertificateError) -> Connec
         | CertificateError::NotValidForNameContext { .. }
         | CertificateError::InvalidPurpose
         | CertificateError::InvalidPurposeContext { .. } => ConnectError::NotAManager { addr },
-        _ => ConnectError::Foreign { addr },
+        _ => ConnectError::UnknownIssuer { addr },
     }
 }
 

@@ -51,26 +51,30 @@ impl Connections {
     }
 
     /// The connections whose peer has this id in its certificate.
-    pub fn of_peer(&self, id: &str) -> ChosenConnections {
+    pub fn for_peer(&self, id: &str) -> SelectedConnections {
         self.select(|peer| peer.is_some_and(|peer| peer.id == id))
     }
 
     /// The connections whose client certificate `live` no longer trusts. This is slow, because it
     /// verifies every certificate again.
-    pub fn strange(&self, live: &LiveTls) -> ChosenConnections {
+    pub fn untrusted(&self, live: &LiveTls) -> SelectedConnections {
         let verifier = live.client_verifier();
         let all: Vec<Entry> = self.lock().live.values().cloned().collect();
         let untrusted = all.into_iter().filter(|entry| {
             entry
                 .peer
                 .as_ref()
-                .is_some_and(|peer| !verifier.believes(&peer.chain, peer.verified_at))
+                .is_some_and(|peer| !verifier.still_trusts(&peer.chain, peer.verified_at))
         });
-        ChosenConnections(untrusted.map(|entry| entry.signal).collect())
+        SelectedConnections(untrusted.map(|entry| entry.signal).collect())
     }
 
     /// The connections of peers with this role whose id fails `is_member`.
-    pub fn gone(&self, role: Role, is_member: impl Fn(&str) -> bool) -> ChosenConnections {
+    pub fn for_removed_peers(
+        &self,
+        role: Role,
+        is_member: impl Fn(&str) -> bool,
+    ) -> SelectedConnections {
         self.select(|peer| peer.is_some_and(|peer| peer.role == role && !is_member(&peer.id)))
     }
 
@@ -111,13 +115,13 @@ impl Connections {
         Registration { connections: self.clone(), key, signal }
     }
 
-    fn select(&self, predicate: impl Fn(Option<&PeerIdentity>) -> bool) -> ChosenConnections {
+    fn select(&self, predicate: impl Fn(Option<&PeerIdentity>) -> bool) -> SelectedConnections {
         let registry = self.lock();
         let matching = registry
             .live
             .values()
             .filter(|entry| predicate(entry.peer.as_ref().map(|peer| &peer.identity)));
-        ChosenConnections(matching.map(|entry| Arc::clone(&entry.signal)).collect())
+        SelectedConnections(matching.map(|entry| Arc::clone(&entry.signal)).collect())
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
@@ -128,9 +132,9 @@ impl Connections {
 /// A snapshot of connections to close. Later connections are not included, so a rejected peer can
 /// reconnect and learn the reason.
 #[must_use = "they go on unless they are closed"]
-pub struct ChosenConnections(Vec<Arc<CloseSignal>>);
+pub struct SelectedConnections(Vec<Arc<CloseSignal>>);
 
-impl ChosenConnections {
+impl SelectedConnections {
     /// Closes these connections with all calls on them, and returns how many there were.
     pub fn close(self) -> usize {
         for signal in &self.0 {

@@ -79,7 +79,7 @@ impl LiveTls {
     /// Sets the CAs (DER) that are no longer trusted. A caller with a certificate of such a CA is
     /// refused with the TLS alert "certificate revoked". A CA that is also among the trusted root
     /// CAs stays trusted.
-    pub fn set_forgotten(&self, cas: Vec<Vec<u8>>) -> Result<(), TlsError> {
+    pub fn set_retired_roots(&self, cas: Vec<Vec<u8>>) -> Result<(), TlsError> {
         self.update(|current| {
             let trust = Trust::new(current.trust.roots.clone(), cas)?;
             TlsState::new(current.identity.clone(), trust)
@@ -123,7 +123,7 @@ impl LiveTls {
 
     /// The CAs that are no longer trusted, in DER.
     #[must_use]
-    pub fn forgotten(&self) -> Vec<Vec<u8>> {
+    pub fn retired_roots(&self) -> Vec<Vec<u8>> {
         self.shared.current.load().trust.forgotten.clone()
     }
 

@@ -19,7 +19,7 @@ impl Role {
 
     /// The short name of the role. The certificate also contains it as a DNS name.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Manager => "manager",
             Self::Node => "node",
@@ -45,6 +45,6 @@ impl Role {
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        f.write_str(self.as_str())
     }
 }

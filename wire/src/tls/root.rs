@@ -82,11 +82,11 @@ pub enum RootError {
     )]
     Subject,
     #[error("it is not valid yet; check the clocks, or wait")]
-    NotYet,
+    NotYetValid,
     #[error(
         "it is valid for {days} more days, but {needed} are needed; use a certificate that is valid for longer"
     )]
-    EndsSoon { days: u64, needed: u64 },
+    ExpiresSoon { days: u64, needed: u64 },
 }
 
 /// Checks the root CA certificate `der`. The certificate must be valid during the whole range
@@ -121,7 +121,7 @@ pub fn check_root(der: &[u8], time: RangeInclusive<u64>) -> Result<(), RootError
             return Err(RootError::Critical(extension.oid.to_id_string()));
         }
     }
-    subject_of(der)?;
+    ca_subject(der)?;
     check_validity(&root, time)
 }
 
@@ -130,11 +130,11 @@ fn check_validity(root: &X509Certificate<'_>, time: RangeInclusive<u64>) -> Resu
     let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
     let not_after = seconds(root.validity().not_after.timestamp());
     if seconds(root.validity().not_before.timestamp()) > now {
-        return Err(RootError::NotYet);
+        return Err(RootError::NotYetValid);
     }
     if not_after < until {
         let needed = until.saturating_sub(now).div_ceil(DAY);
-        return Err(RootError::EndsSoon { days: not_after.saturating_sub(now) / DAY, needed });
+        return Err(RootError::ExpiresSoon { days: not_after.saturating_sub(now) / DAY, needed });
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ fn has_signed(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> boo
 }
 
 /// Reads the subject of the CA certificate `der`, to use the same subject in another certificate.
-pub fn subject_of(der: &[u8]) -> Result<DistinguishedName, RootError> {
+pub fn ca_subject(der: &[u8]) -> Result<DistinguishedName, RootError> {
     let mut name = DistinguishedName::new();
     let root = parse(der)?;
     // The parser stops at a part that it does not understand, and silently drops the rest. So check
@@ -264,7 +264,7 @@ mod tests {
         // The copied subject must have the same bytes. Otherwise certificate chains through this CA
         // would break.
         let mut again = params.clone();
-        again.distinguished_name = subject_of(&root).unwrap();
+        again.distinguished_name = ca_subject(&root).unwrap();
         let again = der(&again);
         let subject = |der| parse(der).unwrap().subject().as_raw().to_vec();
         assert_eq!(subject(&again), subject(&root));
@@ -279,9 +279,9 @@ mod tests {
         let crls_only = vec![KeyUsagePurpose::CrlSign];
         assert_eq!(rejection(|params| params.key_usages = crls_only), RootError::KeyUsage);
         let later = rcgen::date_time_ymd(2002, 1, 1);
-        assert_eq!(rejection(|params| params.not_before = later), RootError::NotYet);
+        assert_eq!(rejection(|params| params.not_before = later), RootError::NotYetValid);
         let soon = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(NOW + 30 * DAY);
-        let expires_soon = RootError::EndsSoon { days: 30, needed: 31 };
+        let expires_soon = RootError::ExpiresSoon { days: 30, needed: 31 };
         assert_eq!(rejection(|params| params.not_after = soon), expires_soon);
     }
 

@@ -40,14 +40,18 @@ pub struct ServerLimits {
     /// The longest time for a handshake.
     pub handshake_timeout: Duration,
     /// The limit on concurrent handshakes. Beyond it, the oldest is cancelled.
-    pub handshakes: usize,
+    pub max_handshakes: usize,
     /// The limit on connections without a client certificate. Beyond it, the oldest is closed.
-    pub strangers: usize,
+    pub max_unauthenticated: usize,
 }
 
 impl Default for ServerLimits {
     fn default() -> Self {
-        Self { handshake_timeout: Duration::from_secs(10), handshakes: 256, strangers: 256 }
+        Self {
+            handshake_timeout: Duration::from_secs(10),
+            max_handshakes: 256,
+            max_unauthenticated: 256,
+        }
     }
 }
 
@@ -91,7 +95,7 @@ impl Acceptor {
                     handshakes.retain(|handshake| !handshake.is_finished());
                     // Callers that connect and then send nothing must not lock others out. So
                     // cancel the oldest handshake.
-                    if handshakes.len() >= self.limits.handshakes.max(1)
+                    if handshakes.len() >= self.limits.max_handshakes.max(1)
                         && let Some(oldest) = handshakes.pop_front()
                     {
                         oldest.abort();
@@ -130,13 +134,14 @@ impl Acceptor {
         };
         let info = PeerInfo::from_connection(stream.get_ref().1, addr)?;
         let presented = info.presented(stream.get_ref().1);
-        let registration = self.connections.register(presented.clone(), self.limits.strangers);
+        let registration =
+            self.connections.register(presented.clone(), self.limits.max_unauthenticated);
         // The trusted CAs may have changed during the handshake. After such a change all open
         // connections are checked, but this connection was not among them yet. So check it here.
         let current_verifier = self.live.client_verifier();
         if let Some(peer) = presented
             && !Arc::ptr_eq(&verifier, &current_verifier)
-            && !current_verifier.believes(&peer.chain, peer.verified_at)
+            && !current_verifier.still_trusts(&peer.chain, peer.verified_at)
         {
             return Err(closed_error());
         }

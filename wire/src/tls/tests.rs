@@ -46,7 +46,7 @@ async fn client_without_a_certificate_is_accepted_as_anonymous() {
 #[tokio::test]
 async fn an_unpinned_call_reaches_a_manager_of_any_ca() {
     let server = Server::start(live(&TestCa::new(), Role::Manager, ID)).await;
-    let channel = fetch_unpinned(&server.addr).await.unwrap();
+    let channel = connect_unverified(&server.addr).await.unwrap();
     assert!(call(&channel, "Who").await.unwrap().starts_with("nobody "));
 }
 
@@ -85,7 +85,7 @@ async fn another_ca_is_refused_on_both_sides() {
     let foreign = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let error = connect(&server.addr, &live(&foreign, Role::Node, OTHER_ID)).await.unwrap_err();
-    assert!(matches!(error, ConnectError::Foreign { .. }), "{error}");
+    assert!(matches!(error, ConnectError::UnknownIssuer { .. }), "{error}");
 
     let identity = foreign.identity(Role::Node, OTHER_ID);
     let intruder = LiveTls::new(Some(identity), vec![ca.der()]).unwrap();
@@ -116,7 +116,7 @@ async fn identity_and_roots_change_without_a_restart() {
     server_tls.set_roots(vec![old.der(), new.der()]).unwrap();
     server_tls.set_identity(new.identity(Role::Manager, ID)).unwrap();
     let error = connect(&server.addr, &node).await.unwrap_err();
-    assert!(matches!(error, ConnectError::Foreign { .. }), "{error}");
+    assert!(matches!(error, ConnectError::UnknownIssuer { .. }), "{error}");
     assert!(call(&before, "Who").await.unwrap().starts_with("node "), "it was alive before");
 
     node.set_roots(vec![old.der(), new.der()]).unwrap();
@@ -151,9 +151,9 @@ async fn leaf_must_be_signed_by_the_root_in_its_authority_key_id() {
         assert!(call(&channel, "Who").await.unwrap().starts_with("node "));
         channels.push(channel);
     }
-    assert_eq!(server.connections.strange(&server_tls).close(), 0);
+    assert_eq!(server.connections.untrusted(&server_tls).close(), 0);
     server_tls.set_roots(vec![new.der()]).unwrap();
-    assert_eq!(server.connections.strange(&server_tls).close(), 2);
+    assert_eq!(server.connections.untrusted(&server_tls).close(), 2);
     for ended in &channels[..2] {
         call(ended, "Who").await.unwrap_err();
     }
@@ -172,7 +172,7 @@ async fn leaf_is_verified_again_when_its_claimed_root_becomes_trusted() {
         connect(&server.addr, &live(&old.posing_as(&new), Role::Node, OTHER_ID)).await.unwrap();
     call(&channel, "Who").await.unwrap();
     server_tls.set_roots(vec![new.der(), old.der()]).unwrap();
-    assert_eq!(server.connections.strange(&server_tls).close(), 1);
+    assert_eq!(server.connections.untrusted(&server_tls).close(), 1);
 }
 
 /// A caller with a certificate of a forgotten root CA is told that its certificate is revoked. A
@@ -189,11 +189,11 @@ async fn a_leaf_of_a_forgotten_root_gets_a_clear_error() {
         connect(&server.addr, &node).await.unwrap_err()
     };
     assert!(matches!(connect_error(&old).await, ConnectError::OwnCertificate { .. }));
-    server_tls.set_forgotten(vec![old.der()]).unwrap();
-    assert!(matches!(connect_error(&old).await, ConnectError::Forgotten { .. }));
+    server_tls.set_retired_roots(vec![old.der()]).unwrap();
+    assert!(matches!(connect_error(&old).await, ConnectError::RetiredCa { .. }));
     assert!(matches!(connect_error(&unknown).await, ConnectError::OwnCertificate { .. }));
     server_tls.set_roots(vec![new.der()]).unwrap();
-    assert!(matches!(connect_error(&old).await, ConnectError::Forgotten { .. }), "that stays");
+    assert!(matches!(connect_error(&old).await, ConnectError::RetiredCa { .. }), "that stays");
     server_tls.set_roots(vec![new.der(), old.der()]).unwrap();
     connect(&server.addr, &live(&new, Role::Node, OTHER_ID)).await.unwrap();
     let again = LiveTls::new(Some(old.identity(Role::Node, OTHER_ID)), vec![new.der()]).unwrap();
@@ -224,7 +224,7 @@ async fn root_removed_during_a_handshake_rejects_the_connection() {
     manager.write_all(&bytes[..hello]).await.unwrap();
     let answer = manager.read(&mut bytes).await.unwrap();
     server_tls.set_roots(vec![new.der()]).unwrap();
-    assert_eq!(server.connections.strange(&server_tls).close(), 0);
+    assert_eq!(server.connections.untrusted(&server_tls).close(), 0);
     client.write_all(&bytes[..answer]).await.unwrap();
     let relaying = tokio::spawn(async move {
         let _ = tokio::io::copy_bidirectional(&mut client, &mut manager).await;
@@ -317,15 +317,15 @@ async fn closing_a_peer_aborts_only_its_calls() {
     server.hung.notified().await;
 
     let is_member = |id: &str| id == OTHER_ID;
-    assert_eq!(server.connections.gone(Role::Node, is_member).close(), 0);
-    assert_eq!(server.connections.gone(Role::Manager, |_| false).close(), 0);
-    assert_eq!(server.connections.of_peer(OTHER_ID).close(), 2);
+    assert_eq!(server.connections.for_removed_peers(Role::Node, is_member).close(), 0);
+    assert_eq!(server.connections.for_removed_peers(Role::Manager, |_| false).close(), 0);
+    assert_eq!(server.connections.for_peer(OTHER_ID).close(), 2);
     // The calls end at once. A keepalive timeout would take longer than these 3 s.
     timeout(Duration::from_secs(3), hanging).await.unwrap().unwrap().unwrap_err();
     call(&idle, "Who").await.unwrap_err();
     assert!(call(&kept, "Who").await.unwrap().starts_with("operator "));
     assert_eq!(server.connections.count(), 1);
-    assert_eq!(server.connections.gone(Role::Operator, is_member).close(), 1);
+    assert_eq!(server.connections.for_removed_peers(Role::Operator, is_member).close(), 1);
     call(&kept, "Who").await.unwrap_err();
 }
 
@@ -336,7 +336,7 @@ async fn closing_a_selection_spares_later_connections() {
     let node = live(&ca, Role::Node, OTHER_ID);
     let (before, _) = connect(&server.addr, &node).await.unwrap();
     call(&before, "Who").await.unwrap();
-    let chosen = server.connections.of_peer(OTHER_ID);
+    let chosen = server.connections.for_peer(OTHER_ID);
     let (since, _) = connect(&server.addr, &node).await.unwrap();
     assert_eq!(chosen.close(), 1);
     call(&before, "Who").await.unwrap_err();
@@ -388,7 +388,7 @@ async fn idle_handshake_times_out() {
 async fn idle_clients_cannot_block_others() {
     let ca = TestCa::new();
     let handshake_timeout = Duration::from_secs(3600);
-    let limits = ServerLimits { handshake_timeout, handshakes: 2, strangers: 2 };
+    let limits = ServerLimits { handshake_timeout, max_handshakes: 2, max_unauthenticated: 2 };
     let server = Server::start_with(live(&ca, Role::Manager, ID), limits).await;
     let mut silent = Vec::new();
     for _ in 0..3 {

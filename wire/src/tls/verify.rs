@@ -2,7 +2,7 @@
 //! server. It is for the first contact of a joining machine.
 //!
 //! Invariants: a client certificate must pass the checks of webpki. The only exception is a
-//! certificate that is outside its time by less than [`EXPIRED_CERTIFICATE_TIMEOUT`]. If a client certificate
+//! certificate that is outside its time by less than [`CERTIFICATE_GRACE_PERIOD`]. If a client certificate
 //! names a trusted root CA, that root CA must have signed it.
 
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use rustls::{
 };
 
 use super::trust::root_store;
-use super::{EXPIRED_CERTIFICATE_TIMEOUT, PeerIdentity, TlsError, key_id, provider};
+use super::{CERTIFICATE_GRACE_PERIOD, PeerIdentity, TlsError, key_id, provider};
 
 /// Verifies client certificates. A client may connect without a certificate. If a client sends a
-/// certificate, it must be valid, or outside its time by less than [`EXPIRED_CERTIFICATE_TIMEOUT`]. A certificate
+/// certificate, it must be valid, or outside its time by less than [`CERTIFICATE_GRACE_PERIOD`]. A certificate
 /// of a forgotten CA is refused as revoked.
 #[derive(Debug)]
 pub(super) struct GraceVerifier {
@@ -71,7 +71,7 @@ impl GraceVerifier {
     /// Whether this verifier accepts a certificate chain that was accepted earlier, at `time`. It
     /// does not matter if the chain has expired since then. The chain begins with the client's own
     /// certificate.
-    pub(super) fn believes(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
+    pub(super) fn still_trusts(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
         let Some((leaf, intermediates)) = chain.split_first() else { return false };
         self.verify_client_cert(leaf, intermediates, time).is_ok()
     }
@@ -94,12 +94,12 @@ impl ClientCertVerifier for GraceVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let peer = PeerIdentity::from_der(leaf, now.as_secs())
             .map_err(|error| CertificateError::Other(OtherError(Arc::new(error))))?;
-        // The certificate may be outside its time by less than `EXPIRED_CERTIFICATE_TIMEOUT`. If it has expired,
+        // The certificate may be outside its time by less than `CERTIFICATE_GRACE_PERIOD`. If it has expired,
         // it is checked as of its last valid second. If it is not valid yet, it is checked as of
         // its first valid second. A certificate that is not valid yet was issued while a clock was
         // ahead.
         let nearest = now.as_secs().clamp(peer.not_before, peer.not_after.max(peer.not_before));
-        let at = if now.as_secs().abs_diff(nearest) < EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
+        let at = if now.as_secs().abs_diff(nearest) < CERTIFICATE_GRACE_PERIOD.as_secs() {
             UnixTime::since_unix_epoch(Duration::from_secs(nearest))
         } else {
             now

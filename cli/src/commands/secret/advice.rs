@@ -6,7 +6,7 @@
 use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
 use keyhole_terminal::text::shell_quote;
-use keyhole_wire::records::hold_kind_in;
+use keyhole_wire::records::hold_kind_from_proto;
 
 use super::readers::{outdated, task_location};
 
@@ -27,7 +27,7 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
             "Keyhole restarts the tasks of {service}, except jobs; before you restart one by hand, see 'keyhole status'."
         )];
     }
-    let holds = |kind| outdated(task).any(|holder| hold_kind_in(holder) == kind);
+    let holds = |kind| outdated(task).any(|holder| hold_kind_from_proto(holder) == kind);
     let needs_restart =
         task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
     let now = immediate_action(task, reads, needs_restart);
@@ -49,8 +49,9 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
             _ => format!("  always:  keyhole service update --on-rotate reload {service}"),
         });
     }
-    let is_resolved_by =
-        |pattern: ReadPattern| outdated(task).all(|holder| !pattern.counts(hold_kind_in(holder)));
+    let is_resolved_by = |pattern: ReadPattern| {
+        outdated(task).all(|holder| !pattern.counts(hold_kind_from_proto(holder)))
+    };
     if is_resolved_by(ReadPattern::IgnoreForks) {
         lines.push("Only its children have the old version. Check in its log that it has accepted the new one.".to_owned());
         lines.push(format!(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1::{self, idle_holder};
 use keyhole_terminal::text::time;
-use keyhole_wire::records::hold_kind_in;
+use keyhole_wire::records::hold_kind_from_proto;
 
 /// The processes of a task that have another version than their files show.
 pub(super) fn outdated(task: &v1::TaskDelivery) -> impl Iterator<Item = &v1::Holder> {
@@ -48,7 +48,7 @@ pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> Strin
         _ => return format!("not known: {}", unknown_reason(task)),
     };
     let mut old: Vec<_> = outdated(task).collect();
-    old.sort_by_key(|holder| (holder.version, hold_kind_in(holder), holder.at));
+    old.sort_by_key(|holder| (holder.version, hold_kind_from_proto(holder), holder.at));
     match old.as_slice() {
         [] if reads.version == 0 => "-".to_owned(),
         [] => format!("version {}, {}", reads.version, time::ago(reads.at, now)),
@@ -85,7 +85,7 @@ fn notification_suffix(action: &str) -> String {
 
 /// How a process holds a version. Empty for a plain read.
 fn hold_suffix(holder: &v1::Holder) -> &'static str {
-    match hold_kind_in(holder) {
+    match hold_kind_from_proto(holder) {
         HoldKind::Read => "",
         HoldKind::Open => " (open)",
         HoldKind::Mount => " (mounted)",
@@ -99,7 +99,7 @@ fn hold_suffix(holder: &v1::Holder) -> &'static str {
 
 fn process_name(holder: &v1::Holder) -> String {
     match (holder.program.as_str(), holder.pid) {
-        _ if hold_kind_in(holder) == HoldKind::InitContainer => "the pod".to_owned(),
+        _ if hold_kind_from_proto(holder) == HoldKind::InitContainer => "the pod".to_owned(),
         (_, 0) => "a process that is not known".to_owned(),
         ("", pid) => format!("pid {pid}"),
         (program, pid) => format!("{program}, pid {pid}"),
@@ -172,7 +172,8 @@ pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
 fn describe_old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
     let file = files.first().filter(|file| file.connected)?;
     let all = || files.iter().flat_map(|file| outdated(file));
-    let first = all().min_by_key(|holder| (holder.version, hold_kind_in(holder), holder.pid))?;
+    let first =
+        all().min_by_key(|holder| (holder.version, hold_kind_from_proto(holder), holder.pid))?;
     let processes: BTreeMap<u32, u32> = all().map(|holder| (holder.pid, 1 + holder.more)).collect();
     let more = match processes.values().sum::<u32>() - 1 {
         0 => String::new(),

@@ -7,7 +7,7 @@ use keyhole_domain::{NodeId, OperatorName};
 use keyhole_proto::v1;
 use keyhole_state::{Command, Operator, Rejection, Scope, State};
 use keyhole_wire::tls::Role;
-use keyhole_wire::tls::certificate::{csr_public_key, digest_of};
+use keyhole_wire::tls::certificate::{csr_public_key, public_key_digest};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -61,7 +61,7 @@ pub(super) async fn create(
         return Ok(v1::OperatorCertificate { operator: Some(created), ..Default::default() });
     }
     ca::check_lifetime(request.seconds).map_err(invalid)?;
-    operator.public_key = digest_of(&csr_public_key(&request.csr).map_err(invalid)?);
+    operator.public_key = public_key_digest(&csr_public_key(&request.csr).map_err(invalid)?);
     operator.seconds = request.seconds;
     operator.not_after = clock::unix_seconds().saturating_add(request.seconds);
     let id = operator.id;
@@ -96,7 +96,7 @@ pub(super) async fn renew(
         .view(by, |state| state.operators().get(&id).cloned())
         .ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
     let public_key = csr_public_key(&request.csr).map_err(invalid)?;
-    if digest_of(&public_key) != operator.public_key {
+    if public_key_digest(&public_key) != operator.public_key {
         return Err(invalid("the request is for another key than the operator's"));
     }
     let not_after = clock::unix_seconds().saturating_add(operator.seconds);

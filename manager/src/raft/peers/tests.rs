@@ -91,7 +91,8 @@ impl PeerDialer for FakePeer {
         let far = futures::stream::iter([io::Result::Ok(far)]);
         let server = Server::builder().add_service(PeerServer::new(self.clone()));
         tokio::spawn(server.serve_with_incoming(far));
-        let channel = http2::speak(Endpoint::from_static("http://manager"), near).await.unwrap();
+        let channel =
+            http2::handshake(Endpoint::from_static("http://manager"), near).await.unwrap();
         let manager = PeerIdentity {
             cluster: cluster(),
             role: Role::Manager,

@@ -89,7 +89,11 @@ impl SilenceLimits {
         // node waits for the time `answer`. It notices a loss only after both times, so `ask` is
         // shorter than `silence`.
         let ask = silence * 3 / 5;
-        Timeouts { connect: (silence * 2).min(MAX_SILENCE_TIMEOUT), ask, answer: silence }
+        Timeouts {
+            connect: (silence * 2).min(MAX_SILENCE_TIMEOUT),
+            keepalive_interval: ask,
+            keepalive_timeout: silence,
+        }
     }
 }
 
@@ -151,25 +155,27 @@ mod tests {
     fn a_node_fails_over_within_a_second_unless_earlier_streams_were_short() {
         let mut silence_limits = SilenceLimits::default();
         let timeouts = silence_limits.timeouts("a:1", 3);
-        assert!(timeouts.ask + timeouts.answer <= Duration::from_millis(800));
+        assert!(
+            timeouts.keepalive_interval + timeouts.keepalive_timeout <= Duration::from_millis(800)
+        );
         assert_eq!(
-            silence_limits.timeouts("a:1", 1).answer,
+            silence_limits.timeouts("a:1", 1).keepalive_timeout,
             MAX_SILENCE_TIMEOUT,
             "there is no other"
         );
         for wanted in [1_000, 2_000, 4_000, 5_000, 5_000] {
             silence_limits.on_stream_closed("a:1", Duration::from_secs(59));
             let timeouts = silence_limits.timeouts("a:1", 3);
-            assert_eq!(timeouts.answer, Duration::from_millis(wanted));
+            assert_eq!(timeouts.keepalive_timeout, Duration::from_millis(wanted));
             assert!(timeouts.connect <= MAX_SILENCE_TIMEOUT);
         }
         silence_limits.on_stream_alive("a:1", Duration::from_secs(59));
-        assert_eq!(silence_limits.timeouts("a:1", 2).answer, MAX_SILENCE_TIMEOUT);
+        assert_eq!(silence_limits.timeouts("a:1", 2).keepalive_timeout, MAX_SILENCE_TIMEOUT);
         silence_limits.on_stream_alive("a:1", STABLE_STREAM_DELAY);
-        assert_eq!(silence_limits.timeouts("a:1", 2).answer, QUICK_SILENCE_TIMEOUT);
+        assert_eq!(silence_limits.timeouts("a:1", 2).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
         silence_limits.on_stream_closed("a:1", STABLE_STREAM_DELAY);
         assert_eq!(
-            silence_limits.timeouts("a:1", 2).answer,
+            silence_limits.timeouts("a:1", 2).keepalive_timeout,
             QUICK_SILENCE_TIMEOUT,
             "it was lost, but had lasted"
         );
@@ -179,10 +185,10 @@ mod tests {
     fn each_manager_has_its_own_silence_limit() {
         let mut silence_limits = SilenceLimits::default();
         silence_limits.on_stream_closed("a:1", Duration::from_secs(3));
-        assert_eq!(silence_limits.timeouts("b:1", 3).answer, QUICK_SILENCE_TIMEOUT);
+        assert_eq!(silence_limits.timeouts("b:1", 3).keepalive_timeout, QUICK_SILENCE_TIMEOUT);
         silence_limits.on_stream_closed("b:1", Duration::from_secs(3));
         silence_limits.on_stream_alive("c:1", STABLE_STREAM_DELAY);
-        let slower = ["a:1", "b:1"].map(|addr| silence_limits.timeouts(addr, 3).answer);
+        let slower = ["a:1", "b:1"].map(|addr| silence_limits.timeouts(addr, 3).keepalive_timeout);
         assert_eq!(slower, [QUICK_SILENCE_TIMEOUT * 2; 2], "each until a stream with it lasts");
     }
 }

@@ -232,7 +232,9 @@ impl Agent {
         self.silence_limits.on_stream_alive(&link.addr, link.since.elapsed());
         let known = self.managers.borrow();
         let mut preferred = failover::preferred(&known, &link.addr).to_vec();
-        if self.silence_limits.timeouts(&link.addr, known.len()).answer < link.timeouts.answer {
+        if self.silence_limits.timeouts(&link.addr, known.len()).keepalive_timeout
+            < link.timeouts.keepalive_timeout
+        {
             preferred.push(link.addr.clone());
         }
         preferred
@@ -467,14 +469,14 @@ impl Connector {
         let identity = self.membership.tls.identity();
         let connected = connect_manager(&addr, &self.membership.tls, timeouts).await;
         let connection = connected.map_err(|error| match error {
-            ConnectError::Forgotten { ref addr } => {
+            ConnectError::RetiredCa { ref addr } => {
                 AgentError::Removed { addr: addr.clone(), message: error.to_string() }
             }
             other => AgentError::Connect(other),
         })?;
         let manager = &connection.manager;
         if manager.role != Role::Manager || manager.cluster != self.membership.cluster {
-            let found = format!("{} {} of {}", manager.role.word(), manager.id, manager.cluster);
+            let found = format!("{} {} of {}", manager.role.as_str(), manager.id, manager.cluster);
             return Err(AgentError::NotOurs { addr, found });
         }
         Ok(ConnectedManager { addr, connection, identity, timeouts })

@@ -10,7 +10,7 @@ use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_view::readers::{HeldValue, Holder, ProcessId};
 use keyhole_view::{FileState, ShownFile, TaskRefusal, View};
-use keyhole_wire::records::hold_kind_out;
+use keyhole_wire::records::hold_kind_to_proto;
 use prost::Message;
 
 use super::ReaderTracker;
@@ -426,7 +426,7 @@ impl<'a> ReportBuilder<'a> {
                 program: program.unwrap_or_default(),
                 pid: process.pid,
                 open: kind == HoldKind::Open,
-                kind: hold_kind_out(kind).into(),
+                kind: hold_kind_to_proto(kind).into(),
                 more: 0,
                 doubt: doubt.into(),
             });

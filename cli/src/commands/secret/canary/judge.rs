@@ -14,7 +14,7 @@ use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollout_info::Phase;
 use keyhole_terminal::render::listing::truncate_id;
-use keyhole_wire::records::hold_kind_in;
+use keyhole_wire::records::hold_kind_from_proto;
 
 use crate::commands::secret::{read_wait, readers};
 
@@ -299,7 +299,7 @@ impl<'a> TaskReport<'a> {
         let Self { name, version, canary, .. } = *self;
         let location = describe_task(canary);
         for old in self.files.iter().flat_map(|file| readers::outdated(file)) {
-            if hold_kind_in(old) == HoldKind::Variable {
+            if hold_kind_from_proto(old) == HoldKind::Variable {
                 return Some(format!(
                     "in {location}, {} has version {} of {name} in a variable, which only --on-rotate restart replaces",
                     old.program, old.version

@@ -6,7 +6,7 @@ use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, TaskId, Verdict, Vers
 use keyhole_evidence::{Caller, Carrier, Doubt, HeldVersion, Holder, Reason};
 use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskStanding};
-use keyhole_wire::records::verdict_out;
+use keyhole_wire::records::verdict_to_proto;
 
 use crate::reads::{HolderReports, process_out};
 
@@ -206,7 +206,7 @@ impl<'a> Rows<'a> {
             (true, Some(_)) => Verdict::NotKnown,
             (true, None) => Verdict::No,
         };
-        row.set_outdated(verdict_out(verdict));
+        row.set_outdated(verdict_to_proto(verdict));
         // An older CLI knows no verdict. To it, reads without holders would mean "nobody".
         row.reads = (verdict != Verdict::NotKnown).then_some(reads);
         row.doubt = doubt.unwrap_or_default();
