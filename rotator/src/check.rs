@@ -17,7 +17,7 @@ use crate::work::{Managers, Sources};
 
 /// The result of a successful check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheckedSource {
+pub struct CheckReport {
     /// The id of the throwaway credential.
     pub id: String,
     pub warnings: Vec<String>,
@@ -31,7 +31,7 @@ pub async fn check(
     name: &SecretName,
     section: &Section,
     adopt: bool,
-) -> Result<CheckedSource, Box<dyn Error>> {
+) -> Result<CheckReport, Box<dyn Error>> {
     if let Some(conflict) = &section.conflict {
         return Err(conflict.as_str().into());
     }
@@ -50,20 +50,20 @@ pub async fn check(
         now: false,
         settings: settings(),
     };
-    let created = sources.ask(section, &make).await?;
+    let created = sources.call(section, &make).await?;
     let test = TestRequest { id: created.id, value: created.value, settings: settings() };
     let tested = async {
-        sources.ask(section, &test).await?;
+        sources.call(section, &test).await?;
         sources
-            .ask(section, &UsedRequest { id: test.id.clone(), watch: 0, settings: settings() })
+            .call(section, &UsedRequest { id: test.id.clone(), watch: 0, settings: settings() })
             .await
     }
     .await;
     let revoked = sources
-        .ask(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
+        .call(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
         .await;
     tested.and(revoked)?;
-    Ok(CheckedSource { id: test.id, warnings })
+    Ok(CheckReport { id: test.id, warnings })
 }
 
 /// Compares the source's credentials with the managers' records, and returns the warnings.
@@ -74,14 +74,14 @@ async fn compare_with_source(
     section: &Section,
     adopt: bool,
 ) -> Result<Vec<String>, Box<dyn Error>> {
-    let known = managers.known(name).await?.unwrap_or_default();
+    let known = managers.rotation_info(name).await?.unwrap_or_default();
     let ids: Vec<_> = known.credentials.iter().map(|credential| credential.id.clone()).collect();
     let settings = section.settings.clone();
     if adopt {
         let request = AdoptRequest { known: ids.clone(), settings: settings.clone() };
-        sources.ask(section, &request).await?;
+        sources.call(section, &request).await?;
     }
-    let listed = sources.ask(section, &ListRequest { known: ids, settings }).await?;
+    let listed = sources.call(section, &ListRequest { known: ids, settings }).await?;
     let mut problems = listed.problems.clone();
     let mut warnings = Vec::new();
     for difference in rules::differences(&known, &listed) {

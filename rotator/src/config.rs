@@ -50,7 +50,7 @@ impl StoreSection {
     }
 
     /// Identifies the store that owns the section's secrets, by source and path.
-    pub fn store(&self) -> String {
+    pub fn store_id(&self) -> String {
         let path =
             ["path", "item", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
         let mut text = format!("{} {}", self.source, path.unwrap_or_default());
@@ -135,15 +135,15 @@ pub struct Section {
 pub struct ConfigError(String);
 
 /// The drop-in directory, such as `rotator.d` for `rotator.toml`.
-pub fn directory(path: &Path) -> PathBuf {
+pub fn drop_in_dir(path: &Path) -> PathBuf {
     path.with_extension("d")
 }
 
-/// Reads the file, and each `*.toml` in its [`directory`]. One of the two may be missing.
+/// Reads the file, and each `*.toml` in its [`drop_in_dir`]. One of the two may be missing.
 pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
     let read_error =
         |path: &Path, error| ConfigError(format!("cannot read {}: {error}", path.display()));
-    let directory = directory(path);
+    let directory = drop_in_dir(path);
     let mut paths = Vec::new();
     if path.exists() || !directory.exists() {
         paths.push(path.to_owned());

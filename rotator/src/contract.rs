@@ -100,7 +100,7 @@ pub struct RunNumber(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid number of a run: only 1 to 64 characters of [a-zA-Z0-9-] are allowed")]
-pub struct RunError;
+pub struct RunNumberError;
 
 impl RunNumber {
     pub fn as_str(&self) -> &str {
@@ -128,19 +128,19 @@ impl RunNumber {
 }
 
 impl TryFrom<String> for RunNumber {
-    type Error = RunError;
+    type Error = RunNumberError;
 
-    fn try_from(text: String) -> Result<Self, RunError> {
+    fn try_from(text: String) -> Result<Self, RunNumberError> {
         let is_valid = (1..=64).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        if is_valid { Ok(Self(text)) } else { Err(RunError) }
+        if is_valid { Ok(Self(text)) } else { Err(RunNumberError) }
     }
 }
 
 impl FromStr for RunNumber {
-    type Err = RunError;
+    type Err = RunNumberError;
 
-    fn from_str(text: &str) -> Result<Self, RunError> {
+    fn from_str(text: &str) -> Result<Self, RunNumberError> {
         text.to_owned().try_into()
     }
 }
@@ -427,7 +427,7 @@ mod tests {
         assert!(run("1795623000-0000000000001207") > run("1795623000-0000000000000999"));
         assert!(run("1795623001-0000000000000001") > run("1795623000-0000000000001207"));
         for wrong in ["", "1 2", "1'", &"1".repeat(65)] {
-            assert_eq!(wrong.parse::<RunNumber>(), Err(RunError), "{wrong}");
+            assert_eq!(wrong.parse::<RunNumber>(), Err(RunNumberError), "{wrong}");
         }
     }
 

@@ -32,7 +32,7 @@ pub enum DueStep {
 
 /// The steps that are due, most urgent first. `known` is the managers' record of the secret, or
 /// `None` before its first credential. Times are Unix nanoseconds.
-pub fn due(
+pub fn due_steps(
     name: &str,
     schedule: Option<Schedule>,
     known: Option<&RotationInfo>,
@@ -194,18 +194,18 @@ mod tests {
     #[test]
     fn old_credential_is_revoked_and_new_one_is_created_on_request() {
         let mut known = known();
-        assert_eq!(due("db", None, None, 0), [DueStep::Create]);
-        assert_eq!(due("db", None, Some(&known), 9), [revoke(false)]);
+        assert_eq!(due_steps("db", None, None, 0), [DueStep::Create]);
+        assert_eq!(due_steps("db", None, Some(&known), 9), [revoke(false)]);
         known.asked_at = 8;
-        assert_eq!(due("db", None, Some(&known), 9), [revoke(false), DueStep::Create]);
+        assert_eq!(due_steps("db", None, Some(&known), 9), [revoke(false), DueStep::Create]);
         known.now = true;
-        assert_eq!(due("db", None, Some(&known), 9), [revoke(true), DueStep::Create]);
+        assert_eq!(due_steps("db", None, Some(&known), 9), [revoke(true), DueStep::Create]);
         known.asked_at = 0;
         known.now = false;
         known.credentials[0].ended_at = 8;
-        assert_eq!(due("db", None, Some(&known), 9), []);
+        assert_eq!(due_steps("db", None, Some(&known), 9), []);
         known.restored = true;
-        assert_eq!(due("db", None, Some(&known), 9), [DueStep::Create]);
+        assert_eq!(due_steps("db", None, Some(&known), 9), [DueStep::Create]);
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
     fn a_rollback_turns_the_new_credential_into_the_old_one() {
         let known = RotationInfo { current: 1, ..known() };
         let new = DueStep::Revoke { version: 2, id: "b".to_owned(), decided: false, now: false };
-        assert_eq!(due("db", None, Some(&known), 9), [new]);
+        assert_eq!(due_steps("db", None, Some(&known), 9), [new]);
     }
 
     /// Version 1 had `a`, version 2 has `b`, and version 3 has `a` again. They were delivered at 10, 20 and 30.
@@ -289,8 +289,8 @@ mod tests {
         let known =
             RotationInfo { made_at: last, credentials: vec![credential(2, "b")], ..known() };
         let later = last + 7 * 24 * hour;
-        assert_eq!(due("db", Some(every(DAY)), Some(&known), later), [DueStep::Create]);
+        assert_eq!(due_steps("db", Some(every(DAY)), Some(&known), later), [DueStep::Create]);
         let after = RotationInfo { made_at: later, ..known };
-        assert_eq!(due("db", Some(every(DAY)), Some(&after), later + hour), []);
+        assert_eq!(due_steps("db", Some(every(DAY)), Some(&after), later + hour), []);
     }
 }

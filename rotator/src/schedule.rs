@@ -34,7 +34,7 @@ impl Schedule {
     }
 
     /// The interval after which a rotation counts as overdue.
-    pub fn longest(self) -> Duration {
+    pub fn max_interval(self) -> Duration {
         if self.at.is_some() { self.every.saturating_add(2 * DAY) } else { self.every }
     }
 

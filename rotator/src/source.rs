@@ -56,7 +56,7 @@ impl SourcePaths {
 
     /// Runs the built-in sources through the wrapper command `prefix`.
     #[must_use]
-    pub fn run_by(self, prefix: Vec<OsString>) -> Self {
+    pub fn with_wrapper(self, prefix: Vec<OsString>) -> Self {
         Self { built_in: [prefix, self.built_in].concat(), ..self }
     }
 
@@ -67,7 +67,7 @@ impl SourcePaths {
     }
 
     /// The last lines of standard error since the previous call. They may contain values.
-    pub fn take_raw_errors(&self) -> Vec<String> {
+    pub fn take_stderr_lines(&self) -> Vec<String> {
         let Some(tail) = &self.stderr_tail else { return Vec::new() };
         let text = String::from_utf8_lossy(&std::mem::take(&mut *tail.lock())).into_owned();
         text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()

@@ -67,7 +67,7 @@ fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
             for dialect in [EnvDialect::Common, EnvDialect::Literal] {
                 if let Ok([_, variable]) =
                     parse([FIRST_LINE, &line].concat().as_bytes(), dialect).as_deref()
-                    && variable.doubt.is_none()
+                    && variable.caveat.is_none()
                 {
                     values.push(String::from_utf8(variable.value.as_slice().to_vec()).unwrap());
                 }

@@ -13,7 +13,7 @@ use keyhole_client::rotator::{OPERATOR_FILE, sections};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_rotator::config;
-use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode, roles_like};
+use keyhole_rotator::sources::setup::{Dialect, Setup, SetupMode, alternating_role_names};
 use keyhole_terminal::failure::Failure;
 
 use self::container::{DatabaseContainer, ServerSettings};
@@ -131,13 +131,13 @@ impl Database {
         registration: &Registration,
     ) -> String {
         let settings = [
-            ("source", Some(self.dialect.source().into())),
+            ("source", Some(self.dialect.source_name().into())),
             ("host", Some(self.service.as_str().into())),
             ("rotator-host", Some(network.address.to_string().into())),
             ("bridge", Some(network.bridge.as_str().into())),
             ("port", Some(i64::from(server_settings.port).into())),
             ("dbname", Some(server_settings.dbname.as_str().into())),
-            ("roles", Some(roles_like(&server_settings.user).to_vec().into())),
+            ("roles", Some(alternating_role_names(&server_settings.user).to_vec().into())),
             ("admin", Some(registration.login_path.display().to_string().into())),
             ("format", Some("json".into())),
             ("every", Some(sections::format_interval(self.every).into())),

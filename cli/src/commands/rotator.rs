@@ -179,7 +179,7 @@ async fn send_heartbeats(cluster: &RotatorClient, sections: &BTreeMap<SecretName
         let next = Instant::now() + REPORT_INTERVAL;
         for (name, section) in sections {
             let every_seconds =
-                section.schedule.map_or(0, |schedule| schedule.longest().as_secs().max(1));
+                section.schedule.map_or(0, |schedule| schedule.max_interval().as_secs().max(1));
             let watch = Watch {
                 every_seconds,
                 is_unsandboxed: is_unsandboxed(),
@@ -242,7 +242,7 @@ impl RotatorCheckArgs {
                 Err(reason) => {
                     console
                         .report(&Failure::new(format!("{name}: {reason}")).about(name.as_str()), 1);
-                    console.quote(&sources.take_raw_errors());
+                    console.quote(&sources.take_stderr_lines());
                     outcome = Err(Failure::reported());
                 }
             }

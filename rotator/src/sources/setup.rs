@@ -23,7 +23,7 @@ pub enum Dialect {
 
 impl Dialect {
     /// The name of its source in a section.
-    pub fn source(self) -> &'static str {
+    pub fn source_name(self) -> &'static str {
         match self {
             Self::Postgres => "postgres",
             Self::Mysql => "mysql",
@@ -69,7 +69,7 @@ pub struct Setup {
 }
 
 /// The names of the two roles that alternate in place of `like`.
-pub fn roles_like(like: &str) -> [String; 2] {
+pub fn alternating_role_names(like: &str) -> [String; 2] {
     ["a", "b"].map(|letter| format!("{like}_{letter}"))
 }
 
@@ -104,7 +104,7 @@ impl Setup {
     }
 
     /// Keeps the password of an earlier [`Self::login`]. Returns false if that is the login of another user.
-    pub fn keep_password(&mut self, login: &SecretBytes) -> bool {
+    pub fn reuse_password(&mut self, login: &SecretBytes) -> bool {
         let Some(login) = Login::from_value(login).ok().filter(|login| login.user == self.rotator)
         else {
             return false;

@@ -25,7 +25,7 @@ pub struct EnvVariable {
     /// May be empty.
     pub value: FieldValue,
     /// What other parsers read differently in this value, phrased to follow the word "has".
-    pub doubt: Option<&'static str>,
+    pub caveat: Option<&'static str>,
 }
 
 /// How values are read.
@@ -80,7 +80,7 @@ impl<'a> Variables<'a> {
         dialect: EnvDialect,
     ) -> Result<(), String> {
         let (value, doubt) = self.evaluate(raw, dialect)?;
-        let variable = EnvVariable { line, name: name.to_owned(), value, doubt };
+        let variable = EnvVariable { line, name: name.to_owned(), value, caveat: doubt };
         match self.positions.get(name).map(|position| &mut self.all[*position]) {
             None => {
                 self.positions.insert(name, self.all.len());
@@ -135,7 +135,7 @@ impl<'a> Variables<'a> {
                     MAX_FILE_BYTES >> 20
                 ));
             }
-            if earlier.doubt.is_some() {
+            if earlier.caveat.is_some() {
                 doubt = Some("a reference to a doubtful value");
             }
             value.extend(earlier.value.as_slice());
@@ -275,7 +275,7 @@ mod tests {
     fn a_reference_needs_an_earlier_line_and_has_a_limit() {
         let text = "A='$x\\n'\nB=\"${A}\\n${A}\"";
         assert_eq!(values(text, EnvDialect::Common)[1], "2 B=$x\\n\n$x\\n");
-        assert!(parse(text.as_bytes(), EnvDialect::Literal).unwrap()[1].doubt.is_some());
+        assert!(parse(text.as_bytes(), EnvDialect::Literal).unwrap()[1].caveat.is_some());
         let doubling = (0..64).map(|n| format!("A{}=${{A{n}}}${{A{n}}}\n", n + 1));
         let bomb = format!("A0=x\n{}", doubling.collect::<String>());
         for (text, expected) in [("B=${A}\nA=1", "no earlier line"), (&bomb, "more than 4 MiB")] {

@@ -27,7 +27,7 @@ fn unix_nanos_after(time: Duration) -> u64 {
 }
 
 /// Syncs until the future is dropped, and publishes the status to `report`.
-pub async fn follow(
+pub async fn sync_loop(
     managers: &impl StoreManagers,
     sources: &SourcePaths,
     section: &StoreSection,
@@ -38,7 +38,7 @@ pub async fn follow(
     let mut failures = 0;
     let mut warned = Vec::new();
     loop {
-        let result = run.step(managers, sources, section, RunPurpose::Follow).await;
+        let result = run.step(managers, sources, section, RunPurpose::Sync).await;
         for changed in run.changed.drain(..) {
             log_change(&name, &changed);
         }

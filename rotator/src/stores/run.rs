@@ -42,7 +42,7 @@ pub trait StoreManagers: Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunPurpose {
     /// Writes the changed items.
-    Follow,
+    Sync,
     /// Reads all items, and writes them as a dry run.
     Check,
     /// Writes all items, and takes over existing secrets.
@@ -56,7 +56,7 @@ pub struct StoreRun {
     /// The secrets that got a new version.
     pub changed: Vec<v1::SecretChanged>,
     /// The number of secrets in the fetched items.
-    pub secrets: usize,
+    pub secret_count: usize,
     /// The ids of the templates that rejected an item.
     pub blocking_templates: BTreeSet<String>,
     /// The items that the cluster had when the run began.
@@ -74,7 +74,7 @@ pub struct StoreRun {
 
 impl StoreRun {
     /// Performs a complete run for an interactive command.
-    pub async fn once(
+    pub async fn run_once(
         managers: &impl StoreManagers,
         sources: &SourcePaths,
         section: &StoreSection,
@@ -84,7 +84,7 @@ impl StoreRun {
         for _ in 0..CHECK_ATTEMPTS {
             let mut run = Self { only: only.to_vec(), ..Self::default() };
             while !run.walk.is_done {
-                run.walk.pause().await.map_err(|error| error.to_string())?;
+                run.walk.wait_if_throttled().await.map_err(|error| error.to_string())?;
                 run.step(managers, sources, section, purpose).await?;
             }
             for name in only.iter().filter(|name| !run.walk.found.contains(*name)) {
@@ -115,14 +115,14 @@ impl StoreRun {
             .await
             .map_err(|error| error.to_string())?;
         items.retain(|item| self.only.is_empty() || self.only.contains(&item.name));
-        self.secrets += items.iter().map(|item| item.secrets.len()).sum::<usize>();
+        self.secret_count += items.iter().map(|item| item.secrets.len()).sum::<usize>();
         // An item without values has no secret that could keep its stamp.
         items.retain(|item| !item.secrets.is_empty() || seen.contains_key(item.name.as_str()));
         for item in items {
             let write = Write {
                 item: Some(v1::StoreItem {
                     section: section.name.to_string(),
-                    store: section.store(),
+                    store: section.store_id(),
                     address: Some(section.address()),
                     name: item.name.clone(),
                     stamp: item.stamp.clone(),
@@ -155,7 +155,7 @@ impl StoreRun {
         section: &StoreSection,
         purpose: RunPurpose,
     ) -> BTreeMap<String, String> {
-        let store = section.store();
+        let store = section.store_id();
         let address = section.address();
         let mut stamps = BTreeMap::new();
         for item in known {
@@ -169,7 +169,7 @@ impl StoreRun {
                     "its secrets came from {from:?}, but a rotator reads {to:?}; correct its file, or if the store has moved there, use --adopt"
                 ));
             }
-            let may_skip = purpose == RunPurpose::Follow && other_store.is_none();
+            let may_skip = purpose == RunPurpose::Sync && other_store.is_none();
             stamps.insert(
                 item.name.clone(),
                 if may_skip { item.stamp.clone() } else { String::new() },

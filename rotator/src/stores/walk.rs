@@ -65,12 +65,12 @@ impl StoreWalk {
         let request =
             FetchRequest { settings: section.settings.clone(), known, after: self.after.clone() };
         let page = source::call(sources, &section.source, &request).await?;
-        self.take(&section.name, page, &request.known)
+        self.process_page(&section.name, page, &request.known)
     }
 
     /// Waits as long as the store requested, or fails if that is too long for an interactive
     /// command.
-    pub async fn pause(&self) -> Result<(), source::Error> {
+    pub async fn wait_if_throttled(&self) -> Result<(), source::Error> {
         if self.idle_pages >= MAX_IDLE_PAGES || self.wait > Duration::from_secs(60) {
             let reason = format!(
                 "the store limits its requests, and wants a pause of {} s; try again later",
@@ -83,7 +83,7 @@ impl StoreWalk {
     }
 
     /// Like [`Self::next_page`], for a page that has already been fetched.
-    pub fn take(
+    pub fn process_page(
         &mut self,
         section: &SectionName,
         FetchedPage { items, next, wait, warnings }: FetchedPage,
@@ -201,8 +201,11 @@ mod tests {
 
     fn take(walk: &mut StoreWalk, page: serde_json::Value) -> Result<Vec<String>, source::Error> {
         let known = [("old".to_owned(), "1".to_owned())].into();
-        let items =
-            walk.take(&"shop.*".parse().unwrap(), serde_json::from_value(page).unwrap(), &known)?;
+        let items = walk.process_page(
+            &"shop.*".parse().unwrap(),
+            serde_json::from_value(page).unwrap(),
+            &known,
+        )?;
         Ok(items.iter().flat_map(|item| &item.secrets).map(|(name, _)| name.to_string()).collect())
     }
 

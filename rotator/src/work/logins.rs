@@ -87,7 +87,7 @@ async fn watch_once(
 ) -> Option<Range<Instant>> {
     let started = Instant::now();
     let wall_clock_start = SystemTime::now();
-    let used = sources.ask(section, request).await.ok()?;
+    let used = sources.call(section, request).await.ok()?;
     let was_suspended = wall_clock_start
         .elapsed()
         .is_ok_and(|elapsed| elapsed > started.elapsed() + SUSPEND_THRESHOLD);

@@ -42,7 +42,7 @@ pub trait Managers: Send + Sync + 'static {
     ) -> impl Future<Output = Result<u64, ManagerError>> + Send;
 
     /// The rotation state of one secret. `None` before its first run.
-    fn known(
+    fn rotation_info(
         &self,
         secret: &SecretName,
     ) -> impl Future<Output = Result<Option<RotationInfo>, ManagerError>> + Send {
@@ -55,7 +55,7 @@ pub trait Managers: Send + Sync + 'static {
 /// The sources of credentials.
 pub trait Sources: Send + Sync + 'static {
     /// Asks the source of a secret.
-    fn ask<A: SourceRequest + Send + Sync>(
+    fn call<A: SourceRequest + Send + Sync>(
         &self,
         section: &Section,
         request: &A,
@@ -68,7 +68,7 @@ pub trait Sources: Send + Sync + 'static {
 }
 
 impl Sources for source::SourcePaths {
-    async fn ask<A: SourceRequest + Send + Sync>(
+    async fn call<A: SourceRequest + Send + Sync>(
         &self,
         section: &Section,
         request: &A,

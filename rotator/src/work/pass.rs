@@ -161,7 +161,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
 
     /// Fails only if the managers cannot be reached.
     async fn run_due_steps(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
-        let mut due = rules::due(self.name.as_str(), self.section.schedule, known, unix_nanos());
+        let mut due =
+            rules::due_steps(self.name.as_str(), self.section.schedule, known, unix_nanos());
         let known = known.cloned().unwrap_or_default();
         let is_leaked = known.asked_at != 0 && known.now;
         let active = known.credentials.iter().filter(|credential| credential.ended_at == 0).count();
@@ -299,7 +300,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.problems.extend(listed.problems);
         self.reminders = listed.reminders;
         // Another rotator may have changed something between the two answers.
-        if !found.is_empty() && self.managers.known(&self.name).await?.as_ref() != Some(known) {
+        if !found.is_empty()
+            && self.managers.rotation_info(&self.name).await?.as_ref() != Some(known)
+        {
             self.has_changed = true;
             found.clear();
         }
@@ -365,7 +368,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             // Another rotator has begun a run after this one, so the source is not at fault.
             Err(_)
                 if run.is_some()
-                    && self.managers.known(&self.name).await?.map(|known| known.run) != run =>
+                    && self.managers.rotation_info(&self.name).await?.map(|known| known.run)
+                        != run =>
             {
                 // An immediate retry would supersede that run in turn, which livelocks on a slow
                 // machine.
@@ -441,7 +445,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         &self,
         request: &A,
     ) -> Result<A::Answer, source::Error> {
-        self.sources.ask(&self.section, request).await
+        self.sources.call(&self.section, request).await
     }
 }
 

@@ -29,7 +29,7 @@ impl LoginProof {
         id: &str,
     ) -> Self {
         let used = sources
-            .ask(
+            .call(
                 section,
                 &UsedRequest { id: id.to_owned(), watch: 0, settings: section.settings.clone() },
             )
@@ -58,7 +58,7 @@ impl LoginProof {
             if !self.is_proven {
                 let request =
                     UsedRequest { id: id.to_owned(), watch, settings: section.settings.clone() };
-                let used = sources.ask(section, &request).await?;
+                let used = sources.call(section, &request).await?;
                 self.is_proven = self.shows_login(&used);
                 if self.earlier.is_none() && used.unwatched.is_empty() {
                     self.earlier = used.sessions;

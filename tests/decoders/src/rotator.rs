@@ -22,7 +22,7 @@ pub(crate) fn fetched_page(bytes: &[u8]) {
     let Ok(page) = serde_json::from_slice(bytes) else { return };
     let section = "shop.*".parse().expect("it is valid");
     let mut walk = StoreWalk::default();
-    let items = walk.take(&section, page, &BTreeMap::new()).unwrap_or_default();
+    let items = walk.process_page(&section, page, &BTreeMap::new()).unwrap_or_default();
     for (name, value) in items.iter().flat_map(|item| &item.secrets) {
         assert!(name.as_str().starts_with("shop.") && !value.as_slice().is_empty());
     }

@@ -255,7 +255,7 @@ impl Managers for World {
 }
 
 impl Sources for World {
-    async fn ask<A: SourceRequest + Send + Sync>(
+    async fn call<A: SourceRequest + Send + Sync>(
         &self,
         _: &Section,
         request: &A,

@@ -98,7 +98,7 @@ impl Registration {
             )));
         }
         let stored = SecretBytes::copy_from(&mut output.stdout).map_err(Failure::new)?;
-        if setup.keep_password(&stored) { Ok(stored) } else { setup.login().map_err(Failure::new) }
+        if setup.reuse_password(&stored) { Ok(stored) } else { setup.login().map_err(Failure::new) }
     }
 
     /// Stores the login with these labels, and grants the rotator its permissions. Idempotent.

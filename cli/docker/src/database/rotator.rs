@@ -101,7 +101,7 @@ impl LocalRotator {
 }
 
 fn directory() -> PathBuf {
-    config::directory(CONFIG_FILE.as_ref())
+    config::drop_in_dir(CONFIG_FILE.as_ref())
 }
 
 fn path(secret: &SecretName) -> PathBuf {
@@ -126,7 +126,7 @@ async fn accepts_current(
     section: &Section,
     known: &v1::RotationInfo,
 ) -> Result<bool, Failure> {
-    let sources = SourcePaths::default().run_by(registration.task_prefix());
+    let sources = SourcePaths::default().with_wrapper(registration.task_prefix());
     let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
     let request = ListRequest { known: ids, settings: section.settings.clone() };
     let listed = source::call(&sources, &section.source, &request)

@@ -134,11 +134,11 @@ impl RotatorAddArgs {
     /// The configuration section that these options describe.
     fn section_text(&self, dialect: Dialect, admin: &Path) -> String {
         let settings = [
-            ("source", Some(dialect.source().into())),
+            ("source", Some(dialect.source_name().into())),
             ("host", Some(self.server.as_str().into())),
             ("rotator-host", self.rotator_host.as_deref().map(toml::Value::from)),
             ("dbname", Some(self.dbname.as_ref().unwrap_or(&self.like).as_str().into())),
-            ("roles", Some(setup::roles_like(&self.like).to_vec().into())),
+            ("roles", Some(setup::alternating_role_names(&self.like).to_vec().into())),
             ("old-role", Some(self.like.as_str().into())),
             ("admin", Some(admin.display().to_string().into())),
             ("every", Some(sections::format_interval(self.every).into())),

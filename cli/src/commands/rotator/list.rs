@@ -153,7 +153,7 @@ fn store_row(section: &config::StoreSection, report: &v1::SectionReport, now: u6
         ("Next", next.into()),
         ("Old", cell("")),
         ("Problem", cell(problem)),
-        ("Store", cell(&section.store())),
+        ("Store", cell(&section.store_id())),
         ("LastSuccess", last.into()),
     ])
 }

@@ -77,7 +77,7 @@ fn unavailable(failure: impl std::fmt::Display) -> Status {
 pub(super) async fn sync(cluster: &RotatorClient, section: &StoreSection) {
     let (report, mut reports) = watch::channel(v1::SectionReport {
         section: section.name.to_string(),
-        store: format!("{} {}", section.store(), section.address()),
+        store: format!("{} {}", section.store_id(), section.address()),
         every_seconds: section.every.as_secs(),
         is_unsandboxed: is_unsandboxed(),
         ..Default::default()
@@ -92,7 +92,7 @@ pub(super) async fn sync(cluster: &RotatorClient, section: &StoreSection) {
         }
     };
     let sources = SourcePaths::default();
-    tokio::join!(follow::follow(cluster, &sources, section, &report), send_reports);
+    tokio::join!(follow::sync_loop(cluster, &sources, section, &report), send_reports);
 }
 
 /// Returns whether the check found no problems.
@@ -106,7 +106,7 @@ pub(super) async fn check(
     let name = section.name.to_string();
     let purpose = if adopt { RunPurpose::Adopt } else { RunPurpose::Check };
     let sources = SourcePaths::default().interactive();
-    let problems = match StoreRun::once(cluster, &sources, section, purpose, items).await {
+    let problems = match StoreRun::run_once(cluster, &sources, section, purpose, items).await {
         Ok(run) => {
             for secret in &run.changed {
                 if adopt {
@@ -120,11 +120,11 @@ pub(super) async fn check(
                 console.warn(&format!("{name}: {warning}"));
             }
             if run.walk.problems.is_empty() {
-                let secrets = if run.secrets == 1 { "secret" } else { "secrets" };
+                let secrets = if run.secret_count == 1 { "secret" } else { "secrets" };
                 console.line(&format!(
                     "{name}: ok, {} {secrets} in {}",
-                    run.secrets,
-                    section.store()
+                    run.secret_count,
+                    section.store_id()
                 ))?;
             }
             for id in &run.blocking_templates {
@@ -140,7 +140,7 @@ pub(super) async fn check(
         console.report(&Failure::new(format!("{name}: {reason}")).about(&name), 1);
     }
     if !problems.is_empty() {
-        console.quote(&sources.take_raw_errors());
+        console.quote(&sources.take_stderr_lines());
     }
     Ok(problems.is_empty())
 }

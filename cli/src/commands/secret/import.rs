@@ -76,7 +76,7 @@ impl SecretImportArgs {
             Some(file) => self.read_file(file, &section, &mut walk),
             None => self.read_store(&sources, section, &mut walk).await,
         };
-        let raw_errors = sources.take_raw_errors();
+        let raw_errors = sources.take_stderr_lines();
         let mut items = match read {
             Err(failure) if !raw_errors.is_empty() => {
                 console.report(&failure, 1);
@@ -152,7 +152,7 @@ impl SecretImportArgs {
         let variables = env_file::parse(&bytes, dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
         let mut values = Vec::new();
-        for env_file::EnvVariable { line, name, value, doubt } in variables {
+        for env_file::EnvVariable { line, name, value, caveat: doubt } in variables {
             if let Some(what) = doubt {
                 walk.warnings.push(format!(
                     "{file}, line {line}: {name} has {what}, so Compose or python-dotenv may get another value than Keyhole"
@@ -181,7 +181,7 @@ impl SecretImportArgs {
             let fields = Some([(String::new(), value)].into());
             page.items.push(FetchedItem { name, fields, ..Default::default() });
         }
-        walk.take(section, page, &BTreeMap::new()).map_err(Failure::new)
+        walk.process_page(section, page, &BTreeMap::new()).map_err(Failure::new)
     }
 
     async fn read_store(
@@ -201,7 +201,7 @@ impl SecretImportArgs {
         }
         let mut items = Vec::new();
         while !walk.is_done {
-            walk.pause().await.map_err(Failure::new)?;
+            walk.wait_if_throttled().await.map_err(Failure::new)?;
             items.extend(
                 walk.next_page(sources, &section, BTreeMap::new()).await.map_err(Failure::new)?,
             );

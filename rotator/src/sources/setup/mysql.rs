@@ -2,7 +2,7 @@
 //!
 //! These servers have no `CREATE USER … LIKE`. So the script collects statements, and a procedure runs them.
 
-use super::{Setup, SetupMode, roles_like, sha_crypt};
+use super::{Setup, SetupMode, alternating_role_names, sha_crypt};
 use crate::sources::failure::Failure;
 use crate::sources::login::Password;
 use crate::sources::mysql::CREATE_TABLES;
@@ -12,7 +12,7 @@ const SALT_BYTES: usize = 20;
 pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
     let Setup { settings, like, rotator, .. } = setup;
     let secret = &settings.name;
-    let [first, second] = roles_like(like);
+    let [first, second] = alternating_role_names(like);
     let [native, sha2] = identified_clauses(&setup.password)?;
     let unknown = Password::random()?;
     let [unknown_native, unknown_sha2] = identified_clauses(&unknown)?;

@@ -1,6 +1,6 @@
 //! The administrator's SQL for PostgreSQL.
 
-use super::{Setup, SetupMode, roles_like};
+use super::{Setup, SetupMode, alternating_role_names};
 use crate::sources::failure::Failure;
 use crate::sources::postgres::has_local_login;
 
@@ -20,7 +20,7 @@ fn refuse_foreign_roles(secret: &str) -> String {
 pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
     let Setup { settings, like, rotator, password, .. } = setup;
     let verifier = password.scram()?;
-    let [first, second] = roles_like(like);
+    let [first, second] = alternating_role_names(like);
     let secret = &settings.name;
     let refusals = if setup.mode == SetupMode::Unattended {
         refuse_foreign_roles(secret)

@@ -17,7 +17,7 @@ use super::{Failure, MAX_INPUT_BYTES};
 const SYSTEM_ROOTS: [&str; 2] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-pub(super) struct HttpServer {
+pub(super) struct HttpClient {
     address: Uri,
     ca: Option<String>,
     connection: Option<HttpConnection>,
@@ -25,7 +25,7 @@ pub(super) struct HttpServer {
     pub(super) headers: HeaderMap,
 }
 
-impl HttpServer {
+impl HttpClient {
     /// `ca` is a file with the certificates to trust, instead of the system's.
     pub(super) fn new(address: &str, ca: Option<String>) -> Result<Self, Failure> {
         let address = match address.parse::<Uri>() {

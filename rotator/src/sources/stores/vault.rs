@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::http::HttpServer;
+use super::http::HttpClient;
 use super::selection::{PathKind, Selection};
 use super::{Failure, JsonFields, PageBuilder, Stop};
 use crate::sources::admin::{AdminFile, split_key_value};
@@ -35,7 +35,7 @@ enum Login {
 }
 
 struct Vault<'a> {
-    server: HttpServer,
+    server: HttpClient,
     selection: Selection<'a>,
     login: Login,
     /// The auth method's mount path, if it is not the default.
@@ -151,7 +151,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let selection = Selection::new(page.request, "secret/shop")?;
     let address = or_env(address, "ADDR")
         .ok_or_else(|| Failure::new("the setting address is missing, and VAULT_ADDR is not set"))?;
-    let server = HttpServer::new(&address, or_env(ca, "CACERT"))?;
+    let server = HttpClient::new(&address, or_env(ca, "CACERT"))?;
     let mut vault = Vault { server, selection, login: Login::find(admin)?.with_role(role)?, auth };
     if let Some(namespace) = or_env(namespace, "NAMESPACE") {
         vault.set_header("x-vault-namespace", &namespace)?;

@@ -194,7 +194,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
     pub(super) async fn revoke_unknown(&mut self, id: &str) -> Result<(), StepError> {
         let evidence = self.gather_evidence(None, id).await?;
         // Another rotator may have been creating it.
-        let known = self.managers.known(&self.name).await?.unwrap_or_default();
+        let known = self.managers.rotation_info(&self.name).await?.unwrap_or_default();
         if known
             .credentials
             .iter()
