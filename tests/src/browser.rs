@@ -8,7 +8,7 @@ use base64::Engine;
 use serde_json::{Value, json};
 
 use crate::daemon::die_with_parent;
-use crate::{Ground, wait};
+use crate::{TestEnv, wait};
 
 /// A browser with one tab. It exits on drop.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct Browser {
 
 impl Browser {
     /// Starts Chromium with an empty profile and without name resolution.
-    pub fn start(ground: &Ground) -> Self {
+    pub fn start(ground: &TestEnv) -> Self {
         let profile = ground.folder().join("browser");
         let mut command = Command::new("sh");
         command.args(["-c", r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#, "sh"]);

@@ -13,9 +13,9 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::clock::{Clock, move_clock};
-use crate::command::{Ran, command_on, plain_command, run};
+use crate::command::{CommandOutput, command_on, plain_command, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 use crate::network::Network;
 use crate::network::free_address;
 use crate::operate::create_secrets;
@@ -38,7 +38,7 @@ pub struct Cluster {
     env: Vec<(String, String)>,
     command_prefix: Vec<String>,
     days: i32,
-    ground: Arc<Ground>,
+    ground: Arc<TestEnv>,
 }
 
 /// Where and how a manager runs.
@@ -76,27 +76,31 @@ fn wait_for_voters(managers: &[Cluster]) {
 impl Cluster {
     /// Starts a new cluster with one manager, and waits until the manager is ready.
     pub fn start() -> Self {
-        Self::start_on(Arc::new(Ground::new()))
+        Self::start_on(Arc::new(TestEnv::new()))
     }
 
-    /// As [`Cluster::start`], but shares the folder, cgroup and logs of an existing [`Ground`].
-    pub fn start_on(ground: Arc<Ground>) -> Self {
+    /// As [`Cluster::start`], but shares the folder, cgroup and logs of an existing [`TestEnv`].
+    pub fn start_on(ground: Arc<TestEnv>) -> Self {
         Self::start_with(ground, &[])
     }
 
     /// As [`Cluster::start_on`], with more arguments for `keyhole manager run`. Later starts of
     /// this manager use them too.
-    pub fn start_with(ground: Arc<Ground>, args: &[&str]) -> Self {
-        Self::start_in(ground, args, Vec::new())
+    pub fn start_with(ground: Arc<TestEnv>, args: &[&str]) -> Self {
+        Self::start_with_vars(ground, args, Vec::new())
     }
 
     /// As [`Cluster::start_with`], with more environment variables.
-    pub fn start_in(ground: Arc<Ground>, args: &[&str], env: Vec<(String, String)>) -> Self {
+    pub fn start_with_vars(
+        ground: Arc<TestEnv>,
+        args: &[&str],
+        env: Vec<(String, String)>,
+    ) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         Self::bootstrap(ground, Placement::local(env), &args)
     }
 
-    fn bootstrap(ground: Arc<Ground>, placement: Placement, args: &[String]) -> Self {
+    fn bootstrap(ground: Arc<TestEnv>, placement: Placement, args: &[String]) -> Self {
         let Placement { address, listen, command_prefix, env } = placement;
         let socket = ground.folder().join("m.sock");
         let data = ground.folder().join("m");
@@ -112,7 +116,7 @@ impl Cluster {
     }
 
     /// Starts a cluster of this many managers, and waits until all of them are voters.
-    pub fn of(managers: usize) -> Vec<Self> {
+    pub fn start_many(managers: usize) -> Vec<Self> {
         let mut all = vec![Self::start()];
         while all.len() < managers {
             let next = all[0].join();
@@ -125,7 +129,7 @@ impl Cluster {
     /// Starts a cluster with as many managers as there are clocks. The first manager runs on the
     /// first host of the network with the first clock, and so on. Waits until all managers vote.
     pub fn start_on_network(
-        ground: &Arc<Ground>,
+        ground: &Arc<TestEnv>,
         network: &Network,
         clocks: &[Clock],
     ) -> Vec<Self> {
@@ -148,7 +152,7 @@ impl Cluster {
     /// vote. Each message to another manager arrives after `delay`, and so does its answer.
     pub fn start_with_latency(managers: usize, delay: Duration) -> Vec<Self> {
         let first = Placement::behind(&Relay::with_delay(delay));
-        let mut all = vec![Self::bootstrap(Arc::new(Ground::new()), first, &[])];
+        let mut all = vec![Self::bootstrap(Arc::new(TestEnv::new()), first, &[])];
         while all.len() < managers {
             let next = all[0].join_behind(&Relay::with_delay(delay));
             all.push(next);
@@ -211,7 +215,7 @@ impl Cluster {
     }
 
     /// The folder, cgroup and logs of this test.
-    pub fn ground(&self) -> &Arc<Ground> {
+    pub fn test_env(&self) -> &Arc<TestEnv> {
         &self.ground
     }
 
@@ -300,7 +304,7 @@ impl Cluster {
     }
 
     /// Creates secrets with these names, all with the same value.
-    pub fn fill(&self, names: impl IntoIterator<Item = String>, value: &[u8]) {
+    pub fn create_secrets(&self, names: impl IntoIterator<Item = String>, value: &[u8]) {
         create_secrets(&self.socket, names, value);
     }
 
@@ -313,7 +317,7 @@ impl Cluster {
     }
 
     /// Runs the CLI with an empty standard input.
-    pub fn keyhole<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Ran {
+    pub fn keyhole<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> CommandOutput {
         self.keyhole_with(args, b"")
     }
 
@@ -322,7 +326,7 @@ impl Cluster {
         &self,
         args: impl IntoIterator<Item = S>,
         stdin: &[u8],
-    ) -> Ran {
+    ) -> CommandOutput {
         run(self.command(args), stdin)
     }
 

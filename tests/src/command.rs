@@ -8,7 +8,7 @@ use crate::daemon::exit_code;
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The exit code, or 128 + N if signal N killed the command.
     pub code: i32,
     pub stdout: String,
@@ -40,7 +40,7 @@ pub fn command_on(command_prefix: &[String]) -> Command {
 }
 
 /// Runs a command to completion, with these bytes on standard input.
-pub fn run(mut command: Command, stdin: &[u8]) -> Ran {
+pub fn run(mut command: Command, stdin: &[u8]) -> CommandOutput {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the keyhole binary runs");
     let mut input = child.stdin.take().expect("it is piped");
@@ -51,7 +51,7 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Ran {
     let feeder = std::thread::spawn(move || drop(input.write_all(&bytes)));
     let output = child.wait_with_output().expect("our own child");
     feeder.join().expect("it does not panic");
-    Ran {
+    CommandOutput {
         code: exit_code(output.status),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 use crate::wait;
 
 /// How long a test waits for a line in the daemon's output.
@@ -34,7 +34,7 @@ pub struct Daemon {
 impl Daemon {
     /// Starts the daemon and writes stdout and stderr to a log. If the thread that called this
     /// function exits before the daemon, the daemon gets SIGTERM.
-    pub fn start(ground: &Ground, name: &str, mut command: Command) -> Self {
+    pub fn start(ground: &TestEnv, name: &str, mut command: Command) -> Self {
         let log = ground.log(name);
         let (reader, writer) = std::io::pipe().expect("a pipe");
         command

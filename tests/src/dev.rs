@@ -8,9 +8,9 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cgroup::cgroup_root;
-use crate::command::{Ran, plain_command, run};
+use crate::command::{CommandOutput, plain_command, run};
 use crate::daemon::Daemon;
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 use crate::mounts::mounts;
 use crate::wait;
 
@@ -144,12 +144,12 @@ pub struct Dev {
 
 impl Dev {
     /// Starts `keyhole dev` with more arguments, and waits until it prints its `export` line.
-    pub fn start(ground: &Ground, args: &[&str]) -> Self {
+    pub fn start(ground: &TestEnv, args: &[&str]) -> Self {
         Self::start_with_command(ground, dev_command(args))
     }
 
     /// As [`Dev::start`], with a command that the test has prepared.
-    pub fn start_with_command(ground: &Ground, command: Command) -> Self {
+    pub fn start_with_command(ground: &TestEnv, command: Command) -> Self {
         let mut daemon = Daemon::start(ground, "dev", command);
         let line = daemon.wait_for_word("export");
         let args = line.split_whitespace().filter_map(|word| word.split_once('='));
@@ -173,7 +173,7 @@ impl Dev {
     }
 
     /// Runs the CLI with the environment variables that `keyhole dev` printed.
-    pub fn keyhole(&self, args: &[&str], stdin: &[u8]) -> Ran {
+    pub fn keyhole(&self, args: &[&str], stdin: &[u8]) -> CommandOutput {
         let mut command = plain_command();
         command.args(args).envs(self.environment.iter().cloned());
         run(command, stdin)

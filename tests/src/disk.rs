@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 
 pub use case::*;
 
@@ -104,7 +104,7 @@ pub struct WatchedFolder {
 impl WatchedFolder {
     /// Prepares to watch `folder`, which may be created later. The trace is stored in the folder of
     /// `ground`.
-    pub fn new(shim: &Shim, ground: &Ground, folder: &Path) -> Self {
+    pub fn new(shim: &Shim, ground: &TestEnv, folder: &Path) -> Self {
         let trace = ground.folder().join("trace");
         let count = ground.folder().join("count");
         fs::write(&trace, "").expect("the ground is ours");

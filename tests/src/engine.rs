@@ -12,9 +12,9 @@ use rustix::mount::MountFlags;
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::command::{Ran, run};
+use crate::command::{CommandOutput, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 use crate::machine::Machine;
 use crate::network::free_address;
 use crate::node::NodeOptions;
@@ -59,7 +59,7 @@ impl Docker {
     }
 
     /// Starts an engine, and imports the image `bb`.
-    pub fn start(ground: &Ground) -> Self {
+    pub fn start(ground: &TestEnv) -> Self {
         let folder = ground.folder().join("docker");
         fs::create_dir(&folder).expect("the ground is ours");
         fs::write(folder.join("daemon.json"), "{}").expect("the ground is ours");
@@ -78,7 +78,7 @@ impl Docker {
     }
 
     /// Stops the engine with a signal, and starts it again.
-    pub fn restart(&mut self, ground: &Ground, signal: Signal) {
+    pub fn restart(&mut self, ground: &TestEnv, signal: Signal) {
         self.daemon.signal(signal);
         self.daemon.wait();
         // containerd dies with the engine, which would mistake a stale pid file for a live process.
@@ -111,7 +111,10 @@ impl Docker {
     }
 
     /// Runs `docker` with these arguments.
-    pub fn run<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Ran {
+    pub fn run<S: AsRef<std::ffi::OsStr>>(
+        &self,
+        args: impl IntoIterator<Item = S>,
+    ) -> CommandOutput {
         run(self.command(args), b"")
     }
 
@@ -184,7 +187,7 @@ pub struct Podman {
 
 impl Podman {
     /// Creates empty storage with this name.
-    pub fn new(ground: &Ground, name: &str) -> Self {
+    pub fn new(ground: &TestEnv, name: &str) -> Self {
         let folder = ground.folder().join(name);
         fs::create_dir(&folder).expect("the ground is ours");
         // The limits are those that any test machine allows.
@@ -204,7 +207,7 @@ impl Podman {
     }
 
     /// Runs `podman` with these arguments.
-    pub fn run(&self, args: &[&str]) -> Ran {
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
         let mut command = Command::new("podman");
         command.env("CONTAINERS_CONF", self.folder.join("containers.conf"));
         command.env("STORAGE_DRIVER", "vfs").arg("--root").arg(self.folder.join("root"));
@@ -228,11 +231,11 @@ impl Podman {
 
 /// The option that puts an engine's containers below the test's cgroup, with which they are
 /// removed.
-fn cgroup_parent(ground: &Ground, engine: &str) -> String {
+fn cgroup_parent(ground: &TestEnv, engine: &str) -> String {
     format!("--cgroup-parent=/{}/{engine}", ground.cgroup().below_root().display())
 }
 
-fn dockerd_command(ground: &Ground, folder: &Path) -> Command {
+fn dockerd_command(ground: &TestEnv, folder: &Path) -> Command {
     // Without forwarding, each `docker run` prints a warning. A Swarm also makes a bridge.
     let network =
         r#"ip link set lo up && echo 1 > /proc/sys/net/ipv4/ip_forward && exec dockerd "$@""#;

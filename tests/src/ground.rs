@@ -19,7 +19,7 @@ pub struct SmallDisk {
 
 impl SmallDisk {
     /// The mount point.
-    pub fn at(&self) -> &Path {
+    pub fn mount_point(&self) -> &Path {
         &self.at
     }
 
@@ -43,13 +43,13 @@ impl SmallDisk {
 /// The temporary folder, cgroup and logs of one test. They are removed when the last value that
 /// uses them is dropped. If the test panics, the logs are printed first.
 #[derive(Debug)]
-pub struct Ground {
+pub struct TestEnv {
     logs: Mutex<Vec<PathBuf>>,
     cgroup: TestCgroup,
     folder: TempDir,
 }
 
-impl Ground {
+impl TestEnv {
     /// Creates a new folder and a new cgroup. Needs root.
     pub fn new() -> Self {
         assert!(rustix::process::geteuid().is_root(), "these tests need root");
@@ -111,13 +111,13 @@ impl Ground {
     }
 }
 
-impl Default for Ground {
+impl Default for TestEnv {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Drop for Ground {
+impl Drop for TestEnv {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());

@@ -55,9 +55,9 @@ pub use binary::{
 pub use cgroup::{TestCgroup, cgroup_root};
 pub use clock::{Clock, move_clock};
 pub use cluster::Cluster;
-pub use command::{Ran, command_on, plain_command, run};
+pub use command::{CommandOutput, command_on, plain_command, run};
 pub use daemon::{Daemon, die_with_parent};
-pub use ground::{Ground, SmallDisk};
+pub use ground::{SmallDisk, TestEnv};
 pub use machine::Machine;
 pub use mounts::{MountInfo, mounts};
 pub use network::free_address;

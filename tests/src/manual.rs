@@ -9,8 +9,8 @@ use std::fs;
 
 use regex::Regex;
 
-use crate::command::Ran;
-use crate::ground::Ground;
+use crate::command::CommandOutput;
+use crate::ground::TestEnv;
 use crate::systemd::Systemd;
 
 /// Shell functions for the setup scripts in `tests/manual`.
@@ -19,7 +19,7 @@ const FUNCTIONS: &str = include_str!("../manual/functions.sh");
 /// Machines on one network: `manager-N` has the address 10.0.0.N, and `node-N` 10.0.0.1N.
 #[derive(Debug, Default)]
 pub struct Machines {
-    running: BTreeMap<String, (Systemd, Ground)>,
+    running: BTreeMap<String, (Systemd, TestEnv)>,
     /// The machine whose network has the bridge.
     first: Option<String>,
 }
@@ -27,7 +27,7 @@ pub struct Machines {
 impl Machines {
     /// Runs a command in root's folder. Its standard error is a part of the standard output. If
     /// there is a file `/tmp/typed`, that is what the reader types into this command.
-    pub fn run(&mut self, host: &str, command: &str) -> Ran {
+    pub fn run(&mut self, host: &str, command: &str) -> CommandOutput {
         let scp = Regex::new(r"^scp (.*) (\S+):(\S+)$").expect("it is one");
         let command = scp.replace(command, "cat $1 | ssh $2 'umask 077; cat > $3'");
         if let Some((local, remote)) = command.split_once(" | ssh ") {
@@ -73,7 +73,7 @@ impl Machines {
             Some(("node", number)) => format!("1{number}"),
             _ => "99".to_owned(),
         };
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let machine = Systemd::boot(&ground, &[]);
         machine.ok(&format!("hostname {name}; mkdir /home/reader"));
         let images = include_str!("../images/databases");

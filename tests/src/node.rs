@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::binary::probe_binary;
 use crate::clock::move_clock;
 use crate::cluster::Cluster;
-use crate::command::{Ran, command_on, plain_command, run};
+use crate::command::{CommandOutput, command_on, plain_command, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 use crate::mounts;
 use crate::probe::{Probe, RunFailed};
 use crate::views::own_directories;
@@ -47,7 +47,7 @@ pub struct Node {
     manager: String,
     options: NodeOptions,
     cgroups: PathBuf,
-    ground: Arc<Ground>,
+    ground: Arc<TestEnv>,
 }
 
 impl Cluster {
@@ -64,7 +64,7 @@ impl Cluster {
 
 impl Node {
     fn join(cluster: &Cluster, options: NodeOptions) -> Self {
-        let ground = Arc::clone(cluster.ground());
+        let ground = Arc::clone(cluster.test_env());
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let folder = ground.folder().join(format!("n{number}"));
         fs::create_dir(&folder).expect("the ground is ours");
@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// The folder, cgroup and logs of this test.
-    pub fn ground(&self) -> &Arc<Ground> {
+    pub fn ground(&self) -> &Arc<TestEnv> {
         &self.ground
     }
 
@@ -161,7 +161,7 @@ impl Node {
     }
 
     /// Runs the CLI against this node, with an empty standard input.
-    pub fn keyhole<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Ran {
+    pub fn keyhole<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> CommandOutput {
         run(self.command(args), b"")
     }
 

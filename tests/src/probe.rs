@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::binary::probe_binary;
 use crate::daemon::{die_with_parent, exit_code};
-use crate::ground::Ground;
+use crate::ground::TestEnv;
 use crate::probe_protocol::{Errno, ProbeRequest, ProbeResponse};
 
 /// How long one answer may take. If a mount hangs, the test fails after this time.
@@ -31,7 +31,7 @@ pub struct Probe {
     responses: Receiver<String>,
     log: PathBuf,
     pid: i32,
-    pub(crate) ground: Arc<Ground>,
+    pub(crate) ground: Arc<TestEnv>,
 }
 
 /// Describes a probe that could not be started.
@@ -43,13 +43,13 @@ pub struct RunFailed {
 
 impl Probe {
     /// Starts a probe in the cgroup of the test process, so the probe belongs to no task.
-    pub fn outsider(ground: &Arc<Ground>) -> Self {
+    pub fn outsider(ground: &Arc<TestEnv>) -> Self {
         let command = Command::new(probe_binary());
         Self::start(ground, "outsider", command).expect("the probe runs")
     }
 
     /// Starts a probe and moves it into this cgroup.
-    pub fn in_cgroup(ground: &Arc<Ground>, cgroup: &Path) -> Self {
+    pub fn in_cgroup(ground: &Arc<TestEnv>, cgroup: &Path) -> Self {
         let probe = Self::outsider(ground);
         probe.join(cgroup);
         probe
@@ -58,7 +58,7 @@ impl Probe {
     /// Starts a probe through a command that eventually executes its binary, such as `keyhole run
     /// -- probe`.
     pub fn start(
-        ground: &Arc<Ground>,
+        ground: &Arc<TestEnv>,
         name: &str,
         mut command: Command,
     ) -> Result<Self, RunFailed> {

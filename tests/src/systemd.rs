@@ -8,9 +8,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::binary::keyhole_binary;
 use crate::cgroup::TestCgroup;
-use crate::command::{Ran, run};
+use crate::command::{CommandOutput, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::{Ground, SmallDisk};
+use crate::ground::{SmallDisk, TestEnv};
 use crate::wait;
 
 /// Starts systemd. `$1` is the test's folder, `$2` the keyhole binary, and `$3` a disk that
@@ -57,24 +57,24 @@ pub struct Systemd {
 
 impl Systemd {
     /// Boots with these units only. The project's own units are always there.
-    pub fn boot(ground: &Ground, units: &[(&str, &str)]) -> Self {
+    pub fn boot(ground: &TestEnv, units: &[(&str, &str)]) -> Self {
         Self::start(ground, units, None, None)
     }
 
     /// Boots from a disk that outlives the machine. Only a new disk gets the units. `/tmp/test`
     /// outlives the machine, too.
-    pub fn boot_from(ground: &Ground, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
-        Self::start(ground, units, Some(disk.at()), None)
+    pub fn boot_from(ground: &TestEnv, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
+        Self::start(ground, units, Some(disk.mount_point()), None)
     }
 
     /// Boots from a disk, on which a distribution is installed. `root` has the files of the
     /// distribution.
-    pub fn boot_distribution(ground: &Ground, disk: &SmallDisk, root: &Path) -> Self {
-        Self::start(ground, &[], Some(disk.at()), Some(root))
+    pub fn boot_distribution(ground: &TestEnv, disk: &SmallDisk, root: &Path) -> Self {
+        Self::start(ground, &[], Some(disk.mount_point()), Some(root))
     }
 
     fn start(
-        ground: &Ground,
+        ground: &TestEnv,
         units: &[(&str, &str)],
         disk: Option<&Path>,
         root: Option<&Path>,
@@ -143,7 +143,7 @@ impl Systemd {
     }
 
     /// As [`Self::run`], but in a cgroup of the machine, like a login.
-    pub fn log_in(&self, script: &str) -> Ran {
+    pub fn log_in(&self, script: &str) -> CommandOutput {
         let enter =
             r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -c "$2""#;
         let mut command = Command::new("sh");
@@ -154,7 +154,7 @@ impl Systemd {
     }
 
     /// Runs a shell command inside.
-    pub fn run(&self, script: &str) -> Ran {
+    pub fn run(&self, script: &str) -> CommandOutput {
         run(self.command(script), b"")
     }
 

@@ -18,7 +18,7 @@ fn match_events(manager: &Cluster) -> Vec<Value> {
 #[test]
 #[ignore = "needs root"]
 fn any_manager_applies_a_value_and_records_a_match() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let leader = Cluster::leader(&managers);
     let follower = &managers[(leader + 1) % 3];
     let apply = |via: &Cluster, value: &str| {
@@ -95,7 +95,7 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
 fn a_rejected_apply_changes_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "web-pw", "-"], b"old");
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let [value, operator] = ["value", "ci"].map(|name| folder.join(name).display().to_string());
     std::fs::write(&value, vec![b'x'; 400_000]).unwrap();
     let items = ["web-pw", "web-a", "wbe-b"].map(|name| format!("{name}={value}"));

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use keyhole_tests::{Cluster, Daemon, Ground, Ran, keyhole_binary, run, wait};
+use keyhole_tests::{Cluster, CommandOutput, Daemon, TestEnv, keyhole_binary, run, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -20,7 +20,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a manager with small audit files, so that there are many of them.
 fn start() -> Cluster {
-    Cluster::start_with(Arc::new(Ground::new()), &["--audit-file-size", "4KiB"])
+    Cluster::start_with(Arc::new(TestEnv::new()), &["--audit-file-size", "4KiB"])
 }
 
 fn files(data: &Path) -> Vec<PathBuf> {
@@ -58,7 +58,7 @@ fn wait_for_checkpoint(target: &Cluster) {
     });
 }
 
-fn verify(via: &Cluster, data: &Path, more: &[&str]) -> Ran {
+fn verify(via: &Cluster, data: &Path, more: &[&str]) -> CommandOutput {
     let mut command = via.command(["audit", "verify", "--data-dir"]);
     command.arg(data).args(more);
     run(command, b"")
@@ -94,7 +94,7 @@ fn edit(file: &Path, change: impl FnOnce(&mut Vec<String>)) {
 #[test]
 #[ignore = "needs root"]
 fn change_events_record_the_manager_that_received_the_request() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let numbers = managers[0].ok(["manager", "ls", "--format", "{{.Address}} {{.Member}}"]);
     for (at, asked) in managers.iter().enumerate() {
         let name = format!("pw-{at}");
@@ -163,7 +163,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     }
 
     let by = &managers[0];
-    let copy = by.ground().folder().join("copy");
+    let copy = by.test_env().folder().join("copy");
     let tamper = |change: &dyn Fn(&[PathBuf]), wanted: &[&str], offline: bool| {
         let _ = fs::remove_dir_all(&copy);
         fs::create_dir_all(copy.join("audit")).unwrap();
@@ -305,19 +305,19 @@ fn spawn_writer(cluster: &Cluster, round: usize, writer: usize) -> Child {
 #[test]
 #[ignore = "needs root"]
 fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     fs::create_dir(ground.folder().join("m")).unwrap();
     let disk = ground.small_disk("m/audit", 1);
     let cluster = Cluster::start_on(Arc::clone(&ground));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
-    let filler = disk.at().join("filler");
+    let filler = disk.mount_point().join("filler");
     let mut file = fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
     let before = last_line(cluster.data());
     cluster.ok(["service", "rm", "web"]);
     cluster.ok(["secret", "rm", "pw"]);
-    cluster.fill((0..40).map(|n| format!("a-name-of-some-length-{n}")), b"v");
+    cluster.create_secrets((0..40).map(|n| format!("a-name-of-some-length-{n}")), b"v");
     let full = last_line(cluster.data());
     assert!(full < before + 42, "the disk was full: {before} {full}");
     let health = || cluster.ok(["cluster", "status", "--format", "{{.Health}}"]);
@@ -343,7 +343,7 @@ struct HangingDisk {
 }
 
 impl HangingDisk {
-    fn mount(ground: &Ground, name: &str) -> Self {
+    fn mount(ground: &TestEnv, name: &str) -> Self {
         let image = ground.folder().join("disk.img");
         let at = ground.folder().join(name);
         fs::create_dir_all(&at).unwrap();
@@ -390,7 +390,7 @@ fn run_ok(command: &mut Command) {
 #[test]
 #[ignore = "needs root"]
 fn a_hung_disk_blocks_no_request_and_loses_no_event() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let mounted = HangingDisk::mount(&ground, "m/audit");
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
     // Dropped first, so that the disk thaws before the manager has to exit.
@@ -449,7 +449,7 @@ fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
     cluster.stop(Signal::TERM);
     let pipe = cluster.data().join("audit/audit-000099.jsonl");
     run_ok(Command::new("mkfifo").arg(&pipe));
-    let ground = Arc::clone(cluster.ground());
+    let ground = Arc::clone(cluster.test_env());
     std::thread::scope(|scope| {
         scope.spawn(|| {
             wait::until("the manager to say why it waits", || match ground.logs() {
@@ -470,9 +470,9 @@ fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
 #[test]
 #[ignore = "needs root"]
 fn old_files_are_compressed_and_removed_after_the_retention_period() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let mut cluster = Cluster::start_with(ground, &["--audit-file-size", "64KiB"]);
-    cluster.fill((0..420).map(|n| format!("a-name-of-some-length-{n}")), b"v");
+    cluster.create_secrets((0..420).map(|n| format!("a-name-of-some-length-{n}")), b"v");
     let folder = cluster.data().join("audit");
     let names = || {
         let names = files(cluster.data());
@@ -513,7 +513,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
 #[test]
 #[ignore = "needs root"]
 fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = ground.small_disk("m", 64);
     let cluster = Cluster::start_on(Arc::clone(&ground));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -521,9 +521,9 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
     let before = last_line(cluster.data());
     // Another program fills the disk, up to the last 4 MiB. That is half of the space that the
     // audit log leaves to the store.
-    let filler = disk.at().join("filler");
+    let filler = disk.mount_point().join("filler");
     let file = fs::File::create(&filler).unwrap();
-    let free = rustix::fs::statvfs(disk.at()).unwrap();
+    let free = rustix::fs::statvfs(disk.mount_point()).unwrap();
     let all_but = free.f_bavail * free.f_frsize - (4 << 20);
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, all_but).unwrap();
     cluster.ok(["service", "rm", "web"]);
@@ -543,11 +543,11 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
 #[test]
 #[ignore = "needs root"]
 fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     fs::create_dir(ground.folder().join("m")).unwrap();
     let disk = ground.small_disk("m/audit", 1);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
-    let filler = disk.at().join("filler");
+    let filler = disk.mount_point().join("filler");
     let mut file = fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
     drop(file);
@@ -584,7 +584,7 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
 #[ignore = "needs root"]
 fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     let cluster = Cluster::start();
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let data = ground.folder().join("late");
     fs::create_dir(&data).unwrap();
     let disk = ground.small_disk("late/audit", 1);
@@ -679,7 +679,7 @@ fn tail_follows_across_files_and_exits_on_a_signal() {
 #[test]
 #[ignore = "needs root"]
 fn syslog_gets_a_copy_of_each_line() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let path = ground.folder().join("log");
     let syslog = UnixDatagram::bind(&path).unwrap();
     syslog.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use keyhole_domain::KEPT_VERSIONS;
 use keyhole_tests::engine::DockerMachine;
 use keyhole_tests::{
-    Cluster, Ground, Machine, NodeOptions, Ran, in_task_directories, plain_command, run, wait,
+    Cluster, CommandOutput, Machine, NodeOptions, TestEnv, in_task_directories, plain_command, run,
+    wait,
 };
 use rustix::process::Signal;
 
@@ -17,7 +18,7 @@ use crate::templates::write;
 const EXPOSED: &str = "{{.Secret}} {{.Versions}} {{.Service}}{{.Because}} {{.StillInUse}}";
 const READS: &str = "{{.Secret}} {{.Version}} {{.Service}} {{.Program}} {{.Note}}";
 
-fn query(cluster: &Cluster, args: &str, format: &str) -> Ran {
+fn query(cluster: &Cluster, args: &str, format: &str) -> CommandOutput {
     cluster.keyhole(args.split(' ').chain(["--format", format]))
 }
 
@@ -33,7 +34,7 @@ fn wait_for_rows(cluster: &Cluster, args: &str, format: &str, expected: &[&str])
 }
 
 #[track_caller]
-fn assert_incomplete(cluster: &Cluster, args: &str, reason: &str) -> Ran {
+fn assert_incomplete(cluster: &Cluster, args: &str, reason: &str) -> CommandOutput {
     wait::until(reason, || match cluster.keyhole(args.split(' ')) {
         ran if ran.code == 1 && ran.stderr.contains(reason) => Ok(ran),
         ran => Err(format!("{ran:?}")),
@@ -41,8 +42,12 @@ fn assert_incomplete(cluster: &Cluster, args: &str, reason: &str) -> Ran {
 }
 
 /// Creates an operator, and returns a function that runs commands as that operator.
-fn operator(cluster: &Cluster, name: &str, options: &str) -> impl Fn(&str) -> Ran + use<> {
-    let folder = cluster.ground().folder().join(name);
+fn operator(
+    cluster: &Cluster,
+    name: &str,
+    options: &str,
+) -> impl Fn(&str) -> CommandOutput + use<> {
+    let folder = cluster.test_env().folder().join(name);
     let file = folder.with_extension("toml").display().to_string();
     cluster.ok(["operator", "create", name, "--out", &file].into_iter().chain(options.split(' ')));
     let call = move |args: &str| {
@@ -58,7 +63,7 @@ fn operator(cluster: &Cluster, name: &str, options: &str) -> impl Fn(&str) -> Ra
 #[ignore = "needs root"]
 fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
     in_task_directories(|| {
-        let mut managers = Cluster::of(3);
+        let mut managers = Cluster::start_many(3);
         let DockerMachine { docker, mut machine } = DockerMachine::start(managers.remove(0));
         let other = managers[0].node();
         for name in ["payroll", "db", "elsewhere"] {
@@ -129,7 +134,7 @@ fn queries_identify_the_operator_and_respect_scopes() {
     let cluster = &machine.cluster;
     machine.secret("web-db", "one");
     machine.secret("payroll", "one");
-    let template = cluster.ground().folder().join("template");
+    let template = cluster.test_env().folder().join("template");
     fs::write(&template, "{{ secret `web-db` }} {{ secret `payroll` }}").unwrap();
     cluster.ok(["secret", "apply", "--template", "web-env", template.to_str().unwrap()]);
     machine.service("web", &["web-env"]);
@@ -205,7 +210,7 @@ fn incomplete_results_report_what_is_missing() {
     let cluster = &machine.cluster;
     machine.secret("db", "one");
     machine.secret("old", "one");
-    let template = cluster.ground().folder().join("template");
+    let template = cluster.test_env().folder().join("template");
     for text in ["{{ secret `old` }} {{ secret `db` }}", "{{ secret `db` }}"] {
         fs::write(&template, text).unwrap();
         cluster.ok(["secret", "apply", "--template", "env", template.to_str().unwrap()]);
@@ -407,7 +412,7 @@ fn the_audit_log_shows_which_command_ended_a_canary() {
 #[test]
 #[ignore = "needs root"]
 fn a_removed_manager_hides_its_requests_and_the_reads_of_its_last_day() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let gone = managers
         .iter()
         .position(|one| one.address() != managers[Cluster::leader(&managers)].address());
@@ -499,10 +504,10 @@ fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
 #[test]
 #[ignore = "needs root"]
 fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
-    let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--audit-file-size", "128KiB"]);
+    let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &["--audit-file-size", "128KiB"]);
     let _node = cluster.node_with(NodeOptions::default());
     cluster.ok(["service", "create", "web"]);
-    cluster.fill((0..500).map(|number| format!("s{number}")), b"v");
+    cluster.create_secrets((0..500).map(|number| format!("s{number}")), b"v");
     let folder = cluster.data().join("audit");
     let first = folder.join("audit-000001.jsonl.gz");
     wait::until("a compressed file", || fs::metadata(&first).map_err(|error| error.to_string()));

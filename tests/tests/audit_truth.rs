@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::thread;
 
-use keyhole_tests::{Cluster, Node, NodeOptions, Probe, Ran, is_soak, wait};
+use keyhole_tests::{Cluster, CommandOutput, Node, NodeOptions, Probe, is_soak, wait};
 
 use crate::canary::task_id;
 use crate::history::Choices;
@@ -169,7 +169,7 @@ impl Run {
             Some(place) => self.operators[place].person.keyhole(&words, stdin.as_bytes()),
             None => self.cluster.keyhole_with(&words, stdin.as_bytes()),
         };
-        let Ran { code, stdout, stderr } = &ran;
+        let CommandOutput { code, stdout, stderr } = &ran;
         self.transcript.push(format!("  {command} <<< {stdin:?}: {code} {stdout:?} {stderr:?}"));
         assert!(*code <= 1, "{}", self.transcript.join("\n"));
         if let (0, Some(place)) = (code, self.actor) {

@@ -14,7 +14,7 @@ use age::secrecy::ExposeSecret;
 use keyhole_proto::v1;
 use keyhole_tests::member::Member;
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Cluster, Ground, Node, wait};
+use keyhole_tests::{Cluster, Node, TestEnv, wait};
 use prost::Message;
 use rustix::process::Signal;
 
@@ -25,7 +25,7 @@ fn text(path: &Path) -> &str {
 }
 
 fn passphrase(cluster: &Cluster) -> PathBuf {
-    let file = cluster.ground().folder().join("passphrase");
+    let file = cluster.test_env().folder().join("passphrase");
     fs::write(&file, "correct horse battery staple\n").expect("our folder");
     file
 }
@@ -33,7 +33,7 @@ fn passphrase(cluster: &Cluster) -> PathBuf {
 /// Creates a new age identity. Returns its file, its recipient and the identity itself.
 fn identity(cluster: &Cluster, name: &str) -> (PathBuf, String, age::pq::Identity) {
     let identity = age::pq::Identity::generate();
-    let file = cluster.ground().folder().join(name);
+    let file = cluster.test_env().folder().join(name);
     fs::write(&file, identity.to_string().expose_secret()).expect("our folder");
     (file, identity.to_public().to_string(), identity)
 }
@@ -64,7 +64,7 @@ fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     let node = cluster.node();
     let task = node.task("web");
     let phrase = passphrase(&cluster);
-    let file = cluster.ground().folder().join("backup.age");
+    let file = cluster.test_env().folder().join("backup.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let outdated =
         |manager: &Cluster| manager.ok(["cluster", "status", "-f", "{{.BackupOfFormerCA}}"]);
@@ -96,7 +96,7 @@ fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version()
     let mut machine = keyhole_tests::Machine::start();
     let task = machine.web("first");
     let phrase = passphrase(&machine.cluster);
-    let file = machine.cluster.ground().folder().join("backup.age");
+    let file = machine.cluster.test_env().folder().join("backup.age");
     machine.cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     machine.rotate("pw", "lost");
     assert_eq!(task.text(machine.at("pw")).as_deref(), Ok("lost"));
@@ -138,7 +138,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 #[test]
 #[ignore = "needs root"]
 fn nodes_reconnect_automatically_to_a_restored_cluster() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let first = &managers[0];
     first.ok_with(["secret", "create", "pw", "-"], MARKER);
     first.ok_with(["secret", "create", "other", "-"], b"other");
@@ -159,7 +159,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     wait_for_nodes(first, 1);
     let old_worker = first.node_token();
     let phrase = passphrase(first);
-    let file = first.ground().folder().join("backup.age");
+    let file = first.test_env().folder().join("backup.age");
     let said =
         managers[1].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     assert!(said.starts_with(text(&file)), "{said}");
@@ -262,7 +262,7 @@ fn cli_output_is_identical_after_a_restore() {
     cluster.ok(["service", "create", "web", "--secret", "source=pw,target=t,uid=7,version=1"]);
     let mut node = cluster.node();
     let task = node.task("web");
-    let file = cluster.ground().folder().join("b.age");
+    let file = cluster.test_env().folder().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let before = describe_state(&cluster);
@@ -298,11 +298,11 @@ fn cli_output_is_identical_after_a_restore() {
 #[test]
 #[ignore = "needs root"]
 fn nodes_stop_trusting_the_former_ca_at_their_next_renewal() {
-    let ground = std::sync::Arc::new(Ground::new());
+    let ground = std::sync::Arc::new(TestEnv::new());
     let mut cluster = Cluster::start_with(ground, &[]);
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);
     let node = cluster.node();
-    let file = cluster.ground().folder().join("b.age");
+    let file = cluster.test_env().folder().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let former = roots(&node);
@@ -336,7 +336,7 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
     let (ours, recipient, identity) = identity(&cluster, "identity");
     let (theirs, ..) = self::identity(&cluster, "another");
-    let file = cluster.ground().folder().join("b.age");
+    let file = cluster.test_env().folder().join("b.age");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let refused = cluster.refused(["cluster", "backup", "--recipient", &recipient, text(&file)]);
@@ -353,7 +353,7 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     let at = cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]);
     assert!(at.starts_with("20"), "{at}");
 
-    let folder = cluster.ground().folder().join("restored");
+    let folder = cluster.test_env().folder().join("restored");
     let restore = |unlock: &[&str]| {
         let args = ["cluster", "restore", "--from", text(&file), "--data-dir", text(&folder)];
         cluster.refused(args.iter().chain(unlock))
@@ -368,10 +368,10 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     assert!(!folder.exists(), "nothing is left");
     let refused = cluster.refused(["cluster", "backup", "--recipient", "age1no", "/dev/null/x"]);
     assert!(refused.contains("cannot write"), "{refused}");
-    let other = cluster.ground().folder().join("other");
+    let other = cluster.test_env().folder().join("other");
     let refused = cluster.refused(["cluster", "backup", "--recipient", "age1no", text(&other)]);
     assert!(refused.contains("recipient \"age1no\""), "{refused}");
-    let left: Vec<_> = fs::read_dir(cluster.ground().folder()).unwrap().collect();
+    let left: Vec<_> = fs::read_dir(cluster.test_env().folder()).unwrap().collect();
     assert!(
         left.iter()
             .all(|f| !contains(f.as_ref().unwrap().file_name().as_encoded_bytes(), b".part"))
@@ -384,14 +384,14 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     assert!(refused.contains("is not empty"), "{refused}");
     // This is also true for a folder that has only an old audit log. The restore must not continue
     // that audit log.
-    let kept = cluster.ground().folder().join("kept");
+    let kept = cluster.test_env().folder().join("kept");
     fs::create_dir_all(kept.join("audit")).unwrap();
     let lines = "audit/audit-000001.jsonl";
     fs::copy(cluster.data().join(lines), kept.join(lines)).unwrap();
     let refused = cluster.refused(restored.iter().chain(&[text(&kept)]));
     assert!(refused.contains("is not empty") && refused.contains(lines), "{refused}");
     fs::remove_dir_all(&kept).unwrap();
-    let locked = cluster.ground().folder().join("p.age");
+    let locked = cluster.test_env().folder().join("p.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&locked)]);
     let args = ["--data-dir", text(&folder), "--passphrase-file", "-"];
     let args = ["cluster", "restore", "--from", text(&locked)].into_iter().chain(args);
@@ -409,12 +409,12 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
     cluster.ok_with(["secret", "create", "other", "-"], MARKER);
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
-    let file = cluster.ground().folder().join("b.age");
+    let file = cluster.test_env().folder().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let from = ["cluster", "restore", "--check", "--from", text(&file)];
     let check = [&from[..], &["--passphrase-file", text(&phrase)]].concat();
-    let files = || fs::read_dir(cluster.ground().folder()).unwrap().count();
+    let files = || fs::read_dir(cluster.test_env().folder()).unwrap().count();
     let before = files();
     let said = cluster.ok(&check);
     let id = cluster.ok(["cluster", "status", "-f", "{{.ID}}"]);
@@ -447,8 +447,8 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
 #[test]
 #[ignore = "needs root"]
 fn a_restored_manager_refuses_to_start_while_the_original_cluster_runs() {
-    let mut managers = Cluster::of(2);
-    let file = managers[0].ground().folder().join("b.age");
+    let mut managers = Cluster::start_many(2);
+    let file = managers[0].test_env().folder().join("b.age");
     let phrase = passphrase(&managers[0]);
     managers[0].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let (first, restored) = managers.split_at_mut(1);
@@ -484,7 +484,10 @@ fn only_a_stored_backup_counts_as_the_last_backup() {
     assert_eq!(last(), "\n");
     let begun = format!("\"recipients\":[\"{recipient}\"]");
     assert!(audit(cluster.data()).contains(&begun), "the manager has sent it to somebody");
-    assert_eq!(backup(fs::File::create(cluster.ground().folder().join("b.age")).unwrap()), Some(0));
+    assert_eq!(
+        backup(fs::File::create(cluster.test_env().folder().join("b.age")).unwrap()),
+        Some(0)
+    );
     let stored = last();
     assert!(stored.starts_with("20"), "{stored}");
     let done = "\"action\":\"cluster.backup\"";
@@ -508,7 +511,7 @@ fn a_damaged_backup_is_refused_and_leaves_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], &[7; 200_000]);
     let (key, recipient, _) = identity(&cluster, "identity");
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let file = folder.join("b.age");
     let damaged = folder.join("d.age");
     let data = folder.join("restored");
@@ -556,7 +559,7 @@ const PAUSE: Duration = Duration::from_secs(12);
 #[ignore = "needs root"]
 fn a_backup_waits_for_its_reader() {
     let cluster = Cluster::start();
-    cluster.fill((0..8).map(|n| format!("s{n}")), &[b'x'; 500 << 10]);
+    cluster.create_secrets((0..8).map(|n| format!("s{n}")), &[b'x'; 500 << 10]);
     let (key, recipient, _) = identity(&cluster, "identity");
     let mut command = cluster.command(["cluster", "backup", "--recipient", &recipient, "-"]);
     let mut backup = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -564,7 +567,7 @@ fn a_backup_waits_for_its_reader() {
     let mut bytes = Vec::new();
     backup.stdout.take().unwrap().read_to_end(&mut bytes).unwrap();
     assert!(backup.wait().unwrap().success(), "{} bytes", bytes.len());
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let file = folder.join("b.age");
     let data = folder.join("restored");
     fs::write(&file, bytes).unwrap();
@@ -579,23 +582,26 @@ fn a_backup_waits_for_its_reader() {
 fn a_restore_that_cannot_be_audited_creates_nothing() {
     let cluster = Cluster::start();
     let (key, recipient, _) = identity(&cluster, "identity");
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let file = folder.join("b.age");
     let data = folder.join("restored");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     fs::create_dir(&data).unwrap();
-    let disk = cluster.ground().small_disk("restored/audit", 1);
+    let disk = cluster.test_env().small_disk("restored/audit", 1);
     let args = ["--identity-file", text(&key), "--data-dir", text(&data)];
     let restore = ["cluster", "restore", "--from", text(&file)];
     let refuse = |reason: &str| {
         let refused = cluster.refused(restore.iter().chain(&args));
-        assert!(refused.contains(text(disk.at())) && refused.contains(reason), "{refused}");
+        assert!(
+            refused.contains(text(disk.mount_point())) && refused.contains(reason),
+            "{refused}"
+        );
         let left = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["audit"], "{reason}");
-        assert_eq!(fs::read_dir(disk.at()).unwrap().count(), 0, "{reason}");
+        assert_eq!(fs::read_dir(disk.mount_point()).unwrap().count(), 0, "{reason}");
     };
     // Fill the disk with a file that is deleted, but still open.
-    let filler = disk.at().join("filler");
+    let filler = disk.mount_point().join("filler");
     let mut full = fs::File::create(&filler).unwrap();
     fs::remove_file(&filler).unwrap();
     while full.write_all(&[0; 4096]).is_ok() {}
@@ -614,7 +620,7 @@ fn a_restore_that_cannot_be_audited_creates_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn force_new_cluster_recovers_from_one_of_three_managers() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let node = managers[0].node();
     managers[0].ok_with(["secret", "create", "pw", "-"], b"first");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use age::secrecy::ExposeSecret;
 use keyhole_tests::disk::block_on;
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Cluster, Ground, Ran, move_clock, plain_command, run};
+use keyhole_tests::{Cluster, CommandOutput, TestEnv, move_clock, plain_command, run};
 use rustix::process::Signal;
 
 const PHRASE: &str = "correct horse";
@@ -22,7 +22,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("our paths are UTF-8")
 }
 
-fn write_file(ground: &Ground, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+fn write_file(ground: &TestEnv, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
     let file = ground.folder().join(name);
     fs::write(&file, content).expect("our folder");
     file
@@ -30,7 +30,7 @@ fn write_file(ground: &Ground, name: &str, content: impl AsRef<[u8]>) -> PathBuf
 
 /// Restores a backup into a new folder. `option` is the CLI option for the kind of key, and `key`
 /// is the file with the key.
-fn restore(ground: &Ground, backup: &Path, option: &str, key: &Path) -> Ran {
+fn restore(ground: &TestEnv, backup: &Path, option: &str, key: &Path) -> CommandOutput {
     let data = tempfile::tempdir_in(ground.folder()).expect("our folder");
     let mut command = plain_command();
     command.args(["cluster", "restore", "--from"]).arg(backup).arg(option).arg(key);
@@ -39,7 +39,7 @@ fn restore(ground: &Ground, backup: &Path, option: &str, key: &Path) -> Ran {
 }
 
 #[track_caller]
-fn assert_restores(ground: &Ground, backup: &Path, option: &str, key: &Path) {
+fn assert_restores(ground: &TestEnv, backup: &Path, option: &str, key: &Path) {
     let ran = restore(ground, backup, option, key);
     assert!(ran.stdout.contains(", 1 secrets, "), "{}{}", ran.stdout, ran.stderr);
 }
@@ -51,7 +51,7 @@ fn assert_restores(ground: &Ground, backup: &Path, option: &str, key: &Path) {
 fn passphrase_files_tolerate_editor_differences() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let typed = write_file(ground, "typed", PHRASE);
     let backup = ground.folder().join("b.age");
     let make = |file: &Path| {
@@ -87,7 +87,7 @@ fn passphrase_files_tolerate_editor_differences() {
 #[test]
 #[ignore = "needs root"]
 fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden");
     let all = [
         ("backup-plain.age", "correct horse\n"),
@@ -113,7 +113,7 @@ fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
 #[test]
 #[ignore = "needs root"]
 fn a_slow_machine_restores_what_a_fast_one_backed_up() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/backup-plain.age");
     let mut command = plain_command();
     move_clock(&mut command, 1);
@@ -150,7 +150,7 @@ fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     // Writing 5 to this file resets the peak memory to the current memory.
     fs::write(format!("/proc/{process}/clear_refs"), "5").expect("root may");
     let before = memory(process, "VmRSS:");
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let phrase = write_file(ground, "phrase", PHRASE);
     let backup = ground.folder().join("b.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&backup)]);
@@ -169,7 +169,7 @@ const CLASSIC: [&str; 2] = [
 fn classic_and_post_quantum_identities_decrypt_backups() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let key = age::pq::Identity::generate();
     let identity = key.to_string();
     let recipient = key.to_public().to_string();
@@ -199,7 +199,7 @@ fn classic_and_post_quantum_identities_decrypt_backups() {
 fn the_backup_role_encrypts_only_to_its_recipients_and_cannot_read() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let identity = age::pq::Identity::generate();
     let named = identity.to_public().to_string();
     let other = age::pq::Identity::generate().to_public().to_string();

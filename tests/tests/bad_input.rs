@@ -18,7 +18,7 @@ use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_tests::member::Member;
 use keyhole_tests::{
-    Clock, Cluster, Daemon, ENOENT, Ground, Machine, NodeOptions, Probe, plain_command, wait,
+    Clock, Cluster, Daemon, ENOENT, Machine, NodeOptions, Probe, TestEnv, plain_command, wait,
 };
 use keyhole_wire::tls::{LiveTls, connect, connect_unverified};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -340,9 +340,9 @@ fn two_nodes_cannot_share_a_data_directory() {
 #[test]
 #[ignore = "needs root"]
 fn running_daemons_survive_clock_jumps() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let clock = Clock::new(ground.folder().join("clock"));
-    let cluster = Cluster::start_in(ground, &[], clock.environment());
+    let cluster = Cluster::start_with_vars(ground, &[], clock.environment());
     let options = NodeOptions { env: clock.environment(), ..NodeOptions::default() };
     let node = cluster.node_with(options);
     let mut fixture = Fixture::new(Machine { node, cluster });
@@ -383,13 +383,13 @@ fn running_daemons_survive_clock_jumps() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = ground.small_disk("data", 1);
     let cluster = Cluster::start_on(Arc::clone(&ground));
-    let data = disk.at().join("node");
+    let data = disk.mount_point().join("node");
     let node = cluster.node_with(NodeOptions { data: Some(data.clone()), ..Default::default() });
     let mut fixture = Fixture::new(Machine { node, cluster });
-    let filler = disk.at().join("filler");
+    let filler = disk.mount_point().join("filler");
     let mut file = File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
     // A task begins all the same. Its file is written as soon as there is room.
@@ -421,7 +421,7 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     let mut command = plain_command();
     let address = fixture.machine.cluster.address().to_string();
     let token = ground.folder().join("token");
-    let new = disk.at().join("new");
+    let new = disk.mount_point().join("new");
     std::fs::write(&token, fixture.machine.cluster.node_token()).unwrap();
     command.args(["node", "run", "--join", &address, "--token-file"]).arg(&token);
     command.arg("--data-dir").arg(&new).arg("--mount").arg(ground.folder().join("mount"));

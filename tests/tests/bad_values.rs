@@ -1,7 +1,7 @@
 //! A rotation to an unusable value must not report success. Examples are a value that crashes its
 //! program, and a certificate that does not match its key.
 
-use keyhole_tests::{Cluster, Machine, Ran, keyhole_binary, wait};
+use keyhole_tests::{Cluster, CommandOutput, Machine, keyhole_binary, wait};
 use rcgen::{CertificateParams, KeyPair};
 
 use crate::readers::job;
@@ -13,7 +13,7 @@ fn machine(on_rotate: &str) -> Machine {
     machine
 }
 
-fn rotate(machine: &Machine, value: &str) -> Ran {
+fn rotate(machine: &Machine, value: &str) -> CommandOutput {
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "20s", "pw", "-"];
     machine.cluster.keyhole_with(rotate, format!("{value}\n").as_bytes())
 }
@@ -25,14 +25,14 @@ fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
     let certificate = params.self_signed(&key).unwrap();
     [("crt", certificate.pem()), ("key", key.serialize_pem())].map(|(secret, text)| {
-        let file = cluster.ground().folder().join(format!("{year}.{secret}"));
+        let file = cluster.test_env().folder().join(format!("{year}.{secret}"));
         std::fs::write(&file, text).unwrap();
         format!("{secret}={}", file.display())
     })
 }
 
 #[track_caller]
-fn assert_reports_exit(ran: &Ran, pid: i32) {
+fn assert_reports_exit(ran: &CommandOutput, pid: i32) {
     assert_eq!(ran.code, 1, "{ran:?}");
     for text in [&format!("pid {pid}"), "has exited", "keyhole secret rollback --to"] {
         assert!(ran.stderr.contains(text), "{}", ran.stderr);

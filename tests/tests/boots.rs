@@ -10,7 +10,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Ground, SmallDisk, is_soak, wait};
+use keyhole_tests::{SmallDisk, TestEnv, is_soak, wait};
 
 use super::history::Choices;
 use super::systemd::{DOCKER, start_engine};
@@ -82,7 +82,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("KEYHOLE_SEED={seed}");
     let mut choices = Choices(seed);
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 1024);
     let mut systemd = install(&ground, &disk);
     let logs = systemd.folder().join("logs");
@@ -116,7 +116,7 @@ fn no_process_notices_a_power_cut() {
     let unit = "[Service]\nStandardOutput=append:/tmp/test/log\nStandardError=inherit\n\
         ExecStart=/bin/sh -c 'for n in $(seq 300); do sleep 600 & done; \
         (echo ready; while :; do (:); done); :'\n";
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("forks.service", unit)]);
     let log = systemd.folder().join("log");
     systemd.ok("systemctl start forks");
@@ -126,7 +126,7 @@ fn no_process_notices_a_power_cut() {
 }
 
 /// Starts everything for the first time.
-fn install(ground: &Ground, disk: &SmallDisk) -> Systemd {
+fn install(ground: &TestEnv, disk: &SmallDisk) -> Systemd {
     let mut units = vec![("dockerd.service".to_owned(), DOCKER.to_owned())];
     for (name, settings, args) in UNITS {
         let text = format!(

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Cluster, Daemon, Ground, Machine, Node, Probe, Ran, wait};
+use keyhole_tests::{Cluster, CommandOutput, Daemon, Machine, Node, Probe, TestEnv, wait};
 use rustix::process::Signal;
 
 use crate::readers::job;
@@ -28,7 +28,7 @@ fn machine() -> Machine {
     machine
 }
 
-fn rotate(cluster: &Cluster, options: &[&str], value: &str) -> Ran {
+fn rotate(cluster: &Cluster, options: &[&str], value: &str) -> CommandOutput {
     cluster.keyhole_with(
         ["secret", "rotate", "pw", "-"].iter().chain(options),
         format!("{value}\n").as_bytes(),
@@ -51,7 +51,7 @@ fn wait_for_versions(cluster: &Cluster, wanted: &str) {
 }
 
 #[track_caller]
-fn assert_output(ran: &Ran, code: i32, text: &str) {
+fn assert_output(ran: &CommandOutput, code: i32, text: &str) {
     assert!(
         ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
         "{ran:?}"
@@ -185,7 +185,7 @@ fn start_job(node: &Node) -> Daemon {
 #[test]
 #[ignore = "needs root"]
 fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_killed() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let mut nodes = [(); 2].map(|()| managers[0].node());
     managers[0].ok_with(["secret", "create", "pw", "-"], b"one\n");
     managers[0].ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:HUP"]);
@@ -206,7 +206,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
             "pw",
             file.to_str().unwrap(),
         ];
-        let mut command = Daemon::start(cluster.ground(), "rotate", cluster.command(words));
+        let mut command = Daemon::start(cluster.test_env(), "rotate", cluster.command(words));
         command.wait_for_word("trial");
         command
     };
@@ -245,7 +245,7 @@ const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/
 #[test]
 #[ignore = "needs root"]
 fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
-    let grounds = [Ground::new(), Ground::new()];
+    let grounds = [TestEnv::new(), TestEnv::new()];
     let machines =
         grounds.each_ref().map(|ground| Systemd::boot(ground, &[("dockerd.service", DOCKER)]));
     let [one, two] = &machines;
@@ -296,7 +296,7 @@ ExecStop=/usr/bin/systemd-run -q --wait keyhole run --service web -- /bin/sh -c 
 #[test]
 #[ignore = "needs root"]
 fn only_the_restarted_unit_inherits_the_canary() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("slow.service", SLOW_UNIT)]);
     systemd.start_manager("one\\n");
     systemd

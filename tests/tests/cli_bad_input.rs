@@ -392,7 +392,7 @@ fn marker_encodings() -> Vec<String> {
 #[ignore = "needs root"]
 fn a_non_operator_certificate_is_reported() {
     let cluster = cluster();
-    let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
+    let path = |name: &str| cluster.test_env().folder().join(name).display().to_string();
     let bundle = path("ann.toml");
     let ca = path("ca.pem");
     let key = path("key.pem");
@@ -411,7 +411,7 @@ fn a_non_operator_certificate_is_reported() {
 #[ignore = "needs root"]
 fn errors_and_logs_never_quote_a_damaged_key() {
     let cluster = cluster();
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let path = |name: &str| folder.join(name).display().to_string();
     let bundle = path("ann.toml");
     let key = path("damaged");
@@ -472,7 +472,7 @@ fn errors_and_logs_never_quote_a_damaged_key() {
             }
         }
     }
-    let logs = cluster.ground().logs();
+    let logs = cluster.test_env().logs();
     assert!(traces.iter().all(|trace| !logs.contains(trace)), "{logs}");
 }
 
@@ -486,7 +486,7 @@ fn write_private(path: &str, content: &[u8]) {
 #[ignore = "needs root"]
 fn pem_files_may_have_a_bom_and_crlf() {
     let cluster = cluster();
-    let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
+    let path = |name: &str| cluster.test_env().folder().join(name).display().to_string();
     let bundle = path("ann.toml");
     cluster.ok(["operator", "create", "--role", "admin", "--out", &bundle, "ann"]);
     let bundle: toml::Table = std::fs::read_to_string(&bundle).unwrap().parse().unwrap();

@@ -4,7 +4,7 @@
 
 use std::process::Command;
 
-use keyhole_tests::{Cluster, Machine, Ran, plain_command, run};
+use keyhole_tests::{Cluster, CommandOutput, Machine, plain_command, run};
 use serde_json::Value;
 
 fn json(text: &str) -> Value {
@@ -133,7 +133,7 @@ fn json_errors_are_one_object_per_failure() {
     cluster.ok_with(["secret", "create", "used", "-"], b"v");
     cluster.ok(["service", "create", "web", "--secret", "used"]);
     let ran = |args: &[&str]| cluster.keyhole(["--output", "json"].iter().chain(args));
-    let lines = |ran: &Ran| ran.stderr.lines().map(json).collect::<Vec<_>>();
+    let lines = |ran: &CommandOutput| ran.stderr.lines().map(json).collect::<Vec<_>>();
     let failed = ran(&["secret", "rm", "none", "used"]);
     assert_eq!((failed.code, failed.stdout.as_str()), (1, ""));
     let said = lines(&failed);
@@ -223,7 +223,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 #[ignore = "needs root"]
 fn an_empty_variable_never_lifts_a_limit() {
     let cluster = Cluster::start();
-    let out = cluster.ground().folder().join("ci.toml").display().to_string();
+    let out = cluster.test_env().folder().join("ci.toml").display().to_string();
     let create = ["operator", "create", "ci", "--role", "writer", "--out", &out];
     for (words, variable) in [
         (&create[..], "KEYHOLE_OPERATOR_CREATE_SECRETS"),

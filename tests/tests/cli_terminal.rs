@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
-use keyhole_tests::{Cluster, Machine, Ran, keyhole_binary, plain_command, run, wait};
+use keyhole_tests::{Cluster, CommandOutput, Machine, keyhole_binary, plain_command, run, wait};
 
 /// Runs a shell command at a terminal, and types these keys. The result's stdout is everything that
 /// the terminal showed.
-fn at_terminal(shell: &str, environment: &[(&str, &str)], keys: &str) -> Ran {
+fn at_terminal(shell: &str, environment: &[(&str, &str)], keys: &str) -> CommandOutput {
     run(terminal(shell, environment), keys.as_bytes())
 }
 
@@ -132,7 +132,7 @@ fn bash_completes_commands_and_live_names() {
 #[ignore = "needs root"]
 fn backup_prompts_for_the_passphrase() {
     let cluster = Cluster::start();
-    let file = cluster.ground().folder().join("b.age");
+    let file = cluster.test_env().folder().join("b.age");
     let host = format!("unix://{}", cluster.socket().display());
     let keyhole = keyhole_binary();
     let backup = format!("{} cluster backup {}", keyhole.display(), file.display());
@@ -156,7 +156,7 @@ fn backup_prompts_for_the_passphrase() {
 #[ignore = "needs root"]
 fn ctrl_c_at_a_prompt_exits_and_restores_the_terminal() {
     let cluster = Cluster::start();
-    let file = cluster.ground().folder().join("b.age");
+    let file = cluster.test_env().folder().join("b.age");
     let host = format!("unix://{}", cluster.socket().display());
     let backup = format!("{} cluster backup {}", keyhole_binary().display(), file.display());
     let environment = [("KEYHOLE_HOST", host.as_str())];
@@ -251,7 +251,7 @@ fn a_typed_value_is_read_completely_without_echo_or_trailing_newline() {
 fn assert_tab_completes(shell: &str, rc: &str, start: &str) {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password_of_the_shop", "-"], b"v");
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     std::fs::write(folder.join(rc), start).unwrap();
     let path = format!("{}:{}", folder_of_binary(), std::env::var("PATH").unwrap());
     let host = format!("unix://{}", cluster.socket().display());
@@ -297,7 +297,7 @@ fn fish_completes_commands_and_live_names() {
         let mut command = Command::new("fish");
         command.args(["--no-config", "-c", script, line]);
         command.env("PATH", &path).env("KEYHOLE_HOST", &host).env_remove("KEYHOLE_CONFIG");
-        command.env("HOME", cluster.ground().folder());
+        command.env("HOME", cluster.test_env().folder());
         let ran = run(command, b"");
         assert_eq!((ran.stdout.as_str(), ran.stderr.as_str(), ran.code), (wanted, "", 0), "{line}");
     }
@@ -393,7 +393,7 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
     let node = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
     let drain = format!("node update --availability drain {}", node.trim());
     machine.update("web", &["--label-add", "keyhole.file=shop"]);
-    let file = cluster.ground().folder().join("services.toml");
+    let file = cluster.test_env().folder().join("services.toml");
     std::fs::write(&file, "name = 'shop'\n[services.other]").unwrap();
     let prune = format!("service apply --prune -f {}", file.display());
     assert!(

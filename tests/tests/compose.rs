@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use keyhole_tests::engine::{Docker, DockerMachine};
-use keyhole_tests::{Cluster, Machine, Ran, in_task_directories, run};
+use keyhole_tests::{Cluster, CommandOutput, Machine, in_task_directories, run};
 
 const FILE: &str = r#"
 services:
@@ -83,7 +83,7 @@ impl ComposeProject {
     }
 
     /// Runs `keyhole docker compose`.
-    pub(super) fn run(&self, args: &str, stdin: &[u8]) -> Ran {
+    pub(super) fn run(&self, args: &str, stdin: &[u8]) -> CommandOutput {
         run(self.command(&format!("compose {args}")), stdin)
     }
 

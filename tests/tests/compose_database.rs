@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Ground, wait};
+use keyhole_tests::{TestEnv, wait};
 
 use crate::systemd::DOCKER;
 
@@ -170,7 +170,7 @@ impl Project {
 }
 
 fn check_lifecycle(server: &Server) {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let project = Project::new(Systemd::boot(&ground, UNITS), server);
     let machine = &project.0;
     project.compose("up -d");
@@ -233,7 +233,7 @@ fn wordpress_with_mariadb_gets_rotating_logins() {
 #[test]
 #[ignore = "needs root"]
 fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_password() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let project = Project::new(Systemd::boot(&ground, UNITS), &MARIADB);
     let machine = &project.0;
     machine.ok(r"sed -i 's/while sleep 0.5; do/[ $$WORDPRESS_DB_USER = shop_a ] || exit 1; &/' /tmp/test/shop/compose.override.yaml");
@@ -263,7 +263,7 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
 #[test]
 #[ignore = "needs root"]
 fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let project = Project::new(Systemd::boot(&ground, UNITS), &POSTGRES);
     let machine = &project.0;
     project.compose("up -d db");
@@ -291,7 +291,7 @@ fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
 #[test]
 #[ignore = "needs root"]
 fn the_rotation_survives_a_reboot() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 512);
     let project = Project::new(Systemd::boot_from(&ground, &disk, UNITS), &POSTGRES);
     project.compose("up -d");

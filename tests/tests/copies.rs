@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_tests::{Cluster, Ground, NodeOptions, wait};
+use keyhole_tests::{Cluster, NodeOptions, TestEnv, wait};
 use rustix::process::Signal;
 
 /// The lifetime of a certificate in this test.
@@ -16,7 +16,7 @@ const LIFE: Duration = Duration::from_secs(10);
 #[test]
 #[ignore = "needs root"]
 fn a_cloned_node_does_not_disturb_the_originals_tasks() {
-    let first = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
+    let first = Cluster::start_with(Arc::new(TestEnv::new()), &["--cert-expiry", "10s"]);
     let mut managers = vec![first];
     managers.extend([managers[0].join(), managers[0].join()]);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
@@ -26,7 +26,7 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
     let connected = || node.ok(["node", "status", "--format", "{{.Manager}}"]).trim().to_owned();
     let before = connected();
 
-    let data = managers[0].ground().folder().join("copy");
+    let data = managers[0].test_env().folder().join("copy");
     assert!(Command::new("cp").arg("-a").arg(node.data()).arg(&data).status().unwrap().success());
     // Another machine does not have the cgroups of these tasks.
     std::fs::remove_dir_all(data.join("tasks")).unwrap();
@@ -68,9 +68,9 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
 #[test]
 #[ignore = "needs root"]
 fn a_stale_clone_of_a_node_cannot_reconnect() {
-    let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
+    let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &["--cert-expiry", "10s"]);
     let mut node = cluster.node();
-    let data = cluster.ground().folder().join("copy");
+    let data = cluster.test_env().folder().join("copy");
     assert!(Command::new("cp").arg("-a").arg(node.data()).arg(&data).status().unwrap().success());
     wait::until("the use of a new key", || {
         match cluster.ok(["audit", "tail", "--data-dir", &cluster.data().display().to_string()]) {
@@ -115,7 +115,7 @@ fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
 #[test]
 #[ignore = "needs root"]
 fn a_refused_recovery_does_not_let_the_copy_vote() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     leave_a_torn_copy(&mut managers[2]);
     let data = managers[2].data().display().to_string();
     for _ in 0..3 {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use keyhole_tests::dev::{Dev, Resources, dev_command, kill};
-use keyhole_tests::{Daemon, Ground, Ran, TestCgroup, cgroup_root, run, wait};
+use keyhole_tests::{CommandOutput, Daemon, TestCgroup, TestEnv, cgroup_root, run, wait};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Shell code for a command under `keyhole dev`. It prints the paths of the control socket and the
@@ -21,7 +21,7 @@ fn print_resources_script() -> String {
     )
 }
 
-fn dev(args: &[&str]) -> Ran {
+fn dev(args: &[&str]) -> CommandOutput {
     run(dev_command(args), b"")
 }
 
@@ -32,11 +32,11 @@ fn resources(line: &str) -> Resources {
     Resources::find(Path::new(words[1]), Path::new(words[2])).with_inodes(inode(3), inode(4))
 }
 
-fn start_dev(ground: &Ground, args: &[&str], then: &str) -> (Daemon, Resources) {
+fn start_dev(ground: &TestEnv, args: &[&str], then: &str) -> (Daemon, Resources) {
     start_dev_with(ground, args, &format!("{}; {then}", print_resources_script()))
 }
 
-fn start_dev_with(ground: &Ground, args: &[&str], script: &str) -> (Daemon, Resources) {
+fn start_dev_with(ground: &TestEnv, args: &[&str], script: &str) -> (Daemon, Resources) {
     let mut command = dev_command(args);
     command.args(["--", "sh", "-c", script]).process_group(0);
     let mut daemon = Daemon::start(ground, "dev", command);
@@ -55,7 +55,7 @@ fn interrupt(daemon: &Daemon) {
 #[test]
 #[ignore = "needs root"]
 fn the_command_gets_its_secrets_and_its_exit_code_is_propagated() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let file = ground.folder().join("pw");
     std::fs::write(&file, "hunter2").unwrap();
     let secret = format!("db_password={}", file.display());
@@ -85,7 +85,7 @@ fn stdin_goes_to_the_command_or_to_a_secret() {
 #[test]
 #[ignore = "needs root"]
 fn the_printed_instructions_work_from_another_terminal() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let dev = Dev::start(&ground, &[]);
     dev.ok(&["secret", "create", "db_password", "-"], b"correct horse");
     let grant = "source=db_password,target=db/password";
@@ -112,7 +112,7 @@ fn the_printed_instructions_work_from_another_terminal() {
 #[test]
 #[ignore = "needs root"]
 fn commands_work_in_the_dev_shell() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     // A real terminal also shows what is typed. So the test looks for text that is not in the typed
     // commands.
     let mut command = Command::new("script");
@@ -146,7 +146,7 @@ fn commands_work_in_the_dev_shell() {
 #[test]
 #[ignore = "needs root"]
 fn ctrl_c_leaves_nothing() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let (mut with_command, its) = start_dev(&ground, &[], "exec sleep 1000");
     interrupt(&with_command);
     assert_eq!(with_command.wait().code(), Some(130), "as the command was ended");
@@ -174,7 +174,7 @@ fn ctrl_c_leaves_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn ctrl_c_during_startup_leaves_nothing() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for part in ["manager", "node"] {
         let mut command = dev_command(&["--", "echo", "started"]);
         command.process_group(0);
@@ -202,7 +202,7 @@ fn ctrl_c_during_startup_leaves_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn termination_signals_are_forwarded_to_the_command() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let place = print_resources_script();
     let script = format!("trap 'exit 9' TERM; {place}; while :; do sleep 0.01; done");
     let (mut daemon, its) = start_dev_with(&ground, &[], &script);
@@ -213,7 +213,7 @@ fn termination_signals_are_forwarded_to_the_command() {
 #[test]
 #[ignore = "needs root"]
 fn killing_dev_kills_its_daemons() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     // This `keyhole dev` gets a private `/run` and `/dev/shm`. Otherwise the `keyhole dev` of
     // another test would find its folder and clean up.
     let mut command = Command::new("unshare");
@@ -246,7 +246,7 @@ fn killing_dev_kills_its_daemons() {
 #[test]
 #[ignore = "needs root"]
 fn the_next_run_cleans_up_after_a_killed_run() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mount = ground.folder().join("made/secrets");
     let args = ["--mount", mount.to_str().unwrap()];
     let then = "setsid sleep 1000 >/dev/null 2>&1 </dev/null & echo; exec sleep 1000";
@@ -260,7 +260,7 @@ fn the_next_run_cleans_up_after_a_killed_run() {
 #[test]
 #[ignore = "needs root"]
 fn the_next_run_cleans_up_after_all_processes_were_killed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mount = ground.folder().join("made/secrets");
     for args in [&["--mount", mount.to_str().unwrap()][..], &[]] {
         let mut serving = Dev::start(&ground, args);
@@ -278,7 +278,7 @@ fn the_next_run_cleans_up_after_all_processes_were_killed() {
 #[test]
 #[ignore = "needs root"]
 fn dev_exits_with_an_error_when_a_daemon_is_killed() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     for part in ["manager", "node"] {
         let (mut daemon, its) = start_dev(&ground, &[], "exec sleep 1000");
         kill(its.find_process(&format!("{part} run")));
@@ -295,7 +295,7 @@ fn dev_exits_with_an_error_when_a_daemon_is_killed() {
 #[test]
 #[ignore = "needs root"]
 fn a_killed_worker_is_replaced_while_the_command_runs() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let dev = Dev::start(&ground, &[]);
     dev.ok(&["secret", "create", "pw", "-"], b"v");
     dev.ok(&["service", "create", "web", "--secret", "pw"], b"");
@@ -309,7 +309,7 @@ fn a_killed_worker_is_replaced_while_the_command_runs() {
 #[test]
 #[ignore = "needs root"]
 fn concurrent_instances_are_isolated() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut devs: Vec<Dev> = (0..2).map(|_| Dev::start(&ground, &[])).collect();
     for (number, dev) in devs.iter().enumerate() {
         dev.ok(&["secret", "create", "pw", "-"], format!("of {number}").as_bytes());
@@ -333,7 +333,7 @@ fn concurrent_instances_are_isolated() {
 #[test]
 #[ignore = "needs root"]
 fn startup_errors_are_one_line_and_leave_nothing() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let serving = Dev::start(&ground, &[]);
     let full = ground.folder().join("full");
     std::fs::create_dir(&full).unwrap();

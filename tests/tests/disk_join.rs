@@ -46,7 +46,7 @@ impl Leader {
             }
         });
         let secrets = block_on(list_secrets(cluster.socket())).expect("it serves");
-        let token = cluster.ground().folder().join("token");
+        let token = cluster.test_env().folder().join("token");
         Self { cluster, token, secrets }
     }
 

@@ -11,7 +11,7 @@ use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
 use keyhole_node_fs::memory::registry::TaskRegistry;
 use keyhole_tests::disk::{Disk, Fault, FaultKind, Shim, Survivors, WatchedFolder};
-use keyhole_tests::{Ground, node_files_binary};
+use keyhole_tests::{TestEnv, node_files_binary};
 
 /// The managers that the identity names, and the number of tasks.
 type NodeState = (Option<String>, usize);
@@ -40,7 +40,7 @@ fn load_state(data: &Path) -> Result<NodeState, String> {
 }
 
 /// Creates the input folder of the program `node_files`, with an identity and the path of a cgroup.
-fn create_input(ground: &Ground) -> std::path::PathBuf {
+fn create_input(ground: &TestEnv) -> std::path::PathBuf {
     let folder = ground.folder().join("given");
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/node.identity");
     fs::create_dir(&folder).expect("the ground is ours");
@@ -91,7 +91,7 @@ fn node_files_survive_an_error_at_any_operation() {
         let mut count = 0;
         loop {
             let fault = Fault { kind, at: count };
-            let ground = Ground::new();
+            let ground = TestEnv::new();
             let data = ground.folder().join("n");
             let watched = WatchedFolder::new(&shim, &ground, &data);
             let ran = script(&watched, &data, &create_input(&ground), Some(fault));
@@ -119,7 +119,7 @@ fn node_files_survive_an_error_at_any_operation() {
 #[ignore = "needs root"]
 fn node_files_survive_a_power_failure_at_any_point() {
     let shim = Shim::build();
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let data = ground.folder().join("n");
     let watched = WatchedFolder::new(&shim, &ground, &data);
     let ran = script(&watched, &data, &create_input(&ground), None);

@@ -13,20 +13,20 @@ use keyhole_tests::disk::{
     Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, faults_for_run,
     list_secrets, power_failures, run_cases,
 };
-use keyhole_tests::{Cluster, Ground, Ran, free_address, plain_command, run};
+use keyhole_tests::{Cluster, CommandOutput, TestEnv, free_address, plain_command, run};
 
 /// A backup with its key. The cluster of the backup no longer exists.
 struct Source {
     backup: PathBuf,
     identity: PathBuf,
     secrets: Secrets,
-    _ground: Arc<Ground>,
+    _ground: Arc<TestEnv>,
 }
 
 impl Source {
     fn new() -> Self {
         let cluster = Cluster::start();
-        let ground = cluster.ground().clone();
+        let ground = cluster.test_env().clone();
         for (name, size) in [("a", 40), ("b", 20_000), ("c", 1)] {
             cluster.ok_with(["secret", "create", name, "-"], &vec![b'x'; size]);
         }
@@ -42,7 +42,7 @@ impl Source {
         Self { backup, identity, secrets, _ground: ground }
     }
 
-    fn restore(&self, case: &Case, environment: Vec<(String, String)>) -> Ran {
+    fn restore(&self, case: &Case, environment: Vec<(String, String)>) -> CommandOutput {
         let mut command = plain_command();
         command.args(["cluster", "restore", "--from"]).arg(&self.backup);
         command.arg("--identity-file").arg(&self.identity);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use keyhole_tests::engine::{Docker, DockerMachine};
-use keyhole_tests::{Cluster, Ground, Ran, is_soak, run};
+use keyhole_tests::{Cluster, CommandOutput, TestEnv, is_soak, run};
 
 use crate::history::Choices;
 
@@ -37,7 +37,7 @@ struct Engines {
     plain: Docker,
     keyhole: DockerMachine,
     /// Has the folders of the projects, which both engines share.
-    ground: Ground,
+    ground: TestEnv,
     rng: Choices,
     /// What has happened, for failure messages.
     transcript: Vec<String>,
@@ -46,7 +46,7 @@ struct Engines {
 impl Engines {
     fn start(seed: u64) -> Self {
         let keyhole = DockerMachine::start(Cluster::start());
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let transcript = vec![format!("KEYHOLE_SEED={seed}")];
         Self { plain: Docker::start(&ground), keyhole, ground, rng: Choices(seed), transcript }
     }
@@ -85,7 +85,7 @@ impl Engines {
         self.check_outcomes(&ran)
     }
 
-    fn check_outcomes(&self, [plain, keyhole]: &[Ran; 2]) -> bool {
+    fn check_outcomes(&self, [plain, keyhole]: &[CommandOutput; 2]) -> bool {
         assert_eq!(
             plain.code == 0,
             keyhole.code == 0,

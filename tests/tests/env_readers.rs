@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use keyhole_rotator::stores::env_file::{EnvDialect, parse};
-use keyhole_tests::{Ground, Machine, run};
+use keyhole_tests::{Machine, TestEnv, run};
 use serde_json::Value;
 
 use crate::templates;
@@ -40,7 +40,7 @@ fn read_with(reader: &str, directory: &Path, text: &str) -> Value {
 #[ignore = "needs root"]
 fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
     const FIRST_LINE: &str = "EARLIER=' $x\\n#\"'\n";
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let pieces = [
         "n",
         "1",

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 #[test]
 #[ignore = "needs root"]
 fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     managers[2].stop(Signal::TERM);
@@ -50,7 +50,7 @@ fn a_node_unknown_to_a_lagging_manager_keeps_its_files() {
 #[test]
 #[ignore = "needs root"]
 fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"none");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     let nodes: Vec<_> = (0..6).map(|at| managers[at % 3].node()).collect();
@@ -143,7 +143,7 @@ fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_without_a_quorum_disconnects_its_nodes_and_tasks_keep_reading() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     let node = managers[0].node();

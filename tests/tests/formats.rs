@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_proto::v1;
-use keyhole_tests::{Cluster, Ground, NodeOptions};
+use keyhole_tests::{Cluster, NodeOptions, TestEnv};
 use prost::Message;
 
 fn golden(name: &str) -> PathBuf {
@@ -35,7 +35,7 @@ fn tar(args: &[&str], archive: &std::path::Path, folder: &std::path::Path) {
 #[test]
 #[ignore = "needs root"]
 fn a_format_1_data_directory_opens_completely() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let data = ground.folder().join("m");
     std::fs::create_dir(&data).unwrap();
     tar(&["-xzf"], &golden("manager.tar.gz"), &data);
@@ -58,7 +58,7 @@ fn a_format_1_data_directory_opens_completely() {
 #[ignore = "needs root"]
 fn a_format_1_data_directory_opens_after_an_interrupted_rewrite() {
     for folder in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
-        let ground = Arc::new(Ground::new());
+        let ground = Arc::new(TestEnv::new());
         tar(&["-xzf", folder], &golden("rewrites.tar.gz"), ground.folder());
         std::fs::rename(ground.folder().join(folder), ground.folder().join("m")).unwrap();
         let cluster = Cluster::start_on(ground);
@@ -78,7 +78,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
     if is_writing() {
         std::fs::copy(Cluster::start().node().data().join("identity"), &file).unwrap();
     }
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let store = IdentityStore::open(&ground.folder().join("n")).unwrap();
     let put = |bytes: &[u8]| {
         std::fs::write(store.path(), bytes).unwrap();
@@ -114,7 +114,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
 #[test]
 #[ignore = "needs root"]
 fn a_bit_flip_in_a_node_identity_is_detected() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let store = IdentityStore::open(&ground.folder().join("n")).unwrap();
     std::fs::copy(golden("node.identity"), store.path()).unwrap();
     std::fs::set_permissions(store.path(), Permissions::from_mode(0o600)).unwrap();

@@ -7,13 +7,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use keyhole_tests::{
-    EACCES, EBADF, ENOENT, Ground, Machine, Probe, ProbeRequest, ProbeResponse, TestCgroup, mounts,
-    wait,
+    EACCES, EBADF, ENOENT, Machine, Probe, ProbeRequest, ProbeResponse, TestCgroup, TestEnv,
+    mounts, wait,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-fn setup() -> (Arc<Ground>, Probe) {
-    let ground = Arc::new(Ground::new());
+fn setup() -> (Arc<TestEnv>, Probe) {
+    let ground = Arc::new(TestEnv::new());
     let probe = Probe::outsider(&ground);
     (ground, probe)
 }
@@ -117,7 +117,7 @@ fn a_leftover_cgroup_is_skipped() {
 fn a_test_leaves_nothing_behind_when_it_panics() {
     let left = std::sync::Mutex::new(None);
     let panic = std::panic::catch_unwind(|| {
-        let ground = Arc::new(Ground::new());
+        let ground = Arc::new(TestEnv::new());
         let cgroup = ground.cgroup().child("busy");
         fs::create_dir(cgroup.join("below")).unwrap();
         let probe = Probe::in_cgroup(&ground, &cgroup.join("below"));
@@ -167,7 +167,7 @@ fn a_node_that_hangs_is_torn_down() {
 #[test]
 #[ignore = "needs root"]
 fn a_cgroup_with_a_stubborn_process_is_removed() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let cgroup = TestCgroup::create();
     let inner = cgroup.child("inner");
     let probe = Probe::in_cgroup(&ground, &inner);

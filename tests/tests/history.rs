@@ -14,7 +14,7 @@ use keyhole_proto::v1;
 use keyhole_tests::linearizability::{Input, Operation, Output, check};
 use keyhole_tests::network::Network;
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Clock, Cluster, Ground, is_soak, wait};
+use keyhole_tests::{Clock, Cluster, TestEnv, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::{Code, Status};
 
@@ -292,7 +292,7 @@ fn run(hosts: usize) {
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("KEYHOLE_SEED={seed}");
     let network = Network::new(hosts);
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let clocks: Vec<Clock> =
         (0..hosts).map(|at| Clock::new(ground.folder().join(format!("clock{at}")))).collect();
     let mut managers = Cluster::start_on_network(&ground, &network, &clocks);

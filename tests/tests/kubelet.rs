@@ -12,7 +12,7 @@ use keyhole_proto::csi::{self, node_client::NodeClient, volume_capability::Acces
 use keyhole_proto::registration::{self, registration_client::RegistrationClient};
 use keyhole_tests::kubernetes_api::{KubernetesApi, SIGNATURE, pod_uid, token};
 use keyhole_tests::{
-    Cluster, Daemon, Ground, Machine, NodeOptions, Probe, free_address, probe_binary, wait,
+    Cluster, Daemon, Machine, NodeOptions, Probe, TestEnv, free_address, probe_binary, wait,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -27,7 +27,7 @@ struct Kubelet {
 
 impl Kubelet {
     fn start() -> Self {
-        let ground = Arc::new(Ground::new());
+        let ground = Arc::new(TestEnv::new());
         let api = KubernetesApi::start(&ground.folder().join("account"));
         api.objects().machines.insert("one".to_owned());
         let account = api.account().display().to_string();
@@ -42,8 +42,8 @@ impl Kubelet {
             "--token-file",
             "unused",
         ];
-        let cluster = Cluster::start_in(ground, &args, api.environment());
-        let folder = cluster.ground().folder();
+        let cluster = Cluster::start_with_vars(ground, &args, api.environment());
+        let folder = cluster.test_env().folder();
         let data = wait::until("the root CA in the ConfigMap", || {
             let data = api.objects().config_map.clone().unwrap_or_default()["data"].take();
             if data["ca.crt"].is_string() { Ok(data) } else { Err(data.to_string()) }
@@ -71,7 +71,7 @@ impl Kubelet {
     }
 
     fn folder(&self) -> &Path {
-        self.machine.cluster.ground().folder()
+        self.machine.cluster.test_env().folder()
     }
 
     fn call<T>(
@@ -130,7 +130,7 @@ impl Kubelet {
 
     /// A container of `pod` that has the volume of `owner`, and the path of `pw` in it.
     fn container(&self, pod: &str, owner: &str) -> (Probe, PathBuf) {
-        let ground = self.machine.cluster.ground();
+        let ground = self.machine.cluster.test_env();
         let at = self.folder().join(format!("in-{pod}"));
         fs::create_dir_all(&at).unwrap();
         let mut command = Command::new("unshare");
@@ -458,7 +458,7 @@ fn one_volume_gives_each_namespace_its_own_service() {
 fn a_pod_logs_in_as_the_operator_of_its_service_account() {
     let kubelet = Kubelet::start();
     let cluster = &kubelet.machine.cluster;
-    let directory = cluster.ground().folder();
+    let directory = cluster.test_env().folder();
     let record = kubelet.api.objects().config_map.clone().unwrap();
     fs::write(directory.join("pod.crt"), record["data"]["ca.crt"].as_str().unwrap()).unwrap();
     let as_pod = |token: &str, words: &str| {

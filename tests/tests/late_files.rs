@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_tests::engine::{Docker, PLUGINS};
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Ground, Machine, NodeOptions, in_task_directories, wait};
+use keyhole_tests::{Machine, NodeOptions, TestEnv, in_task_directories, wait};
 use rustix::process::Signal;
 
 /// An engine may wait 3 s for the files. The rest is for a busy machine.
@@ -111,7 +111,7 @@ StandardOutput=append:/tmp/test/plain
 #[test]
 #[ignore = "needs root"]
 fn a_unit_waits_for_its_files_and_systemd_does_not() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let units = [("bound.service", BOUND), ("plain.service", PLAIN)];
     let systemd = Systemd::boot(&ground, &units);
     let written = |name: &str| std::fs::read_to_string(systemd.folder().join(name));
@@ -150,7 +150,7 @@ fn a_unit_waits_for_its_files_and_systemd_does_not() {
 #[test]
 #[ignore = "needs root"]
 fn a_unit_that_restarts_while_the_node_is_busy_has_its_files() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("plain.service", PLAIN)]);
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node plain");

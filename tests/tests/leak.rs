@@ -19,7 +19,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::scan::{self, Needle};
-use keyhole_tests::{Cluster, Ground, Machine, NodeOptions, Ran, scan_target_binary, wait};
+use keyhole_tests::{
+    Cluster, CommandOutput, Machine, NodeOptions, TestEnv, scan_target_binary, wait,
+};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 
 use crate::stores::Follower;
@@ -85,7 +87,7 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     let unlimited = Rlimit { current: None, maximum: None };
     setrlimit(Resource::Core, unlimited).expect("root may");
     let loud = ["--log-level", "trace"];
-    let cluster = Cluster::start_with(Arc::new(Ground::new()), &loud);
+    let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &loud);
     // The log has so many lines that another line may contain "ready" first. So ask the manager
     // itself.
     wait::until("the manager to answer", || check_success(&cluster.keyhole(["cluster", "status"])));
@@ -127,7 +129,7 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     assert!(told_wrong.is_empty(), "the CLI said it: {told_wrong:#?}");
 
     assert_no_core(&mut machine, worker);
-    let ground = Arc::clone(machine.cluster.ground());
+    let ground = Arc::clone(machine.cluster.test_env());
     let logs = [machine.cluster.manager().log(), machine.node.supervisor().log()];
     for log in logs {
         assert!(log.contains(" TRACE "), "a daemon was not loud: {:.2000}", log);
@@ -138,7 +140,7 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     assert_not_in_files(&ground, &printed);
 }
 
-fn check_success(ran: &Ran) -> Result<(), String> {
+fn check_success(ran: &CommandOutput) -> Result<(), String> {
     if ran.code == 0 { Ok(()) } else { Err(ran.stderr.clone()) }
 }
 
@@ -217,7 +219,7 @@ fn assert_no_core(machine: &mut Machine, worker: i32) {
 
 /// Searches the folders of the daemons, the working folder and the system's temporary folders.
 #[track_caller]
-fn assert_not_in_files(ground: &Ground, needles: &[Needle]) {
+fn assert_not_in_files(ground: &TestEnv, needles: &[Needle]) {
     let scan = scan::files(ground.folder(), needles);
     println!("{} files searched in {}", scan.files, ground.folder().display());
     assert!(scan.hits.is_empty(), "{:#?}", scan.hits);
@@ -358,5 +360,5 @@ fn a_value_passed_as_a_name_is_not_echoed() {
         }
     }
     let needles = scan::halves("the value", QUOTED.as_bytes());
-    assert_eq!(scan::files(cluster.ground().folder(), &needles).hits, [""; 0]);
+    assert_eq!(scan::files(cluster.test_env().folder(), &needles).hits, [""; 0]);
 }

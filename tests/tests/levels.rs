@@ -4,13 +4,13 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use keyhole_tests::{Cluster, Ground, wait};
+use keyhole_tests::{Cluster, TestEnv, wait};
 use rustix::process::Signal;
 
 /// A manager with the data of version 0.1. It has the secret `pw` and the service `web`, which runs only
 /// on the node `golden`.
 pub(super) fn upgraded() -> Cluster {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let data = ground.folder().join("m");
     std::fs::create_dir(&data).unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/manager.tar.gz");

@@ -68,7 +68,7 @@ fn opens(data: &Path, key: &str) -> bool {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_starts_locked_and_requires_the_unlock_key() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let key = lock(&managers[0]);
     wait_for_new_keys(&managers[0]);
@@ -145,7 +145,7 @@ fn a_manager_starts_locked_and_requires_the_unlock_key() {
 #[test]
 #[ignore = "needs root"]
 fn an_unlock_key_is_used_only_after_an_operator_has_seen_it() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let unseen = |manager: &Cluster| {
         wait::until("all three to wait", || {
             let told = manager.ok(["cluster", "status"]);
@@ -212,7 +212,7 @@ fn the_unlock_key_is_written_nowhere() {
     let key = lock(&cluster);
     wait_for_new_keys(&cluster);
     let raw = parse_unlock_key(key.as_bytes()).unwrap().expose().to_vec();
-    let folder = cluster.ground().folder().to_owned();
+    let folder = cluster.test_env().folder().to_owned();
     let needles =
         [scan::halves("the key", &raw), scan::halves("its text", key.as_bytes())].concat();
     let found = scan::files(&folder, &needles);
@@ -224,7 +224,7 @@ fn the_unlock_key_is_written_nowhere() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let old = lock(&managers[0]);
     wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);
@@ -282,7 +282,7 @@ fn a_manager_that_missed_a_key_rotation_unlocks_with_the_previous_key() {
 fn a_manager_recovers_from_a_kill_during_a_database_rewrite() {
     let mut cluster = Cluster::start();
     let value = vec![7; 60_000];
-    cluster.fill((0..30).map(|number| format!("s{number}")), &value);
+    cluster.create_secrets((0..30).map(|number| format!("s{number}")), &value);
     for round in 1..=6u64 {
         let format = "{{.StoreKeys}}";
         cluster.ok(["cluster", "rotate-store-keys"]);
@@ -306,7 +306,7 @@ fn a_manager_recovers_from_a_kill_during_a_database_rewrite() {
 #[test]
 #[ignore = "needs root"]
 fn force_new_cluster_works_after_unlocking() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
     let key = lock(&managers[0]);
     wait_for_new_keys(&managers[0]);

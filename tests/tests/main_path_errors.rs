@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use keyhole_node_fs::serve::requirements::check_namespaces;
 use keyhole_tests::{
-    Cluster, Daemon, Ground, Machine, cgroup_root, free_address, keyhole_binary, move_clock,
+    Cluster, Daemon, Machine, TestEnv, cgroup_root, free_address, keyhole_binary, move_clock,
     plain_command,
 };
 use rustix::process::Signal;
 
 /// Runs a daemon that has to fail. Returns its error message, which must be one line.
-fn startup_error(ground: &Ground, command: Command) -> String {
+fn startup_error(ground: &TestEnv, command: Command) -> String {
     let mut daemon = Daemon::start(ground, "failing", command);
     let status = daemon.wait();
     assert_eq!(status.code(), Some(1), "{status}: {}", daemon.log());
@@ -33,7 +33,7 @@ fn assert_mentions(line: &str, parts: &[&str]) {
     }
 }
 
-fn manager(data: &Path, listen: &str, ground: &Ground) -> Command {
+fn manager(data: &Path, listen: &str, ground: &TestEnv) -> Command {
     let mut command = plain_command();
     command.args(["manager", "run", "--init", "--listen", listen, "--data-dir"]).arg(data);
     command.arg("--socket").arg(ground.folder().join("x.sock"));
@@ -41,14 +41,14 @@ fn manager(data: &Path, listen: &str, ground: &Ground) -> Command {
 }
 
 /// `keyhole node run` that joins with this token.
-fn join_command(ground: &Ground, address: &str, token: &str) -> Command {
+fn join_command(ground: &TestEnv, address: &str, token: &str) -> Command {
     let mut command = plain_command();
     node_arguments(&mut command, ground, address, token);
     command.arg("--mount").arg(ground.folder().join("secrets"));
     command
 }
 
-fn node_arguments(command: &mut Command, ground: &Ground, address: &str, token: &str) {
+fn node_arguments(command: &mut Command, ground: &TestEnv, address: &str, token: &str) {
     let file = ground.folder().join("token");
     std::fs::write(&file, token).unwrap();
     command.args(["node", "run", "--join", address, "--token-file"]).arg(file);
@@ -58,7 +58,7 @@ fn node_arguments(command: &mut Command, ground: &Ground, address: &str, token: 
 
 /// `keyhole node run`, started by the command `before`, for example `unshare`. That command changes
 /// what the node finds on the machine.
-fn node(ground: &Ground, before: &[&str]) -> Command {
+fn node(ground: &TestEnv, before: &[&str]) -> Command {
     let mut words = before.iter().map(|word| (*word).to_owned());
     let mut command = match words.next() {
         Some(first) => Command::new(first),
@@ -75,7 +75,7 @@ fn node(ground: &Ground, before: &[&str]) -> Command {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_port_in_use() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let address = free_address();
     let _taken = TcpListener::bind(address).unwrap();
     let line =
@@ -86,7 +86,7 @@ fn reports_a_port_in_use() {
 #[test]
 #[ignore = "needs root"]
 fn reports_an_unusable_data_directory() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let listen = free_address().to_string();
     let file = ground.folder().join("file");
     std::fs::write(&file, "x").unwrap();
@@ -143,23 +143,26 @@ fn reports_a_wrong_clock() {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_read_only_data_directory() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = ground.small_disk("m", 16);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.stop(Signal::TERM);
     disk.make_read_only();
     let listen = cluster.address().to_string();
-    let line = startup_error(&ground, manager(disk.at(), &listen, &ground));
-    assert_mentions(&line, &[disk.at().to_str().unwrap(), "read-only file system"]);
-    let line = startup_error(&ground, manager(&disk.at().join("new"), &listen, &ground));
-    assert_mentions(&line, &[disk.at().to_str().unwrap(), "read-only file system", "--data-dir"]);
+    let line = startup_error(&ground, manager(disk.mount_point(), &listen, &ground));
+    assert_mentions(&line, &[disk.mount_point().to_str().unwrap(), "read-only file system"]);
+    let line = startup_error(&ground, manager(&disk.mount_point().join("new"), &listen, &ground));
+    assert_mentions(
+        &line,
+        &[disk.mount_point().to_str().unwrap(), "read-only file system", "--data-dir"],
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_full_database_disk_loses_nothing_acknowledged() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = ground.small_disk("m", 8);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
     let value = |number: usize| number.to_string().repeat(100_000);
@@ -199,7 +202,7 @@ fn a_full_database_disk_loses_nothing_acknowledged() {
 #[test]
 #[ignore = "needs root"]
 fn an_empty_data_directory_requires_init() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut command = plain_command();
     let data = ground.folder().join("m");
     command.args(["manager", "run", "--listen", &free_address().to_string(), "--data-dir"]);
@@ -212,7 +215,8 @@ fn an_empty_data_directory_requires_init() {
 fn two_managers_cannot_share_a_data_directory() {
     let cluster = Cluster::start();
     let listen = free_address().to_string();
-    let line = startup_error(cluster.ground(), manager(cluster.data(), &listen, cluster.ground()));
+    let line =
+        startup_error(cluster.test_env(), manager(cluster.data(), &listen, cluster.test_env()));
     assert_mentions(&line, &[cluster.data().to_str().unwrap(), "another"]);
 }
 
@@ -222,7 +226,7 @@ fn reports_a_damaged_database_and_a_wrong_key() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.stop(Signal::TERM);
-    let ground = Arc::clone(cluster.ground());
+    let ground = Arc::clone(cluster.test_env());
     let listen = cluster.address().to_string();
     let data = cluster.data().to_owned();
     let store = data.join("snapshot-1");
@@ -246,7 +250,7 @@ fn reports_a_damaged_database_and_a_wrong_key() {
 #[test]
 #[ignore = "needs root"]
 fn reports_missing_root_privileges() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut command = node(&ground, &[]);
     command.uid(1000).gid(1000);
     assert_mentions(&startup_error(&ground, command), &["root", "1000"]);
@@ -255,7 +259,7 @@ fn reports_missing_root_privileges() {
 #[test]
 #[ignore = "needs root"]
 fn reports_an_old_kernel() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let command = node(&ground, &["setarch", "--uname-2.6"]);
     assert_mentions(&startup_error(&ground, command), &["kernel 2.6", "5.10"]);
 }
@@ -263,7 +267,7 @@ fn reports_an_old_kernel() {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_missing_fuse_device() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let hide = "mount -t tmpfs none /dev && exec \"$@\"";
     let command = node(&ground, &["unshare", "-m", "sh", "-c", hide, "sh"]);
     assert_mentions(&startup_error(&ground, command), &["/dev/fuse", "modprobe fuse"]);
@@ -272,7 +276,7 @@ fn reports_a_missing_fuse_device() {
 #[test]
 #[ignore = "needs root"]
 fn reports_missing_cgroup_v2() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let hide = format!("umount -l {} && exec \"$@\"", cgroup_root().display());
     let command = node(&ground, &["unshare", "-m", "sh", "-c", &hide, "sh"]);
     assert_mentions(&startup_error(&ground, command), &["cgroup v2", "mount"]);
@@ -284,7 +288,7 @@ fn reports_missing_cgroup_v2() {
 fn a_node_refuses_to_run_outside_the_host_namespaces() {
     if let Err(refusal) = check_namespaces() {
         // The tests themselves run in such a container, so the node has to refuse this one.
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         return assert_mentions(
             &startup_error(&ground, node(&ground, &[])),
             &[&refusal.to_string()],
@@ -298,11 +302,11 @@ fn a_node_refuses_to_run_outside_the_host_namespaces() {
         (&["unshare", "-p", "-f"], ["pid namespace", "--pid=host", "hostPID: true"]),
         (&["unshare", "-C"], ["cgroup namespace", "--cgroupns=host", "--own-namespaces"]),
     ] {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         assert_mentions(&startup_error(&ground, node(&ground, before)), &wanted);
     }
     let cluster = Cluster::start();
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let start = Instant::now();
     let mut joining = join_command(ground, &cluster.address().to_string(), &cluster.node_token());
     let mut command = Command::new("unshare");
@@ -323,7 +327,7 @@ fn a_node_refuses_to_run_outside_the_host_namespaces() {
 #[ignore = "needs root"]
 fn reports_a_wrong_token() {
     let cluster = Cluster::start();
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let right = cluster.node_token();
     let last = right.chars().last().unwrap();
     let wrong_secret =
@@ -344,7 +348,7 @@ fn reports_a_wrong_token() {
 #[ignore = "needs root"]
 fn reports_an_unreachable_manager_at_the_first_join() {
     let mut cluster = Cluster::start();
-    let ground = Arc::clone(cluster.ground());
+    let ground = Arc::clone(cluster.test_env());
     let address = cluster.address().to_string();
     let mut command = join_command(&ground, &address, &cluster.node_token());
     command.args(["--own-namespaces", "--volume-plugin=none"]);
@@ -379,7 +383,7 @@ fn reports_an_occupied_mount_point() {
 #[test]
 #[ignore = "needs root"]
 fn reports_that_no_daemon_is_listening() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let nothing = ground.folder().join("nothing.sock");
     for words in [["--host", "secret", "ls"], ["--node-socket", "task", "ls"]] {
         let mut command = plain_command();

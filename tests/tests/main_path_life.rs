@@ -191,7 +191,7 @@ fn a_manager_survives_sighup() {
     let mut cluster = Cluster::start();
     cluster.manager().signal(Signal::HUP);
     keyhole_tests::wait::until("the manager to log it", || {
-        let logs = cluster.ground().logs();
+        let logs = cluster.test_env().logs();
         if logs.contains("SIGHUP") { Ok(()) } else { Err(logs) }
     });
     cluster.ok(["secret", "ls"]);
@@ -254,7 +254,7 @@ fn a_cluster_recovers_after_three_days_offline() {
 #[test]
 #[ignore = "needs root"]
 fn several_managers_recover_after_three_days_offline() {
-    let mut managers = Cluster::of(4);
+    let mut managers = Cluster::start_many(4);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"one");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     let mut node = managers[1].node();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_tests::network::Network;
 use keyhole_tests::operate::create_secrets;
-use keyhole_tests::{Clock, Cluster, Ground, Relay, is_soak, run, wait};
+use keyhole_tests::{Clock, Cluster, Relay, TestEnv, is_soak, run, wait};
 use rustix::process::Signal;
 
 /// The value of a field that manager `via` reports for `manager`.
@@ -35,7 +35,7 @@ fn create(via: &Cluster, name: &str) -> i32 {
 #[test]
 #[ignore = "needs root"]
 fn every_manager_accepts_requests_and_shows_the_same_state() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     for round in 0..6 {
         let writer = &managers[round % 3];
         let reader = &managers[(round + 1) % 3];
@@ -67,7 +67,7 @@ fn every_manager_accepts_requests_and_shows_the_same_state() {
 #[test]
 #[ignore = "needs root"]
 fn concurrent_label_updates_through_different_managers_are_not_lost() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let _node = managers[0].node();
     let node = managers[0].ok(["node", "ls", "-q"]);
     let node = node.trim();
@@ -101,7 +101,7 @@ fn concurrent_label_updates_through_different_managers_are_not_lost() {
 #[test]
 #[ignore = "needs root"]
 fn a_change_reaches_tasks_connected_to_any_manager() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     let nodes: Vec<_> = managers.iter().map(Cluster::node).collect();
@@ -150,7 +150,7 @@ fn a_change_reaches_tasks_connected_to_any_manager() {
 #[test]
 #[ignore = "needs root"]
 fn demote_promote_and_remove_never_reuse_a_manager_number() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let gone = managers.pop().unwrap();
     let address = |m: &Cluster| m.address().to_string();
     let [first, second] = &managers[..] else { unreachable!() };
@@ -187,7 +187,7 @@ fn demote_promote_and_remove_never_reuse_a_manager_number() {
 #[test]
 #[ignore = "needs root"]
 fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let only = Cluster::start();
     let refused = only.refused(["manager", "rm", &only.address().to_string()]);
     assert!(refused.contains("the only one that votes"), "{refused}");
@@ -237,7 +237,7 @@ fn requests_that_would_lose_the_quorum_or_need_a_missing_one_are_refused() {
 #[ignore = "needs root"]
 fn a_killed_leader_is_replaced_within_two_seconds() {
     let rounds = if is_soak() { 20 } else { 5 };
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let mut took = Vec::new();
     for round in 0..rounds {
         let lost = Cluster::leader(&managers);
@@ -274,7 +274,7 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
 #[ignore = "needs root"]
 fn clients_learn_the_outcome_when_the_leader_is_killed() {
     const WRITERS: usize = 4;
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     for writer in 0..WRITERS {
         managers[0].ok_with(["secret", "create", &format!("s{writer}"), "-"], b"0");
     }
@@ -322,7 +322,7 @@ fn clients_learn_the_outcome_when_the_leader_is_killed() {
 #[test]
 #[ignore = "needs root"]
 fn a_rolling_restart_loses_no_write_and_no_read() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
     managers[0].ok(["service", "create", "web", "--secret", "pw"]);
     let node = managers[0].node();
@@ -398,7 +398,7 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_was_offline_catches_up() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let away = (Cluster::leader(&managers) + 1) % 3;
     let by = (away + 1) % 3;
     for (round, kib) in [(0, 1), (1, 450)] {
@@ -406,7 +406,7 @@ fn a_manager_that_was_offline_catches_up() {
         // The second round writes more data than a leader keeps in its log.
         let value = vec![7; kib << 10];
         let name = |at| format!("s{round}-{at}");
-        managers[by].fill((0..60).map(name), &value);
+        managers[by].create_secrets((0..60).map(name), &value);
         if round == 1 {
             for other in [by, (by + 1) % 3] {
                 wait::until("a snapshot", || {
@@ -420,7 +420,7 @@ fn a_manager_that_was_offline_catches_up() {
             }
         }
         managers[away].resume();
-        managers[by].fill((60..70).map(name), b"v");
+        managers[by].create_secrets((60..70).map(name), b"v");
         let names = managers[away].ok(["secret", "ls", "--format", "{{.Name}}"]);
         assert_eq!(names.lines().filter(|n| n.starts_with(&format!("s{round}-"))).count(), 70);
     }
@@ -528,7 +528,7 @@ fn high_latency_managers_fail_over_and_catch_up_by_log_and_snapshot() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_behind_a_slow_link_catches_up() {
-    let managers = Cluster::of(2);
+    let managers = Cluster::start_many(2);
     let mut slow = managers[0].join_behind(&Relay::with_rate(512 << 10));
     wait_for_field(&managers[0], &slow, "{{.Role}} {{.Behind}}", "Voter 0");
     slow.stop(Signal::KILL);
@@ -550,7 +550,7 @@ fn a_manager_behind_a_slow_link_catches_up() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_follows_a_leader_that_joined_while_it_was_offline() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok(["manager", "demote", &managers[2].address().to_string()]);
     wait_for_field(&managers[0], &managers[2], "{{.Role}}", "Learner");
     managers[2].stop(Signal::TERM);
@@ -606,7 +606,7 @@ fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
 #[ignore = "needs root"]
 fn demote_and_rm_report_when_the_vote_is_still_needed() {
     for verb in ["demote", "rm"] {
-        let mut managers = Cluster::of(2);
+        let mut managers = Cluster::start_many(2);
         let link = Relay::default();
         let third = managers[0].join_behind(&link);
         wait_for_field(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
@@ -634,7 +634,7 @@ fn demote_and_rm_report_when_the_vote_is_still_needed() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_reconnects_to_a_restarted_peer() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let node = managers[0].node();
     let on = || node.ok(["node", "status", "--format", "{{.Manager}}"]).trim().to_owned();
     let at = wait::until("the node to be on one of them", || {
@@ -661,7 +661,7 @@ fn a_manager_reconnects_to_a_restarted_peer() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_promoted_while_offline_becomes_a_voter_on_return() {
-    let mut managers = Cluster::of(2);
+    let mut managers = Cluster::start_many(2);
     let stays = Cluster::leader(&managers);
     let off = 1 - stays;
     let address = managers[off].address().to_string();
@@ -681,7 +681,7 @@ fn a_manager_promoted_while_offline_becomes_a_voter_on_return() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_promoted_while_offline_becomes_a_voter_despite_an_expired_certificate() {
-    let mut managers = Cluster::of(2);
+    let mut managers = Cluster::start_many(2);
     let stays = Cluster::leader(&managers);
     let off = 1 - stays;
     let address = managers[off].address().to_string();
@@ -710,7 +710,7 @@ fn a_manager_promoted_while_offline_becomes_a_voter_despite_an_expired_certifica
 #[ignore = "needs root"]
 fn a_stopping_leader_transfers_leadership() {
     let args = ["--log-level", "info,openraft=info"];
-    let first = Cluster::start_with(Arc::new(Ground::new()), &args);
+    let first = Cluster::start_with(Arc::new(TestEnv::new()), &args);
     let second = first.join();
     let third = first.join();
     let mut managers = vec![first, second, third];
@@ -732,7 +732,7 @@ fn a_stopping_leader_transfers_leadership() {
 #[test]
 #[ignore = "needs root"]
 fn a_leader_whose_large_packets_are_dropped_is_replaced() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let network = Network::new(3);
     let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
     let managers = Cluster::start_on_network(&ground, &network, &clocks);

@@ -10,10 +10,10 @@ use rustix::process::Signal;
 #[test]
 #[ignore = "needs root"]
 fn keys_rotate_on_manager_removal_and_on_request() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let node = managers[1].node();
     for (at, via) in managers.iter().enumerate() {
-        via.fill((at * 50..(at + 1) * 50).map(|at| format!("s{at}")), b"value");
+        via.create_secrets((at * 50..(at + 1) * 50).map(|at| format!("s{at}")), b"value");
     }
     managers[0].ok_with(["secret", "rotate", "s7", "-"], b"second");
     managers[0].ok(["service", "create", "web", "--secret", "s7"]);
@@ -76,10 +76,10 @@ fn a_manager_keeps_no_value_key_that_the_cluster_has_dropped() {
 fn a_new_leader_resumes_resealing() {
     const VALUES: usize = 40;
     for count in [1, 3] {
-        let mut managers = Cluster::of(count);
+        let mut managers = Cluster::start_many(count);
         // Large values, so that each is encrypted again by a command of its own.
         let value = vec![7; 300 << 10];
-        managers[0].fill((0..VALUES).map(|at| format!("s{at}")), &value);
+        managers[0].create_secrets((0..VALUES).map(|at| format!("s{at}")), &value);
         let lead = Cluster::leader(&managers);
         managers[lead].ok(["cluster", "rotate-keys"]);
         wait::until("some to be sealed again", || match resealed(&managers[lead]) {

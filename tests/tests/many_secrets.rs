@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Cluster, Ground, Probe, Relay, is_soak, wait};
+use keyhole_tests::{Cluster, Probe, Relay, TestEnv, is_soak, wait};
 
 /// The most grants that one service may have.
 const GRANTS: usize = 1_000;
@@ -42,7 +42,7 @@ fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {
     let services = if is_soak() { 10 } else { 3 };
     let relay = Relay::default();
     let advertise = relay.address().to_string();
-    let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--advertise", &advertise]);
+    let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &["--advertise", &advertise]);
     relay.forward_to(cluster.address());
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let operator = runtime.block_on(async {

@@ -2,26 +2,31 @@
 
 use std::fs;
 
-use keyhole_tests::{Cluster, Ran};
+use keyhole_tests::{Cluster, CommandOutput};
 
 fn write(cluster: &Cluster, name: &str, content: impl AsRef<[u8]>) -> String {
-    let file = cluster.ground().folder().join(name);
+    let file = cluster.test_env().folder().join(name);
     fs::write(&file, content).unwrap();
     file.display().to_string()
 }
 
 /// Runs `command` with one more argument for each number below `count`.
-fn repeat(cluster: &Cluster, command: &str, count: usize, word: impl Fn(usize) -> String) -> Ran {
+fn repeat(
+    cluster: &Cluster,
+    command: &str,
+    count: usize,
+    word: impl Fn(usize) -> String,
+) -> CommandOutput {
     cluster.keyhole(command.split(' ').map(str::to_owned).chain((0..count).map(word)))
 }
 
 #[track_caller]
-fn assert_succeeds(ran: Ran) {
+fn assert_succeeds(ran: CommandOutput) {
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 }
 
 #[track_caller]
-fn assert_refused(ran: Ran, limit: &str) {
+fn assert_refused(ran: CommandOutput, limit: &str) {
     assert!(ran.code != 0 && ran.stderr.contains(limit), "{}", ran.stderr);
 }
 
@@ -38,7 +43,7 @@ fn create_templates(cluster: &Cluster, count: usize, text: &str) {
 #[test]
 #[ignore = "needs root"]
 fn the_largest_rotation_is_replicated() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let cluster = &managers[0];
     let one = write(cluster, "one", "a");
     let inputs = format!("secret apply shared={one} rest={one}");
@@ -62,7 +67,7 @@ fn the_largest_rotation_is_replicated() {
     }
 }
 
-fn apply_template(cluster: &Cluster, name: &str, text: &str) -> Ran {
+fn apply_template(cluster: &Cluster, name: &str, text: &str) -> CommandOutput {
     cluster.keyhole_with(["secret", "apply", "--template", name, "-"], text.as_bytes())
 }
 
@@ -75,7 +80,7 @@ fn placeholders(names: impl Iterator<Item = String>) -> String {
 fn templates_work_up_to_their_limits() {
     let cluster = Cluster::start();
     let input = |number: usize| format!("in{number}");
-    cluster.fill((0..257).map(input), b"x");
+    cluster.create_secrets((0..257).map(input), b"x");
     assert_succeeds(apply_template(&cluster, "inputs", &placeholders((0..256).map(input))));
     assert_refused(apply_template(&cluster, "inputs", &placeholders((0..257).map(input))), "256");
 
@@ -100,7 +105,7 @@ fn templates_work_up_to_their_limits() {
 #[test]
 #[ignore = "needs root"]
 fn a_service_works_with_all_its_limits_at_once() {
-    let managers = Cluster::of(2);
+    let managers = Cluster::start_many(2);
     let cluster = &managers[0];
     cluster.ok_with(["secret", "create", "pw", "-"], b"x");
     let create = |[grants, constraints, labels]: [usize; 3]| {
@@ -127,7 +132,7 @@ fn a_service_works_with_all_its_limits_at_once() {
 fn the_audit_log_keeps_every_fact_of_a_very_large_change() {
     let cluster = Cluster::start();
     let input = |number: usize| format!("{number:064}");
-    cluster.fill((0..256).map(input), b"x");
+    cluster.create_secrets((0..256).map(input), b"x");
     assert_succeeds(apply_template(&cluster, "app.env", &placeholders((0..256).map(input))));
     let services: String =
         (0..60).map(|number| format!("[services.s{number}]\nsecrets = ['app.env']\n")).collect();

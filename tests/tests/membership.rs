@@ -18,7 +18,7 @@ fn a_rotated_token_is_rejected_and_joined_nodes_remain() {
     let new = cluster.node_token();
     assert!(new != old && said.contains(&new));
 
-    let ground = cluster.ground();
+    let ground = cluster.test_env();
     let token = ground.folder().join("token");
     std::fs::write(&token, &old).unwrap();
     let mut command = keyhole_tests::plain_command();
@@ -157,7 +157,7 @@ fn until_reached_by(leader: &Cluster) {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_changes_address_during_a_leader_change_reconnects() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let leads = Cluster::leader(&managers);
     let moves = (leads + 1) % 3;
     let next = (leads + 2) % 3;
@@ -176,7 +176,7 @@ fn a_manager_that_changes_address_during_a_leader_change_reconnects() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_recovers_from_advertising_an_unreachable_address() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let leads = Cluster::leader(&managers);
     let moves = (leads + 1) % 3;
     let before = managers[moves].address();
@@ -230,7 +230,7 @@ fn a_node_fails_over_to_managers_that_joined_later() {
 #[ignore = "needs root"]
 fn either_of_two_managers_can_remove_itself_or_the_other() {
     for (gone, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        let mut managers = Cluster::of(2);
+        let mut managers = Cluster::start_many(2);
         let address = managers[gone].address().to_string();
         let stays = 1 - gone;
         managers[asked].ok(["manager", "rm", &address]);
@@ -244,7 +244,7 @@ fn either_of_two_managers_can_remove_itself_or_the_other() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_has_missed_a_promotion_follows_the_promoted_leader() {
-    let mut managers = Cluster::of(4);
+    let mut managers = Cluster::start_many(4);
     let address = managers[3].address().to_string();
     let all = managers[0].ok(["manager", "ls", "--format", "{{.Address}} {{.ID}}"]);
     let id = all.lines().find_map(|line| line.strip_prefix(&address)).unwrap().trim();

@@ -87,7 +87,7 @@ fn promtool(args: &[&str], metrics: &str) {
 
 /// A cluster whose managers serve their pages on these addresses.
 pub(super) fn managers(count: usize) -> (Vec<Cluster>, Vec<SocketAddr>) {
-    let mut managers = Cluster::of(count);
+    let mut managers = Cluster::start_many(count);
     let addresses: Vec<_> = managers.iter().map(|_| free_address()).collect();
     for (manager, address) in managers.iter_mut().zip(&addresses) {
         manager.stop(Signal::TERM);

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use keyhole_tests::{Machine, Ran, run};
+use keyhole_tests::{CommandOutput, Machine, run};
 use keyhole_wire::chain::{ChainHead, ChainedLine};
 use rustix::process::Signal;
 
@@ -39,7 +39,7 @@ fn read_pw(machine: &Machine, times: usize) {
     machine.until("the opens to have lines", || opens() == times);
 }
 
-fn verify(machine: &Machine, more: &[&str]) -> Ran {
+fn verify(machine: &Machine, more: &[&str]) -> CommandOutput {
     let mut command = machine.cluster.command(["audit", "verify", "--data-dir"]);
     command.arg(machine.node.data()).args(more);
     run(command, b"")

@@ -20,7 +20,7 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "yesterday", "-"], b"v");
     for manager in &mut managers[1..] {
         manager.stop(Signal::TERM);
@@ -28,7 +28,7 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
         manager.resume();
     }
     let leader = Cluster::leader(&managers);
-    managers[leader].fill((0..30).map(|n| format!("today{n}")), b"v");
+    managers[leader].create_secrets((0..30).map(|n| format!("today{n}")), b"v");
     managers[0].ok(["cluster", "status", "--wait"]);
     for manager in &mut managers {
         manager.stop(Signal::KILL);
@@ -63,8 +63,8 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_rejoins_with_an_empty_disk_replaces_its_old_membership() {
-    let mut managers = Cluster::of(3);
-    let token = managers[0].ground().folder().join("token");
+    let mut managers = Cluster::start_many(3);
+    let token = managers[0].test_env().folder().join("token");
     let seed = managers[0].address().to_string();
     for _ in 0..2 {
         std::fs::write(&token, managers[0].ok(["cluster", "join-token", "-q", "manager"])).unwrap();
@@ -91,7 +91,7 @@ fn a_manager_that_rejoins_with_an_empty_disk_replaces_its_old_membership() {
 #[test]
 #[ignore = "needs root"]
 fn a_cloned_manager_does_not_displace_the_original() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let data = managers[2].data().with_extension("copy");
     let real = managers[2].address();
     copy(managers[2].data(), &data);
@@ -122,7 +122,7 @@ fn a_cloned_manager_does_not_displace_the_original() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_with_diverged_state_is_reported() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[0].ok_with(["secret", "create", "-l", "team=red", "pw", "-"], b"v");
     let health = |via: &Cluster| via.ok(["cluster", "status", "--format", "{{.Health}}"]);
     wait::until("a healthy cluster", || match health(&managers[0]).trim() {

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 
 use keyhole_tests::network::Network;
-use keyhole_tests::{Clock, Cluster, Ground, Ran, command_on, run, wait};
+use keyhole_tests::{Clock, Cluster, CommandOutput, TestEnv, command_on, run, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ impl RemoteOperator {
     /// Asks the manager `via` to create an operator with these options, and makes a context from the
     /// operator's file. With `at`, the context knows only that manager, otherwise all managers.
     pub(super) fn new(via: &Cluster, name: &str, args: &[&str], at: Option<&Cluster>) -> Self {
-        let home = via.ground().folder().join(format!("home of {name} {}", args.join(" ")));
+        let home = via.test_env().folder().join(format!("home of {name} {}", args.join(" ")));
         fs::create_dir(&home).unwrap();
         let file = home.join("file.toml");
         let out = file.to_str().unwrap();
@@ -56,7 +56,7 @@ impl RemoteOperator {
         command
     }
 
-    pub(super) fn keyhole(&self, args: &[&str], stdin: &[u8]) -> Ran {
+    pub(super) fn keyhole(&self, args: &[&str], stdin: &[u8]) -> CommandOutput {
         run(self.command(args), stdin)
     }
 
@@ -101,7 +101,7 @@ fn audit(manager: &Cluster) -> Vec<Value> {
 #[test]
 #[ignore = "needs root"]
 fn roles_are_enforced_through_a_follower() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let root = &managers[0];
     let at = Some(follower(&managers));
     root.ok_with(["secret", "create", "db", "-"], b"value");
@@ -184,7 +184,7 @@ fn wait_for(child: Child) -> Output {
 #[test]
 #[ignore = "needs root"]
 fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity() {
-    let managers = Cluster::of(3);
+    let managers = Cluster::start_many(3);
     let root = &managers[0];
     root.ok_with(["secret", "create", "pw", "-"], b"one");
     root.ok(["service", "create", "web", "--secret", "pw"]);
@@ -195,7 +195,7 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
     let worker = rustix::process::Pid::from_raw(node.worker().unwrap()).unwrap();
     node.supervisor().signal(Signal::STOP);
     rustix::process::kill_process(worker, Signal::STOP).unwrap();
-    let file = root.ground().folder().join("two");
+    let file = root.test_env().folder().join("two");
     fs::write(&file, "two").unwrap();
     let mut rotate = gone.command(&["secret", "rotate", "--wait", "pw", file.to_str().unwrap()]);
     let waiting = rotate.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -228,7 +228,7 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
 #[test]
 #[ignore = "needs root"]
 fn a_context_fails_over_from_a_dead_or_hung_manager() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let ann = RemoteOperator::new(&managers[0], "ann", &["--role", "admin"], None);
     let known = ann.ok(&["context", "inspect", "-f", "{{len .Managers}}"]);
     assert_eq!(known, "3\n");
@@ -333,7 +333,7 @@ fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
 #[test]
 #[ignore = "needs root"]
 fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     // The fourth host is the operator's machine.
     let network = Network::new(4);
     let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
@@ -429,7 +429,7 @@ fn a_context_certificate_expires_unless_renewed() {
             Ok(())
         }
     });
-    let file = machine.ground().folder().join("never");
+    let file = machine.test_env().folder().join("never");
     let never = file.to_str().unwrap();
     let words =
         ["operator", "create", "eve", "--role", "admin", "--expiry", "2years", "--out", never];

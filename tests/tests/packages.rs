@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use keyhole_tests::engine::{READER, busybox, reads};
 use keyhole_tests::systemd::Systemd;
 use keyhole_tests::transcript::blocks;
-use keyhole_tests::{Ground, SmallDisk};
+use keyhole_tests::{SmallDisk, TestEnv};
 
 /// Docker's own unit, without the parts that need the machine's kernel for itself.
 const DAEMON: &str = r#"{"bridge": "none", "iptables": false, "ip6tables": false, "ip-forward": false,
@@ -43,7 +43,7 @@ fn next_package(to: &Path) {
 }
 
 /// Boots a distribution. The machine has one network, and other machines would be there.
-fn boot(ground: &Ground, disk: &SmallDisk, distribution: &str) -> Systemd {
+fn boot(ground: &TestEnv, disk: &SmallDisk, distribution: &str) -> Systemd {
     let machine = Systemd::boot_distribution(ground, disk, &folder().join(distribution));
     machine.ok("ip link add eth0 type veth peer name other && ip link set other up && ip addr add 10.0.0.1/24 dev eth0");
     machine.ok("ip link set eth0 up && ip route add default dev eth0");
@@ -78,7 +78,7 @@ fn stop_reader(machine: &Systemd) {
 }
 
 fn first_use(distribution: &str) {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, distribution);
     machine.ok("! test -e /usr/sbin/dockerd");
@@ -151,7 +151,7 @@ fn the_readme_quickstart_works_on_debian_13() {
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
 fn the_package_adopts_a_manual_installation() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, "bookworm");
     prepare_docker(&machine);
@@ -219,7 +219,7 @@ fn released_package(to: &Path) {
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
 fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, "bookworm");
     prepare_docker(&machine);

@@ -173,7 +173,7 @@ fn reports_tasks_that_crash_after_a_rotation() {
 fn reports_quota_backup_and_unused_secrets() {
     let fixture = Fixture::start();
     let cluster = &fixture.machine.cluster;
-    cluster.fill((0..20).map(|number| format!("large{number}")), &[b'x'; 51_000]);
+    cluster.create_secrets((0..20).map(|number| format!("large{number}")), &[b'x'; 51_000]);
     let unused = wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
     fixture.run_remedy(&unused);
     cluster.ok(["cluster", "update", "--quota", "1MiB"]);
@@ -229,9 +229,9 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
     let metrics = free_address();
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
     let mut command = std::process::Command::new("unshare");
-    command.args(["--mount", "sh", "-c", ROTATOR]).arg(manager.ground().folder());
+    command.args(["--mount", "sh", "-c", ROTATOR]).arg(manager.test_env().folder());
     command.arg(keyhole_binary()).arg(format!("--host=unix://{}", manager.socket().display()));
-    let mut rotator = Daemon::start(manager.ground(), "rotator", command);
+    let mut rotator = Daemon::start(manager.test_env(), "rotator", command);
     rotator.wait_for_word("delivered");
     manager.ok(["service", "create", "app", "--secret", "api"]);
     assert_eq!(
@@ -255,10 +255,10 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_shred_that_needs_attention() {
-    let ground = std::sync::Arc::new(keyhole_tests::Ground::new());
+    let ground = std::sync::Arc::new(keyhole_tests::TestEnv::new());
     let keys = ground.small_disk("keys", 1);
     let metrics = free_address();
-    let key = keys.at().join("kek").display().to_string();
+    let key = keys.mount_point().join("kek").display().to_string();
     let manager =
         Cluster::start_with(ground, &["--metrics", &metrics.to_string(), "--kek-file", &key]);
     keys.make_read_only();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Daemon, Ground, Machine, free_address, run, wait};
+use keyhole_tests::{Daemon, Machine, TestEnv, free_address, run, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Prints the secrets when it starts, and at each SIGHUP.
@@ -264,7 +264,7 @@ frontend site
 #[test]
 #[ignore = "needs root"]
 fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("proxy.service", HAPROXY)]);
     let folder = systemd.folder();
     for name in ["first", "second", "last"] {
@@ -299,7 +299,7 @@ serve helper & sleep 0.1; serve main & echo $! >/run/app.pid"#;
 #[test]
 #[ignore = "needs root"]
 fn in_a_unit_the_signal_goes_to_the_main_process() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("app.service", FORKING)]);
     std::fs::write(systemd.folder().join("start"), START).unwrap();
     systemd.start_manager("unused");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Ground, wait};
+use keyhole_tests::{TestEnv, wait};
 
 use crate::systemd::{DOCKER, start_engine};
 
@@ -23,7 +23,7 @@ const SHELL: &str = "[Service]
 ExecStart=/bin/sh -c 'keyhole run --service web -- sh /tmp/test/app /tmp/test/typed & wait'
 ";
 
-fn boot(ground: &Ground, units: &[(&str, &str)]) -> Systemd {
+fn boot(ground: &TestEnv, units: &[(&str, &str)]) -> Systemd {
     let systemd = Systemd::boot(ground, units);
     std::fs::write(systemd.folder().join("app"), APP).unwrap();
     systemd.start_manager("one\\n");
@@ -43,7 +43,7 @@ fn wait_for_log(systemd: &Systemd, name: &str, lines: &str) {
 #[test]
 #[ignore = "needs root"]
 fn a_rolling_restart_of_units_halts_at_the_first_failure() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = boot(
         &ground,
         &[("a.service", UNIT), ("b.service", WITH_CREDENTIAL), ("shell.service", SHELL)],
@@ -76,7 +76,7 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
 #[test]
 #[ignore = "needs root"]
 fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = boot(&ground, &[("a.service", UNIT)]);
     systemd.ok("echo '{{ secret `pw` -}}' | keyhole secret apply --template other -");
     systemd.ok("keyhole service update --wait web --secret-add other && systemctl start a");
@@ -88,7 +88,7 @@ fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
 #[test]
 #[ignore = "needs root"]
 fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web");
@@ -110,7 +110,7 @@ fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
 #[test]
 #[ignore = "needs root"]
 fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let picky = "[Service]\nLoadCredential=web:/run/keyhole/credentials.sock\nExecStart=/bin/sh /tmp/test/picky\n";
     let job = WITH_CREDENTIAL.replace("/log", "/job") + "Type=oneshot\n";
     let systemd = boot(&ground, &[("picky.service", picky), ("job.service", &job)]);
@@ -139,7 +139,7 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
 #[test]
 #[ignore = "needs root"]
 fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let options = "--network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app";
     let unit = format!(
         "[Service]\nExecStart=/usr/bin/docker run --rm --name wrapped {options} /t/wrapped\nExecStop=/usr/bin/docker stop wrapped\n"
@@ -169,7 +169,7 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
 #[test]
 #[ignore = "needs root"]
 fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = boot(&ground, &[]);
     keyhole_tests::engine::busybox(&systemd.folder().join("image"), &[]);
     systemd.ok(crate::boots::PODMAN);

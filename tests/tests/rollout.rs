@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Ground, Ran, is_soak, wait};
+use keyhole_tests::{CommandOutput, TestEnv, is_soak, wait};
 
 use crate::history::Choices;
 use crate::systemd::{DOCKER, start_engine};
@@ -31,12 +31,12 @@ enum Platform {
 struct Site {
     platform: Platform,
     machines: [Systemd; 3],
-    _grounds: [Ground; 3],
+    _grounds: [TestEnv; 3],
 }
 
 impl Site {
     fn start(platform: Platform) -> Self {
-        let grounds = [(); 3].map(|()| Ground::new());
+        let grounds = [(); 3].map(|()| TestEnv::new());
         let units = [("dockerd.service", DOCKER), ("web@.service", UNIT)];
         let machines = grounds.each_ref().map(|ground| Systemd::boot(ground, &units));
         for (machine, number) in machines.iter().zip(1..) {
@@ -102,7 +102,7 @@ impl Site {
     }
 
     /// Runs a command. Meanwhile, the leader or a node's worker may be killed.
-    fn change(&self, command: &str, rng: &mut Choices) -> (Ran, bool) {
+    fn change(&self, command: &str, rng: &mut Choices) -> (CommandOutput, bool) {
         let leader = self.machines[2].until(
             "a leader",
             "keyhole manager ls --wait 3 --format '{{.Hostname}} {{.Status}}' | grep Leader",

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Daemon, Ground, Machine, free_address, is_soak, keyhole_binary, wait};
+use keyhole_tests::{Daemon, Machine, TestEnv, free_address, is_soak, keyhole_binary, wait};
 use rustix::process::Signal;
 
 /// Two racing rotators need several passes.
@@ -548,7 +548,7 @@ esac
 #[test]
 #[ignore = "needs root"]
 fn the_unit_runs_a_custom_source_with_a_secret() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[]);
     systemd.start_manager("admin");
     fs::write(systemd.folder().join("mine"), SOURCE).unwrap();

@@ -1,6 +1,6 @@
 //! The users and the sandbox of the packaged manager and rotator, in a real systemd.
 
-use keyhole_tests::Ground;
+use keyhole_tests::TestEnv;
 use keyhole_tests::systemd::Systemd;
 
 const RESTART: &str = "systemctl restart keyhole-manager && keyhole cluster status --wait";
@@ -39,7 +39,7 @@ fn assert_refuses_to_start(machine: &Systemd, unit: &str, reason: &str) {
 #[test]
 #[ignore = "needs root"]
 fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     machine.ok("umask 077; keyhole cluster init");
     assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
@@ -72,7 +72,7 @@ fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
 #[test]
 #[ignore = "needs root"]
 fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     let option = |line: &str| {
         machine.ok(&format!("echo KEYHOLE_MANAGER_RUN_{line} >> /etc/default/keyhole"))
@@ -105,7 +105,7 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
 #[test]
 #[ignore = "needs root"]
 fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like";
     machine.ok(&format!(
@@ -132,7 +132,7 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
 #[test]
 #[ignore = "needs root"]
 fn the_user_of_a_unit_cannot_escalate_to_root() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like shop db";
     machine.ok(&format!("keyhole cluster init && {add} && systemctl start keyhole-rotator"));
@@ -159,7 +159,7 @@ fn the_user_of_a_unit_cannot_escalate_to_root() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_waits_for_a_tpm_that_is_late() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     machine.ok("keyhole cluster init && systemctl stop keyhole-manager");
     machine.ok("echo KEYHOLE_MANAGER_RUN_UNLOCK_WITH=tpm >> /etc/default/keyhole");

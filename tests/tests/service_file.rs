@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use keyhole_tests::{Cluster, Machine, Ran};
+use keyhole_tests::{Cluster, CommandOutput, Machine};
 
 const FILE: &str = r#"#name
 [services.api]
@@ -15,8 +15,8 @@ on-rotate = "signal:HUP"
 labels = { "com.example.tier" = "front" }
 "#;
 
-fn apply(cluster: &Cluster, name: &str, text: &str, options: &[&str]) -> Ran {
-    let file = cluster.ground().folder().join(name);
+fn apply(cluster: &Cluster, name: &str, text: &str, options: &[&str]) -> CommandOutput {
+    let file = cluster.test_env().folder().join(name);
     let named = text.replacen("#name", &format!("name = {name:?}"), 1);
     fs::write(&file, named).unwrap();
     cluster.keyhole(["service", "apply", "-f", file.to_str().unwrap()].iter().chain(options))

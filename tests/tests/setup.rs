@@ -1,6 +1,6 @@
 //! How machines create and join a cluster: `keyhole cluster init` and `keyhole cluster join`.
 
-use keyhole_tests::Ground;
+use keyhole_tests::TestEnv;
 use keyhole_tests::systemd::Systemd;
 
 const PRERM: &str = include_str!("../../packaging/scripts/prerm");
@@ -19,8 +19,8 @@ fn init(machine: &Systemd) -> String {
 #[test]
 #[ignore = "needs root"]
 fn one_command_creates_a_cluster_and_another_adds_a_machine() {
-    let first = Ground::new();
-    let second = Ground::new();
+    let first = TestEnv::new();
+    let second = TestEnv::new();
     let one = Systemd::boot(&first, &[]);
     let two = Systemd::boot(&second, &[]);
     one.connect(&two);
@@ -57,7 +57,7 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     // Whoever needs no volumes turns their socket off. A unit in /etc cannot be masked.
     machine.ok("mv /etc/systemd/system/keyhole-plugin.socket /usr/lib/systemd/system");
@@ -105,7 +105,7 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
 #[test]
 #[ignore = "needs root"]
 fn without_systemd_two_commands_start_the_new_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     machine.ok(
         "unshare -m sh -c 'mount -t tmpfs none /run/systemd && keyhole cluster init' > /tmp/test/said",
@@ -123,8 +123,8 @@ fn without_systemd_two_commands_start_the_new_cluster() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_joins_with_an_expiring_token_by_a_hostname_whose_first_address_is_unreachable() {
-    let first = Ground::new();
-    let second = Ground::new();
+    let first = TestEnv::new();
+    let second = TestEnv::new();
     let one = Systemd::boot(&first, &[]);
     let two = Systemd::boot(&second, &[]);
     one.connect(&two);
@@ -149,7 +149,7 @@ fn a_manager_joins_with_an_expiring_token_by_a_hostname_whose_first_address_is_u
 #[test]
 #[ignore = "needs root"]
 fn settings_that_systemd_ignores_are_reported() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     machine.ok("cp /etc/default/keyhole /tmp/clean || touch /tmp/clean");
     let add_line = "echo export KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole";
@@ -168,7 +168,7 @@ fn settings_that_systemd_ignores_are_reported() {
 #[test]
 #[ignore = "needs root"]
 fn status_detects_settings_that_would_break_the_next_start() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     init(&machine);
     let shows = |text: &str| {
@@ -187,7 +187,7 @@ fn status_detects_settings_that_would_break_the_next_start() {
 #[test]
 #[ignore = "needs root"]
 fn init_honours_the_key_file_path() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let machine = Systemd::boot(&ground, &[]);
     let init = "cd /mnt && keyhole cluster init --kek-file 'my stick/kek'";
     let refused = machine.run(init);
@@ -201,8 +201,8 @@ fn init_honours_the_key_file_path() {
 #[test]
 #[ignore = "needs root"]
 fn the_hint_for_a_missing_manager_depends_on_the_machine() {
-    let first = Ground::new();
-    let second = Ground::new();
+    let first = TestEnv::new();
+    let second = TestEnv::new();
     let one = Systemd::boot(&first, &[]);
     let two = Systemd::boot(&second, &[]);
     one.connect(&two);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use keyhole_manager::key_file::KeyFile;
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::{Store, StoreError};
-use keyhole_tests::{Cluster, Ground, wait};
+use keyhole_tests::{Cluster, TestEnv, wait};
 use keyhole_wire::unlock_key::parse_unlock_key;
 use rustix::process::Signal;
 
@@ -34,7 +34,7 @@ fn copy(folder: &Path, to: &Path) -> PathBuf {
 /// Copies the managers' folders without the key files. An attacker who copies a disk is assumed to
 /// have no key file.
 fn copies(managers: &[Cluster], when: &str) -> Vec<PathBuf> {
-    let into = managers[0].ground().folder().join(when);
+    let into = managers[0].test_env().folder().join(when);
     let copied = managers.iter().enumerate().map(|(at, manager)| {
         let copied = copy(manager.data(), &into.join(at.to_string()));
         let _ = fs::remove_file(copied.join("kek"));
@@ -77,7 +77,7 @@ fn keys_of(managers: &[Cluster]) -> Vec<Kek> {
 #[test]
 #[ignore = "needs root"]
 fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let id = managers[0].ok_with(["secret", "create", "gone", "-"], &[7; 400]);
     let id = id.trim();
     managers[0].ok_with(["secret", "create", "kept", "-"], b"kept");
@@ -85,11 +85,11 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
     // Check first that the search works: the old key opens the copy, and the copy contains the
     // value.
     let then = keys_of(&managers);
-    let probe = copy(&before[0], &managers[0].ground().folder().join("probe"));
+    let probe = copy(&before[0], &managers[0].test_env().folder().join("probe"));
     let needle = sealed_value(&probe, &then[0], id);
     managers[0].ok(["secret", "rm", "gone"]);
     let after = copies(&managers, "after");
-    let probe = copy(&after[0], &managers[0].ground().folder().join("probe-after"));
+    let probe = copy(&after[0], &managers[0].test_env().folder().join("probe-after"));
     let logged = decrypt_rows(&probe, &then[0]).unwrap();
     assert!(logged.iter().any(|row| contains(row, &needle)), "the log had it after the deletion");
 
@@ -168,7 +168,7 @@ fn the_current_unlock_key_cannot_decrypt_older_copies() {
 #[test]
 #[ignore = "needs root"]
 fn an_offline_manager_blocks_a_shred_until_it_returns_or_is_removed() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     managers[2].stop(Signal::KILL);
     let away = managers[2].address().to_string();
     managers[0].ok(["cluster", "shred"]);
@@ -231,16 +231,16 @@ fn a_pending_key_is_not_reused_for_a_second_rotation() {
 #[test]
 #[ignore = "needs root"]
 fn a_database_rewrite_leaves_free_disk_space() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = ground.small_disk("m", 40);
     let cluster = Cluster::start_on(Arc::clone(&ground));
     let free = || {
-        let disk = rustix::fs::statvfs(disk.at()).unwrap();
+        let disk = rustix::fs::statvfs(disk.mount_point()).unwrap();
         disk.f_bavail * disk.f_frsize
     };
     // The log takes 16 MiB, and a snapshot would need 12 more. 5 are reserved for the log.
-    cluster.fill((0..24).map(|number| format!("s{number}")), &[7; 500_000]);
-    fs::write(disk.at().join("other"), vec![1; 10 << 20]).unwrap();
+    cluster.create_secrets((0..24).map(|number| format!("s{number}")), &[7; 500_000]);
+    fs::write(disk.mount_point().join("other"), vec![1; 10 << 20]).unwrap();
     cluster.ok(["cluster", "rotate-store-keys"]);
     let mut least = u64::MAX;
     wait::until("the manager to say what is missing", || {
@@ -258,10 +258,10 @@ fn a_database_rewrite_leaves_free_disk_space() {
 #[test]
 #[ignore = "needs root"]
 fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let _disk = ground.small_disk("m", 18);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
-    cluster.fill((0..34).map(|number| format!("s{number}")), &[7; 500_000]);
+    cluster.create_secrets((0..34).map(|number| format!("s{number}")), &[7; 500_000]);
     wait::until("the manager to say what is missing", || {
         let status = cluster.ok(["cluster", "status"]);
         if status.contains("its log grows, because there is no space") {
@@ -278,16 +278,18 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
 #[test]
 #[ignore = "needs root"]
 fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = ground.small_disk("m", 96);
     let cluster = Cluster::start_on(Arc::clone(&ground));
     let free = || {
-        rustix::fs::statvfs(disk.at()).map(|stat| (stat.f_bavail * stat.f_frsize) >> 20).unwrap()
+        rustix::fs::statvfs(disk.mount_point())
+            .map(|stat| (stat.f_bavail * stat.f_frsize) >> 20)
+            .unwrap()
     };
     let mut names = Vec::new();
     while free() >= 11 || !cluster.ok(["cluster", "status"]).contains("its log grows") {
         names.push(format!("s{}", names.len()));
-        cluster.fill(names.last().cloned(), &[7; 500_000]);
+        cluster.create_secrets(names.last().cloned(), &[7; 500_000]);
     }
     cluster.ok(["secret", "rm"].into_iter().chain(names[1..].iter().map(String::as_str)));
     wait::until_within(Duration::from_secs(40), "the space", || {
@@ -301,7 +303,7 @@ fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
 #[test]
 #[ignore = "needs root"]
 fn a_bind_mounted_key_file_is_left_unchanged() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let [real, place] = ["real", "kek"].map(|name| ground.folder().join(name));
     drop(Kek::create(&real).unwrap());
     fs::write(&place, "").unwrap();
@@ -329,7 +331,7 @@ fn the_new_key_file_replaces_the_old_one() {
     let said = cluster.ok(["cluster", "rotate-store-keys", "--wait"]);
     assert_eq!(said, "store keys 1\n");
     assert_ne!(fs::read(&file).unwrap(), old);
-    let copied = copy(cluster.data(), &cluster.ground().folder().join("copy"));
+    let copied = copy(cluster.data(), &cluster.test_env().folder().join("copy"));
     let sealed = Store::sealed(&copied).unwrap();
     assert!(sealed.opens_with(&place.key_for(&sealed).unwrap()));
     assert!(!file.with_extension("next").exists());

@@ -116,7 +116,7 @@ fn offline_machines_show_when_they_disconnected() {
 #[test]
 #[ignore = "needs root"]
 fn any_manager_reports_unreachable_peers() {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let leader = Cluster::leader(&managers);
     managers[leader].stop(Signal::KILL);
     let one = &managers[(leader + 1) % 3];
@@ -142,7 +142,7 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
     for name in ["web-tls", "db"] {
         cluster.ok_with(["secret", "create", name, "-"], b"x");
     }
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let file = folder.join("ci.toml");
     let contexts = folder.join("contexts");
     let file = file.to_str().unwrap();

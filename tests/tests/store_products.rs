@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use keyhole_tests::{Daemon, Ran, free_address, run, wait};
+use keyhole_tests::{CommandOutput, Daemon, free_address, run, wait};
 
 use crate::stores::Follower;
 
@@ -33,13 +33,13 @@ fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
         command(shop, &format!("exec {script}")),
     );
     wait::until_started(probe, || match run(command(shop, probe), b"") {
-        Ran { code: 0, .. } => Ok(()),
+        CommandOutput { code: 0, .. } => Ok(()),
         ran => Err(ran.stderr),
     });
     server
 }
 
-fn import(shop: &Follower, args: &str) -> Ran {
+fn import(shop: &Follower, args: &str) -> CommandOutput {
     let mut command = shop
         .machine
         .cluster
@@ -49,7 +49,7 @@ fn import(shop: &Follower, args: &str) -> Ran {
 }
 
 #[track_caller]
-fn assert_output(ran: &Ran, code: i32, text: &str) {
+fn assert_output(ran: &CommandOutput, code: i32, text: &str) {
     assert!(
         ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
         "{ran:?}"

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use keyhole_tests::{Daemon, Machine, Ran, keyhole_binary, run, scan, wait};
+use keyhole_tests::{CommandOutput, Daemon, Machine, keyhole_binary, run, scan, wait};
 use serde_json::{Value, json};
 
 use crate::templates;
@@ -70,7 +70,7 @@ impl Follower {
         command
     }
 
-    pub(super) fn ask(&self, args: &[&str]) -> Ran {
+    pub(super) fn ask(&self, args: &[&str]) -> CommandOutput {
         run(self.command(args), b"")
     }
 
@@ -123,7 +123,7 @@ impl Follower {
     pub(super) fn assert_nowhere(&self, value: &str) {
         let cluster = &self.machine.cluster;
         let status = cluster.keyhole(["status", "--format", "json"]).stdout;
-        for text in [status, self.ask(&["ls"]).stdout, cluster.ground().logs()] {
+        for text in [status, self.ask(&["ls"]).stdout, cluster.test_env().logs()] {
             assert!(!text.contains(value), "{text}");
         }
         let found = scan::files(cluster.data(), &scan::halves("the value", value.as_bytes()));

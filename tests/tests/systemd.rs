@@ -3,7 +3,7 @@
 
 use keyhole_tests::engine::{READER, busybox, reads};
 use keyhole_tests::systemd::Systemd;
-use keyhole_tests::{Ground, is_soak, keyhole_binary, wait};
+use keyhole_tests::{TestEnv, is_soak, keyhole_binary, wait};
 
 const WEB: &str = "[Service]
 Type=oneshot
@@ -66,7 +66,7 @@ const PLUGIN: &str = "/run/docker/plugins/keyhole.sock";
 #[test]
 #[ignore = "needs root"]
 fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
     systemd.start_manager("one");
     let state = |unit: &str| systemd.run(&format!("systemctl is-active {unit}")).stdout;
@@ -106,7 +106,7 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
 #[test]
 #[ignore = "needs root"]
 fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node");
@@ -149,7 +149,7 @@ echo ready; while :; do sleep 0.1; done
 #[test]
 #[ignore = "needs root"]
 fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("last.service", LAST), ("dockerd.service", DOCKER)]);
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node last");
@@ -170,7 +170,7 @@ fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_that_cannot_start_blocks_no_other_unit() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[]);
     systemd.start_manager("one");
     // While no manager answers, a new node waits, but the units after it start.
@@ -195,7 +195,7 @@ fn a_node_that_cannot_start_blocks_no_other_unit() {
 #[test]
 #[ignore = "needs root"]
 fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
     std::fs::write(systemd.folder().join("reader"), READER).unwrap();
     std::fs::copy(keyhole_binary(), systemd.folder().join("new")).unwrap();
@@ -238,7 +238,7 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
 #[test]
 #[ignore = "needs root"]
 fn a_unit_has_its_secrets_before_its_program_starts() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let units = [
         ("web@.service", WEB),
         ("commands.service", COMMANDS),

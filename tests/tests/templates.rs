@@ -295,7 +295,7 @@ fn a_template_survives_key_rotation_and_a_restore() {
 fn many_operators_rotate_the_inputs_of_one_template_at_once() {
     let machine = Machine::start();
     let names = Vec::from_iter((0..12).map(|n| format!("s{n}")));
-    machine.cluster.fill(names.clone(), b"old");
+    machine.cluster.create_secrets(names.clone(), b"old");
     write(
         &machine.cluster,
         "all",
@@ -379,7 +379,7 @@ while True: signal.pause()"#;
             reader,
             &machine.at("value"),
         ];
-        let mut program = Daemon::start(cluster.ground(), name, machine.node.command(run));
+        let mut program = Daemon::start(cluster.test_env(), name, machine.node.command(run));
         program.wait_for_word("read");
         program
     });

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_tests::disk::{Shim, WatchedFolder};
-use keyhole_tests::{Cluster, Ground, wait};
+use keyhole_tests::{Cluster, TestEnv, wait};
 use rustix::process::Signal;
 
 /// Starts three managers. The first in the list leads.
 fn three_managers() -> Vec<Cluster> {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let leader = Cluster::leader(&managers);
     managers.swap(0, leader);
     managers
@@ -115,9 +115,9 @@ fn clock_skew_is_reported() {
 #[ignore = "needs root"]
 fn a_slow_disk_is_reported() {
     let shim = Shim::build();
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let disk = WatchedFolder::new(&shim, &ground, &ground.folder().join("m"));
-    let first = Cluster::start_in(ground, &[], disk.environment(None));
+    let first = Cluster::start_with_vars(ground, &[], disk.environment(None));
     let others = [first.join(), first.join()];
     wait_for_health(&first, "ok");
     disk.delay_syncs(Duration::from_millis(1400));

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use keyhole_tests::browser::Browser;
-use keyhole_tests::{Cluster, Daemon, Ground, Machine, Node, NodeOptions, plain_command, run};
+use keyhole_tests::{Cluster, Daemon, Machine, Node, NodeOptions, TestEnv, plain_command, run};
 use rustix::process::Signal;
 
 struct Ui {
@@ -18,7 +18,7 @@ struct Ui {
 }
 
 impl Ui {
-    fn start(ground: &Ground, command: Command) -> Self {
+    fn start(ground: &TestEnv, command: Command) -> Self {
         let mut daemon = Daemon::start(ground, "ui", command);
         let line = daemon.wait_for_word("http");
         let (host, rest) = line.split_once("http://").unwrap().1.split_once('/').unwrap();
@@ -30,7 +30,7 @@ impl Ui {
     }
 
     fn for_cluster(cluster: &Cluster) -> Self {
-        Self::start(cluster.ground(), cluster.command(["ui"]))
+        Self::start(cluster.test_env(), cluster.command(["ui"]))
     }
 
     fn address(&self, path: &str) -> String {
@@ -97,12 +97,12 @@ fn search_respects_the_scope_and_html_is_escaped() {
     const LABEL: &str = "note=<script>window.hit=1</script><img src=x onerror=hit=1>";
     let machine = Machine::start();
     let cluster = &machine.cluster;
-    cluster.fill((0..60).map(|number| format!("web-{number:02}")), b"v");
+    cluster.create_secrets((0..60).map(|number| format!("web-{number:02}")), b"v");
     machine.secret("payroll", "v");
     for name in ["web-59", "payroll"] {
         cluster.ok(["secret", "update", "--label-add", LABEL, name]);
     }
-    let folder = cluster.ground().folder();
+    let folder = cluster.test_env().folder();
     let file = folder.join("ann.toml").display().to_string();
     cluster.ok([
         "operator",
@@ -121,8 +121,8 @@ fn search_respects_the_scope_and_html_is_escaped() {
         command
     };
     assert_eq!(run(as_ann(&["context", "create", "ann", "--from", &file]), b"").code, 0);
-    let ui = Ui::start(cluster.ground(), as_ann(&["-c", "ann", "ui"]));
-    let mut browser = Browser::start(cluster.ground());
+    let ui = Ui::start(cluster.test_env(), as_ann(&["-c", "ann", "ui"]));
+    let mut browser = Browser::start(cluster.test_env());
 
     browser.open(&format!("http://{}/secrets", ui.host));
     assert!(!browser.wait_for_text("no valid token").contains("web-"));
@@ -216,7 +216,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
     let folder = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
     let cluster = Cluster::start();
     let ui = Ui::for_cluster(&cluster);
-    let mut browser = Browser::start(cluster.ground());
+    let mut browser = Browser::start(cluster.test_env());
     let look = |browser: &mut Browser, name: &str, path: &str, text: &str| {
         browser.open(&ui.address(path));
         browser.wait_for_text(text);
@@ -306,7 +306,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
 #[test]
 #[ignore = "needs root"]
 fn dev_serves_the_web_ui_for_its_cluster() {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let mut command = plain_command();
     command.args(["dev", "--ui"]);
     let ui = Ui::start(&ground, command);

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_tests::{Clock, Cluster, Daemon, Ground, free_address, run, scan, wait};
+use keyhole_tests::{Clock, Cluster, Daemon, TestEnv, free_address, run, scan, wait};
 use rustix::process::Signal;
 
 use crate::lock::{lock, status, unlock, wait_for_new_keys, wait_for_new_unlock_key};
@@ -26,7 +26,7 @@ fn shell(script: &str) -> String {
 }
 
 /// A program that runs `script`, which the test may replace.
-fn write_program(ground: &Ground, script: &str) -> String {
+fn write_program(ground: &TestEnv, script: &str) -> String {
     let file = ground.folder().join("program");
     // Another thread's child could still have the file open for writing, so this process must not write it.
     let draft = ground.folder().join("draft");
@@ -37,7 +37,7 @@ fn write_program(ground: &Ground, script: &str) -> String {
 }
 
 /// Starts the TPM whose memory is in the folder `chip`, as that of the manager with the data folder `data`.
-fn start_tpm(ground: &Ground, data: &Path, chip: &str) -> Daemon {
+fn start_tpm(ground: &TestEnv, data: &Path, chip: &str) -> Daemon {
     let state = ground.folder().join(chip);
     fs::create_dir_all(&state).unwrap();
     let socket = data.with_extension("tpm").display().to_string();
@@ -54,7 +54,7 @@ fn start_tpm(ground: &Ground, data: &Path, chip: &str) -> Daemon {
 }
 
 /// The package's script, with the TPM that belongs to the calling manager's data folder.
-fn tpm_program(ground: &Ground) -> String {
+fn tpm_program(ground: &TestEnv) -> String {
     let data = r"$(tr '\0' '\n' </proc/$PPID/cmdline | grep -A1 -x -e --data-dir | tail -1)";
     write_program(
         ground,
@@ -69,7 +69,7 @@ struct TangServer {
 
 impl TangServer {
     /// Also returns the program that uses this server.
-    fn new(ground: &Ground) -> (Self, String) {
+    fn new(ground: &TestEnv) -> (Self, String) {
         let keys = ground.folder().join("tang");
         let address = free_address();
         let thumbprint = shell(&format!(
@@ -89,7 +89,7 @@ impl TangServer {
         (Self { keys, address }, write_program(ground, &script))
     }
 
-    fn start(&self, ground: &Ground) -> Daemon {
+    fn start(&self, ground: &TestEnv) -> Daemon {
         let mut command = Command::new("systemd-socket-activate");
         command.args(["--inetd", "--accept", "--listen", &self.address.to_string()]);
         command.arg("/usr/libexec/tangd").arg(&self.keys);
@@ -99,7 +99,7 @@ impl TangServer {
     }
 }
 
-fn three_managers(ground: &Arc<Ground>, program: &str) -> Vec<Cluster> {
+fn three_managers(ground: &Arc<TestEnv>, program: &str) -> Vec<Cluster> {
     let first = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
     let others = [first.join(), first.join()];
     first.ok(["manager", "ls", "--wait", "3"]);
@@ -149,7 +149,7 @@ fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power:
     assert_eq!(Vec::from_iter(managers.iter().map(wrapped_keys)), [1, 1, 0]);
     assert!(!managers[0].data().join("kek").exists());
     let found =
-        scan::files(managers[0].ground().folder(), &scan::halves("the key", key.as_bytes()));
+        scan::files(managers[0].test_env().folder(), &scan::halves("the key", key.as_bytes()));
     assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
     let audit = fs::read_to_string(managers[0].data().join("audit/audit-000001.jsonl")).unwrap();
     let by_program =
@@ -160,7 +160,7 @@ fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power:
 #[test]
 #[ignore = "needs root"]
 fn three_managers_auto_unlock_with_tpms() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let mut managers = three_managers(&ground, &tpm_program(&ground));
     let folders = Vec::from_iter(managers.iter().map(|manager| manager.data().to_owned()));
     let start = || {
@@ -177,7 +177,7 @@ fn three_managers_auto_unlock_with_tpms() {
 #[test]
 #[ignore = "needs root"]
 fn three_managers_auto_unlock_with_tang() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
     assert_auto_unlock_after_key_changes(&mut three_managers(&ground, &program), || {
@@ -187,7 +187,7 @@ fn three_managers_auto_unlock_with_tang() {
 }
 
 /// A manager whose store is locked, and its unlock key.
-fn single_manager(ground: &Arc<Ground>, program: &str) -> (Cluster, String) {
+fn single_manager(ground: &Arc<TestEnv>, program: &str) -> (Cluster, String) {
     let cluster = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
     let key = lock(&cluster);
     wait_for_new_keys(&cluster);
@@ -197,7 +197,7 @@ fn single_manager(ground: &Arc<Ground>, program: &str) -> (Cluster, String) {
 #[test]
 #[ignore = "needs root"]
 fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let data = ground.folder().join("m");
     let mut tpm = start_tpm(&ground, &data, "first");
     let (mut cluster, key) = single_manager(&ground, &tpm_program(&ground));
@@ -219,12 +219,13 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_waits_for_an_unresponsive_or_late_server() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
     let clock = Clock::new(ground.folder().join("clock"));
     let args = ["--unlock-with", &program];
-    let mut cluster = Cluster::start_in(ground.clone(), &args, clock.environment_with_timers());
+    let mut cluster =
+        Cluster::start_with_vars(ground.clone(), &args, clock.environment_with_timers());
     lock(&cluster);
     wait_for_new_keys(&cluster);
     cluster.stop(Signal::KILL);
@@ -251,7 +252,7 @@ fn a_manager_waits_for_an_unresponsive_or_late_server() {
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
 fn the_manuals_program_for_vault_unlocks_a_manager() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let address = free_address();
     let mut server = Command::new("vault");
     server.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=test"]);
@@ -285,7 +286,7 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
 #[test]
 #[ignore = "needs root"]
 fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let program = write_program(&ground, "exec rev");
     let (mut cluster, key) = single_manager(&ground, &program);
     for (script, reason) in [
@@ -312,7 +313,7 @@ fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
 #[test]
 #[ignore = "needs root"]
 fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let (mut cluster, _) = single_manager(&ground, &write_program(&ground, "exec rev"));
     for (wrap, reason) in
         [("cat", "printed the key in clear"), ("rev | cut -c2-", "printed no unlock key")]
@@ -338,7 +339,7 @@ fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
 #[test]
 #[ignore = "needs root"]
 fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let (mut cluster, _) = single_manager(&ground, &write_program(&ground, "exec rev"));
     fs::remove_file(cluster.data().join("wrapped-key-1")).unwrap();
     wait::until("a new wrapped key", || {
@@ -358,7 +359,7 @@ fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
 #[test]
 #[ignore = "needs root"]
 fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let program = write_program(&ground, "exec rev");
     let (mut cluster, _) = single_manager(&ground, &program);
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
@@ -413,7 +414,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
 #[test]
 #[ignore = "needs root"]
 fn a_locked_manager_is_not_described_as_stopped() {
-    let mut managers = Cluster::of(2);
+    let mut managers = Cluster::start_many(2);
     lock(&managers[0]);
     wait_for_new_keys(&managers[0]);
     managers[1].stop(Signal::KILL);

@@ -12,7 +12,7 @@ use keyhole_tests::counters::{MIN_SEQUENCES, STOP, SharedCounters};
 use keyhole_tests::labelled::{Label, value};
 use keyhole_tests::operate::Operator;
 use keyhole_tests::reader::{ExpectedView, Reader, ReaderSpec};
-use keyhole_tests::{Clock, Cluster, Ground, Node, NodeOptions, is_soak, wait};
+use keyhole_tests::{Clock, Cluster, Node, NodeOptions, TestEnv, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
 const FILES: u32 = 4;
@@ -49,7 +49,7 @@ fn a_hundred_readers_notice_no_worker_crash() {
     let kills = if is_soak() { 500 } else { 20 };
     let mut cluster = Cluster::start();
     let node = cluster.node();
-    let counters = SharedCounters::create(&cluster.ground().folder().join("board"), 16);
+    let counters = SharedCounters::create(&cluster.test_env().folder().join("board"), 16);
     let name = |n: u32| format!("s{n}");
     for secret in 0..FILES {
         let bytes = value(Label { secret, sequence: 1 });
@@ -110,7 +110,7 @@ fn a_hundred_readers_notice_no_worker_crash() {
 #[test]
 #[ignore = "needs root"]
 fn a_worker_is_replaced_long_after_certificate_expiry_and_tasks_keep_reading() {
-    let ground = Arc::new(Ground::new());
+    let ground = Arc::new(TestEnv::new());
     let clock = Clock::new(ground.folder().join("clock"));
     let mut cluster = Cluster::start_on(ground);
     let env = clock.environment();

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{Fault, FaultKind, Operation, Survivors, WatchedFolder};
 use crate::operate::Operator;
-use crate::{Daemon, Ground, free_address, is_soak, plain_command};
+use crate::{Daemon, TestEnv, free_address, is_soak, plain_command};
 
 /// The names of secrets, with their current versions.
 pub type Secrets = BTreeMap<String, u64>;
@@ -20,7 +20,7 @@ pub type Secrets = BTreeMap<String, u64>;
 #[derive(Debug)]
 pub struct Case {
     /// The folder, cgroup and logs of the case.
-    pub ground: Ground,
+    pub ground: TestEnv,
     /// The data folder of the manager.
     pub data: PathBuf,
     /// The address where the manager listens.
@@ -33,7 +33,7 @@ pub struct Case {
 impl Case {
     /// Makes a case for the test file `test`. The manager runs with the options `args`.
     pub fn new(test: &str, address: SocketAddr, what: &str, args: &[&str]) -> Self {
-        let ground = Ground::new();
+        let ground = TestEnv::new();
         let data = ground.folder().join("m");
         let soak = if is_soak() { "KEYHOLE_SOAK=1 " } else { "" };
         let what = format!(

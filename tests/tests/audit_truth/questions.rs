@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_tests::Ran;
+use keyhole_tests::CommandOutput;
 
 use super::{Delivery, NODES, PLAIN, RESULTS, Run, SERVICES, Value, scope_options};
 use crate::operators::RemoteOperator;
@@ -66,7 +66,7 @@ impl Viewer<'_> {
         );
     }
 
-    fn keyhole(&self, args: &[&str]) -> Ran {
+    fn keyhole(&self, args: &[&str]) -> CommandOutput {
         let ran = match &self.person {
             Some(person) => person.keyhole(args, b""),
             None => self.run.cluster.keyhole(args),

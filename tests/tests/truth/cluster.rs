@@ -16,7 +16,7 @@ use keyhole_proto::v1::{self, rotate_at_source_request};
 use keyhole_tests::network::Network;
 use keyhole_tests::operate::Operator;
 use keyhole_tests::{
-    Clock, Cluster, Ground, Node, NodeOptions, Probe, Ran, is_soak, plain_command, wait,
+    Clock, Cluster, CommandOutput, Node, NodeOptions, Probe, TestEnv, is_soak, plain_command, wait,
 };
 use rustix::process::Signal;
 
@@ -73,7 +73,7 @@ fn section((service, secret): (&str, &str), more: &str) -> String {
 }
 
 /// Runs a command until it has an answer. The managers may be electing a leader, also after a mere delay.
-fn run_with_retries(socket: &Path, command: &str, stdin: &[u8]) -> Ran {
+fn run_with_retries(socket: &Path, command: &str, stdin: &[u8]) -> CommandOutput {
     wait::until_within(TIMEOUT, command, || {
         let mut keyhole = plain_command();
         keyhole.arg(format!("--host=unix://{}", socket.display())).args(command.split(' '));
@@ -85,7 +85,7 @@ fn run_with_retries(socket: &Path, command: &str, stdin: &[u8]) -> Ran {
 impl Run {
     fn start(seed: u64) -> Self {
         let network = Network::new(MANAGERS + NODES);
-        let ground = Arc::new(Ground::new());
+        let ground = Arc::new(TestEnv::new());
         let clock = |host| Clock::new(ground.folder().join(format!("clock{host}")));
         let managers =
             Cluster::start_on_network(&ground, &network, &Vec::from_iter((0..MANAGERS).map(clock)));
@@ -123,7 +123,7 @@ impl Run {
         run
     }
 
-    fn keyhole(&self, command: &str) -> Ran {
+    fn keyhole(&self, command: &str) -> CommandOutput {
         run_with_retries(self.managers[0].socket(), command, b"")
     }
 
@@ -132,8 +132,8 @@ impl Run {
         assert!(is_true, "{what}\n{}", self.transcript.join("\n"));
     }
 
-    fn apply_services(&mut self, text: &str, wait: &str) -> Ran {
-        let file = self.managers[0].ground().folder().join("services.toml");
+    fn apply_services(&mut self, text: &str, wait: &str) -> CommandOutput {
+        let file = self.managers[0].test_env().folder().join("services.toml");
         fs::write(&file, format!("name = 'test'\n{text}")).unwrap();
         self.pinned = None;
         self.keyhole(&format!("service apply --prune {wait} -f {}", file.display()))
@@ -181,7 +181,7 @@ impl Run {
         }
     }
 
-    fn rotate(&mut self, wait: &str) -> Ran {
+    fn rotate(&mut self, wait: &str) -> CommandOutput {
         self.version += 1;
         // Unlike `rotate`, `apply` can be repeated.
         let command = format!("secret apply {wait} pw -");
@@ -344,7 +344,7 @@ impl Run {
                 "secret status --wait=read --wait-timeout 500ms pw",
             ]);
         }
-        let (answers, needed): (Vec<Ran>, Vec<_>) = thread::scope(|scope| {
+        let (answers, needed): (Vec<CommandOutput>, Vec<_>) = thread::scope(|scope| {
             let socket = self.managers[0].socket();
             let ask =
                 |command: &'static str| scope.spawn(move || run_with_retries(socket, command, b""));
@@ -412,7 +412,7 @@ impl Run {
     }
 }
 
-fn has_warning(status: &Ran) -> bool {
+fn has_warning(status: &CommandOutput) -> bool {
     WARNINGS.iter().any(|kind| status.stdout.contains(&format!("\"{kind}\"")))
 }
 

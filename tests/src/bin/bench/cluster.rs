@@ -33,7 +33,7 @@ const TIME_AIM: Aim = Aim::AtMost(20.0);
 const MEMORY_AIM: Aim = Aim::AtMost(500.0);
 
 pub(crate) fn measure() -> Vec<Figure> {
-    let mut managers = Cluster::of(3);
+    let mut managers = Cluster::start_many(3);
     let runtime = Runtime::new().expect("a runtime");
     let mut figures: Vec<Figure> =
         LEVELS.iter().map(|level| create_figure(&managers, &runtime, *level)).collect();

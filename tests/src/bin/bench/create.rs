@@ -36,8 +36,8 @@ pub(crate) fn measure() -> Vec<Figure> {
     let mut cluster = Cluster::start();
     let pid = cluster.manager().pid();
     let runtime = Runtime::new().expect("a runtime");
-    let disk = Disk::new(&cluster.ground().folder().join("disk"));
-    let swarm = swarm::start(cluster.ground());
+    let disk = Disk::new(&cluster.test_env().folder().join("disk"));
+    let swarm = swarm::start(cluster.test_env());
     LEVELS
         .iter()
         .map(|level| level_figure(&cluster, swarm.as_ref(), pid, &runtime, &disk, *level))

@@ -10,7 +10,7 @@ use crate::resources::timed;
 
 /// The slowest of these pages, from the request until its data is there.
 pub(crate) fn measure(part: char, cluster: &Cluster, paths: &[&str]) -> Figure {
-    let mut ui = Daemon::start(cluster.ground(), "ui", cluster.command(["ui"]));
+    let mut ui = Daemon::start(cluster.test_env(), "ui", cluster.command(["ui"]));
     let line = ui.wait_for_word("http");
     let (host, rest) =
         line.split_once("http://").and_then(|(_, url)| url.split_once("/#")).expect("an address");

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use keyhole_tests::{Ground, Machine, in_task_directories, own_directories, run};
+use keyhole_tests::{Machine, TestEnv, in_task_directories, own_directories, run};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -38,9 +38,9 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 /// The cost of the kernel alone, and whether a thread on each CPU avoids cross-CPU wakeups.
 fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
-    let ground = Ground::new();
+    let ground = TestEnv::new();
     let disk = ground.small_disk("tmpfs", 8);
-    let reference = disk.at().join("file");
+    let reference = disk.mount_point().join("file");
     fs::write(&reference, [b'k'; bare::BYTES]).expect("the disk is ours");
     let all = sched_getaffinity(None).expect("our own");
     let each: Vec<_> = (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).map(Some).collect();
@@ -74,7 +74,7 @@ fn measure_view(view: &str) -> Vec<Figure> {
         let name = format!("s{size}");
         let value = vec![b'k'; size];
         machine.secret(&name, &value);
-        fs::write(disk.at().join(&name), &value).expect("the disk is ours");
+        fs::write(disk.mount_point().join(&name), &value).expect("the disk is ours");
         grants.push(format!("source={name},mode=0444"));
     }
     machine.service("bench", &grants.iter().map(String::as_str).collect::<Vec<_>>());
@@ -86,7 +86,7 @@ fn measure_view(view: &str) -> Vec<Figure> {
         pin_worker(&machine, cpu, &all);
         for (label, size) in SIZES {
             let file = format!("s{size}");
-            let reference = disk.at().join(format!("s{size}"));
+            let reference = disk.mount_point().join(format!("s{size}"));
             let mut figure =
                 ratio(&machine, &file, reference, cpu, &format!("{label}, {placement}, {view}"));
             if cpu.is_some() {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use keyhole_tests::engine::Docker;
-use keyhole_tests::{Ground, free_address};
+use keyhole_tests::{TestEnv, free_address};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
@@ -17,7 +17,7 @@ fn value() -> String {
 }
 
 /// Starts an engine and makes it a swarm. `None` if Docker is not installed.
-pub(crate) fn start(ground: &Ground) -> Option<Docker> {
+pub(crate) fn start(ground: &TestEnv) -> Option<Docker> {
     if !Path::new("/usr/sbin/dockerd").exists() {
         return None;
     }

@@ -17,9 +17,9 @@ const MANY: usize = 1_000;
 pub(crate) fn measure() -> Vec<Figure> {
     let cluster = Cluster::start();
     let value = br#"{"user": "shop", "password": "correct horse"}"#;
-    cluster.fill(["none", "one", "many"].map(str::to_owned), value);
+    cluster.create_secrets(["none", "one", "many"].map(str::to_owned), value);
     for (input, count) in [("one", 1), ("many", MANY)] {
-        let file = cluster.ground().folder().join(input);
+        let file = cluster.test_env().folder().join(input);
         let text = format!(
             "URL=postgres://shop:{{{{ secret `{input}` | field `password` | url }}}}@db/shop\n"
         );

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Daemon, Ground, Machine, free_address, run, wait};
+use keyhole_tests::{Daemon, Machine, TestEnv, free_address, run, wait};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -35,7 +35,7 @@ struct Server {
 }
 
 struct Vault<'a> {
-    ground: &'a Ground,
+    ground: &'a TestEnv,
     servers: Vec<Server>,
     token: String,
     unseal_key: String,
@@ -64,7 +64,7 @@ fn ratio(name: &str, times: f64, [keyhole, vault]: [f64; 2]) -> Figure {
 fn deliveries(machine: &mut Machine, vault: &Vault<'_>, runtime: &Runtime) -> Vec<Figure> {
     let task = machine.web("first");
     let disk = vault.ground.small_disk("agent", 1);
-    let file = disk.at().join("pw");
+    let file = disk.mount_point().join("pw");
     let agent = vault.agent(&file);
     let operator =
         runtime.block_on(Operator::connect(machine.cluster.socket())).expect("it serves");
@@ -137,7 +137,7 @@ async fn writes(machine: &Machine, vault: &Vault<'_>, callers: usize) -> Figure 
 }
 
 fn failover(vault: &mut Vault<'_>, runtime: &Runtime) -> Figure {
-    let mut managers = keyhole_tests::Cluster::of(3);
+    let mut managers = keyhole_tests::Cluster::start_many(3);
     for number in 1..3 {
         vault.add_server();
         vault.ok(
@@ -177,7 +177,7 @@ async fn put(connection: &mut BufReader<TcpStream>, token: &str, name: &str, val
 }
 
 impl<'a> Vault<'a> {
-    fn start(ground: &'a Ground) -> Self {
+    fn start(ground: &'a TestEnv) -> Self {
         let mut vault =
             Self { ground, servers: Vec::new(), token: String::new(), unseal_key: String::new() };
         vault.add_server();
