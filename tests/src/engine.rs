@@ -167,7 +167,7 @@ impl DockerMachine {
         Docker::hide_others();
         let args = vec!["--volume-plugin".to_owned(), format!("{PLUGINS}/keyhole.sock")];
         let node = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
-        Self { docker: Docker::start(node.ground()), machine: Machine { node, cluster } }
+        Self { docker: Docker::start(node.test_env()), machine: Machine { node, cluster } }
     }
 
     /// `keyhole docker` with these arguments, for this engine.

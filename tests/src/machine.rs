@@ -70,13 +70,13 @@ impl Machine {
     }
 
     /// The path of a name below the mount, as text.
-    pub fn at(&self, name: &str) -> String {
+    pub fn secret_path(&self, name: &str) -> String {
         self.node.path(name).display().to_string()
     }
 
     /// Waits until the condition is true.
     #[track_caller]
-    pub fn until(&self, what: &str, mut condition: impl FnMut() -> bool) {
+    pub fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) {
         wait::until(what, || if condition() { Ok(()) } else { Err("it is not so".to_owned()) });
     }
 }

@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 /// A node that has joined a cluster.
 #[derive(Debug)]
-pub struct Member {
+pub struct FakeNode {
     live: LiveTls,
     cluster: ClusterId,
     id: String,
@@ -46,7 +46,7 @@ pub struct AssignedFile {
 /// Files by task id and target.
 pub type AssignedFiles = BTreeMap<(String, String), AssignedFile>;
 
-impl Member {
+impl FakeNode {
     /// Joins a cluster with a token, as `keyhole node run` does at its first start.
     pub async fn join(address: SocketAddr, token: &str, hostname: &str) -> Result<Self> {
         let address = address.to_string();
@@ -95,8 +95,12 @@ impl Member {
         collect_files(first.tasks, &first.values)
     }
 
-    /// As [`Member::files`], but returns the whole first assignment, and the open stream.
-    pub async fn open(&self, services: &[&str], manager: &str) -> Result<(Stream, Assigned)> {
+    /// As [`FakeNode::files`], but returns the whole first assignment, and the open stream.
+    pub async fn open(
+        &self,
+        services: &[&str],
+        manager: &str,
+    ) -> Result<(AssignmentStream, AssignmentUpdate)> {
         let (mut api, exporter) = self.connect().await?;
         let mut live = Vec::new();
         for service in services {
@@ -106,7 +110,11 @@ impl Member {
     }
 
     /// Connects again and asks for the files of the tasks of an earlier stream.
-    pub async fn come_back(&self, earlier: Stream, manager: &str) -> Result<(Stream, Assigned)> {
+    pub async fn reconnect(
+        &self,
+        earlier: AssignmentStream,
+        manager: &str,
+    ) -> Result<(AssignmentStream, AssignmentUpdate)> {
         self.assignments(self.connect().await?, earlier.live, earlier.last, manager).await
     }
 
@@ -121,7 +129,7 @@ impl Member {
         live: Vec<String>,
         last: Option<v1::RevisionRef>,
         manager: &str,
-    ) -> Result<(Stream, Assigned)> {
+    ) -> Result<(AssignmentStream, AssignmentUpdate)> {
         let keys = EdgeKeyPair::generate()?;
         let request = v1::AssignmentsRequest {
             stream_key: keys.public().as_bytes().to_vec().into(),
@@ -135,7 +143,7 @@ impl Member {
             .exporter(&exporter);
         let (answers, receiver) = mpsc::channel(4);
         tokio::spawn(async move { api.tell_reads(ReceiverStream::new(receiver)).await.map(drop) });
-        let mut stream = Stream { chunks, answers, keys, info, opener: None, live, last };
+        let mut stream = AssignmentStream { chunks, answers, keys, info, opener: None, live, last };
         let first = stream.next().await?;
         Ok((stream, first))
     }
@@ -143,7 +151,7 @@ impl Member {
 
 /// One change of the node's assignment.
 #[derive(Debug, Default)]
-pub struct Assigned {
+pub struct AssignmentUpdate {
     /// The tasks that are new or changed.
     pub tasks: Vec<v1::AssignedTaskRecord>,
     /// The new values in plaintext, by secret and version.
@@ -152,7 +160,7 @@ pub struct Assigned {
 
 /// The open stream on which a manager sends a node's assignments.
 #[derive(Debug)]
-pub struct Stream {
+pub struct AssignmentStream {
     chunks: tonic::Streaming<v1::AssignmentPart>,
     answers: mpsc::Sender<v1::ReadsAnswer>,
     keys: EdgeKeyPair,
@@ -164,11 +172,11 @@ pub struct Stream {
     last: Option<v1::RevisionRef>,
 }
 
-impl Stream {
+impl AssignmentStream {
     /// Waits for the next change and reads all its chunks. Meanwhile, it answers each poll for
     /// reads with the claim that `cat` has read version 1 in every task.
-    pub async fn next(&mut self) -> Result<Assigned> {
-        let mut assigned = Assigned::default();
+    pub async fn next(&mut self) -> Result<AssignmentUpdate> {
+        let mut assigned = AssignmentUpdate::default();
         loop {
             let chunk = self.chunks.message().await?.context("the stream ended early")?;
             if let Some(question) = chunk.question {

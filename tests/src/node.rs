@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// The folder, cgroup and logs of this test.
-    pub fn ground(&self) -> &Arc<TestEnv> {
+    pub fn test_env(&self) -> &Arc<TestEnv> {
         &self.ground
     }
 

@@ -53,7 +53,7 @@ fn a_task_has_the_applied_values_when_the_command_returns() {
     let machine = Machine::start();
     let task = machine.web("one");
     let file = |name: &str, value: &str| {
-        let path: PathBuf = machine.node.ground().folder().join(name);
+        let path: PathBuf = machine.node.test_env().folder().join(name);
         std::fs::write(&path, value).unwrap();
         format!("{name}={}", path.display())
     };
@@ -65,7 +65,7 @@ fn a_task_has_the_applied_values_when_the_command_returns() {
             .chain(items.iter().map(String::as_str)))
     };
     assert_eq!(apply(), "pw: rotated, version 2\nnew: created, version 1\n");
-    assert_eq!(task.text(machine.at("pw")), Ok("two".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("two".into()));
     assert_eq!(apply(), "pw: unchanged, version 2\nnew: unchanged, version 1\n");
 }
 
@@ -80,13 +80,13 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
     let task = machine.task("app");
     let rotation = ["--secret-rm", "db_v1", "--secret-add", "source=db_v2,target=db", "--wait"];
     machine.update("app", &rotation);
-    let before = task.stat(machine.at("db")).unwrap();
+    let before = task.stat(machine.secret_path("db")).unwrap();
     let ran = machine.cluster.keyhole(["secret", "rm", "db_v1"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "db_v1\n"), "{}", ran.stderr);
     assert!(ran.stderr.contains("service app can no longer be rolled back"), "{}", ran.stderr);
     // When the node shows this change, it has also seen the one before.
     machine.update("app", &["--label-add", "seen=yes", "--wait"]);
-    assert_eq!(before.ino, task.stat(machine.at("db")).unwrap().ino);
+    assert_eq!(before.ino, task.stat(machine.secret_path("db")).unwrap().ino);
 }
 
 /// G18: the second value exceeds the quota, or its name is outside the scope.
@@ -123,7 +123,9 @@ fn a_generated_value_changes_only_with_rotate() {
     generate("create", "a");
     assert_eq!(generate("apply", "b"), "b: created, version 1\n");
     machine.service("web", &["a", "b"]);
-    let read = |name| machine.node.ok(["run", "--service", "web", "--", "cat", &machine.at(name)]);
+    let read = |name| {
+        machine.node.ok(["run", "--service", "web", "--", "cat", &machine.secret_path(name)])
+    };
     let first = read("a");
     assert!(
         first.len() == 32

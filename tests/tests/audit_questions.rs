@@ -76,7 +76,7 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
         assert_eq!(elsewhere.text(other.path("elsewhere")).as_deref(), Ok("one"));
         let volume = "--mount=type=volume,src=job,dst=/run/secrets,volume-driver=keyhole,readonly";
         assert_eq!(docker.container(&[volume], &["bb", "cat", "/run/secrets/payroll"]), "one");
-        machine.until("the job's end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
+        machine.wait_until("the job's end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
         let web = machine.task("web");
         machine.rotate("db", "two");
         assert_eq!(web.end(), 0);
@@ -165,7 +165,7 @@ fn queries_identify_the_operator_and_respect_scopes() {
         &["api web-key", "web web-env"],
     );
     let task = machine.task("web");
-    task.text(machine.at("web-env")).unwrap();
+    task.text(machine.secret_path("web-env")).unwrap();
     wait_for_rows(
         cluster,
         "audit reads --secret payroll",
@@ -193,7 +193,7 @@ fn queries_identify_the_operator_and_respect_scopes() {
     cluster.ok(["cluster", "join-token", "--rotate", "--expiry", "1h", "manager"]);
     machine.rotate("payroll", "three");
     cluster.ok(["operator", "rm", "ci", "ann"]);
-    task.text(machine.at("web-env")).unwrap();
+    task.text(machine.secret_path("web-env")).unwrap();
     let exposed =
         ["web-db 2 wrote it yes", "web-key 1 apichanged the service yes", "web-key 1 wrote it yes"];
     wait_for_rows(cluster, "audit exposed --operator ci", EXPOSED, &exposed);
@@ -234,7 +234,7 @@ fn incomplete_results_report_what_is_missing() {
     wait_for_rows(cluster, "audit changes --actor ci", "{{.Outcome}}", &["done", "refused"]);
     assert!(cluster.refused(["audit", "reads", "--actor", "ci"]).contains("not found"));
 
-    machine.task("web").text(machine.at("env")).unwrap();
+    machine.task("web").text(machine.secret_path("env")).unwrap();
     let today = &humantime::format_rfc3339(std::time::SystemTime::now()).to_string()[..10];
     wait_for_rows(
         cluster,
@@ -335,7 +335,7 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
     let cluster = &machine.cluster;
     let bob = RemoteOperator::new(cluster, "bob", &["--role", "writer"], None);
     bob.ok_with(&["secret", "rotate", "--wait", "pw", "-"], b"known");
-    task.text(machine.at("pw")).unwrap();
+    task.text(machine.secret_path("pw")).unwrap();
     cluster.ok(["operator", "rm", "bob"]);
     let expect = |in_use: &str, note: &str| {
         let ran = query(cluster, "audit exposed --operator bob", "{{.Versions}} {{.StillInUse}}");
@@ -347,7 +347,7 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
     expect("yes", "pw: all stored versions have one value");
     machine.rotate("pw", "new");
     expect("yes", "pw: something may still have version 2");
-    task.text(machine.at("pw")).unwrap();
+    task.text(machine.secret_path("pw")).unwrap();
     expect("no", "");
 
     let rollback = |cluster: &Cluster| cluster.keyhole(["secret", "rollback", "pw"]).stderr;
@@ -372,7 +372,7 @@ fn secrets_that_reuse_a_name_are_distinguished() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
-    task.text(machine.at("pw")).unwrap();
+    task.text(machine.secret_path("pw")).unwrap();
     wait_for_rows(cluster, "audit reads", "{{.Secret}}", &["pw"]);
     task.end();
     cluster.ok(["service", "rm", "--force", "web"]);
@@ -380,7 +380,7 @@ fn secrets_that_reuse_a_name_are_distinguished() {
     machine.secret("pw", "two");
     machine.service("web", &["pw"]);
     wait_for_rows(cluster, "audit unused", "{{.Secret}}", &["pw"]);
-    machine.task("web").text(machine.at("pw")).unwrap();
+    machine.task("web").text(machine.secret_path("pw")).unwrap();
     let format = "{{.Version}} {{.Note}}";
     wait_for_rows(
         cluster,
@@ -435,7 +435,7 @@ fn a_removed_manager_hides_its_requests_and_the_reads_of_its_last_day() {
 fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     let mut machine = Machine::start();
     let task = machine.web("one");
-    task.text(machine.at("pw")).unwrap();
+    task.text(machine.secret_path("pw")).unwrap();
     wait_for_rows(&machine.cluster, "audit reads", "{{.Secret}}", &["pw"]);
     machine.cluster.stop(Signal::TERM);
     // Without its event, the read looks as if it predated the period.
@@ -452,7 +452,7 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     machine.node.ok(["node", "status", "--wait"]);
     assert_eq!(query(&machine.cluster, "audit unused", "{{.Secret}}").stdout, "");
     task.end();
-    machine.until("an unused grant", || {
+    machine.wait_until("an unused grant", || {
         query(&machine.cluster, "audit unused", "{{.Secret}}").stdout == "pw\n"
     });
 }
@@ -465,9 +465,9 @@ fn a_node_reconnecting_with_its_tasks_is_audited_without_a_raft_entry() {
     let file = machine.cluster.data().join("audit/audit-000001.jsonl");
     let count = |text: &str| fs::read_to_string(&file).unwrap().matches(text).count();
     machine.cluster.restart(Signal::TERM);
-    machine.until("the node's return", || count(r#"{"returned":"#) == 1);
+    machine.wait_until("the node's return", || count(r#"{"returned":"#) == 1);
     machine.update("web", &["--secret-rm", "pw"]);
-    assert!(task.text(machine.at("pw")).is_err());
+    assert!(task.text(machine.secret_path("pw")).is_err());
     assert_eq!(count("task.sync"), 1);
 }
 
@@ -480,10 +480,10 @@ fn reads_are_buffered_offline_and_logged_for_at_most_sixteen_names() {
     let links = task.scratch().display();
     let script = format!(
         "for n in $(seq 20); do ln -s /bin/cat {links}/cat$n; {links}/cat$n {0} {0} || exit; done",
-        machine.at("pw")
+        machine.secret_path("pw")
     );
     assert_eq!(task.run("/bin/sh", &["-c", &script]).unwrap().0, 0);
-    machine.until("the file", || machine.node.data().join("unreported-reads").exists());
+    machine.wait_until("the file", || machine.node.data().join("unreported-reads").exists());
     machine.node.stop(Signal::TERM);
     machine.cluster.resume();
     assert_eq!(

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use age::secrecy::ExposeSecret;
 use keyhole_proto::v1;
-use keyhole_tests::member::Member;
+use keyhole_tests::member::FakeNode;
 use keyhole_tests::operate::Operator;
 use keyhole_tests::{Cluster, Node, TestEnv, wait};
 use prost::Message;
@@ -99,7 +99,7 @@ fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version()
     let file = machine.cluster.test_env().folder().join("backup.age");
     machine.cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     machine.rotate("pw", "lost");
-    assert_eq!(task.text(machine.at("pw")).as_deref(), Ok("lost"));
+    assert_eq!(task.text(machine.secret_path("pw")).as_deref(), Ok("lost"));
     let cluster = &mut machine.cluster;
     cluster.stop(Signal::KILL);
     fs::remove_dir_all(cluster.data()).expect("our folder");
@@ -109,9 +109,9 @@ fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version()
     machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"third");
     let state =
         || machine.cluster.ok(["secret", "status", "--format", "{{.Version}} {{.State}}", "pw"]);
-    machine.until("the state unknown", || state() == "2 unknown\n");
-    assert_eq!(task.text(machine.at("pw")).as_deref(), Ok("third"));
-    machine.until("the state current", || state() == "2 current\n");
+    machine.wait_until("the state unknown", || state() == "2 unknown\n");
+    assert_eq!(task.text(machine.secret_path("pw")).as_deref(), Ok("third"));
+    machine.wait_until("the state current", || state() == "2 current\n");
 }
 
 /// Everything that has to be the same after a restore: ids, versions, times and grants.
@@ -154,7 +154,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     ]);
     let node = first.node();
     let task = node.task("web");
-    let stranger = block_on(Member::join(first.address(), &first.node_token(), "stranger"));
+    let stranger = block_on(FakeNode::join(first.address(), &first.node_token(), "stranger"));
     let stranger = stranger.expect("it joins");
     wait_for_nodes(first, 1);
     let old_worker = first.node_token();
@@ -221,7 +221,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     assert!(said.contains(&format!("incarnation {}, ", incarnation.trim())), "{said}");
     assert_ne!(incarnation, "1\n");
     assert_eq!(restored.ok(["manager", "ls", "--format", "{{.Member}}"]), "4\n");
-    let refused = block_on(Member::join(restored.address(), &old_worker, "late"));
+    let refused = block_on(FakeNode::join(restored.address(), &old_worker, "late"));
     assert!(refused.unwrap_err().to_string().contains("root is not the token's"));
     // A node that was offline during the restore still has a certificate of the previous CA. The
     // cluster trusts this certificate until the operator runs `keyhole cluster update

@@ -16,7 +16,7 @@ use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
-use keyhole_tests::member::Member;
+use keyhole_tests::member::FakeNode;
 use keyhole_tests::{
     Clock, Cluster, Daemon, ENOENT, Machine, NodeOptions, Probe, TestEnv, plain_command, wait,
 };
@@ -80,10 +80,10 @@ impl Fixture {
         self.round += 1;
         let value = format!("round {}", self.round);
         self.machine.rotate("pw", &value);
-        assert_eq!(self.task.text(self.machine.at("pw")), Ok(value));
+        assert_eq!(self.task.text(self.machine.secret_path("pw")), Ok(value));
         assert!(self.machine.cluster.manager().exit_status().is_none());
         assert_eq!(self.machine.node.worker(), Some(self.worker));
-        let logs = self.machine.node.ground().logs();
+        let logs = self.machine.node.test_env().logs();
         assert!(!logs.contains("internal error"), "{logs}");
     }
 }
@@ -228,7 +228,7 @@ fn oversized_messages_are_rejected() {
         let request = v1::JoinRequest { token: huge.clone(), ..Default::default() };
         assert_refused(CaClient::new(stranger).join(request).await, Code::OutOfRange, "4096");
 
-        let member = Member::join(address, &token, "member").await.unwrap();
+        let member = FakeNode::join(address, &token, "member").await.unwrap();
         let live = LiveTls::new(Some(member.identity()), member.roots()).unwrap();
         let (channel, _) = connect(&address.to_string(), &live).await.unwrap();
         let request = v1::ClaimTaskRequest { service: huge.clone(), ..Default::default() };
@@ -282,8 +282,8 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
     let other_token = theirs.node_token();
     let address = ours.address().to_string();
     runtime().block_on(async {
-        let member = Member::join(ours.address(), &token, "ours").await.unwrap();
-        let foreign = Member::join(theirs.address(), &other_token, "theirs").await.unwrap();
+        let member = FakeNode::join(ours.address(), &token, "ours").await.unwrap();
+        let foreign = FakeNode::join(theirs.address(), &other_token, "theirs").await.unwrap();
         // This peer knows our root CA, but has a certificate of another cluster.
         let eve = LiveTls::new(Some(foreign.identity()), member.roots()).unwrap();
         let error = connect(&address, &eve).await.expect_err("it is refused").to_string();
@@ -320,7 +320,7 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
 #[ignore = "needs root"]
 fn two_nodes_cannot_share_a_data_directory() {
     let machine = Machine::start();
-    let ground = machine.node.ground();
+    let ground = machine.node.test_env();
     let mut command = plain_command();
     command.args(["node", "run", "--data-dir"]).arg(machine.node.data());
     command.arg("--mount").arg(ground.folder().join("other"));
@@ -346,7 +346,7 @@ fn running_daemons_survive_clock_jumps() {
     let options = NodeOptions { env: clock.environment(), ..NodeOptions::default() };
     let node = cluster.node_with(options);
     let mut fixture = Fixture::new(Machine { node, cluster });
-    let pw = fixture.machine.at("pw");
+    let pw = fixture.machine.secret_path("pw");
     let held = fixture.task.open(&pw, libc::O_RDONLY).unwrap();
     let expiry = ["node", "status", "--format", "{{.CertificateExpiresAt}}"];
     fixture.assert_healthy();
@@ -373,7 +373,7 @@ fn running_daemons_survive_clock_jumps() {
     wait::until_within(limit, "a new node to join", || {
         let joined = runtime().block_on(async {
             let token = fixture.machine.cluster.node_token();
-            Member::join(fixture.machine.cluster.address(), &token, "new").await
+            FakeNode::join(fixture.machine.cluster.address(), &token, "new").await
         });
         joined.map(drop).map_err(|error| format!("{error:#}"))
     });
@@ -394,7 +394,10 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     while file.write_all(&[0; 4096]).is_ok() {}
     // A task begins all the same. Its file is written as soon as there is room.
     let late = fixture.machine.task("web");
-    assert_eq!(late.text(fixture.machine.at("pw")), Ok(format!("round {}", fixture.round)));
+    assert_eq!(
+        late.text(fixture.machine.secret_path("pw")),
+        Ok(format!("round {}", fixture.round))
+    );
     let log = fixture.machine.node.supervisor().log();
     for part in ["data/node/tasks/", "No space left", "data folder"] {
         assert!(log.contains(part), "{part:?} in {log}");
@@ -410,10 +413,16 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     assert_eq!(stored(), 1);
     drop(file);
     std::fs::remove_file(&filler).unwrap();
-    fixture.machine.until("the file of the task", || stored() == 2);
+    fixture.machine.wait_until("the file of the task", || stored() == 2);
     let other = fixture.machine.task("web");
-    assert_eq!(other.text(fixture.machine.at("pw")), Ok(format!("round {}", fixture.round)));
-    assert_eq!(fixture.machine.node.outsider().slurp(fixture.machine.at("pw")), Err(ENOENT));
+    assert_eq!(
+        other.text(fixture.machine.secret_path("pw")),
+        Ok(format!("round {}", fixture.round))
+    );
+    assert_eq!(
+        fixture.machine.node.outsider().slurp(fixture.machine.secret_path("pw")),
+        Err(ENOENT)
+    );
 
     // Start a second node on a read-only disk.
     let disk = ground.small_disk("other", 1);

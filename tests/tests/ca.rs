@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
-use keyhole_tests::member::Member;
+use keyhole_tests::member::FakeNode;
 use keyhole_tests::{Clock, Cluster, Node, NodeOptions, Probe, TestEnv, free_address, wait};
 use keyhole_wire::tls::certificate::ca_params;
 use keyhole_wire::tls::{CERTIFICATE_GRACE_PERIOD, LiveTls, connect};
@@ -73,7 +73,7 @@ fn ca_rotation_does_not_disturb_reading_tasks() {
         let now = roots(node);
         assert!(now.len() == 1 && now != former, "it trusts the new one alone");
     }
-    let refused = block_on(Member::join(managers[0].address(), &token, "late"));
+    let refused = block_on(FakeNode::join(managers[0].address(), &token, "late"));
     assert!(refused.unwrap_err().to_string().contains("root is not the token's"));
     // All managers have everything that they need from the new CA. After a restart they find each
     // other, elect a leader, and accept new nodes and managers.
@@ -358,7 +358,7 @@ fn forgetting_a_ca_closes_connections_that_use_its_certificates() {
     runtime.expect("a runtime").block_on(async {
         let address = managers[0].address();
         let token = managers[0].node_token();
-        let member = Member::join(address, &token, "late").await.expect("it joins");
+        let member = FakeNode::join(address, &token, "late").await.expect("it joins");
         let tls = LiveTls::new(Some(member.identity()), member.roots()).expect("it fits");
         let (channel, _) = connect(&address.to_string(), &tls).await.expect("it is let in");
         let ask =

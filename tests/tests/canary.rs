@@ -129,9 +129,9 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
     machine.cluster.ok_with(["secret", "apply", "--template", "url", "-"], template);
     machine.service("web", &["url"]);
     let [canary, other] = [(); 2].map(|()| machine.task("web"));
-    let file = machine.node.ground().folder().join("value");
+    let file = machine.node.test_env().folder().join("value");
     fs::write(&file, "b").unwrap();
-    let url = machine.at("url");
+    let url = machine.secret_path("url");
     let hold = |machine: &Machine| {
         let values = ["user", "pw"].map(|name| format!("{name}={}", file.display()));
         machine.cluster.ok([
@@ -143,7 +143,9 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
             &values[0],
             &values[1],
         ]);
-        machine.until("the trial", || canary.text(&url).is_ok_and(|text| text.starts_with("b:b")));
+        machine.wait_until("the trial", || {
+            canary.text(&url).is_ok_and(|text| text.starts_with("b:b"))
+        });
     };
     hold(&machine);
     assert_eq!(other.text(&url).as_deref(), Ok("a:one:a"));
@@ -174,7 +176,7 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
 fn start_job(node: &Node) -> Daemon {
     let script = format!("cd {}; {JOB}", node.mount().display());
     let mut job = Daemon::start(
-        node.ground(),
+        node.test_env(),
         "job",
         node.command(["run", "--service", "jobs", "--", "sh", "-c", &script]),
     );
@@ -192,7 +194,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     let _job = start_job(&nodes[0]);
     let canary = nodes[0].ok(["task", "ls", "-q"]).trim().to_owned();
     let _bystander = start_job(&nodes[1]);
-    let file = nodes[1].ground().folder().join("value");
+    let file = nodes[1].test_env().folder().join("value");
     fs::write(&file, "new\n").unwrap();
     let begin = |cluster: &Cluster, check: &str| {
         let words = [
@@ -330,7 +332,7 @@ fn only_the_restarted_unit_inherits_the_canary() {
 #[ignore = "needs root"]
 fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     let machine = Machine::start();
-    let folder = machine.node.ground().folder();
+    let folder = machine.node.test_env().folder();
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate = |name: &str, year| {
         let mut params = rcgen::CertificateParams::new(["site".to_owned()]).unwrap();
@@ -365,14 +367,14 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     };
     let _servers = [0, 1].map(|number| {
         let start = folder.join(number.to_string()).display().to_string();
-        let pem = machine.at("site.pem");
+        let pem = machine.secret_path("site.pem");
         let settings = format!(
             "daemon off; pid {start}.pid; events {{}} http {{ access_log off; server {{ listen unix:{start}.sock ssl; \
              ssl_certificate {pem}; ssl_certificate_key {pem}; return 204; }} }}"
         );
         fs::write(format!("{start}.conf"), settings).unwrap();
         let server = job(&machine, &format!("echo ready; exec /usr/sbin/nginx -e stderr -c {start}.conf"));
-        machine.until("nginx", || serves(number));
+        machine.wait_until("nginx", || serves(number));
         server
     });
     let check =
@@ -387,5 +389,5 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
         &expired,
     ]);
     assert_output(&ran, 1, "failures: 1\n");
-    machine.until("both servers", || serves(0) && serves(1));
+    machine.wait_until("both servers", || serves(0) && serves(1));
 }

@@ -95,8 +95,8 @@ fn rotating_several_secrets_is_atomic() {
     assert_eq!(versions(), "a 1\nb 1\n", "nothing was changed");
     cluster.ok(["secret", "rotate", "--wait", &a, &b]);
     assert_eq!(versions(), "a 2\nb 2\n");
-    assert_eq!(task.text(machine.at("a")), Ok("a2".into()));
-    assert_eq!(task.text(machine.at("b")), Ok("b2".into()));
+    assert_eq!(task.text(machine.secret_path("a")), Ok("a2".into()));
+    assert_eq!(task.text(machine.secret_path("b")), Ok("b2".into()));
 }
 
 #[test]

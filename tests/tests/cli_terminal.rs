@@ -118,7 +118,7 @@ fn bash_completes_commands_and_live_names() {
     let found = all(&format!("keyhole --host {host} secret rm "));
     assert_eq!(found[0], "elsewhere");
     assert!(found[1..].iter().all(|word| word.starts_with('-')), "{found:?}");
-    let file = machine.node.ground().folder().join("new_value");
+    let file = machine.node.test_env().folder().join("new_value");
     std::fs::write(&file, "v").unwrap();
     let file = file.display().to_string();
     let beginning = file.trim_end_matches("_value");
@@ -456,9 +456,9 @@ fn label_changes_that_revoke_files_need_confirmation() {
     assert_eq!(update("--label-add zone=a", ""), (false, true));
     machine.update("web", &["--constraint-add", "node.labels.zone==a", "--wait"]);
     assert_eq!(update("--label-add zone=b", "n\n"), (true, false));
-    assert_eq!(task.text(machine.at("pw")), Ok("one".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("one".into()));
     assert_eq!(update("--label-rm zone", "y\n"), (true, true));
-    machine.until("the file to go", || task.text(machine.at("pw")).is_err());
+    machine.wait_until("the file to go", || task.text(machine.secret_path("pw")).is_err());
 }
 
 #[test]

@@ -52,7 +52,7 @@ impl ComposeProject {
     /// An empty folder `shop`, on a new machine of this cluster.
     pub(super) fn new(cluster: Cluster) -> Self {
         let DockerMachine { docker, machine } = DockerMachine::start(cluster);
-        let folder = machine.node.ground().folder().join("shop");
+        let folder = machine.node.test_env().folder().join("shop");
         std::fs::create_dir_all(folder.join("data")).unwrap();
         Self { docker, machine, folder }
     }

@@ -195,7 +195,7 @@ fn below_level_2_a_project_works_and_reports_missing_features() {
         shop.machine.rotate("shop_pw", "rotated");
         // In the foreground, the command is still running when the grant has to be revoked.
         write_project(&shop, "secrets: [pw]");
-        let up = Daemon::start(shop.machine.node.ground(), "up", shop.command("compose up"));
+        let up = Daemon::start(shop.machine.node.test_env(), "up", shop.command("compose up"));
         wait_for_output(&shop, "cd /run/secrets; echo *; cat pw", "pw\nrotated");
         drop(up);
         for number in 0..12 {

@@ -38,7 +38,7 @@ fn a_container_has_its_secrets_before_its_application_starts() {
         machine.service("web", &["pw"]);
         machine.service("api", &["source=other,target=pw"]);
         machine.service("bare", &[]);
-        let mut docker = Docker::start(machine.node.ground());
+        let mut docker = Docker::start(machine.node.test_env());
         for volume in ["web", "api", "bare"] {
             docker.ok(["volume", "create", "-d", "keyhole", volume]);
         }
@@ -48,9 +48,10 @@ fn a_container_has_its_secrets_before_its_application_starts() {
         nginx(&machine, &docker);
         check_foreign_volumes(&docker);
         // A crashed engine forgets to free volumes, so look at this before it crashes below.
-        machine.until("the tasks to end with their containers", || tasks(&machine) == 0);
+        machine.wait_until("the tasks to end with their containers", || tasks(&machine) == 0);
         let volumes = machine.node.socket().with_file_name("volumes");
-        machine.until("the volumes to go", || std::fs::read_dir(&volumes).unwrap().count() == 0);
+        machine
+            .wait_until("the volumes to go", || std::fs::read_dir(&volumes).unwrap().count() == 0);
         docker.ok([
             "run",
             "-d",
@@ -84,7 +85,7 @@ fn rotation_during_a_copy() {
     let machine = machine();
     machine.secret("pw", "one");
     machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
-    let docker = Docker::start(machine.node.ground());
+    let docker = Docker::start(machine.node.test_env());
     docker.ok(["volume", "create", "-d", "keyhole", "web"]);
     let serve = |name| {
         format!("trap 'echo {name} told; : >/told' HUP; echo up; while :; do sleep 0.1; done")
@@ -92,24 +93,24 @@ fn rotation_during_a_copy() {
     let start = |name: &str, options: &[&str], script: &str| {
         let run = ["run", "-d", "--network=none", "--name", name];
         docker.ok(run.iter().chain(options).chain(&["bb", "sh", "-c", script]));
-        machine.until("its start", || docker.ok(["logs", name]).contains("up"));
+        machine.wait_until("its start", || docker.ok(["logs", name]).contains("up"));
     };
     let sandbox = format!("busybox unshare -m sh -c \"{}\" & {}", serve("child"), serve("main"));
     start("app", &["--cap-add=SYS_ADMIN", "-v", WEB], &sandbox);
     let pid = docker.ok(["inspect", "-f", "{{.State.Pid}}", "app"]);
     let signalled = std::path::PathBuf::from(format!("/proc/{}/root/told", pid.trim()));
-    let host = format!("{}:/host:ro", machine.node.ground().folder().display());
+    let host = format!("{}:/host:ro", machine.node.test_env().folder().display());
     let mut copy = docker.command(["cp", "app:/bin", "-"]);
     let mut copy = copy.stdout(std::process::Stdio::piped()).spawn().unwrap();
     std::io::Read::read_exact(copy.stdout.as_mut().unwrap(), &mut [0]).unwrap();
     start("monitor", &["-v", &host], &serve("monitor"));
     let volumes = machine.node.socket().with_file_name("volumes");
     let volume = std::fs::read_dir(&volumes).unwrap().next().unwrap().unwrap().path();
-    let file = volume.strip_prefix(machine.node.ground().folder()).unwrap().join("pw");
+    let file = volume.strip_prefix(machine.node.test_env().folder()).unwrap().join("pw");
     let peek = docker.run(["exec", "monitor", "cat", &format!("/host/{}", file.display())]);
     assert!(peek.stderr.contains("Permission denied"), "{peek:?}");
     machine.cluster.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"two");
-    machine.until("the signal", || signalled.exists());
+    machine.wait_until("the signal", || signalled.exists());
     // The engine shows neither health nor logs during a copy.
     copy.kill().unwrap();
     copy.wait().unwrap();
@@ -174,7 +175,7 @@ const PROGRAMS: [&str; 11] = [
 
 /// Creates a key and a certificate with this name, and returns their files.
 fn certificate(machine: &Machine, name: &str) -> [String; 2] {
-    let folder = machine.node.ground().folder();
+    let folder = machine.node.test_env().folder();
     let [crt, key] =
         ["crt", "key"].map(|kind| folder.join(name).with_extension(kind).display().to_string());
     let subject = format!("/CN={name}");
@@ -244,7 +245,7 @@ fn postgresql(machine: &Machine, docker: &Docker) {
         if names == "db\n" { Ok(()) } else { Err(names) }
     });
     rotate_certificate(machine, "db", "two", "--wait");
-    machine.until("the new certificate", || name().contains("CN=two"));
+    machine.wait_until("the new certificate", || name().contains("CN=two"));
     docker.ok(["rm", "-f", "db"]);
 }
 
@@ -300,7 +301,7 @@ fn check_live_updates(machine: &Machine, docker: &Docker) {
     machine.rotate("pw", "rotated");
     assert_eq!(read(docker), "rotated");
     let id = docker.ok(["inspect", "-f", "{{.Id}}", "app"]);
-    machine.until("a line in the audit", || {
+    machine.wait_until("a line in the audit", || {
         let open = last_open(machine);
         (&open["workload"], &open["version"]) == (&id.as_str().into(), &2.into())
     });
@@ -341,7 +342,7 @@ fn another_program_disturbs_no_reader(machine: &Machine, docker: &Docker) {
 fn another_service_with_the_same_name(machine: &Machine, docker: &Docker) {
     machine.cluster.ok(["service", "rm", "web"]);
     machine.service("web", &["source=other,target=pw"]);
-    machine.until("the refusal", || {
+    machine.wait_until("the refusal", || {
         let states = ["task", "ls", "-f", "service=web", "--format", "{{.State}} {{.Error}}"];
         let states = machine.node.ok(states);
         states
@@ -374,7 +375,7 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
         machine.node.stop(signal);
         machine.node.resume();
         let start = Instant::now();
-        machine.until("the files to be back", || {
+        machine.wait_until("the files to be back", || {
             read(docker) == "rotated" && read_bound() == "rotated"
         });
         // On an idle machine, it takes less than two seconds.
@@ -384,9 +385,9 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
             Duration::from_secs(4),
         );
     }
-    let ground = machine.node.ground().clone();
+    let ground = machine.node.test_env().clone();
     docker.restart(&ground, Signal::KILL);
-    machine.until("the engine's containers", || read(docker) == "rotated");
+    machine.wait_until("the engine's containers", || read(docker) == "rotated");
     // As after a boot in which the node starts last: the engine waits for it.
     machine.node.stop(Signal::TERM);
     let mut restart = docker.command(["restart", "-t", "0", "app"]).spawn().unwrap();
@@ -403,7 +404,7 @@ fn podman_volumes_work_and_do_not_affect_docker_volumes() {
         let mut machine = machine();
         machine.secret("pw", "hunter2");
         machine.service("web", &["pw"]);
-        let docker = Docker::start(machine.node.ground());
+        let docker = Docker::start(machine.node.test_env());
         let list = machine.node.data().join("volumes.json");
         // Nothing can be written to this path, as on a full disk.
         std::fs::create_dir_all(list.join("full")).unwrap();
@@ -412,10 +413,10 @@ fn podman_volumes_work_and_do_not_affect_docker_volumes() {
         docker.ok(keep);
         assert_eq!(read(&docker), "hunter2");
         std::fs::remove_dir_all(&list).unwrap();
-        machine.until("the list of volumes", || list.is_file());
+        machine.wait_until("the list of volumes", || list.is_file());
         docker.ok(["stop", "-t", "0", "app"]);
 
-        let podman = Podman::new(machine.node.ground(), "podman");
+        let podman = Podman::new(machine.node.test_env(), "podman");
         podman.image();
         podman.ok(&["volume", "create", "--driver", "keyhole", "web"]);
         let volume = "web:/run/secrets:ro,rslave";
@@ -425,19 +426,19 @@ fn podman_volumes_work_and_do_not_affect_docker_volumes() {
         }
         let read_in = |name: &str| podman.ok(&["exec", name, "cat", "/run/secrets/pw"]);
         assert_eq!((read_in("one"), read_in("two")), ("hunter2".into(), "hunter2".into()));
-        machine.until("one task for both containers", || tasks(&machine) == 1);
+        machine.wait_until("one task for both containers", || tasks(&machine) == 1);
         podman.ok(&["rm", "-f", "-t", "0", "one"]);
         machine.rotate("pw", "rotated");
         machine.node.stop(Signal::TERM);
         machine.node.resume();
-        machine.until("the files to be back", || read_in("two") == "rotated");
+        machine.wait_until("the files to be back", || read_in("two") == "rotated");
 
-        let other = Podman::new(machine.node.ground(), "other");
+        let other = Podman::new(machine.node.test_env(), "other");
         other.ok(&["volume", "create", "--driver", "keyhole", "web"]);
         let refused = other.run(&["volume", "rm", "web"]);
         assert!(refused.stderr.contains("volume web is in use"), "{}", refused.stderr);
         podman.ok(&["rm", "-f", "-t", "0", "two"]);
-        machine.until("the task to end", || tasks(&machine) == 0);
+        machine.wait_until("the task to end", || tasks(&machine) == 0);
 
         for clean_up in [&["volume", "prune", "-f"][..], &["system", "prune", "--volumes", "-f"]] {
             podman.ok(clean_up);
@@ -462,7 +463,7 @@ fn a_swarm_finds_the_plugin_also_after_a_restart_of_the_engine() {
         let machine = machine();
         machine.secret("pw", "hunter2");
         machine.service("web", &["pw"]);
-        let mut docker = Docker::start(machine.node.ground());
+        let mut docker = Docker::start(machine.node.test_env());
         let find = |docker: &Docker| {
             wait::until("the plugin", || {
                 let plugins = docker.ok(["info", "--format", "{{.Plugins.Volume}}"]);
@@ -470,7 +471,7 @@ fn a_swarm_finds_the_plugin_also_after_a_restart_of_the_engine() {
             });
         };
         find(&docker);
-        docker.restart(machine.node.ground(), Signal::TERM);
+        docker.restart(machine.node.test_env(), Signal::TERM);
         find(&docker);
         let address = free_address().to_string();
         docker.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);

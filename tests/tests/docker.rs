@@ -113,7 +113,7 @@ fn what_docker_refuses_changes_nothing(swarm: &Swarm) {
 
 fn a_removed_service_has_its_files_until_it_has_stopped(swarm: &Swarm) {
     // It reads its secret once more when it has been told to stop.
-    let folder = swarm.machine.node.ground().folder().join("last");
+    let folder = swarm.machine.node.test_env().folder().join("last");
     std::fs::create_dir(&folder).unwrap();
     let script =
         "trap 'sleep 1; cp /run/secrets/db_v2 /last/words; exit' TERM; while :; do sleep 0.1; done";
@@ -171,7 +171,7 @@ secrets: {db_password: {external: true}}
 fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
     let typed = blocks(include_str!("../../docs/CONTAINERS.md")).swap_remove(0).text;
 
-    let folder = swarm.machine.node.ground().folder().join("typed");
+    let folder = swarm.machine.node.test_env().folder().join("typed");
     std::fs::create_dir(&folder).unwrap();
     std::os::unix::fs::symlink(keyhole_binary(), folder.join("keyhole")).unwrap();
     std::fs::write(folder.join("stack.yaml"), STACK).unwrap();
@@ -214,7 +214,7 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         let Machine { cluster, node } = &swarm.machine;
-        let folder = node.ground().folder();
+        let folder = node.test_env().folder();
         swarm.machine.secret("pw", "of another team");
         swarm.machine.secret("shared", "!");
         let template = "file: ./conf, template_driver: golang";
@@ -237,8 +237,8 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
                 "shop_web",
                 "--",
                 "cat",
-                &swarm.machine.at("a"),
-                &swarm.machine.at("z"),
+                &swarm.machine.secret_path("a"),
+                &swarm.machine.secret_path("z"),
             ])
         };
         let conf = r#"{{ secret "pw" }}{{ secret "shared" }}"#;
@@ -269,7 +269,7 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         let cluster = &swarm.machine.cluster;
-        let folder = swarm.machine.node.ground().folder();
+        let folder = swarm.machine.node.test_env().folder();
         let write = |name: &str, text: &str| std::fs::write(folder.join(name), text).unwrap();
         let deploy = |stack: &str, file: &str| {
             let mut command = cluster.command(
@@ -394,7 +394,9 @@ fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_
         let old = swarm.wait_for_output("web", &["cat", "/run/secrets/key"], "better");
         let mut removal =
             swarm.machine.cluster.command(swarm.split_args("service rm web")).spawn().unwrap();
-        swarm.machine.until("the removal", || swarm.docker.ok(["service", "ls", "-q"]).is_empty());
+        swarm
+            .machine
+            .wait_until("the removal", || swarm.docker.ok(["service", "ls", "-q"]).is_empty());
         swarm.ok(&format!("service create {options} --stop-signal KILL --secret source=key_2,target=key bb sleep 1000"));
         until_they_read(&["better", "untried"]);
         swarm.docker.ok(["kill", &old]);
@@ -413,7 +415,7 @@ fn other_commands_pass_through_to_docker() {
     in_task_directories(|| {
         Docker::hide_others();
         let machine = Machine::start();
-        let docker = Docker::start(machine.node.ground());
+        let docker = Docker::start(machine.node.test_env());
         let host = format!("unix://{}", docker.socket().display());
         let through = |args: &[&str], stdin: &[u8]| {
             let mut command = machine.cluster.command(["docker"].iter().chain(args));
@@ -437,7 +439,7 @@ fn other_commands_pass_through_to_docker() {
 
 /// Scripts do not see an alias. So people put a script before the real command.
 fn a_wrapper_script_can_replace_docker(machine: &Machine, host: &str) {
-    let folder = machine.node.ground().folder().join("before");
+    let folder = machine.node.test_env().folder().join("before");
     std::fs::create_dir(&folder).unwrap();
     let script = format!("#!/bin/sh\nexec {} docker \"$@\"\n", keyhole_binary().display());
     std::fs::write(folder.join("docker"), script).unwrap();
@@ -460,10 +462,10 @@ fn a_wrapper_script_can_replace_docker(machine: &Machine, host: &str) {
 #[ignore = "needs root"]
 fn the_proxy_socket_is_private_and_removed_on_exit() {
     let machine = Machine::start();
-    let socket = machine.node.ground().folder().join("docker.sock");
+    let socket = machine.node.test_env().folder().join("docker.sock");
     let path = socket.display().to_string();
     let command = machine.cluster.command(["docker", "serve", "--socket", &path]);
-    let mut server = keyhole_tests::Daemon::start(machine.node.ground(), "docker serve", command);
+    let mut server = keyhole_tests::Daemon::start(machine.node.test_env(), "docker serve", command);
     wait::until("the socket", || std::fs::metadata(&socket).map_err(|error| error.to_string()));
     assert_eq!(std::fs::metadata(&socket).unwrap().mode() & 0o777, 0o600);
     let docker = |args: &[&str], stdin: &[u8]| {

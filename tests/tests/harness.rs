@@ -144,7 +144,7 @@ fn a_node_that_hangs_is_torn_down() {
     let worker = machine.node.worker().expect("it has a worker");
     let Machine { mut node, cluster } = machine;
     let mount = node.mount();
-    let cgroup = node.ground().cgroup().path().to_owned();
+    let cgroup = node.test_env().cgroup().path().to_owned();
     let pids = [node.supervisor().pid(), worker, task.pid()];
     node.supervisor().signal(Signal::STOP);
     kill_process(Pid::from_raw(worker).unwrap(), Signal::STOP).unwrap();

@@ -28,13 +28,13 @@ impl Drop for StopOnDrop<'_> {
 fn reads_survive_rotation_restart_reload_and_worker_crashes() {
     let mut machine = Machine::start();
     let task = machine.web("first");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     assert_eq!(task.text(&pw).as_deref(), Ok("first"));
     machine.rotate("pw", "second");
     assert_eq!(task.text(&pw).as_deref(), Ok("second"));
     machine.node.stop(Signal::TERM);
     machine.node.resume();
-    machine.until("the task has its file again", || task.text(&pw).as_deref() == Ok("second"));
+    machine.wait_until("the task has its file again", || task.text(&pw).as_deref() == Ok("second"));
 
     let (kills, reloads) = if is_soak() { (20, 5) } else { (3, 1) };
     let tasks = [(); READERS].map(|()| machine.task("web"));

@@ -250,7 +250,7 @@ fn the_manager_checks_the_token_of_a_pod() {
     let (container, pw) = kubelet.container("1", "1");
     assert_eq!(container.text(&pw).unwrap(), "hunter2");
     cluster.ok(["service", "update", "web", "--pods-rm", "sh*/other"]);
-    kubelet.machine.until("the pod to lose its file", || container.text(&pw).is_err());
+    kubelet.machine.wait_until("the pod to lose its file", || container.text(&pw).is_err());
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn a_pod_keeps_what_a_container_that_has_exited_has_read() {
     init.text(&pw).unwrap();
     drop(init);
     machine.rotate("pw", "new");
-    machine.until("the pod to be outdated", || state().contains("init container"));
+    machine.wait_until("the pod to be outdated", || state().contains("init container"));
     assert!(state().starts_with("outdated: version 1"), "{}", state());
     let (app, pw) = kubelet.container("a-1", "a-1");
     app.text(&pw).unwrap();
@@ -301,7 +301,7 @@ fn without_a_manager_only_the_same_service_account_starts() {
     assert_eq!(container.text(&pw).unwrap(), "hunter2");
     kubelet.machine.cluster.resume();
     let tasks = ["service", "ps", "web", "-f", "desired-state=running", "--format", "{{.Pod}}"];
-    kubelet.machine.until("the manager to know both", || {
+    kubelet.machine.wait_until("the manager to know both", || {
         kubelet.machine.cluster.ok(tasks).lines().count() == 2
     });
 }
@@ -313,7 +313,7 @@ fn a_volume_that_no_container_has_stays_over_a_restart() {
     kubelet.publish("1", "web", "shop/web").unwrap();
     kubelet.machine.node.stop(Signal::TERM);
     kubelet.machine.node.resume();
-    kubelet.machine.until("the volume to be back", || kubelet.target("1").join("pw").exists());
+    kubelet.machine.wait_until("the volume to be back", || kubelet.target("1").join("pw").exists());
     let (container, pw) = kubelet.container("1", "1");
     assert_eq!(container.text(&pw).unwrap(), "hunter2");
 }
@@ -328,13 +328,15 @@ fn a_running_pod_gets_its_files_back_or_is_told_to_go() {
     let has_file = || container.text(&pw).is_ok_and(|text| text == "hunter2");
     let comes_back = || kubelet.publish("1", "web", "shop/web").is_ok() && has_file();
     cluster.ok(["service", "rm", "--force", "web"]);
-    kubelet.machine.until("the pod to lose its file", || !has_file());
+    kubelet.machine.wait_until("the pod to lose its file", || !has_file());
     cluster.ok(["service", "create", "web", "--secret", "pw", "--pods", "shop/web"]);
-    kubelet.machine.until("the file of the new service", comes_back);
+    kubelet.machine.wait_until("the file of the new service", comes_back);
 
     cluster.ok(["node", "rm", "--force", "one"]);
-    kubelet.machine.until("the node to join again", || kubelet.nodes().starts_with("one Ready"));
-    kubelet.machine.until("the file from the new node", comes_back);
+    kubelet
+        .machine
+        .wait_until("the node to join again", || kubelet.nodes().starts_with("one Ready"));
+    kubelet.machine.wait_until("the file from the new node", comes_back);
     kubelet.machine.rotate("pw", "next");
     let state = cluster.ok(["secret", "status", "pw", "--format", "{{.Pod}} {{.State}}"]);
     assert_eq!(state, "shop/pod-1 outdated\n");
@@ -364,7 +366,7 @@ fn no_read_fails_when_a_keeper_takes_over_or_gives_up() {
     };
     let node = &mut kubelet.machine.node;
     for end in [Signal::KILL, Signal::TERM] {
-        let mut next = Daemon::start(node.ground(), "next", node.start_command());
+        let mut next = Daemon::start(node.test_env(), "next", node.start_command());
         next.wait_for_word("serving");
         reads();
         kill_process(Pid::from_raw(next.children()[0]).unwrap(), Signal::KILL).unwrap();
@@ -373,7 +375,7 @@ fn no_read_fails_when_a_keeper_takes_over_or_gives_up() {
         next.wait();
         reads();
     }
-    let mut next = Daemon::start(node.ground(), "next", node.start_command());
+    let mut next = Daemon::start(node.test_env(), "next", node.start_command());
     next.wait_for_word("serving");
     assert!(node.stop(Signal::TERM).success());
     reads();
@@ -394,11 +396,15 @@ fn a_node_joins_only_with_its_own_account_and_goes_with_its_machine() {
     for account in ["keyhole/keyhole-manager", "shop/keyhole-node"] {
         fs::write(&file, token(account, "0", "two")).unwrap();
         let refusal = format!("the service account {account} may not join as a node");
-        kubelet.machine.until(&refusal, || kubelet.machine.node.ground().logs().contains(&refusal));
+        kubelet
+            .machine
+            .wait_until(&refusal, || kubelet.machine.node.test_env().logs().contains(&refusal));
         assert_eq!(kubelet.nodes(), "");
     }
     fs::write(&file, token("keyhole/keyhole-node", "0", "two")).unwrap();
-    kubelet.machine.until("the node to join again", || kubelet.nodes().starts_with("two Ready"));
+    kubelet
+        .machine
+        .wait_until("the node to join again", || kubelet.nodes().starts_with("two Ready"));
 }
 
 #[test]
@@ -408,7 +414,9 @@ fn the_status_says_when_kubernetes_refuses_the_manager_and_no_pod_is_admitted() 
     kubelet.api.objects().is_forbidden = true;
     kubelet.machine.cluster.restart(Signal::KILL);
     let status = || kubelet.machine.cluster.keyhole(["status", "--format", "json"]).stdout;
-    kubelet.machine.until("the status to say it", || status().contains("the role lacks this verb"));
+    kubelet
+        .machine
+        .wait_until("the status to say it", || status().contains("the role lacks this verb"));
     assert_refused(
         kubelet.publish("1", "web", "shop/web"),
         Code::Unavailable,
@@ -416,7 +424,7 @@ fn the_status_says_when_kubernetes_refuses_the_manager_and_no_pod_is_admitted() 
     );
     assert_eq!(kubelet.nodes().lines().count(), 1, "no list of machines, so none is removed");
     kubelet.api.objects().is_forbidden = false;
-    kubelet.machine.until("the status to forget it", || !status().contains("Kubernetes"));
+    kubelet.machine.wait_until("the status to forget it", || !status().contains("Kubernetes"));
 }
 
 #[test]

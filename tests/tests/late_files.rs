@@ -19,7 +19,7 @@ fn booted_early() -> (Machine, Docker) {
     let mut machine = Machine::start_with(NodeOptions { args, ..NodeOptions::default() });
     machine.secret("pw", "hunter2");
     machine.service("web", &["pw"]);
-    let docker = Docker::start(machine.node.ground());
+    let docker = Docker::start(machine.node.test_env());
     docker.ok(["volume", "create", "-d", "keyhole", "web"]);
     machine.node.stop(Signal::TERM);
     machine.cluster.stop(Signal::TERM);

@@ -160,13 +160,13 @@ fn run_lifecycle(machine: &Machine, markers: &[Vec<u8>; 4]) -> String {
     told += &cluster.ok_with(["secret", "create", "api", "-"], from_stdin);
     machine.service("web", &["db", "api"]);
     let task = machine.task("web");
-    let read = |name: &str| task.slurp(machine.at(name)).expect("its own secret");
+    let read = |name: &str| task.slurp(machine.secret_path(name)).expect("its own secret");
     assert!(read("db") == *from_file);
     assert!(read("api") == *from_stdin);
     told += &cluster.ok(["secret", "rotate", "--wait", "db", &write("second", rotated)]);
     assert!(read("db") == *rotated);
     told += &cluster.ok(["secret", "rollback", "db"]);
-    machine.until("the rollback to arrive", || read("db") == *from_file);
+    machine.wait_until("the rollback to arrive", || read("db") == *from_file);
     for ask in [
         vec!["secret", "inspect", "db", "api"],
         vec!["secret", "inspect", "--pretty", "db"],

@@ -36,7 +36,7 @@ fn a_task_costs_the_node_no_file_descriptor() {
 fn at_the_descriptor_limit_running_tasks_keep_reading_and_new_ones_are_refused() {
     let machine = Machine::start();
     let task = machine.web("kept");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     assert_eq!(task.text(&pw).as_deref(), Ok("kept"));
     let worker = machine.node.worker().expect("a worker runs");
     let used = open_files(worker);

@@ -15,7 +15,7 @@ fn is_id(text: &str) -> bool {
 #[ignore = "needs root"]
 fn secrets_are_created_from_files_and_stdin_and_read_back_exactly() {
     let machine = Machine::start();
-    let folder = machine.node.ground().folder().to_owned();
+    let folder = machine.node.test_env().folder().to_owned();
     let large: Vec<u8> = (0..512_000usize).map(|at| (at * 7 + at / 256) as u8).collect();
     let values: [(&str, &[u8]); 4] =
         [("one", b"\0"), ("line", b"a\r\nb\n"), ("all", &large[..256]), ("large", &large)];
@@ -35,7 +35,7 @@ fn secrets_are_created_from_files_and_stdin_and_read_back_exactly() {
     let task = machine.task("web");
     for (name, value) in values {
         for way in ["file", "stdin"] {
-            let read = task.slurp(machine.at(&format!("{name}-{way}"))).unwrap();
+            let read = task.slurp(machine.secret_path(&format!("{name}-{way}"))).unwrap();
             assert!(read == value, "{name} by {way}");
         }
     }
@@ -79,7 +79,7 @@ fn nothing_prints_a_value() {
         assert_eq!(ran.code, 0, "{args:?}: {}", ran.stderr);
         assert!(!format!("{}{}", ran.stdout, ran.stderr).contains(canary), "{args:?}");
     }
-    assert!(!machine.node.ground().logs().contains(canary));
+    assert!(!machine.node.test_env().logs().contains(canary));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn rotating_and_rolling_back() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
     let task = machine.web("one");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let rotated = cluster.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"two");
     assert!(rotated.contains("pw") && rotated.contains("version 2"), "{rotated}");
     assert_eq!(task.text(&pw), Ok("two".into()), "the moment that --wait returned");
@@ -175,7 +175,7 @@ fn rotating_and_rolling_back() {
     let b = format!("key={}", b.display());
     cluster.ok(["secret", "rotate", "--wait", &a, &b]);
     assert_eq!(task.text(&pw), Ok("five".into()));
-    assert_eq!(task.text(machine.at("key")), Ok("key 2".into()));
+    assert_eq!(task.text(machine.secret_path("key")), Ok("key 2".into()));
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn services_enforce_the_grant_rules() {
         ran.stderr
     );
     let task = machine.task("web");
-    let stat = task.stat(machine.at("db/pw")).unwrap();
+    let stat = task.stat(machine.secret_path("db/pw")).unwrap();
     assert_eq!((stat.uid, stat.gid, stat.mode & 0o7777), (1000, 1000, 0o400));
     let shown = json(&cluster.ok(["service", "inspect", "web"]));
     assert_eq!(shown[0]["Spec"]["Name"], "web");
@@ -223,12 +223,14 @@ fn services_enforce_the_grant_rules() {
     let refused = cluster.refused(["service", "update", "web", "--secret-rm", "other"]);
     assert!(refused.contains("other"), "{refused}");
     machine.update("web", &["--secret-rm", "key"]);
-    machine.until("the file to go", || task.stat(machine.at("key")) == Err(ENOENT));
+    machine.wait_until("the file to go", || task.stat(machine.secret_path("key")) == Err(ENOENT));
     cluster.ok(["service", "rollback", "web"]);
-    machine.until("the file to come back", || task.text(machine.at("key")) == Ok("k".into()));
+    machine.wait_until("the file to come back", || {
+        task.text(machine.secret_path("key")) == Ok("k".into())
+    });
     assert_eq!(cluster.ok(["service", "rm", "web"]), "web\n");
-    machine.until("all to go", || task.names(machine.node.mount()) == Ok(vec![]));
-    assert_eq!(task.slurp(machine.at("db/pw")), Err(ENOENT));
+    machine.wait_until("all to go", || task.names(machine.node.mount()) == Ok(vec![]));
+    assert_eq!(task.slurp(machine.secret_path("db/pw")), Err(ENOENT));
 }
 
 #[test]
@@ -248,16 +250,19 @@ fn constraints_decide_which_nodes_hold_a_task() {
     let node = cluster.ok(["node", "ls", "-q"]);
     cluster.ok(["node", "update", "--label-add", "zone=eu", node.trim()]);
     let task = machine.task("web");
-    assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     assert!(cluster.ok(["service", "ps", "web"]).contains("Running"));
-    let held = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let held = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     cluster.ok(["node", "update", "--label-rm", "zone", node.trim()]);
-    machine.until("the files to go", || task.names(machine.node.mount()) == Ok(vec![]));
-    machine.until("reads to fail", || task.pread(held, 10, 0) == Err(keyhole_tests::EKEYREVOKED));
+    machine.wait_until("the files to go", || task.names(machine.node.mount()) == Ok(vec![]));
+    machine
+        .wait_until("reads to fail", || task.pread(held, 10, 0) == Err(keyhole_tests::EKEYREVOKED));
     let ps = cluster.ok(["service", "ps", "--no-trunc", "web"]);
     assert!(ps.contains("Rejected") && ps.contains("zone"), "{ps}");
     cluster.ok(["node", "update", "--label-add", "zone=eu", node.trim()]);
-    machine.until("them to come back", || task.text(machine.at("pw")) == Ok("hunter2".into()));
+    machine.wait_until("them to come back", || {
+        task.text(machine.secret_path("pw")) == Ok("hunter2".into())
+    });
 
     cluster.ok(["service", "create", "free", "--secret", "pw"]);
     cluster.ok(["cluster", "update", "--unconstrained", "deny"]);
@@ -273,7 +278,7 @@ fn run_execs_the_command() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
     machine.service("web", &["source=pw,uid=1000,gid=2000,mode=0440"]);
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let run = |args: &[&str]| machine.node.keyhole(["run", "--service", "web"].iter().chain(args));
     let read = run(&["--", "cat", &pw]);
     assert_eq!((read.code, read.stdout.as_str()), (0, "hunter2"), "{}", read.stderr);
@@ -300,7 +305,7 @@ fn run_execs_the_command() {
         unknown.stderr.contains("nothing") && unknown.stderr.contains("not found"),
         "{unknown:?}"
     );
-    machine.until("all tasks to end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
+    machine.wait_until("all tasks to end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
     let ps = machine.cluster.ok(["service", "ps", "web"]);
     assert!(!ps.contains("Running"), "{ps}");
     let left = std::fs::read_dir(machine.node.cgroups()).unwrap();
@@ -319,19 +324,19 @@ fn existing_cgroups_can_be_added_as_tasks() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
     machine.service("web", &["pw"]);
-    let ground = machine.node.ground();
+    let ground = machine.node.test_env();
     let by_path = ground.cgroup().child("path");
     let by_pid = ground.cgroup().child("pid");
     let first = keyhole_tests::Probe::in_cgroup(ground, &by_path);
     let second = keyhole_tests::Probe::in_cgroup(ground, &by_pid);
     let path = by_path.display().to_string();
     let pid = second.pid().to_string();
-    assert_eq!(first.slurp(machine.at("pw")), Err(ENOENT));
+    assert_eq!(first.slurp(machine.secret_path("pw")), Err(ENOENT));
     let id = machine.node.ok(add(&["--cgroup", &path]));
     assert!(is_id(id.trim_end()), "{id:?}");
     machine.node.ok(add(&["--pid", &pid]));
     for probe in [&first, &second] {
-        assert_eq!(probe.text(machine.at("pw")), Ok("hunter2".into()));
+        assert_eq!(probe.text(machine.secret_path("pw")), Ok("hunter2".into()));
     }
     let listed = machine.node.ok(["task", "ls", "--no-trunc"]);
     assert!(listed.contains(id.trim_end()) && listed.contains("web"), "{listed}");
@@ -353,12 +358,12 @@ fn existing_cgroups_can_be_added_as_tasks() {
     refused(&["--cgroup", &inner], "1000");
     machine.node.ok(add(&["--cgroup", &inner, "--allow-delegated"]));
     machine.node.ok(["task", "rm", id.trim_end()]);
-    assert_eq!(first.slurp(machine.at("pw")), Err(ENOENT));
-    assert_eq!(second.text(machine.at("pw")), Ok("hunter2".into()));
+    assert_eq!(first.slurp(machine.secret_path("pw")), Err(ENOENT));
+    assert_eq!(second.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let ran = machine.node.keyhole(["task", "rm", id.trim_end()]);
     assert!(ran.code == 1 && ran.stderr.contains(id.trim_end()), "{ran:?}");
     assert_eq!(second.end(), 0);
-    machine.until("the task by pid to end", || {
+    machine.wait_until("the task by pid to end", || {
         !machine.node.ok(["task", "ls", "--no-trunc"]).contains(&by_pid.display().to_string())
     });
 }
@@ -369,7 +374,7 @@ fn only_root_reaches_the_node_and_the_manager() {
     let machine = Machine::start();
     machine.web("hunter2");
     let keyhole = keyhole_tests::keyhole_binary();
-    let readable = machine.node.ground().folder().join("keyhole");
+    let readable = machine.node.test_env().folder().join("keyhole");
     std::fs::copy(keyhole, &readable).unwrap();
     let user = machine.node.outsider();
     user.become_user(1000, 1000, &[]);
@@ -391,9 +396,9 @@ fn only_root_reaches_the_node_and_the_manager() {
 fn operations_are_audited_without_values() {
     let machine = Machine::start();
     let task = machine.web("kanarienvogel-77");
-    task.slurp(machine.at("pw")).unwrap();
+    task.slurp(machine.secret_path("pw")).unwrap();
     let outsider = machine.node.outsider();
-    let held = task.open(machine.at("pw"), libc::O_PATH).unwrap();
+    let held = task.open(machine.secret_path("pw"), libc::O_PATH).unwrap();
     let passed = task.send_fd(held, &outsider);
     assert_eq!(outsider.reopen(passed, libc::O_RDONLY), Err(EACCES));
     let opens = machine.node.data().join("audit/opens.jsonl");
@@ -401,7 +406,7 @@ fn operations_are_audited_without_values() {
         let text = std::fs::read_to_string(&opens).unwrap_or_default();
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     };
-    machine.until("both opens to be recorded", || {
+    machine.wait_until("both opens to be recorded", || {
         let lines = lines();
         let of = |pid: i32| lines.iter().any(|line| line["pid"].as_i64() == Some(pid.into()));
         of(task.pid()) && of(outsider.pid())

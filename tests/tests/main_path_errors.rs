@@ -108,7 +108,7 @@ fn reports_an_unusable_data_directory() {
 fn reports_a_wrong_clock() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
-    let ground = Arc::clone(machine.node.ground());
+    let ground = Arc::clone(machine.node.test_env());
     let mut command = machine.node.start_command();
     move_clock(&mut command, 40);
     assert_mentions(&startup_error(&ground, command), &["expired 39 days ago", "clock"]);
@@ -117,7 +117,7 @@ fn reports_a_wrong_clock() {
     machine.node.set_days(-10);
     machine.node.resume();
     let trouble = || machine.node.ok(["node", "status", "--format", "{{.Trouble}}"]);
-    machine.until("the node to name the clock", || trouble().contains("not valid yet"));
+    machine.wait_until("the node to name the clock", || trouble().contains("not valid yet"));
     assert_mentions(&trouble(), &["clock", &machine.cluster.address().to_string()]);
     machine.node.stop(Signal::TERM);
     machine.node.set_days(0);
@@ -364,7 +364,7 @@ fn reports_an_unreachable_manager_at_the_first_join() {
 #[ignore = "needs root"]
 fn reports_an_occupied_mount_point() {
     let machine = Machine::start();
-    let ground = machine.node.ground();
+    let ground = machine.node.test_env();
     let full = ground.folder().join("full");
     std::fs::create_dir(&full).unwrap();
     std::fs::write(full.join("file"), "x").unwrap();

@@ -18,17 +18,18 @@ fn state_and_tasks_survive_a_manager_restart() {
     let shown = machine.cluster.ok(["secret", "inspect", "pw"]);
     for (signal, next) in [(Signal::TERM, "three"), (Signal::KILL, "four")] {
         machine.cluster.stop(signal);
-        assert!(task.text(machine.at("pw")).is_ok(), "with no manager in reach");
+        assert!(task.text(machine.secret_path("pw")).is_ok(), "with no manager in reach");
         machine.cluster.resume();
         if next == "three" {
             assert_eq!(machine.cluster.ok(["secret", "inspect", "pw"]), shown);
         }
         // The node connects again by itself. Until it is connected, `rotate --wait` would not wait
         // for it.
-        machine
-            .until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
+        machine.wait_until("the node to be back", || {
+            machine.cluster.ok(["node", "ls"]).contains("Ready")
+        });
         machine.rotate("pw", next);
-        assert_eq!(task.text(machine.at("pw")), Ok(next.into()));
+        assert_eq!(task.text(machine.secret_path("pw")), Ok(next.into()));
     }
     assert_eq!(machine.node.ok(["task", "ls", "-q"]).lines().count(), 1);
 }
@@ -55,12 +56,13 @@ fn a_restarted_node_keeps_tasks_with_a_live_cgroup() {
     let task = machine.web("one");
     machine.node.stop(Signal::TERM);
     assert!(!is_mounted(&machine.node.mount()));
-    assert_eq!(task.stat(machine.at("pw")), Err(ENOENT), "an empty directory");
+    assert_eq!(task.stat(machine.secret_path("pw")), Err(ENOENT), "an empty directory");
     machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"two");
     machine.node.resume();
-    machine.until("the task's file", || task.text(machine.at("pw")) == Ok("two".into()));
+    machine
+        .wait_until("the task's file", || task.text(machine.secret_path("pw")) == Ok("two".into()));
     machine.rotate("pw", "three");
-    assert_eq!(task.text(machine.at("pw")), Ok("three".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("three".into()));
 }
 
 #[test]
@@ -73,7 +75,9 @@ fn a_task_that_exited_while_its_node_was_down_is_dropped() {
     machine.node.stop(Signal::TERM);
     ended.end();
     machine.node.resume();
-    machine.until("the task's file", || lives.text(machine.at("pw")) == Ok("one".into()));
+    machine.wait_until("the task's file", || {
+        lives.text(machine.secret_path("pw")) == Ok("one".into())
+    });
     // While a node runs, an empty cgroup may belong to a task whose first process is about to enter
     // it. When a node starts, that is impossible, so the task is over.
     let limit = std::time::Duration::from_secs(10);
@@ -83,8 +87,8 @@ fn a_task_that_exited_while_its_node_was_down_is_dropped() {
             listed => Err(listed),
         }
     });
-    machine.until("its cgroup to be removed", || !cgroup.exists());
-    machine.until("the manager to know", || {
+    machine.wait_until("its cgroup to be removed", || !cgroup.exists());
+    machine.wait_until("the manager to know", || {
         let states = ["service", "ps", "--format", "{{.CurrentState}}", "web"];
         machine.cluster.ok(states).matches("Running").count() == 1
     });
@@ -107,9 +111,9 @@ fn tasks_from_before_a_reboot_are_released() {
     before.end();
     std::fs::remove_dir_all(machine.node.data().join("tasks")).unwrap();
     machine.node.resume();
-    machine.until("the managers to know", || running() == (0, true));
+    machine.wait_until("the managers to know", || running() == (0, true));
     let after = machine.task("web");
-    assert_eq!(after.text(machine.at("pw")), Ok("one".into()));
+    assert_eq!(after.text(machine.secret_path("pw")), Ok("one".into()));
 }
 
 #[test]
@@ -119,14 +123,15 @@ fn a_killed_nodes_stale_mount_is_cleaned_at_the_next_start() {
     let task = machine.web("one");
     let worker = machine.node.worker().expect("it has a worker");
     machine.node.stop(Signal::KILL);
-    machine.until("the worker to die with its supervisor", || {
+    machine.wait_until("the worker to die with its supervisor", || {
         !Path::new(&format!("/proc/{worker}")).exists()
     });
     assert!(is_mounted(&machine.node.mount()), "nobody could unmount it");
     machine.node.resume();
     let mount = machine.node.mount();
     assert_eq!(mounts().iter().filter(|found| found.at == mount).count(), 1);
-    machine.until("the task's file", || task.text(machine.at("pw")) == Ok("one".into()));
+    machine
+        .wait_until("the task's file", || task.text(machine.secret_path("pw")) == Ok("one".into()));
 }
 
 #[test]
@@ -134,7 +139,7 @@ fn a_killed_nodes_stale_mount_is_cleaned_at_the_next_start() {
 fn a_stopping_node_unmounts_a_busy_mount() {
     let mut machine = Machine::start();
     let task = machine.web("one");
-    let _held = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let _held = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     task.call(keyhole_tests::ProbeRequest::Chdir(machine.node.mount())).unwrap();
     let socket = machine.node.socket();
     assert!(is_mounted(&machine.node.mount()) && socket.exists());
@@ -163,7 +168,7 @@ fn the_mount_is_read_only_and_strict() {
 fn a_worker_restarts_without_a_manager() {
     let mut machine = Machine::start();
     let task = machine.web("one");
-    let held = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let held = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     machine.cluster.stop(Signal::KILL);
     for signal in [Signal::KILL, Signal::HUP] {
         let worker = machine.node.worker().expect("it has a worker");
@@ -171,16 +176,17 @@ fn a_worker_restarts_without_a_manager() {
             Signal::HUP => machine.node.supervisor().signal(signal),
             _ => kill_process(Pid::from_raw(worker).unwrap(), signal).unwrap(),
         }
-        machine.until("another worker", || machine.node.worker().is_some_and(|w| w != worker));
-        assert_eq!(task.text(machine.at("pw")), Ok("one".into()));
+        machine.wait_until("another worker", || machine.node.worker().is_some_and(|w| w != worker));
+        assert_eq!(task.text(machine.secret_path("pw")), Ok("one".into()));
         assert_eq!(task.pread(held, 10, 0), Ok(b"one".to_vec()));
-        assert_eq!(machine.node.outsider().slurp(machine.at("pw")), Err(ENOENT));
+        assert_eq!(machine.node.outsider().slurp(machine.secret_path("pw")), Err(ENOENT));
         assert_eq!(machine.node.ok(["task", "ls", "-q"]).lines().count(), 1);
     }
     machine.cluster.resume();
-    machine.until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
+    machine
+        .wait_until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
     machine.rotate("pw", "two");
-    assert_eq!(task.text(machine.at("pw")), Ok("two".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("two".into()));
 }
 
 /// A manager gets SIGHUP from logrotate, from `systemctl reload`, and when its terminal is closed.
@@ -244,9 +250,10 @@ fn a_cluster_recovers_after_three_days_offline() {
     machine.node.set_days(3);
     machine.cluster.resume();
     machine.node.resume();
-    machine.until("the task's file", || task.text(machine.at("pw")) == Ok("one".into()));
+    machine
+        .wait_until("the task's file", || task.text(machine.secret_path("pw")) == Ok("one".into()));
     machine.rotate("pw", "two");
-    assert_eq!(task.text(machine.at("pw")), Ok("two".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("two".into()));
 }
 
 /// After three days, all certificates have expired. One of the managers was demoted, so it cannot
@@ -306,7 +313,12 @@ fn certificates_renew_without_downtime() {
         // The node has to be connected continuously. Otherwise `--wait` would not wait for it.
         let value = format!("value {round}");
         machine.rotate("pw", &value);
-        assert_eq!(task.text(machine.at("pw")), Ok(value), "after {} renewals", seen.len() - 1);
+        assert_eq!(
+            task.text(machine.secret_path("pw")),
+            Ok(value),
+            "after {} renewals",
+            seen.len() - 1
+        );
         let now = expires();
         if seen.last() != Some(&now) {
             seen.push(now);

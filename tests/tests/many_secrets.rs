@@ -55,8 +55,8 @@ fn a_rotation_among_thousands_of_secrets_sends_under_two_kilobytes() {
     let node = cluster.node();
     let tasks: Vec<Probe> = (0..services)
         .map(|service| {
-            let cgroup = node.ground().cgroup().child(&format!("t{service}"));
-            let probe = Probe::in_cgroup(node.ground(), &cgroup);
+            let cgroup = node.test_env().cgroup().child(&format!("t{service}"));
+            let probe = Probe::in_cgroup(node.test_env(), &cgroup);
             let name = format!("service{service}");
             let cgroup = cgroup.display().to_string();
             node.ok(["task", "add", "--wait", "60s", "--service", &name, "--cgroup", &cgroup]);

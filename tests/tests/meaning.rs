@@ -55,7 +55,7 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
     );
     let kept = cluster.refused(["service", "update", "web", "--secret-rm", &secret[..11]]);
     assert!(kept.contains("no grant"), "{kept}");
-    assert_eq!(probe.text(machine.at("pw")), Ok("hunter2".into()), "nothing was changed");
+    assert_eq!(probe.text(machine.secret_path("pw")), Ok("hunter2".into()), "nothing was changed");
 
     // With 12 characters of the id, the commands work. They print the name or the whole id of the
     // object.

@@ -92,7 +92,7 @@ fn a_removed_node_is_wiped_immediately_and_reports_it_at_the_next_start() {
     let mut canary = vec![0; 300_000];
     getrandom::fill(&mut canary).unwrap();
     let task = machine.web(&canary);
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let held = task.open(&pw, libc::O_RDONLY).unwrap();
     assert!(task.slurp(&pw).unwrap() == canary);
     let supervisor = machine.node.supervisor().pid();
@@ -102,16 +102,17 @@ fn a_removed_node_is_wiped_immediately_and_reports_it_at_the_next_start() {
     let refused = machine.cluster.refused(["node", "rm", id.trim()]);
     assert!(refused.contains("connected") && refused.contains("--force"), "{refused}");
     machine.cluster.ok(["node", "rm", "--force", id.trim()]);
-    machine.until("the session to end", || task.open(&pw, libc::O_RDONLY) == Err(ENOENT));
+    machine.wait_until("the session to end", || task.open(&pw, libc::O_RDONLY) == Err(ENOENT));
     assert_eq!(task.names(machine.node.mount()), Ok(vec![]));
-    machine.until("reading to fail", || task.pread(held, 10, 0) == Err(EKEYREVOKED));
+    machine.wait_until("reading to fail", || task.pread(held, 10, 0) == Err(EKEYREVOKED));
     let states = machine.node.ok(["task", "ls", "--format", "{{.State}} {{.Error}}"]);
     assert!(states.starts_with("Rejected"), "{states}");
     assert!(states.contains("this node was removed from the cluster"), "{states}");
     let needles = scan::halves("the value", &canary[..96]);
     let worker = machine.node.worker().expect("a worker runs");
     assert_eq!(scan::memory(worker, &needles).hits, [""; 0]);
-    machine.until("the values to go from the kept state", || handover_size(supervisor) < 100_000);
+    machine
+        .wait_until("the values to go from the kept state", || handover_size(supervisor) < 100_000);
 
     let removed = |text: &str| {
         for part in ["removed from the cluster", "identity", "--join", "--token-file"] {
@@ -122,7 +123,7 @@ fn a_removed_node_is_wiped_immediately_and_reports_it_at_the_next_start() {
     removed(&machine.node.ok(status));
     machine.node.stop(Signal::TERM);
     machine.node.resume();
-    machine.until("it to be told", || !machine.node.ok(status).trim().is_empty());
+    machine.wait_until("it to be told", || !machine.node.ok(status).trim().is_empty());
     removed(&machine.node.ok(status));
     let log = machine.node.supervisor().log();
     removed(log.lines().find(|line| line.contains("WARN")).unwrap_or(&log));

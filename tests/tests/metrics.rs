@@ -156,7 +156,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
         reported.extend(samples.filter_map(|line| Some(line.split(['{', ' ']).next()?.to_owned())));
     }
     let rules = std::fs::read_to_string(RULES).unwrap();
-    let all = rules.clone() + &checked_dashboard(node.ground().folder());
+    let all = rules.clone() + &checked_dashboard(node.test_env().folder());
     let used: BTreeSet<_> =
         Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|found| found.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();

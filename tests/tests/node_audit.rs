@@ -33,10 +33,10 @@ fn read_pw(machine: &Machine, times: usize) {
     let task = machine.task("web");
     let pid = format!("\"pid\":{},", task.pid());
     for _ in 0..times {
-        task.slurp(machine.at("pw")).unwrap();
+        task.slurp(machine.secret_path("pw")).unwrap();
     }
     let opens = || lines(&file).iter().filter(|line| line.contains(&pid)).count();
-    machine.until("the opens to have lines", || opens() == times);
+    machine.wait_until("the opens to have lines", || opens() == times);
 }
 
 fn verify(machine: &Machine, more: &[&str]) -> CommandOutput {
@@ -143,8 +143,8 @@ fn a_restart_does_not_accept_an_added_line_or_a_removed_file() {
     let found = verify(&machine, &[]).stdout;
     assert!(found.starts_with(&format!("opens.jsonl:{}: not a line", before.len() + 1)), "{found}");
     fs::remove_file(&file).unwrap();
-    drop(machine.task("web").slurp(machine.at("pw")));
-    machine.until("a new file", || file.exists());
+    drop(machine.task("web").slurp(machine.secret_path("pw")));
+    machine.wait_until("a new file", || file.exists());
     read_pw(&machine, 1);
     let found = verify(&machine, &[]).stdout;
     assert!(found.starts_with("opens.jsonl:1: ") && found.contains("missing before it"), "{found}");

@@ -17,7 +17,7 @@ fn machine(args: &[&str]) -> Machine {
 fn a_task_starts_offline_with_the_cached_files_of_its_service() {
     let mut machine = machine(&[]);
     drop(machine.task("web"));
-    machine.until("the task to end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
+    machine.wait_until("the task to end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
     machine.cluster.stop(Signal::KILL);
     let refused = machine.node.try_task("api", &["--wait", "3s"]).unwrap_err();
     assert!(format!("{refused:?}").contains("no manager in reach"), "{refused:?}");
@@ -33,7 +33,8 @@ fn a_task_starts_offline_with_the_cached_files_of_its_service() {
 
     machine.cluster.resume();
     let known = ["service", "ps", "web", "-f", "desired-state=running", "-q"];
-    machine.until("the managers to know both", || machine.cluster.ok(known).lines().count() == 2);
+    machine
+        .wait_until("the managers to know both", || machine.cluster.ok(known).lines().count() == 2);
     machine.rotate("pw", "w");
     for task in [&first, &second] {
         assert_eq!(task.text(&path).as_deref(), Ok("w"));
@@ -50,8 +51,9 @@ fn an_offline_task_is_revoked_as_soon_as_the_managers_reject_it() {
     let path = machine.node.path("pw");
     assert_eq!(task.text(&path).as_deref(), Ok("v"));
     drop(before);
-    machine
-        .until("the other to end", || machine.node.ok(["task", "ls", "-q"]).lines().count() == 1);
+    machine.wait_until("the other to end", || {
+        machine.node.ok(["task", "ls", "-q"]).lines().count() == 1
+    });
 
     // The service is removed while the node does not find the manager. Another one gets its name.
     let address = machine.cluster.address();
@@ -82,7 +84,7 @@ fn a_revocation_empties_the_cache_of_a_connected_node() {
     drop(machine.task("web"));
     drop(machine.task("api"));
     let running = |service| ["service", "ps", service, "-f", "desired-state=running", "-q"];
-    machine.until("the tasks to end", || {
+    machine.wait_until("the tasks to end", || {
         ["web", "api"].iter().all(|service| machine.cluster.ok(running(service)).is_empty())
     });
     machine.cluster.ok(["service", "update", "--wait", "--secret-rm", "pw", "web"]);
@@ -99,8 +101,11 @@ fn no_task_starts_offline_without_a_grace_period() {
     machine.cluster.stop(Signal::KILL);
     assert!(machine.node.try_task("web", &["--wait", "3s"]).is_err());
     let status = |machine: &Machine| machine.node.ok(["node", "status"]);
-    machine.until("the status", || status(&machine).contains("none; tasks keep their secrets"));
+    machine
+        .wait_until("the status", || status(&machine).contains("none; tasks keep their secrets"));
     machine.node.stop(Signal::TERM);
     machine.node.resume();
-    machine.until("the status", || status(&machine).contains("none; tasks get their secrets when"));
+    machine.wait_until("the status", || {
+        status(&machine).contains("none; tasks get their secrets when")
+    });
 }

@@ -33,7 +33,7 @@ impl Fixture {
     }
 
     fn back_up(&self) {
-        let folder = self.machine.node.ground().folder();
+        let folder = self.machine.node.test_env().folder();
         std::fs::write(folder.join("phrase"), "a long passphrase for the test").unwrap();
         let _ = std::fs::remove_file(folder.join("backup"));
         let [phrase, file] =
@@ -180,7 +180,7 @@ fn reports_quota_backup_and_unused_secrets() {
     fixture.run_remedy(&fixture.wait_for_problem("quota", "QUOTA 97% of it is used"));
     wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
 
-    let file = fixture.machine.node.ground().folder().join("ci").display().to_string();
+    let file = fixture.machine.node.test_env().folder().join("ci").display().to_string();
     cluster.ok(["operator", "create", "ci", "--role", "writer", "--out", &file]);
     cluster.ok(["cluster", "ca", "--rotate"]);
     fixture.run_remedy(
@@ -195,7 +195,8 @@ fn reports_quota_backup_and_unused_secrets() {
 fn reports_a_failing_rotator() {
     let fixture = Fixture::start();
     let Machine { node, cluster } = &fixture.machine;
-    let [settings, admin] = ["rotator.toml", "admin"].map(|name| node.ground().folder().join(name));
+    let [settings, admin] =
+        ["rotator.toml", "admin"].map(|name| node.test_env().folder().join(name));
     let port = free_address().port();
     let login = format!("[admin]\nhost=127.0.0.1\nport={port}\nuser=admin\npassword=x\n");
     std::fs::write(&admin, login).unwrap();
@@ -206,7 +207,7 @@ fn reports_a_failing_rotator() {
     std::fs::write(&settings, text).unwrap();
     let mut command = cluster.command(["rotator", "run", "--file"]);
     command.arg(settings);
-    let _rotator = Daemon::start(node.ground(), "rotator", command);
+    let _rotator = Daemon::start(node.test_env(), "rotator", command);
     assert_eq!(fixture.wait_for_problem("rotation", "ROTATION db"), "keyhole rotator check db");
 }
 
@@ -333,7 +334,9 @@ fn tasks_of_a_rejoined_node_get_their_files_once_an_admin_restores_its_labels() 
     assert!(cluster.refused(["node", "replace", new, old.trim()]).contains("is connected"));
 
     fixture.run_remedy(&replace);
-    fixture.machine.until("the files", || task.text(node.path("pw")).as_deref() == Ok("one\n"));
+    fixture
+        .machine
+        .wait_until("the files", || task.text(node.path("pw")).as_deref() == Ok("one\n"));
     assert_eq!(node.ok(["task", "ls", "-q"]).lines().count(), 1);
     fixture.wait_until_healthy();
 }

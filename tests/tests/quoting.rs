@@ -66,7 +66,7 @@ fn render(machine: &Machine, numbers: &[usize], line: &str, function: &str) -> S
             .replace("@@", &format!("{{{{ secret `p{number}` | {function} }}}}"))
     };
     write(&machine.cluster, "out", &numbers.iter().map(line).collect::<String>());
-    machine.node.ok(["run", "--service", "web", "--", "cat", &machine.at("out")])
+    machine.node.ok(["run", "--service", "web", "--", "cat", &machine.secret_path("out")])
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn passwords_round_trip_through_config_and_env_formats() {
     let machine = Machine::start();
     let passwords = passwords();
     prepare(&machine, &passwords);
-    let folder = machine.node.ground().folder();
+    let folder = machine.node.test_env().folder();
     fs::write(folder.join("compose.yaml"), "services: {a: {image: a, env_file: file}}").unwrap();
     let check = |numbers: &[usize], text: String, readers: &[&str]| {
         fs::write(folder.join("file"), text).unwrap();

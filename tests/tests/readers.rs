@@ -10,7 +10,7 @@ use crate::operators::RemoteOperator;
 pub(super) fn job(machine: &Machine, script: &str) -> Daemon {
     let script = format!("cd {}; {script}", machine.node.mount().display());
     let command = machine.node.command(["run", "--service", "jobs", "--", "sh", "-c", &script]);
-    let mut job = Daemon::start(machine.node.ground(), "job", command);
+    let mut job = Daemon::start(machine.node.test_env(), "job", command);
     job.wait_for_word("ready");
     job
 }
@@ -93,7 +93,7 @@ fn a_rotation_waits_for_the_last_reader() {
 
     let mut waits =
         machine.cluster.command(["secret", "rotate", "--wait=read", "pw", "/dev/stdin"]);
-    let value = machine.node.ground().folder().join("three");
+    let value = machine.node.test_env().folder().join("three");
     std::fs::write(&value, "three").unwrap();
     let mut waits = waits.stdin(std::fs::File::open(value).unwrap()).spawn().unwrap();
     wait_for_state(&machine, "outdated", "version 1");
@@ -155,10 +155,10 @@ fn setting_a_grants_read_mode_disturbs_no_open_file() {
     assert!(advice().contains("source=pw,target=pw,reads=ignore-forks jobs"), "{}", advice());
 
     let probe = machine.task("jobs");
-    let file = probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let file = probe.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     let before = probe.fstat(file);
     regrant("each-use");
-    assert_eq!(probe.stat(machine.at("pw")), before);
+    assert_eq!(probe.stat(machine.secret_path("pw")), before);
     machine.rotate("pw", "three");
     wait_for_state(&machine, "outdated", &format!("pid {} (open)", probe.pid()));
     assert_eq!(probe.pread(file, 9, 0).unwrap(), b"two");
@@ -171,11 +171,11 @@ fn the_advice_for_repeated_opens_keeps_owner_and_mode() {
     machine.secret("pw", "one");
     machine.service("jobs", &["source=pw,target=db/pw,uid=7,mode=0400"]);
     let task = machine.task("jobs");
-    let before = task.stat(machine.at("db/pw"));
+    let before = task.stat(machine.secret_path("db/pw"));
     let advice = wait::until("the advice", || {
         let began = std::time::Instant::now();
-        machine.until("opens on five occasions", || {
-            task.text(machine.at("db/pw")).is_ok() && began.elapsed().as_millis() > 5_000
+        machine.wait_until("opens on five occasions", || {
+            task.text(machine.secret_path("db/pw")).is_ok() && began.elapsed().as_millis() > 5_000
         });
         machine.rotate("pw", format!("{began:?}"));
         let said = machine.cluster.keyhole(["secret", "status", "pw"]).stderr;
@@ -186,7 +186,7 @@ fn the_advice_for_repeated_opens_keeps_owner_and_mode() {
     machine.cluster.ok(advice.split(' ').chain(["--wait"]));
     wait_for_state(&machine, "current", "");
     let settings = |stat: keyhole_tests::FileStat| (stat.uid, stat.mode);
-    assert_eq!(task.stat(machine.at("db/pw")).map(settings), before.map(settings));
+    assert_eq!(task.stat(machine.secret_path("db/pw")).map(settings), before.map(settings));
 }
 
 #[test]
@@ -205,12 +205,12 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
     assert!(seen.contains("a service outside your scope pins another version"), "{seen}");
 
     let task = machine.task("jobs");
-    task.text(machine.at("pw")).unwrap();
+    task.text(machine.secret_path("pw")).unwrap();
     machine.rotate("pw", "three");
     let finish = ["secret", "status", "--wait=read", "--wait-timeout=11s", "pw"];
     let late = machine.cluster.keyhole(finish);
     assert!(late.code == 1 && late.stderr.contains("still waiting after 1"), "{late:?}");
-    task.text(machine.at("pw")).unwrap();
+    task.text(machine.secret_path("pw")).unwrap();
     let done = machine.cluster.keyhole(finish);
     assert!(done.code == 0 && done.stderr.contains("1 task has read version 3"), "{done:?}");
     assert!(!done.stderr.contains("nobody"), "{done:?}");
@@ -220,9 +220,9 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
 #[ignore = "needs root"]
 fn a_damaged_record_is_unknown_until_there_is_new_evidence() {
     let mut machine = machine();
-    let run_job = |machine: &Machine| machine.task("jobs").text(machine.at("pw")).unwrap();
+    let run_job = |machine: &Machine| machine.task("jobs").text(machine.secret_path("pw")).unwrap();
     run_job(&machine);
-    machine.until("the job's end", || status(&machine).is_empty());
+    machine.wait_until("the job's end", || status(&machine).is_empty());
     machine.node.stop(Signal::TERM);
     std::fs::write(machine.node.data().join("service-reads"), "damaged").unwrap();
     machine.node.resume();
@@ -231,13 +231,13 @@ fn a_damaged_record_is_unknown_until_there_is_new_evidence() {
     let said = || {
         machine.cluster.keyhole(["secret", "status", "pw"]).stderr + &machine.cluster.ok(["status"])
     };
-    machine.until("both commands to report the loss", || {
+    machine.wait_until("both commands to report the loss", || {
         ["lost its record of what jobs last read", "has lost a record"]
             .iter()
             .all(|text| said().contains(text))
     });
     run_job(&machine);
-    machine.until("the loss to clear", || !said().contains("lost"));
+    machine.wait_until("the loss to clear", || !said().contains("lost"));
 }
 
 /// The kernel truncates a program's name to 15 bytes, even inside a multi-byte character.
@@ -258,7 +258,7 @@ fn a_program_with_a_truncated_name_is_notified_and_reported() {
 #[ignore = "needs root"]
 fn a_mount_of_one_file_holds_its_version_without_a_read() {
     let machine = machine();
-    let place = machine.node.ground().folder().join("mounted");
+    let place = machine.node.test_env().folder().join("mounted");
     std::fs::write(&place, "").unwrap();
     let script = "exec unshare -m sh -c 'mount --bind pw \"$0\" && echo ready && exec sleep 100'";
     let mut child = job(&machine, &format!("{script} {}", place.display()));
@@ -274,7 +274,7 @@ fn files_open_or_mapped_across_a_node_stop_have_an_unknown_version() {
     for is_mapped in [false, true] {
         let mut machine = machine();
         let probe = machine.task("jobs");
-        let file = probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+        let file = probe.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
         if is_mapped {
             probe.mmap(file, 3, libc::PROT_READ, libc::MAP_PRIVATE).unwrap();
             probe.close(file);
@@ -282,11 +282,13 @@ fn files_open_or_mapped_across_a_node_stop_have_an_unknown_version() {
         machine.node.stop(Signal::TERM);
         machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"two");
         machine.node.resume();
-        machine.until("the new version", || probe.text(machine.at("pw")) == Ok("two".into()));
+        machine.wait_until("the new version", || {
+            probe.text(machine.secret_path("pw")) == Ok("two".into())
+        });
         wait_for_state(&machine, "unknown", "has a file open from before");
         if !is_mapped {
             probe.close(file);
-            probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+            probe.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
             wait_for_state(&machine, "current", "version 2");
         }
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_tests::labelled::{Label, read, value};
-use keyhole_tests::member::{AssignedFiles, Member};
+use keyhole_tests::member::{AssignedFiles, FakeNode};
 use keyhole_tests::operate::Operator;
 use keyhole_tests::{Cluster, is_soak, wait};
 use rustix::process::Signal;
@@ -113,7 +113,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 /// Compares the list of secrets, and the bytes of every kept version, with [`Model`]. Returns the
 /// number of versions.
-async fn check(cluster: &Cluster, member: &Member, model: &Shared) -> usize {
+async fn check(cluster: &Cluster, member: &FakeNode, model: &Shared) -> usize {
     let operator = Operator::connect(cluster.socket()).await.expect("it serves again");
     let list = operator.api.clone().list_secrets(v1::ListRequest {}).await.expect("a list");
     let list = list.into_inner().secrets;
@@ -204,7 +204,7 @@ fn kill_repeatedly(rounds: u64) {
     let mut cluster = Cluster::start();
     let token = cluster.node_token();
     let address = cluster.address();
-    let member = block_on(Member::join(address, &token, "reader")).expect("it joins");
+    let member = block_on(FakeNode::join(address, &token, "reader")).expect("it joins");
     let model = Shared::default();
     let first = Label { secret: 0, sequence: 0 };
     locked(&model).begin("shared", first);

@@ -17,7 +17,7 @@ fn app(machine: &Machine, name: &str) -> Daemon {
     let mount = machine.node.mount();
     let mut command = machine.node.command(["run", "--service", "web", "--", "sh", "-c"]);
     command.arg(APP).arg(mount);
-    Daemon::start(machine.node.ground(), name, command)
+    Daemon::start(machine.node.test_env(), name, command)
 }
 
 fn wait_for_lines(app: &Daemon, lines: &[&str]) {
@@ -40,7 +40,7 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     let mut lines = vec!["start a1b1"];
     wait_for_lines(&app, &lines);
 
-    let folder = machine.node.ground().folder();
+    let folder = machine.node.test_env().folder();
     let [a2, b2] = ["a2", "b2"].map(|value| {
         std::fs::write(folder.join(value), value).unwrap();
         folder.join(value).display().to_string()
@@ -52,7 +52,8 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     let worker = machine.node.worker().and_then(Pid::from_raw).unwrap();
     kill_process(worker, Signal::KILL).unwrap();
     machine.cluster.restart(Signal::TERM);
-    machine.until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
+    machine
+        .wait_until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
     machine.rotate("pw", "a3");
     lines.push("HUP a3b2");
     wait_for_lines(&app, &lines);
@@ -64,7 +65,8 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     wait_for_lines(&app, &lines);
     machine.node.stop(Signal::TERM);
     machine.node.resume();
-    machine.until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
+    machine
+        .wait_until("the node to be back", || machine.cluster.ok(["node", "ls"]).contains("Ready"));
     machine.cluster.ok(["secret", "rollback", "--wait", "pw"]);
     lines.push("HUP a3b2");
     wait_for_lines(&app, &lines);
@@ -88,18 +90,18 @@ fn the_programs_of_a_service_are_notified_one_at_a_time() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
     machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
-    let log = machine.node.ground().folder().join("log");
+    let log = machine.node.test_env().folder().join("log");
     let start = |name: &str| {
         let mut command = machine.node.command(["run", "--service", "web", "--", "sh", "-c", SLOW]);
         command.arg(machine.node.path("pw")).arg(&log);
-        let mut app = Daemon::start(machine.node.ground(), name, command);
+        let mut app = Daemon::start(machine.node.test_env(), name, command);
         app.wait_for_word("ready");
         app
     };
     let _apps = ["a", "b", "c"].map(start);
     machine.rotate("pw", "two\n");
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
-    machine.until("all to have read it", || text().matches("two").count() == 3);
+    machine.wait_until("all to have read it", || text().matches("two").count() == 3);
     let order: Vec<_> = text().lines().filter(|line| *line != "two").map(str::to_owned).collect();
     assert_eq!(order, ["told", "reads"].repeat(3));
 }
@@ -113,10 +115,10 @@ fn a_program_that_does_not_read_after_its_signal_is_reported() {
     let script = r#"trap : HUP; read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
     let mut command = machine.node.command(["run", "--service", "web", "--", "sh", "-c", script]);
     command.arg(machine.node.path("pw"));
-    let mut app = Daemon::start(machine.node.ground(), "app", command);
+    let mut app = Daemon::start(machine.node.test_env(), "app", command);
     app.wait_for_word("ready");
     machine.rotate("pw", "two\n");
-    machine.until("the status", || {
+    machine.wait_until("the status", || {
         machine.cluster.ok(["secret", "status", "pw"]).contains("HUP sent, not read")
     });
 }
@@ -205,7 +207,7 @@ fn certificate(folder: &Path, name: &str) -> PathBuf {
 #[ignore = "needs root"]
 fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() {
     let machine = Machine::start();
-    let folder = machine.node.ground().folder();
+    let folder = machine.node.test_env().folder();
     let id = run(
         {
             let mut id = Command::new("id");
@@ -226,14 +228,14 @@ fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() 
     let mut command = machine.node.command(["run", "--service", "db", "--uid", id.trim(), "--"]);
     command.args(["sh", "-c", script]).arg(data).arg(port.to_string());
     command.arg(machine.node.path("tls.pem"));
-    let server = Daemon::start(machine.node.ground(), "postgres", command);
+    let server = Daemon::start(machine.node.test_env(), "postgres", command);
     wait::until_started("PostgreSQL", || match server.log() {
         log if log.contains("ready to accept connections") => Ok(()),
         log => Err(log),
     });
     let mut client = Command::new("python3");
     client.args(["-c", CLIENT, &port.to_string(), "postgres", "last"]);
-    let mut client = Daemon::start(machine.node.ground(), "client", client);
+    let mut client = Daemon::start(machine.node.test_env(), "client", client);
     client.wait_for_word("ready");
     for name in ["second", "third", "last"] {
         let item = format!("pem={}", pem(name));

@@ -41,7 +41,7 @@ pub(super) struct PostgresFixture {
 impl PostgresFixture {
     pub(super) fn open() -> Self {
         let machine = Machine::start();
-        let folder = machine.node.ground().folder().join("x");
+        let folder = machine.node.test_env().folder().join("x");
         fs::create_dir_all(&folder).unwrap();
         fs::set_permissions(&folder, PermissionsExt::from_mode(0o777)).unwrap();
         let address = free_address();
@@ -55,7 +55,7 @@ impl PostgresFixture {
             SERVER,
         ]);
         command.arg(folder.join("data")).arg(address.port().to_string());
-        let server = Daemon::start(machine.node.ground(), "postgres", command);
+        let server = Daemon::start(machine.node.test_env(), "postgres", command);
         let shop = Self { machine, _server: server, folder, address };
         let admin = shop.service("admin", "admin", "adminpw");
         wait::until_started("PostgreSQL", || shop.query(&admin, "admin", "SELECT 1"));
@@ -70,7 +70,7 @@ impl PostgresFixture {
             "[db]\nsource = \"postgres\"\nhost = \"127.0.0.1\"\nport = {}\ndbname = \"shop\"\n\
              roles = [\"shop_a\", \"shop_b\"]\nadmin = \"{}\"\nwatch = 2\n",
             address.port(),
-            shop.machine.at("pg-admin"),
+            shop.machine.secret_path("pg-admin"),
         );
         fs::write(shop.folder.join("rotator.toml"), settings).unwrap();
         shop
@@ -112,7 +112,7 @@ impl PostgresFixture {
             service,
             "--",
             "cat",
-            &self.machine.at("db"),
+            &self.machine.secret_path("db"),
         ]);
         let file =
             self.folder.join(format!("copy-{}", fs::read_dir(&self.folder).unwrap().count()));
@@ -124,8 +124,8 @@ impl PostgresFixture {
     fn session(&self, service: &str) -> Daemon {
         let mut command = self.machine.node.command(["run", "--service", service, "--"]);
         command.args(["psql", "service=db", "-c", "SELECT pg_sleep(999)"]);
-        command.env("PGSERVICEFILE", self.machine.at("db"));
-        Daemon::start(self.machine.node.ground(), service, command)
+        command.env("PGSERVICEFILE", self.machine.secret_path("db"));
+        Daemon::start(self.machine.node.test_env(), service, command)
     }
 
     /// Starts a rotator as a task, with an operator's certificate.
@@ -138,7 +138,7 @@ impl PostgresFixture {
             "--operator",
             &self.at("rotator.operator"),
         ]);
-        Daemon::start(self.machine.node.ground(), "rotator", command)
+        Daemon::start(self.machine.node.test_env(), "rotator", command)
     }
 
     fn list(&self, format: &str) -> String {
@@ -154,9 +154,9 @@ impl PostgresFixture {
         });
         self.machine.service("web", &["db"]);
         let mut command = self.machine.node.command(["run", "--service", "web", "--"]);
-        command.args(["bash", "-c", CLIENTS]).arg(self.machine.at("db")).arg(&self.folder);
+        command.args(["bash", "-c", CLIENTS]).arg(self.machine.secret_path("db")).arg(&self.folder);
         command.arg(count.to_string());
-        Daemon::start(self.machine.node.ground(), "clients", command)
+        Daemon::start(self.machine.node.test_env(), "clients", command)
     }
 
     /// Stops the clients. Returns how many logins worked.
@@ -187,7 +187,7 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
     for rotation in 2..2 + rotations {
         let old = shop.folder.join("old.conf");
         // A task that lived on would keep the old password.
-        let read = ["run", "--service", "web", "--", "cat", &shop.machine.at("db")];
+        let read = ["run", "--service", "web", "--", "cat", &shop.machine.secret_path("db")];
         fs::write(&old, shop.machine.node.ok(read)).unwrap();
         shop.query(&old, "db", "SELECT 1").unwrap();
         let told = shop.machine.cluster.ok(["secret", "rotate", "db"]);
@@ -236,14 +236,14 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
     let mut command =
         node.command(["run", "--service", "web", "--", "bash", "-c", TEMPLATE_CLIENTS]);
     command.arg(node.mount()).arg(&shop.folder).arg(shop.address.port().to_string());
-    let clients = Daemon::start(node.ground(), "clients", command);
+    let clients = Daemon::start(node.test_env(), "clients", command);
     for _ in 0..2 {
         assert!(cluster.ok(["secret", "rotate", "db"]).contains("ended after"));
     }
 
     shop.machine.service("slow", &["url"]);
     let slow = shop.machine.task("slow");
-    slow.text(shop.machine.at("url")).unwrap();
+    slow.text(shop.machine.secret_path("url")).unwrap();
     cluster.ok(["secret", "rotate", "--wait=false", "db"]);
     wait::until_within(MINUTE, "the holder to be named", || match shop.list("{{.Problem}}") {
         problem if problem.contains("1 program still has it") => Ok(()),
@@ -320,7 +320,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     shop.machine.service("web", &["db", "api"]);
     let works = |shop: &PostgresFixture, name: &str| {
         let file = shop.folder.join("now.conf");
-        let read = ["run", "--service", "web", "--", "cat", &shop.machine.at(name)];
+        let read = ["run", "--service", "web", "--", "cat", &shop.machine.secret_path(name)];
         let ran = shop.machine.node.keyhole(read);
         fs::write(&file, ran.stdout).unwrap();
         shop.query(&file, name, "SELECT session_user").map_err(|reason| reason + &ran.stderr)
@@ -368,14 +368,14 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     let shop = PostgresFixture::open();
     let _rotator = shop.rotator();
     let cluster = &shop.machine.cluster;
-    shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
     shop.machine.service("pool", &["source=db,reads=each-use"]);
     shop.machine.service("installed", &["db"]);
     let copy = shop.read("installed");
     let _pool = shop.session("pool");
     let sessions =
         || shop.as_admin("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop_a'");
-    shop.machine.until("the session", || sessions() == "1");
+    shop.machine.wait_until("the session", || sessions() == "1");
 
     cluster.ok(["secret", "rotate", "--wait=false", "db"]);
     wait::until_within(MINUTE, "the copy to be named", || match shop.list("{{.Problem}}") {
@@ -404,16 +404,16 @@ fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
     let _rotator = shop.rotator();
     let Machine { cluster, node } = &shop.machine;
-    shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
     shop.machine.service("pool", &["source=db,reads=each-use"]);
     let _pool = shop.session("pool");
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop_a'";
-    shop.machine.until("the session", || shop.as_admin(sessions) == "1");
+    shop.machine.wait_until("the session", || shop.as_admin(sessions) == "1");
     shop.machine.service("broken", &["db"]);
     shop.read("broken");
     let mut command = node.command(["run", "--service", "broken", "--", "sh", "-c"]);
-    command.args([r#"while sleep 0.2; do : <"$0"; done"#, &shop.machine.at("db")]);
-    let _broken = Daemon::start(node.ground(), "broken", command);
+    command.args([r#"while sleep 0.2; do : <"$0"; done"#, &shop.machine.secret_path("db")]);
+    let _broken = Daemon::start(node.test_env(), "broken", command);
 
     // The second rotation needs shop_a, whose session from its first turn proves nothing.
     for (old, role) in [(1, "shop_a\n"), (2, "shop_b\n")] {
@@ -441,7 +441,7 @@ fn a_rolled_back_database_is_repaired() {
     let file = shop.folder.join("rotator.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
     let _rotator = shop.rotator();
-    shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
     shop.machine.service("web", &["source=db,reads=each-use"]);
     let first = shop.read("web");
     let dump = shop.as_admin(
@@ -531,7 +531,7 @@ fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
     assert!(ran.code == 0 && ran.stderr.contains("the old role shop"), "{}", ran.stderr);
     wait::until("the reminder after a rotation", is_named);
     shop.as_admin("ALTER ROLE shop NOLOGIN");
-    shop.machine.until("the end of the reminder", || shop.list("{{.Problem}}") == "\n");
+    shop.machine.wait_until("the end of the reminder", || shop.list("{{.Problem}}") == "\n");
 }
 
 /// A custom source, which keeps its passwords in files.

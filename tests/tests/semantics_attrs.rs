@@ -25,15 +25,15 @@ fn s31() {
     let grants = ["pw", "source=big,uid=1000,gid=2000,mode=0640"];
     machine.service("web", &grants);
     let task = machine.task("web");
-    let pw = task.stat(machine.at("pw")).unwrap();
+    let pw = task.stat(machine.secret_path("pw")).unwrap();
     let facts = |stat: &FileStat| (stat.mode, stat.uid, stat.gid, stat.size, stat.blocks);
     assert_eq!(facts(&pw), (libc::S_IFREG | 0o444, 0, 0, 7, 1));
-    let big = task.stat(machine.at("big")).unwrap();
+    let big = task.stat(machine.secret_path("big")).unwrap();
     assert_eq!(facts(&big), (libc::S_IFREG | 0o640, 1000, 2000, 5000, 10));
     for stat in [pw, big] {
         assert_eq!((stat.nlink, stat.block_size), (1, 4096));
     }
-    let fd = task.open(machine.at("big"), libc::O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("big"), libc::O_RDONLY).unwrap();
     assert_eq!(task.fstat(fd), Ok(big));
 }
 
@@ -48,7 +48,7 @@ fn s32() {
     machine.secret("pw", "hunter2");
     machine.service("web", &["source=pw,target=a/b/key", "source=pw,target=a/c/key"]);
     let task = machine.task("web");
-    let stat = |name: &str| task.stat(machine.at(name)).unwrap();
+    let stat = |name: &str| task.stat(machine.secret_path(name)).unwrap();
     for (name, links) in [("a", 4), ("a/b", 2)] {
         let dir = stat(name);
         assert_eq!((dir.mode, dir.uid, dir.gid), (libc::S_IFDIR | 0o755, 0, 0), "{name}");
@@ -103,11 +103,15 @@ fn s34() {
     let root = first.stat(machine.node.mount()).unwrap();
     for task in [&first, &second] {
         for name in ["pw", "twin", "a", "a/key"] {
-            let stat = task.stat(machine.at(name)).unwrap();
+            let stat = task.stat(machine.secret_path(name)).unwrap();
             assert!(seen.insert(stat.ino), "{name} shares its number");
             assert_eq!(stat.dev, root.dev);
             for _ in 0..3 {
-                assert_eq!(task.stat(machine.at(name)).unwrap(), stat, "{name}: the same again");
+                assert_eq!(
+                    task.stat(machine.secret_path(name)).unwrap(),
+                    stat,
+                    "{name}: the same again"
+                );
             }
         }
     }
@@ -124,7 +128,7 @@ fn s35() {
     let machine = Machine::start();
     let start = now_nanos();
     let task = machine.web("one");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let stat = task.stat(&pw).unwrap();
     assert_eq!(stat.times, [stat.times[0]; 3]);
     assert!(stat.times[0] >= start && stat.times[0] <= now_nanos());
@@ -146,14 +150,14 @@ fn s36() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
     let birth = libc::STATX_BTIME;
-    let (mask, attributes) = task.statx(machine.at("pw")).unwrap();
+    let (mask, attributes) = task.statx(machine.secret_path("pw")).unwrap();
     assert_eq!(mask & libc::STATX_BASIC_STATS, libc::STATX_BASIC_STATS);
     assert_eq!(mask & birth, 0, "no birth time");
     let mount_root = libc::STATX_ATTR_MOUNT_ROOT as u64;
     assert_eq!(attributes & mount_root, 0);
     let (_, attributes) = task.statx(machine.node.mount()).unwrap();
     assert_eq!(attributes & mount_root, mount_root);
-    assert_eq!(machine.node.outsider().statx(machine.at("pw")), Err(ENOENT));
+    assert_eq!(machine.node.outsider().statx(machine.secret_path("pw")), Err(ENOENT));
 }
 
 #[test]
@@ -185,8 +189,12 @@ fn s37() {
         ("", read | execute, Ok(()), Ok(())),
         ("", write, Err(EROFS), Err(EACCES)),
     ] {
-        assert_eq!(root.access(machine.at(name), mode), as_root, "root, {name}, {mode}");
-        assert_eq!(user.access(machine.at(name), mode), as_user, "uid 1000, {name}, {mode}");
+        assert_eq!(root.access(machine.secret_path(name), mode), as_root, "root, {name}, {mode}");
+        assert_eq!(
+            user.access(machine.secret_path(name), mode),
+            as_user,
+            "uid 1000, {name}, {mode}"
+        );
     }
 }
 
@@ -201,7 +209,7 @@ fn s38() {
     machine.secret("db.password", "one");
     machine.service("web", &["source=db.password,target=tls/pw"]);
     let task = machine.task("web");
-    let pw = machine.at("tls/pw");
+    let pw = machine.secret_path("tls/pw");
     let secret = "user.keyhole.secret";
     let version = "user.keyhole.version";
     assert_eq!(task.xattrs(&pw), Ok(vec![secret.into(), version.into()]));
@@ -214,7 +222,7 @@ fn s38() {
     for other in ["user.keyhole", "user.x", "security.capability", "trusted.x"] {
         assert_eq!(task.xattr(&pw, other), Err(ENODATA), "{other}");
     }
-    for folder in [machine.at("tls"), machine.at("")] {
+    for folder in [machine.secret_path("tls"), machine.secret_path("")] {
         assert_eq!(task.xattrs(&folder), Ok(vec![]), "{folder}");
         assert_eq!(task.xattr(&folder, secret), Err(ENODATA), "{folder}");
     }
@@ -232,7 +240,7 @@ fn s39() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
     machine.service("api", &["pw"]);
-    let held = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let held = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     let own = format!("/proc/self/fd/{}", held.0);
     assert_eq!(task.xattr(&own, "user.keyhole.version"), Ok("1".into()));
     for other in [machine.node.outsider(), machine.task("api")] {
@@ -266,7 +274,7 @@ fn s40() {
     assert_eq!((root.block_size, root.name_max), (4096, 255));
     let flags = libc::ST_RDONLY | libc::ST_NOSUID | libc::ST_NODEV | libc::ST_NOEXEC;
     assert_eq!(root.flags & flags, flags);
-    assert_eq!(task.statfs(machine.at("pw")), Ok(root));
+    assert_eq!(task.statfs(machine.secret_path("pw")), Ok(root));
     assert_eq!(outsider.statfs(machine.node.mount()), Ok(root));
 }
 

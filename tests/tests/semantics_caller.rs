@@ -28,19 +28,19 @@ fn s01_the_cgroup_identifies_the_task() {
 
 fn s01(machine: Machine) {
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     assert_eq!(task.text(&pw), Ok("hunter2".into()));
     let inner = task.cgroup().join("inner");
     fs::create_dir(&inner).unwrap();
     fs::create_dir(inner.join("innermost")).unwrap();
     for cgroup in [inner.join("innermost"), inner] {
-        let below = Probe::in_cgroup(machine.node.ground(), &cgroup);
+        let below = Probe::in_cgroup(machine.node.test_env(), &cgroup);
         assert_eq!(below.text(&pw), Ok("hunter2".into()), "{}", cgroup.display());
     }
     // A cgroup in another place with the same name is not the task's cgroup.
     let name = task.cgroup().file_name().unwrap().to_string_lossy().into_owned();
-    let forged = machine.node.ground().cgroup().child(&name);
-    let forger = Probe::in_cgroup(machine.node.ground(), &forged);
+    let forged = machine.node.test_env().cgroup().child(&name);
+    let forger = Probe::in_cgroup(machine.node.test_env(), &forged);
     assert_eq!(forger.text(&pw), Err(ENOENT));
 }
 
@@ -55,18 +55,18 @@ fn s02() {
     let task = machine.web("hunter2");
     assert_eq!(task.names(machine.node.mount()), Ok(vec!["pw".into()]));
     let outsider = machine.node.outsider();
-    let elsewhere = machine.node.ground().cgroup().child("elsewhere");
-    let other = Probe::in_cgroup(machine.node.ground(), &elsewhere);
+    let elsewhere = machine.node.test_env().cgroup().child("elsewhere");
+    let other = Probe::in_cgroup(machine.node.test_env(), &elsewhere);
     for probe in [&outsider, &other] {
         let entries = probe.entries(machine.node.mount()).unwrap();
         let names: Vec<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         assert_eq!(names, [".", ".."], "host root is nobody");
-        assert_eq!(probe.stat(machine.at("pw")), Err(ENOENT));
-        assert_eq!(probe.slurp(machine.at("pw")), Err(ENOENT));
-        assert_eq!(probe.access(machine.at("pw"), libc::F_OK), Err(ENOENT));
+        assert_eq!(probe.stat(machine.secret_path("pw")), Err(ENOENT));
+        assert_eq!(probe.slurp(machine.secret_path("pw")), Err(ENOENT));
+        assert_eq!(probe.access(machine.secret_path("pw"), libc::F_OK), Err(ENOENT));
     }
     other.become_user(1000, 1000, &[]);
-    assert_eq!(other.slurp(machine.at("pw")), Err(ENOENT));
+    assert_eq!(other.slurp(machine.secret_path("pw")), Err(ENOENT));
     assert_eq!(other.names(machine.node.mount()), Ok(vec![]));
 }
 
@@ -78,13 +78,13 @@ fn s03_access_follows_the_current_cgroup() {
 
 fn s03(machine: Machine) {
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let mover = machine.node.outsider();
     assert_eq!(mover.slurp(&pw), Err(ENOENT));
     mover.join(&task.cgroup());
     assert_eq!(mover.text(&pw), Ok("hunter2".into()));
     let open = mover.open(&pw, libc::O_RDONLY).unwrap();
-    let out = machine.node.ground().cgroup().child("out");
+    let out = machine.node.test_env().cgroup().child("out");
     mover.join(&out);
     assert_eq!(mover.slurp(&pw), Err(ENOENT));
     assert_eq!(mover.names(machine.node.mount()), Ok(vec![]));
@@ -105,10 +105,10 @@ fn s04(machine: Machine) {
     fs::create_dir(&cgroup).unwrap();
     let cgroup_arg = cgroup.display().to_string();
     machine.node.ok(["task", "add", "--service", "inner", "--cgroup", &cgroup_arg]);
-    let inner = Probe::in_cgroup(machine.node.ground(), &cgroup);
-    assert_eq!(inner.text(machine.at("pw")), Ok("inner".into()));
+    let inner = Probe::in_cgroup(machine.node.test_env(), &cgroup);
+    assert_eq!(inner.text(machine.secret_path("pw")), Ok("inner".into()));
     assert_eq!(inner.names(machine.node.mount()), Ok(vec!["inner".into(), "pw".into()]));
-    assert_eq!(outer.text(machine.at("pw")), Ok("outer".into()));
+    assert_eq!(outer.text(machine.secret_path("pw")), Ok("outer".into()));
     assert_eq!(outer.names(machine.node.mount()), Ok(vec!["pw".into()]));
 }
 
@@ -125,7 +125,7 @@ fn s05(machine: Machine) {
     let grandchild = ProbeRequest::Forked(Box::new(ProbeRequest::Forked(Box::new(pw()))));
     assert_eq!(task.bytes(grandchild), Ok(b"hunter2".to_vec()));
     assert_eq!(task.bytes(ProbeRequest::Threaded(Box::new(pw()))), Ok(b"hunter2".to_vec()));
-    let cat = task.run("/bin/cat", &[&machine.at("pw")]);
+    let cat = task.run("/bin/cat", &[&machine.secret_path("pw")]);
     assert_eq!(cat, Ok((0, b"hunter2".to_vec())), "after exec");
 }
 
@@ -147,8 +147,8 @@ fn s06() {
     for probe in [&task, &outsider] {
         probe.become_user(1000, 1000, &[]);
     }
-    let locked = machine.at("locked");
-    assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
+    let locked = machine.secret_path("locked");
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     assert_eq!(task.slurp(&locked), Err(EACCES));
     assert_eq!(task.run(&setuid, &["slurp", &locked]), Ok((0, b"hunter2".to_vec())));
     assert_eq!(outsider.run(&setuid, &["slurp", &locked]), Ok((libc::ENOENT, vec![])));
@@ -219,13 +219,17 @@ fn s09(machine: Machine) {
         }
         probe.become_user(0, 0, &[]);
     }
-    let stat = |name: &str| task.stat(machine.at(name)).unwrap();
+    let stat = |name: &str| task.stat(machine.secret_path(name)).unwrap();
     assert_eq!((stat("shifted").uid, stat("shifted").gid), (0, 0));
     assert_eq!((stat("locked").uid, stat("locked").gid), (65534, 65534));
-    assert_eq!(task.text(machine.at("shifted")), Ok("hunter2".into()));
-    assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()), "0444: everyone's bits");
-    assert_eq!(task.slurp(machine.at("locked")), Err(EACCES), "root of the namespace is not ours");
-    assert_eq!(outsider.slurp(machine.at("pw")), Err(ENOENT));
+    assert_eq!(task.text(machine.secret_path("shifted")), Ok("hunter2".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()), "0444: everyone's bits");
+    assert_eq!(
+        task.slurp(machine.secret_path("locked")),
+        Err(EACCES),
+        "root of the namespace is not ours"
+    );
+    assert_eq!(outsider.slurp(machine.secret_path("pw")), Err(ENOENT));
     assert_eq!(outsider.names(machine.node.mount()), Ok(vec![]));
 }
 
@@ -243,7 +247,7 @@ fn s10() {
     // In a task directory, the kernel remembers the names that the task has used. So it gets as far
     // as asking whether the outsider may open the file.
     let refused = if own_directories() { EACCES } else { ENOENT };
-    assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let of = |pid: i32, link: &str| format!("/proc/{pid}/{link}");
     let root = format!("{}{}", of(task.pid(), "root"), machine.node.mount().display());
     for folder in [root, of(task.pid(), "cwd")] {
@@ -251,6 +255,6 @@ fn s10() {
         assert_eq!(outsider.slurp(format!("{folder}/pw")), Err(refused), "{folder}");
         assert_eq!(task.text(format!("{folder}/pw")), Ok("hunter2".into()), "{folder}");
     }
-    let through = format!("{}{}", of(outsider.pid(), "root"), machine.at("pw"));
+    let through = format!("{}{}", of(outsider.pid(), "root"), machine.secret_path("pw"));
     assert_eq!(task.text(through), Ok("hunter2".into()), "the outsider's way, the task's right");
 }

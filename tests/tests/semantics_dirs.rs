@@ -37,7 +37,7 @@ fn s28() {
     let deep = machine.task("deep");
     assert_eq!(web.names(machine.node.mount()), Ok(vec!["pw".into()]));
     for (folder, want) in [("", ["pw", "tls"]), ("tls", ["key", "old"])] {
-        let entries = deep.entries(machine.at(folder)).unwrap();
+        let entries = deep.entries(machine.secret_path(folder)).unwrap();
         let listed: BTreeSet<&str> = names(&entries).into_iter().collect();
         assert_eq!(listed, BTreeSet::from([".", "..", want[0], want[1]]));
         assert_eq!(entries.len(), 4, "each once");
@@ -82,7 +82,7 @@ fn s29() {
     let remove = gone.iter().flat_map(|name| ["--secret-rm", name.as_str()]);
     let update: Vec<&str> = remove.chain(["--secret-add", "source=pw,target=new"]).collect();
     machine.update("web", &update);
-    machine.until("the new name", || task.stat(machine.at("new")).is_ok());
+    machine.wait_until("the new name", || task.stat(machine.secret_path("new")).is_ok());
     let mut seen = names(&first);
     let second = remaining_entries(&task, dir, 1000);
     seen.extend(names(&second));
@@ -109,7 +109,7 @@ fn s30() {
     let flags = libc::O_RDONLY | libc::O_DIRECTORY;
     for other in [machine.node.outsider(), machine.task("api")] {
         for (folder, name) in [("", "pw"), ("tls", "key")] {
-            let dir = web.open(machine.at(folder), flags).unwrap();
+            let dir = web.open(machine.secret_path(folder), flags).unwrap();
             let passed = web.send_fd(dir, &other);
             // At MOUNT itself, another task sees its own files through the descriptor, so its
             // listing is not empty.

@@ -14,17 +14,17 @@ fn s11() {
     machine.secret("key", "k");
     machine.service("api", &["key"]);
     let api = machine.task("api");
-    assert_eq!(web.text(machine.at("pw")), Ok("hunter2".into()));
-    assert_eq!(api.text(machine.at("key")), Ok("k".into()));
+    assert_eq!(web.text(machine.secret_path("pw")), Ok("hunter2".into()));
+    assert_eq!(api.text(machine.secret_path("key")), Ok("k".into()));
     for name in ["key", "nothing"] {
-        assert_eq!(web.stat(machine.at(name)), Err(ENOENT), "{name}");
-        assert_eq!(web.open(machine.at(name), libc::O_RDONLY), Err(ENOENT), "{name}");
-        assert_eq!(web.open(machine.at(name), libc::O_PATH), Err(ENOENT), "{name}");
-        assert_eq!(web.access(machine.at(name), libc::F_OK), Err(ENOENT), "{name}");
-        assert_eq!(web.xattrs(machine.at(name)), Err(ENOENT), "{name}");
-        assert_eq!(web.statfs(machine.at(name)), Err(ENOENT), "{name}");
+        assert_eq!(web.stat(machine.secret_path(name)), Err(ENOENT), "{name}");
+        assert_eq!(web.open(machine.secret_path(name), libc::O_RDONLY), Err(ENOENT), "{name}");
+        assert_eq!(web.open(machine.secret_path(name), libc::O_PATH), Err(ENOENT), "{name}");
+        assert_eq!(web.access(machine.secret_path(name), libc::F_OK), Err(ENOENT), "{name}");
+        assert_eq!(web.xattrs(machine.secret_path(name)), Err(ENOENT), "{name}");
+        assert_eq!(web.statfs(machine.secret_path(name)), Err(ENOENT), "{name}");
     }
-    assert_eq!(api.stat(machine.at("pw")), Err(ENOENT));
+    assert_eq!(api.stat(machine.secret_path("pw")), Err(ENOENT));
 }
 
 #[test]
@@ -40,14 +40,17 @@ fn s12() {
     let long = format!("source=pw,target={longest}");
     machine.service("web", &["pw", "source=pw,target=PW", "source=pw,target=schlüssel", &long]);
     let task = machine.task("web");
-    assert_ne!(task.stat(machine.at("pw")).unwrap().ino, task.stat(machine.at("PW")).unwrap().ino);
-    assert_eq!(task.stat(machine.at("Pw")), Err(ENOENT));
-    assert_eq!(task.text(machine.at("schlüssel")), Ok("small".into()));
+    assert_ne!(
+        task.stat(machine.secret_path("pw")).unwrap().ino,
+        task.stat(machine.secret_path("PW")).unwrap().ino
+    );
+    assert_eq!(task.stat(machine.secret_path("Pw")), Err(ENOENT));
+    assert_eq!(task.text(machine.secret_path("schlüssel")), Ok("small".into()));
     // The same letters in another Unicode normal form have other bytes.
-    assert_eq!(task.stat(machine.at("schlu\u{308}ssel")), Err(ENOENT));
-    assert_eq!(task.text(machine.at(&longest)), Ok("small".into()));
-    assert_eq!(task.stat(machine.at(&"l".repeat(256))), Err(ENOENT));
-    assert_eq!(task.stat(machine.at(&"l".repeat(5000))), Err(ENAMETOOLONG));
+    assert_eq!(task.stat(machine.secret_path("schlu\u{308}ssel")), Err(ENOENT));
+    assert_eq!(task.text(machine.secret_path(&longest)), Ok("small".into()));
+    assert_eq!(task.stat(machine.secret_path(&"l".repeat(256))), Err(ENOENT));
+    assert_eq!(task.stat(machine.secret_path(&"l".repeat(5000))), Err(ENAMETOOLONG));
 }
 
 #[test]
@@ -64,16 +67,16 @@ fn s13() {
     let deep = machine.task("deep");
     let web = machine.task("web");
     for name in ["tls/a/key", "tls/cert", "tls/a/../cert", "tls/./cert", "tls//cert"] {
-        assert_eq!(deep.text(machine.at(name)), Ok("hunter2".into()), "{name}");
+        assert_eq!(deep.text(machine.secret_path(name)), Ok("hunter2".into()), "{name}");
     }
-    assert_eq!(deep.names(machine.at("tls")), Ok(vec!["a".into(), "cert".into()]));
-    assert_eq!(deep.stat(machine.at("tls/nothing")), Err(ENOENT));
-    assert_eq!(deep.stat(machine.at("pw/x")), Err(ENOTDIR));
-    assert_eq!(deep.stat(machine.at("pw/")), Err(ENOTDIR));
-    let dir = deep.open(machine.at("tls"), libc::O_RDONLY | libc::O_DIRECTORY).unwrap();
+    assert_eq!(deep.names(machine.secret_path("tls")), Ok(vec!["a".into(), "cert".into()]));
+    assert_eq!(deep.stat(machine.secret_path("tls/nothing")), Err(ENOENT));
+    assert_eq!(deep.stat(machine.secret_path("pw/x")), Err(ENOTDIR));
+    assert_eq!(deep.stat(machine.secret_path("pw/")), Err(ENOTDIR));
+    let dir = deep.open(machine.secret_path("tls"), libc::O_RDONLY | libc::O_DIRECTORY).unwrap();
     assert!(deep.openat(dir, "a/key", libc::O_RDONLY).is_ok());
-    assert_eq!(web.stat(machine.at("tls")), Err(ENOENT), "nobody else has that directory");
-    assert_eq!(web.stat(machine.at("tls/cert")), Err(ENOENT));
+    assert_eq!(web.stat(machine.secret_path("tls")), Err(ENOENT), "nobody else has that directory");
+    assert_eq!(web.stat(machine.secret_path("tls/cert")), Err(ENOENT));
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn s14() {
     machine.service("api", &["source=other,target=pw"]);
     let api = machine.task("api");
     let outsider = machine.node.outsider();
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     for _ in 0..200 {
         assert_eq!(web.text(&pw), Ok("of web".into()));
         assert_eq!(outsider.stat(&pw), Err(ENOENT));
@@ -109,14 +112,14 @@ fn s15() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
     machine.secret("late", "late");
-    let late = machine.at("late");
+    let late = machine.secret_path("late");
     for _ in 0..3 {
         assert_eq!(task.stat(&late), Err(ENOENT));
         machine.update("web", &["--secret-add", "late"]);
-        machine.until("the grant to come", || task.text(&late) == Ok("late".into()));
+        machine.wait_until("the grant to come", || task.text(&late) == Ok("late".into()));
         assert_eq!(task.names(machine.node.mount()), Ok(vec!["late".into(), "pw".into()]));
         machine.update("web", &["--secret-rm", "late"]);
-        machine.until("the grant to go", || task.stat(&late) == Err(ENOENT));
+        machine.wait_until("the grant to go", || task.stat(&late) == Err(ENOENT));
         assert_eq!(task.names(machine.node.mount()), Ok(vec!["pw".into()]));
     }
 }
@@ -135,8 +138,8 @@ fn s16() {
     let task = machine.task("web");
     assert_eq!(task.names(machine.node.mount()), Ok(vec!["tls".into()]), "it is not listed");
     for flags in [libc::O_PATH, libc::O_RDONLY] {
-        let before = task.text(machine.at("tls/key")).unwrap();
-        let set = task.open(machine.at(".set"), flags | libc::O_DIRECTORY).unwrap();
+        let before = task.text(machine.secret_path("tls/key")).unwrap();
+        let set = task.open(machine.secret_path(".set"), flags | libc::O_DIRECTORY).unwrap();
         let read = |name: &str| {
             let fd = task.openat(set, name, libc::O_RDONLY).unwrap();
             String::from_utf8(task.read(fd, 100).unwrap()).unwrap()
@@ -146,9 +149,9 @@ fn s16() {
         machine.rotate("key", format!("key of {flags}"));
         assert_eq!(read("tls/key"), before);
         assert_eq!(read("tls/cert")[4..], before[3..], "both of one moment");
-        assert_eq!(task.text(machine.at("tls/key")), Ok(format!("key of {flags}")));
-        assert_eq!(task.text(machine.at(".set/tls/key")), Ok(format!("key of {flags}")));
+        assert_eq!(task.text(machine.secret_path("tls/key")), Ok(format!("key of {flags}")));
+        assert_eq!(task.text(machine.secret_path(".set/tls/key")), Ok(format!("key of {flags}")));
         task.close(set);
     }
-    assert_eq!(machine.node.outsider().stat(machine.at(".set")), Err(ENOENT));
+    assert_eq!(machine.node.outsider().stat(machine.secret_path(".set")), Err(ENOENT));
 }

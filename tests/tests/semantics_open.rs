@@ -14,7 +14,7 @@ fn s17_opening_for_reading() {
 fn s17() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let all = libc::O_NONBLOCK | libc::O_NOFOLLOW | libc::O_NOCTTY | libc::O_NOATIME;
     for flags in [0, libc::O_NONBLOCK, libc::O_NOFOLLOW, libc::O_NOCTTY, libc::O_NOATIME, all] {
         let fd = task.open(&pw, flags).unwrap_or_else(|errno| panic!("{flags:#o}: {errno:?}"));
@@ -38,7 +38,7 @@ fn s18_open_for_writing_is_erofs() {
 fn s18() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     for flags in [
         libc::O_WRONLY,
         libc::O_RDWR,
@@ -62,8 +62,8 @@ fn s19_open_never_creates() {
 fn s19() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
-    let new = machine.at("new");
+    let pw = machine.secret_path("pw");
+    let new = machine.secret_path("new");
     let fd = task.open(&pw, libc::O_CREAT).unwrap();
     assert_eq!(task.read(fd, 100), Ok(b"hunter2".to_vec()));
     assert_eq!(task.open(&pw, libc::O_CREAT | libc::O_EXCL), Err(EEXIST));
@@ -83,7 +83,7 @@ fn s20_o_path_opens_nothing() {
 fn s20() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let fd = task.open(machine.at("pw"), libc::O_PATH).unwrap();
+    let fd = task.open(machine.secret_path("pw"), libc::O_PATH).unwrap();
     assert_eq!(task.read(fd, 10), Err(EBADF));
     assert_eq!(task.pread(fd, 10, 0), Err(EBADF));
     assert_eq!(task.fstat(fd).unwrap().size, 7);
@@ -108,7 +108,7 @@ fn s21() {
     let task = machine.task("web");
     let can = |probe: &Probe| {
         let names = ["owned", "owner_only", "not_the_owner"];
-        names.map(|name| match probe.text(machine.at(name)) {
+        names.map(|name| match probe.text(machine.secret_path(name)) {
             Ok(text) => {
                 assert_eq!(text, "hunter2");
                 true
@@ -146,7 +146,7 @@ fn s22() {
     machine.service("api", &["pw"]);
     let api = machine.task("api");
     let outsider = machine.node.outsider();
-    let held = web.open(machine.at("pw"), libc::O_PATH).unwrap();
+    let held = web.open(machine.secret_path("pw"), libc::O_PATH).unwrap();
     for other in [&api, &outsider, &machine.task("web")] {
         let passed = web.send_fd(held, other);
         assert_eq!(other.reopen(passed, libc::O_RDONLY), Err(EACCES));
@@ -167,7 +167,7 @@ fn s23_an_old_inode_can_be_opened_until_it_is_revoked() {
 fn s23() {
     let machine = Machine::start();
     let task = machine.web("one");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let path = task.open(&pw, libc::O_PATH).unwrap();
     let open = task.open(&pw, libc::O_RDONLY).unwrap();
     let bound = task.scratch().join("bound");
@@ -185,7 +185,7 @@ fn s23() {
     }
     assert_eq!(task.text(&bound), Ok("one".into()));
     machine.update("web", &["--secret-rm", "pw"]);
-    machine.until("the file to be revoked", || task.slurp(&bound) == Err(ESTALE));
+    machine.wait_until("the file to be revoked", || task.slurp(&bound) == Err(ESTALE));
     for held in [path, open] {
         assert_eq!(task.reopen(held, libc::O_RDONLY), Err(ESTALE));
     }
@@ -205,9 +205,9 @@ fn s54() {
     machine.service("web", &grants);
     let task = machine.task("web");
     for name in ["script", "program"] {
-        assert_eq!(task.run(machine.at(name), &[]), Err(EACCES), "{name}");
+        assert_eq!(task.run(machine.secret_path(name), &[]), Err(EACCES), "{name}");
     }
-    let by_shell = task.run("/bin/sh", &[&machine.at("script")]);
+    let by_shell = task.run("/bin/sh", &[&machine.secret_path("script")]);
     assert_eq!(by_shell, Ok((0, b"ran\n".to_vec())), "reading is reading");
     let refused = machine.cluster.refused([
         "service",
@@ -217,7 +217,7 @@ fn s54() {
         "source=program,mode=4555",
     ]);
     assert!(refused.contains("4555"), "{refused}");
-    assert_eq!(machine.node.outsider().run(machine.at("script"), &[]), Err(ENOENT));
+    assert_eq!(machine.node.outsider().run(machine.secret_path("script"), &[]), Err(ENOENT));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn s55() {
     machine.secret("program", std::fs::read("/bin/true").unwrap());
     machine.service("web", &["source=program,mode=0777"]);
     let task = machine.task("web");
-    let fd = task.open(machine.at("program"), libc::O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("program"), libc::O_RDONLY).unwrap();
     for sharing in [libc::MAP_PRIVATE, libc::MAP_SHARED] {
         let prot = libc::PROT_READ | libc::PROT_EXEC;
         assert_eq!(task.mmap(fd, 4096, prot, sharing), Err(EPERM));

@@ -26,7 +26,7 @@ fn s24() {
     let task = machine.task("web");
     for size in sizes {
         let want = bytes(size);
-        let path = machine.at(&name(size));
+        let path = machine.secret_path(&name(size));
         assert!(task.slurp(&path).unwrap() == want, "{size}: whole");
         let fd = task.open(&path, libc::O_RDONLY).unwrap();
         let mut read = Vec::new();
@@ -58,7 +58,7 @@ fn s25_seeking() {
 fn s25() {
     let machine = Machine::start();
     let task = machine.web("0123456789");
-    let fd = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     let seek = |offset, whence| task.number(ProbeRequest::Seek(fd.0, offset, whence));
     assert_eq!(seek(4, libc::SEEK_SET), Ok(4));
     assert_eq!(task.read(fd, 2), Ok(b"45".to_vec()));
@@ -84,7 +84,7 @@ fn s26() {
     let machine = Machine::start();
     let want = bytes(10_000);
     let task = machine.web(&want);
-    let open = || task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let open = || task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     let vectors = task.bytes(ProbeRequest::Readv(open().0, vec![1, 0, 5000, 6000])).unwrap();
     assert!(vectors == want);
     assert!(task.bytes(ProbeRequest::Sendfile(open().0, 20_000)).unwrap() == want);
@@ -118,7 +118,7 @@ fn s27() {
     let machine = Machine::start();
     let want = bytes(5000);
     let task = machine.web(&want);
-    let fd = task.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("pw"), libc::O_RDONLY).unwrap();
     for sharing in [MAP_PRIVATE, MAP_SHARED] {
         let map = task.mmap(fd, 3 * 4096, PROT_READ, sharing).unwrap();
         assert_eq!(task.peek(map, 0, 5000), ProbeResponse::Bytes(want.clone()));
@@ -135,5 +135,8 @@ fn s27() {
     task.call(ProbeRequest::Poke(own, 0, 0xee)).unwrap();
     assert_eq!(task.peek(own, 0, 1), ProbeResponse::Bytes(vec![0xee]));
     assert_eq!(task.peek(other, 0, 1), ProbeResponse::Bytes(want[..1].to_vec()));
-    assert!(task.slurp(machine.at("pw")).unwrap() == want, "only the process's own copy changed");
+    assert!(
+        task.slurp(machine.secret_path("pw")).unwrap() == want,
+        "only the process's own copy changed"
+    );
 }

@@ -19,7 +19,7 @@ fn pages(mark: u8) -> Vec<u8> {
 }
 
 fn wait_until_revoked(machine: &Machine, probe: &Probe, fd: Fd) {
-    machine.until("reading to fail", || probe.pread(fd, 10, 0) == Err(EKEYREVOKED));
+    machine.wait_until("reading to fail", || probe.pread(fd, 10, 0) == Err(EKEYREVOKED));
     assert_eq!(probe.read(fd, 10), Err(EKEYREVOKED));
     assert_eq!(probe.bytes(ProbeRequest::Sendfile(fd.0, 10)), Err(EKEYREVOKED));
 }
@@ -37,7 +37,7 @@ fn s56() {
     machine.service("api", &["other"]);
     for other in [machine.node.outsider(), machine.task("api")] {
         other.become_user(1000, 1000, &[]);
-        let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
+        let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
         let passed = task.send_fd(fd, &other);
         task.close(fd);
         assert_eq!(other.pread(passed, 100, 0), Ok(b"hunter2".to_vec()));
@@ -59,7 +59,7 @@ fn s57() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
     machine.service("api", &["pw"]);
-    let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
     let way = format!("/proc/{}/fd/{}", task.pid(), fd.0);
     for other in [machine.node.outsider(), machine.task("api"), machine.task("web")] {
         assert_eq!(other.open(&way, O_RDONLY), Err(EACCES));
@@ -81,7 +81,7 @@ fn s58_own_descriptors_can_be_opened_again() {
 fn s58() {
     let machine = Machine::start();
     let task = machine.web("one");
-    let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
     let again = task.reopen(fd, O_RDONLY).unwrap();
     assert_eq!(task.read(fd, 2), Ok(b"on".to_vec()));
     assert_eq!(task.read(again, 3), Ok(b"one".to_vec()), "with an offset of its own");
@@ -98,7 +98,7 @@ fn s59_open_files_keep_their_version_after_a_rotation() {
 fn s59() {
     let machine = Machine::start();
     let task = machine.web("one");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let mut held: Vec<(String, Fd, FileStat)> = Vec::new();
     for version in ["one", "two, longer", "3"] {
         if version != "one" {
@@ -119,7 +119,7 @@ fn s59() {
     let (_, last, _) = held.pop().unwrap();
     assert_eq!(task.fstat(last).unwrap().nlink, 1);
     for (was, fd, _) in held {
-        machine.until("the old inode to have no link", || task.fstat(fd).unwrap().nlink == 0);
+        machine.wait_until("the old inode to have no link", || task.fstat(fd).unwrap().nlink == 0);
         assert_eq!(task.pread(fd, 100, 0), Ok(was.into_bytes()));
     }
 }
@@ -133,7 +133,7 @@ fn s60_a_mapping_keeps_its_version() {
 fn s60() {
     let machine = Machine::start();
     let task = machine.web(pages(b'1'));
-    let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
     let shared = task.mmap(fd, 3 * 4096, PROT_READ, MAP_SHARED).unwrap();
     let private = task.mmap(fd, 3 * 4096, PROT_READ, MAP_PRIVATE).unwrap();
     task.close(fd);
@@ -146,7 +146,7 @@ fn s60() {
     for map in [shared, private] {
         assert_eq!(task.peek(map, 0, 3 * 4096), ProbeResponse::Bytes(pages(b'1')));
     }
-    assert_eq!(task.slurp(machine.at("pw")), Ok(pages(b'2')));
+    assert_eq!(task.slurp(machine.secret_path("pw")), Ok(pages(b'2')));
 }
 
 #[test]
@@ -155,8 +155,8 @@ fn stat_is_never_older_than_the_last_read() {
     in_both_views(|| {
         let machine = Machine::start();
         let task = machine.web("x");
-        let pw = machine.at("pw");
-        let file = machine.node.ground().folder().join("value");
+        let pw = machine.secret_path("pw");
+        let file = machine.node.test_env().folder().join("value");
         for version in 2..60 {
             // The size of each version is its number.
             std::fs::write(&file, "x".repeat(version)).unwrap();
@@ -181,13 +181,13 @@ fn s61_rollback_gives_the_old_inode() {
 fn s61() {
     let machine = Machine::start();
     let task = machine.web("one");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let first = task.stat(&pw).unwrap();
     let held = task.open(&pw, O_RDONLY).unwrap();
     machine.rotate("pw", "two");
     let second = task.open(&pw, O_RDONLY).unwrap();
     machine.cluster.ok(["secret", "rollback", "pw", "--to", "1"]);
-    machine.until("the old version", || task.text(&pw) == Ok("one".into()));
+    machine.wait_until("the old version", || task.text(&pw) == Ok("one".into()));
     assert_eq!(task.stat(&pw).unwrap().ino, first.ino);
     assert_eq!(task.fstat(held).unwrap().nlink, 1);
     assert!(task.reopen(held, O_RDONLY).is_ok(), "it is current again");
@@ -208,12 +208,12 @@ fn s62() {
     machine.secret("pw", "one");
     machine.service("web", &["pw", "source=pw,target=pinned,version=1"]);
     let task = machine.task("web");
-    let before = task.stat(machine.at("pinned")).unwrap();
+    let before = task.stat(machine.secret_path("pinned")).unwrap();
     for value in ["two", "three"] {
         machine.rotate("pw", value);
-        assert_eq!(task.text(machine.at("pw")), Ok(value.into()));
-        assert_eq!(task.text(machine.at("pinned")), Ok("one".into()));
-        assert_eq!(task.stat(machine.at("pinned")), Ok(before));
+        assert_eq!(task.text(machine.secret_path("pw")), Ok(value.into()));
+        assert_eq!(task.text(machine.secret_path("pinned")), Ok("one".into()));
+        assert_eq!(task.stat(machine.secret_path("pinned")), Ok(before));
     }
 }
 
@@ -226,12 +226,12 @@ fn s63_a_changed_grant_is_a_new_one() {
 fn s63() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let old = task.stat(&pw).unwrap();
     let held = task.open(&pw, O_RDONLY).unwrap();
     let add = "source=pw,uid=1000,gid=1000,mode=0400";
     machine.update("web", &["--secret-rm", "pw", "--secret-add", add]);
-    machine.until("the new owner", || task.stat(&pw).is_ok_and(|stat| stat.uid == 1000));
+    machine.wait_until("the new owner", || task.stat(&pw).is_ok_and(|stat| stat.uid == 1000));
     let new = task.stat(&pw).unwrap();
     assert_eq!(new.mode & 0o7777, 0o400);
     assert_ne!(new.ino, old.ino);
@@ -252,14 +252,14 @@ fn s64() {
     machine.service("web", &grants);
     let task = machine.task("web");
     let facts = |name: &str| {
-        let stat = task.stat(machine.at(name)).unwrap();
+        let stat = task.stat(machine.secret_path(name)).unwrap();
         (stat.uid, stat.gid, stat.mode & 0o7777)
     };
     for value in ["two", "three"] {
         machine.rotate("pw", value);
         assert_eq!((facts("a"), facts("b")), ((1, 0, 0o400), (2, 3, 0o440)));
         for name in ["a", "b"] {
-            assert_eq!(task.text(machine.at(name)), Ok(value.into()));
+            assert_eq!(task.text(machine.secret_path(name)), Ok(value.into()));
         }
     }
 }
@@ -276,13 +276,13 @@ fn s65() {
     machine.secret("other", "other");
     machine.service("web", &["pw", "other"]);
     let task = machine.task("web");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let held = task.open(&pw, O_RDONLY).unwrap();
-    let other = task.open(machine.at("other"), O_RDONLY).unwrap();
+    let other = task.open(machine.secret_path("other"), O_RDONLY).unwrap();
     let path = task.open(&pw, libc::O_PATH).unwrap();
     assert_eq!(task.pread(held, 10, 0), Ok(b"hunter2".to_vec()), "its page is cached");
     machine.update("web", &["--secret-rm", "pw"]);
-    machine.until("the name to go", || task.open(&pw, O_RDONLY) == Err(ENOENT));
+    machine.wait_until("the name to go", || task.open(&pw, O_RDONLY) == Err(ENOENT));
     wait_until_revoked(&machine, &task, held);
     assert_eq!(task.fstat(held).unwrap().size, 7);
     assert_eq!(task.reopen(path, O_RDONLY), Err(ESTALE));
@@ -299,7 +299,7 @@ fn s66_revoked_mappings_raise_sigbus() {
 fn s66() {
     let machine = Machine::start();
     let task = machine.web(pages(b'1'));
-    let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
+    let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
     let shared = task.mmap(fd, 3 * 4096, PROT_READ, MAP_SHARED).unwrap();
     let own = task.mmap(fd, 3 * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE).unwrap();
     for map in [shared, own] {
@@ -325,7 +325,7 @@ fn s67_a_removed_task_is_an_outsider() {
 fn s67() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let held = task.open(&pw, O_RDONLY).unwrap();
     let id = machine.node.ok(["task", "ls", "-q"]);
     machine.node.ok(["task", "rm", id.trim()]);
@@ -346,7 +346,7 @@ fn s68() {
     machine.web("hunter2").end();
     for gone_by_removal in [false, true] {
         let task = machine.task("web");
-        let fd = task.open(machine.at("pw"), O_RDONLY).unwrap();
+        let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
         let passed = task.send_fd(fd, &outsider);
         assert_eq!(outsider.pread(passed, 10, 0), Ok(b"hunter2".to_vec()));
         let cgroup = task.cgroup();
@@ -356,9 +356,9 @@ fn s68() {
             let _ = std::fs::remove_dir(&cgroup);
         }
         wait_until_revoked(&machine, &outsider, passed);
-        machine.until("the cgroup to be removed", || !cgroup.exists());
+        machine.wait_until("the cgroup to be removed", || !cgroup.exists());
     }
-    machine.until("no task to be left", || machine.node.ok(["task", "ls", "-q"]).is_empty());
+    machine.wait_until("no task to be left", || machine.node.ok(["task", "ls", "-q"]).is_empty());
 }
 
 #[test]
@@ -373,8 +373,8 @@ fn s69() {
     let other = machine.task("web");
     other.become_user(1000, 1000, &[]);
     let watcher = other.watch(machine.node.mount(), IN_ALL_EVENTS).unwrap();
-    task.slurp(machine.at("pw")).unwrap();
-    other.slurp(machine.at("pw")).unwrap();
+    task.slurp(machine.secret_path("pw")).unwrap();
+    other.slurp(machine.secret_path("pw")).unwrap();
     let seen = other.events(watcher, 5000);
     let opens = seen.iter().filter(|event| **event == (IN_OPEN, "pw".into())).count();
     assert_eq!(opens, if own_directories() { 1 } else { 2 }, "{seen:?}");
@@ -392,7 +392,7 @@ fn s70() {
     let elsewhere = task.spawn_sibling();
     elsewhere.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
     elsewhere.call(ProbeRequest::MountsPrivate).unwrap();
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     if own_directories() {
         let folder = task.watch(machine.node.mount(), IN_MOVED_TO).unwrap();
         machine.rotate("pw", "not even looked at");
@@ -427,7 +427,7 @@ fn s71_a_worker_crash_is_invisible_to_readers() {
 fn s71() {
     let machine = Machine::start();
     let task = machine.web(pages(b'1'));
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let stat = task.stat(&pw).unwrap();
     let held = task.open(&pw, O_RDONLY).unwrap();
     for _ in 0..3 {
@@ -438,7 +438,7 @@ fn s71() {
         assert_eq!(task.stat(&pw), Ok(stat));
         assert_eq!(task.pread(held, 10, 4096), Ok(vec![b'1'; 10]));
         assert_eq!(machine.node.outsider().slurp(&pw), Err(ENOENT));
-        machine.until("another worker", || {
+        machine.wait_until("another worker", || {
             machine.node.worker().is_some_and(|successor| successor != worker)
         });
     }
@@ -453,13 +453,13 @@ fn s72_a_removed_node_shows_nothing() {
 fn s72() {
     let mut machine = Machine::start();
     let task = machine.web("hunter2");
-    let pw = machine.at("pw");
+    let pw = machine.secret_path("pw");
     let held = task.open(&pw, O_RDONLY).unwrap();
     machine.cluster.restart(Signal::KILL);
     assert_eq!(task.text(&pw), Ok("hunter2".into()), "out of reach is not removed");
     let node = machine.cluster.ok(["node", "ls", "-q"]);
     machine.cluster.ok(["node", "rm", "--force", node.trim()]);
-    machine.until("the name to go", || task.open(&pw, O_RDONLY) == Err(ENOENT));
+    machine.wait_until("the name to go", || task.open(&pw, O_RDONLY) == Err(ENOENT));
     assert_eq!(task.names(machine.node.mount()), Ok(vec![]));
     wait_until_revoked(&machine, &task, held);
 }
@@ -488,9 +488,10 @@ fn s73() {
     };
     for task in [&task, &refused] {
         let pid = task.pid().to_string();
-        machine.until("the new mount", || connection(&pid) == connection("thread-self"));
+        machine.wait_until("the new mount", || connection(&pid) == connection("thread-self"));
     }
-    let open = ProbeRequest::Open { dir: None, path: machine.at("pw").into(), flags: O_RDONLY };
+    let open =
+        ProbeRequest::Open { dir: None, path: machine.secret_path("pw").into(), flags: O_RDONLY };
     for waiting in [&task, &refused] {
         waiting.send(&open);
     }
@@ -500,13 +501,13 @@ fn s73() {
     });
     let outsider = machine.node.outsider();
     assert_eq!(outsider.names(machine.node.mount()), Ok(vec![]));
-    assert_eq!(outsider.open(machine.at("pw"), O_RDONLY), Err(ENOENT));
+    assert_eq!(outsider.open(machine.secret_path("pw"), O_RDONLY), Err(ENOENT));
     // They keep waiting when another worker serves (S71).
     machine.node.ok(["node", "reload"]);
     machine.cluster.resume();
     assert!(matches!(task.receive(&open), Ok(ProbeResponse::Number(_))));
     assert_eq!(refused.receive(&open), Err(EACCES));
-    assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
+    assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let states = machine.node.ok(["task", "ls", "-f", "service=gone", "--format", "{{.State}}"]);
     assert_eq!(states, "Rejected\n");
 }

@@ -55,7 +55,7 @@ fn apply_is_atomic_and_idempotent() {
 
     assert_eq!(apply(cluster, "a.toml", FILE, &["--wait"]).code, 0);
     let task = machine.task("api");
-    assert_eq!(task.text(machine.at("user")).as_deref(), Ok("a"));
+    assert_eq!(task.text(machine.secret_path("user")).as_deref(), Ok("a"));
     let changes = || {
         cluster.ok(["audit", "changes", "--service", "web", "--format", "{{.Action}} {{.Change}}"])
     };
@@ -76,7 +76,7 @@ fn apply_is_atomic_and_idempotent() {
         ran.stdout,
         "api: updated\n  revoked key as key, uid 0, mode 0444\nweb: unchanged\n"
     );
-    assert!(task.text(machine.at("key")).is_err());
+    assert!(task.text(machine.secret_path("key")).is_err());
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn prune_removes_only_this_files_services_and_a_field_can_move_between_services(
     let ran = apply(cluster, "a.toml", moved, &["--prune"]);
     assert!(ran.stdout.ends_with("web: removed\n"), "{ran:?}");
     assert_eq!(names(cluster, "service"), "api manual new other");
-    assert_eq!(machine.task("new").text(machine.at("user")).as_deref(), Ok("a"));
+    assert_eq!(machine.task("new").text(machine.secret_path("user")).as_deref(), Ok("a"));
     assert_eq!(apply(cluster, "a.toml", "", &["--prune"]).code, 1);
     for words in ["service export", "service export api"] {
         let exported = cluster.ok(words.split(' '));

@@ -28,7 +28,7 @@ fn shell(shop: &Follower, script: &str) -> String {
 
 fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
     let server = Daemon::start(
-        shop.machine.node.ground(),
+        shop.machine.node.test_env(),
         "server",
         command(shop, &format!("exec {script}")),
     );
@@ -152,7 +152,8 @@ fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
         vault kv put secret/shop/app/gcp - <<<'{"a key": 1}'; vault kv put secret/shop/app KEY=b"#,
     );
     shop.becomes("shop.KEY", "b");
-    shop.machine.until("the note", || shop.status().contains("the item secret/shop/app was read"));
+    shop.machine
+        .wait_until("the note", || shop.status().contains("the item secret/shop/app was read"));
     assert_eq!(shop.versions(), "shop.KEY 2");
 
     assert_output(

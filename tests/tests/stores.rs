@@ -30,7 +30,7 @@ pub(super) struct Follower {
 impl Follower {
     pub(super) fn new() -> Self {
         let machine = Machine::start();
-        let folder = machine.node.ground().folder().join("rotator");
+        let folder = machine.node.test_env().folder().join("rotator");
         let source = folder.join("etc/keyhole/sources/own");
         fs::create_dir_all(source.parent().unwrap()).unwrap();
         fs::write(&source, SOURCE).unwrap();
@@ -76,7 +76,7 @@ impl Follower {
 
     pub(super) fn start(&self) -> Daemon {
         let mut rotator =
-            Daemon::start(self.machine.node.ground(), "rotator", self.command(&["run"]));
+            Daemon::start(self.machine.node.test_env(), "rotator", self.command(&["run"]));
         rotator.wait_for_word("ready");
         rotator
     }
@@ -92,7 +92,7 @@ impl Follower {
             &service,
             "--",
             "cat",
-            &self.machine.at(secret),
+            &self.machine.secret_path(secret),
         ]);
         if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
     }
@@ -157,7 +157,7 @@ impl Follower {
     /// Returns when a whole run has begun and ended.
     fn whole_run(&self) {
         let before = self.requests().len();
-        self.machine.until("a whole run", || self.requests().len() >= before + 3);
+        self.machine.wait_until("a whole run", || self.requests().len() >= before + 3);
     }
 }
 
@@ -249,7 +249,7 @@ fn no_answer_removes_or_empties_a_secret() {
     rotator.terminate();
     let mut machine = shop.machine;
     machine.cluster.restart(rustix::process::Signal::KILL);
-    machine.until("the problem", || {
+    machine.wait_until("the problem", || {
         machine.cluster.keyhole(["status"]).stdout.contains("no rotator follows its store")
     });
 }
@@ -267,7 +267,7 @@ fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
     shop.env.push(("GATE", shop.at("gate")));
     let _slow = shop.start();
     shop.env.pop();
-    shop.machine.until("the sleeper", || shop.folder.join("waiting").exists());
+    shop.machine.wait_until("the sleeper", || shop.folder.join("waiting").exists());
     let mut fast = shop.start();
     shop.becomes("shop.pw", "second");
     shop.offer(&[item("pw", "A", &[("", "first")])]);
@@ -389,7 +389,7 @@ fn the_equal_fields_of_a_blocked_item_are_audited() {
 
     shop.offer(&[item("db", "2", &[("user", "a"), ("pw", "it's")])]);
     shop.reports("item db: shop.db.pw: a template");
-    shop.machine.until("the audit event", || {
+    shop.machine.wait_until("the audit event", || {
         let log = fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();
         log.lines().any(|line| line.contains("same_values") && line.contains("shop.db.user"))
     });
@@ -446,7 +446,7 @@ fn another_path_needs_adopt_and_another_address_only_warns() {
     assert_eq!(shop.value("shop.pw").unwrap(), "old");
     assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
     assert_eq!(shop.value("shop.pw").unwrap(), "new");
-    shop.machine.until("a clean status", || !shop.status().contains("SYNC"));
+    shop.machine.wait_until("a clean status", || !shop.status().contains("SYNC"));
 }
 
 #[test]

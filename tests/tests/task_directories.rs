@@ -11,7 +11,7 @@ use rustix::process::Signal;
 /// Opens, reads and closes the file `pw` this often, as a new task.
 fn reader(machine: &Machine, service: &str, cycles: u32) -> Child {
     let spec = serde_json::json!({
-        "files": [machine.at("pw")], "cpu": null, "windows": 1, "cycles": cycles,
+        "files": [machine.secret_path("pw")], "cpu": null, "windows": 1, "cycles": cycles,
     });
     let mut command = machine.node.command(["run", "--service", service, "--"]);
     command.arg(bench_binary()).arg("cycle").arg(spec.to_string());
@@ -82,15 +82,15 @@ fn after_a_restart_of_the_node_a_running_task_has_its_files_again() {
         // What is mounted on the machine does not appear in this one.
         let mut command = machine.node.command(["run", "--service", "web", "--", "unshare"]);
         command.args(["--mount", "--propagation", "private"]).arg(probe_binary());
-        let private = Probe::start(machine.node.ground(), "private", command).unwrap();
+        let private = Probe::start(machine.node.test_env(), "private", command).unwrap();
         for signal in [Signal::TERM, Signal::KILL] {
             for task in [&task, &private] {
-                assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
+                assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
             }
             machine.node.stop(signal);
             machine.node.resume();
-            machine.until("the files to be back", || {
-                [&task, &private].iter().all(|task| task.text(machine.at("pw")).is_ok())
+            machine.wait_until("the files to be back", || {
+                [&task, &private].iter().all(|task| task.text(machine.secret_path("pw")).is_ok())
             });
         }
         let views = machine.node.ok(["task", "ls", "--format", "{{.View}}"]);
@@ -98,7 +98,7 @@ fn after_a_restart_of_the_node_a_running_task_has_its_files_again() {
         assert_eq!(views, format!("{view}\n{view}\n"));
         machine.rotate("pw", "rotated");
         for task in [&task, &private] {
-            assert_eq!(task.text(machine.at("pw")), Ok("rotated".into()));
+            assert_eq!(task.text(machine.secret_path("pw")), Ok("rotated".into()));
         }
     });
 }
@@ -109,7 +109,7 @@ fn a_dead_worker_or_mounter_loses_no_rotation() {
     in_task_directories(|| {
         let machine = Machine::start();
         let task = machine.web("hunter2");
-        assert_eq!(task.text(machine.at("pw")), Ok("hunter2".into()));
+        assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
         for turn in 0..20 {
             let worker = machine.node.worker().unwrap();
             // A worker starts its mounter when it needs one for the first time.
@@ -120,7 +120,9 @@ fn a_dead_worker_or_mounter_loses_no_rotation() {
             let value = format!("turn {turn}");
             machine.cluster.ok_with(["secret", "rotate", "pw", "-"], value.as_bytes());
             rustix::process::kill_process(pid, Signal::KILL).unwrap();
-            machine.until("the new value", || task.text(machine.at("pw")).as_ref() == Ok(&value));
+            machine.wait_until("the new value", || {
+                task.text(machine.secret_path("pw")).as_ref() == Ok(&value)
+            });
         }
     });
 }

@@ -44,7 +44,7 @@ fn versions(cluster: &Cluster) -> String {
 }
 
 fn read(machine: &Machine, service: &str, name: &str) -> String {
-    machine.node.ok(["run", "--service", service, "--", "cat", &machine.at(name)])
+    machine.node.ok(["run", "--service", service, "--", "cat", &machine.secret_path(name)])
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_template_is_rendered_again_whenever_an_input_changes() {
     let machine = shop();
     let cluster = &machine.cluster;
     let task = machine.task("web");
-    let shows = |text: &str| assert_eq!(task.text(machine.at("app.env")).unwrap(), text);
+    let shows = |text: &str| assert_eq!(task.text(machine.secret_path("app.env")).unwrap(), text);
     shows("URL=pg://shop:a%20b%26c@db\nKEY='it'\\''s'\n");
     assert_eq!(write(cluster, "app.env", ENV), "app.env: unchanged, version 1\n");
     assert_eq!(
@@ -93,7 +93,7 @@ fn a_template_is_rendered_again_whenever_an_input_changes() {
 fn a_refused_command_changes_nothing() {
     let machine = shop();
     let cluster = &machine.cluster;
-    let file = machine.node.ground().folder().join("good");
+    let file = machine.node.test_env().folder().join("good");
     fs::write(&file, "{{ secret `key` }}").unwrap();
     let good = format!("good={}", file.display());
     let good_key = format!("key={}", file.display());
@@ -145,7 +145,7 @@ fn reading_a_result_counts_as_reading_its_inputs() {
     let machine = shop();
     let cluster = &machine.cluster;
     let task = machine.task("web");
-    task.text(machine.at("app.env")).unwrap();
+    task.text(machine.secret_path("app.env")).unwrap();
     let state = |secret| {
         cluster.ok([
             "secret",
@@ -167,11 +167,11 @@ fn reading_a_result_counts_as_reading_its_inputs() {
     // The version that the task has is pruned now.
     (0..12).for_each(|round| machine.rotate("key", format!("more{round}")));
     assert_eq!([state("key"), state("db")], ["app.env 15 unknown\n", "app.env 1 current\n"]);
-    task.text(machine.at("app.env")).unwrap();
+    task.text(machine.secret_path("app.env")).unwrap();
     write(cluster, "app.env", "{{ secret `db` }}");
     machine.rotate("key", "last");
     assert!(state("key").contains("outdated"), "it still has a former input: {}", state("key"));
-    task.text(machine.at("app.env")).unwrap();
+    task.text(machine.secret_path("app.env")).unwrap();
     assert_eq!(state("key"), "");
 }
 
@@ -185,8 +185,8 @@ fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field()
     machine.secret("db", DB);
     machine.service("web", &["conf", "db"]);
     let task = machine.task("web");
-    task.text(machine.at("conf")).unwrap();
-    task.text(machine.at("db")).unwrap();
+    task.text(machine.secret_path("conf")).unwrap();
+    task.text(machine.secret_path("db")).unwrap();
     write(cluster, "conf", "KEY={{ secret `key` }}");
     machine.update("web", &["--secret-rm", "db", "--secret-add", "source=db,field=user"]);
     for (secret, reason) in [("key", "whose inputs are not known"), ("db", "has version 1")] {
@@ -265,7 +265,7 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
 #[ignore = "needs root"]
 fn a_template_survives_key_rotation_and_a_restore() {
     let mut machine = shop();
-    let folder = machine.node.ground().folder().display().to_string();
+    let folder = machine.node.test_env().folder().display().to_string();
     let phrase = format!("{folder}/phrase");
     let backup = format!("{folder}/backup");
     fs::write(&phrase, "correct horse battery staple").unwrap();
@@ -333,7 +333,7 @@ fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it
     assert!(ran.code == 125 && ran.stderr.contains("has no such file"), "{}", ran.stderr);
     machine.update("web", &["--on-rotate", "restart"]);
     let mut app = Daemon::start(
-        machine.node.ground(),
+        machine.node.test_env(),
         "app",
         run("app.env", r#"echo "$KEY $URL ready"; exec sleep 999"#),
     );
@@ -377,7 +377,7 @@ while True: signal.pause()"#;
             "/usr/bin/python3",
             "-c",
             reader,
-            &machine.at("value"),
+            &machine.secret_path("value"),
         ];
         let mut program = Daemon::start(cluster.test_env(), name, machine.node.command(run));
         program.wait_for_word("read");

@@ -48,13 +48,13 @@ impl Run {
         let machine = Machine::start();
         machine.secret("pw", "1");
         machine.service("app", &["pw"]);
-        let socket = machine.node.ground().folder().join("holders.sock");
+        let socket = machine.node.test_env().folder().join("holders.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         listener.set_nonblocking(true).unwrap();
         let mut command = machine.node.command(["run", "--service", "app", "--"]);
-        command.args(["python3", "-IS", HOLDER]).arg(socket).arg(machine.at("pw"));
+        command.args(["python3", "-IS", HOLDER]).arg(socket).arg(machine.secret_path("pw"));
         let mut run = Self {
-            _task: Daemon::start(machine.node.ground(), "holder", command),
+            _task: Daemon::start(machine.node.test_env(), "holder", command),
             machine,
             listener,
             holders: BTreeMap::new(),

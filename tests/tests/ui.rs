@@ -55,9 +55,9 @@ impl Ui {
 fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_stop() {
     let mut machine = Machine::start();
     let tasks = [machine.web("hunter2"), machine.task("web")];
-    let read = |task: usize| tasks[task].text(machine.at("pw")).unwrap();
+    let read = |task: usize| tasks[task].text(machine.secret_path("pw")).unwrap();
     let mut ui = Ui::for_cluster(&machine.cluster);
-    let mut browser = Browser::start(machine.node.ground());
+    let mut browser = Browser::start(machine.node.test_env());
     browser.open(&ui.address("/secrets/pw"));
     browser.wait_for_text("0 read ○ 2 delivered");
     browser.evaluate("window.isSamePage = true");
@@ -76,7 +76,7 @@ fn the_progress_bar_follows_a_rotation_and_stale_data_is_cleared_when_managers_s
 
     machine.cluster.ok(["service", "create", "old", "--secret", "source=pw,version=1"]);
     let pinned = machine.task("old");
-    pinned.text(machine.at("pw")).unwrap();
+    pinned.text(machine.secret_path("pw")).unwrap();
     browser.wait_for_text("1 read ○ 0 delivered ○ 1 pinned");
 
     machine.cluster.manager().signal(Signal::STOP);
@@ -130,7 +130,7 @@ fn search_respects_the_scope_and_html_is_escaped() {
     assert!(!browser.wait_for_text("web-49").contains("web-50"));
     browser.evaluate("document.querySelector('[href$=web-07]').focus()");
     machine.secret("web-0", "v");
-    machine.until("the new row", || !browser.wait_for_text("web-48").contains("web-49"));
+    machine.wait_until("the new row", || !browser.wait_for_text("web-48").contains("web-49"));
     assert_eq!(browser.evaluate("document.activeElement.text"), "web-07");
     browser.evaluate("document.querySelector('[rel=next]').focus()");
     browser.type_keys("\r");
@@ -164,11 +164,11 @@ fn data_requires_the_token_and_host_and_formulas_are_escaped() {
     let task = machine.web("one");
     let program = task.scratch().join("=cmd");
     std::os::unix::fs::symlink("/bin/cat", &program).unwrap();
-    assert_eq!(task.run(program.to_str().unwrap(), &[&machine.at("pw")]).unwrap().0, 0);
+    assert_eq!(task.run(program.to_str().unwrap(), &[&machine.secret_path("pw")]).unwrap().0, 0);
     let ui = Ui::for_cluster(&machine.cluster);
     assert!(ui.host.starts_with("127.0.0.1:"));
     let export = "/export?format=csv&secret=pw";
-    machine.until("the read", || {
+    machine.wait_until("the read", || {
         ui.get(export, &ui.host, &ui.token).contains(r#""read","'=cmd","pw","web""#)
     });
     let json = ui.get("/export?format=json&operator=0", &ui.host, &ui.token);
@@ -202,7 +202,7 @@ fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
         "import signal, time; read = lambda *_: open({file:?}).read(); signal.signal(1, {on_signal}); read(); print('ready', flush=True); time.sleep(999)"
     );
     let mut program = Daemon::start(
-        node.ground(),
+        node.test_env(),
         "app",
         node.command(["run", "--service", service, "--", "/usr/bin/python3", "-c", &script]),
     );

@@ -77,7 +77,7 @@ fn a_variable_is_outdated_whatever_the_grant_says_and_the_program_reads() {
     let mut command =
         machine.node.command("run --service web --uid 33 --env PW=pw -- sh -c".split(' '));
     command.arg(script).arg(machine.node.mount());
-    let mut app = Daemon::start(machine.node.ground(), "app", command);
+    let mut app = Daemon::start(machine.node.test_env(), "app", command);
     assert_eq!(app.wait_for_word("ready"), "one ready");
     machine.rotate("pw", "two\n");
     app.wait_for_word("reread");
@@ -104,7 +104,7 @@ fn a_container_is_outdated_until_it_restarts_and_the_engine_has_no_value() {
             shop.machine.rotate("db", json!({"password": value}).to_string());
             for _ in 0..2 {
                 shop.sh("busybox rm -f /checked");
-                shop.machine.until("a health check", || shop.sh("ls /").contains("checked"));
+                shop.machine.wait_until("a health check", || shop.sh("ls /").contains("checked"));
             }
         }
         let status = shop.machine.cluster.ok(["secret", "status", "db"]);

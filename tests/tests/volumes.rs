@@ -55,7 +55,7 @@ impl Volumes {
     /// shared, but not with the machine.
     fn container(&self, id: &str) -> (Probe, PathBuf) {
         let volume = self.mount(id);
-        let ground = self.machine.node.ground();
+        let ground = self.machine.node.test_env();
         let at = ground.folder().join(id);
         std::fs::create_dir(&at).unwrap();
         let mut command = Command::new("unshare");
@@ -88,7 +88,7 @@ fn node_restarts_leave_no_dead_mount() {
         let mut volumes = Volumes::start();
         let containers: Vec<_> = ["one", "two", "three"].map(|id| volumes.container(id)).into();
         let task = volumes.machine.task("web");
-        let folder = volumes.machine.node.ground().folder().to_owned();
+        let folder = volumes.machine.node.test_env().folder().to_owned();
         let mut processes = vec!["thread-self".to_owned(), task.pid().to_string()];
         processes.extend(containers.iter().map(|(probe, _)| probe.pid().to_string()));
         let paths = |process: &String| -> BTreeSet<PathBuf> {
@@ -98,14 +98,16 @@ fn node_restarts_leave_no_dead_mount() {
         for signal in [Signal::TERM, Signal::KILL, Signal::TERM] {
             volumes.machine.node.stop(signal);
             volumes.machine.node.resume();
-            volumes.machine.until("the files to be back", || {
+            volumes.machine.wait_until("the files to be back", || {
                 let read = |(probe, at): &(Probe, PathBuf)| probe.text(at.join("pw"));
                 containers
                     .iter()
                     .all(|container| read(container).is_ok_and(|text| text == "hunter2"))
-                    && task.text(volumes.machine.at("pw")).is_ok_and(|text| text == "hunter2")
+                    && task
+                        .text(volumes.machine.secret_path("pw"))
+                        .is_ok_and(|text| text == "hunter2")
             });
-            volumes.machine.until("one filesystem to be left", || {
+            volumes.machine.wait_until("one filesystem to be left", || {
                 let all = processes.iter().flat_map(|process| mounts(process, &folder));
                 all.map(|(_, connection)| connection).collect::<BTreeSet<_>>().len() == 1
             });
@@ -134,13 +136,13 @@ fn watchers_are_notified_of_a_node_restart() {
             let old = task.watch(machine.node.mount(), libc::IN_MOVED_TO).unwrap();
             machine.node.stop(signal);
             machine.node.resume();
-            machine.until("the end of the watch", || {
+            machine.wait_until("the end of the watch", || {
                 task.events(old, 100).iter().any(|(mask, _)| mask & libc::IN_UNMOUNT != 0)
             });
             // Now the program can watch the new directory.
             let new = task.watch(machine.node.mount(), libc::IN_MOVED_TO).unwrap();
             machine.rotate("pw", format!("after {signal:?}"));
-            machine.until("the rotation", || {
+            machine.wait_until("the rotation", || {
                 task.events(new, 100).iter().any(|(mask, _)| mask & libc::IN_MOVED_TO != 0)
             });
         }
@@ -174,11 +176,11 @@ fn the_mount_table_is_not_read_again_for_each_volume() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();
         let places: Vec<PathBuf> = (0..30).map(|id| volumes.mount(&id.to_string())).collect();
-        let folder = volumes.machine.node.ground().folder().to_owned();
+        let folder = volumes.machine.node.test_env().folder().to_owned();
         volumes.machine.node.stop(Signal::KILL);
         let before = mounts("thread-self", &folder);
         volumes.machine.node.resume();
-        volumes.machine.until("all volumes", || {
+        volumes.machine.wait_until("all volumes", || {
             let now = mounts("thread-self", &folder);
             places
                 .iter()
@@ -218,11 +220,11 @@ fn the_kernel_forgets_the_files_of_exited_tasks() {
                 let (container, at) = volumes.container(&id);
                 assert_eq!(container.text(at.join("pw")), Ok("hunter2".into()));
                 let task = volumes.machine.task("web");
-                assert_eq!(task.text(volumes.machine.at("pw")), Ok("hunter2".into()));
+                assert_eq!(task.text(volumes.machine.secret_path("pw")), Ok("hunter2".into()));
                 drop((container, task));
                 volumes.request("Unmount", &id);
             }
-            volumes.machine.until("the tasks to end", || volumes.tasks() == 0);
+            volumes.machine.wait_until("the tasks to end", || volumes.tasks() == 0);
             // The kernel forgets them a moment later.
             wait::until("the inodes to be forgotten", || match inodes(&mut volumes.machine) {
                 0 => Ok(()),

@@ -21,7 +21,7 @@ const QUERIES: [&str; 3] = ["changes --service web", "reads --secret pw", "expos
 pub(crate) fn measure() -> Vec<Figure> {
     let mut machine = Machine::start();
     let task = machine.web("one");
-    task.text(machine.at("pw")).expect("it has the file");
+    task.text(machine.secret_path("pw")).expect("it has the file");
     machine.rotate("pw", "two");
     task.end();
     let folder = machine.cluster.data().join("audit");

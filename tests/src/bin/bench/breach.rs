@@ -55,7 +55,7 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 /// Writes a file for each secret, and returns the arguments that name the secrets with their files.
 fn new_values(node: &Node, value: &str) -> Vec<String> {
-    let folder = node.ground().folder().join("new");
+    let folder = node.test_env().folder().join("new");
     fs::create_dir_all(&folder).expect("the folder is ours");
     let mut args = Vec::new();
     for service in 0..SIZE.services {

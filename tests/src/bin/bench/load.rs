@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_proto::v1;
 use keyhole_tests::Cluster;
-use keyhole_tests::member::{Assigned, Member, Stream};
+use keyhole_tests::member::{AssignmentStream, AssignmentUpdate, FakeNode};
 use keyhole_tests::operate::Operator;
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
@@ -31,8 +31,8 @@ const STATUS_REQUESTS: usize = 5;
 
 /// A connected node, and the milliseconds that it needed to connect and get its files.
 struct Connected {
-    member: Member,
-    stream: Stream,
+    member: FakeNode,
+    stream: AssignmentStream,
     took: f64,
 }
 
@@ -113,7 +113,7 @@ fn raise_fd_limit() {
     raised.expect("up to the maximum anybody may");
 }
 
-async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<Member> {
+async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<FakeNode> {
     let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let token = Arc::<str>::from(token);
     let mut joining = JoinSet::new();
@@ -122,13 +122,13 @@ async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<Member> {
         let token = token.clone();
         joining.spawn(async move {
             let _permit = permits.acquire().await.expect("it is open");
-            Member::join(address, &token, &format!("load-{number}")).await.expect("it joins")
+            FakeNode::join(address, &token, &format!("load-{number}")).await.expect("it joins")
         });
     }
     joining.join_all().await
 }
 
-async fn connect(members: Vec<Member>, manager: &str) -> Vec<Connected> {
+async fn connect(members: Vec<FakeNode>, manager: &str) -> Vec<Connected> {
     let permits = Arc::new(Semaphore::new(CONCURRENCY));
     let manager = Arc::<str>::from(manager);
     let mut connecting = JoinSet::new();
@@ -156,7 +156,7 @@ async fn reconnect(nodes: Vec<Connected>, manager: &str) -> Vec<Connected> {
         connecting.spawn(async move {
             let _permit = permits.acquire().await.expect("it is open");
             let started = Instant::now();
-            let opened = member.come_back(stream, &manager).await;
+            let opened = member.reconnect(stream, &manager).await;
             connected(member, started, opened)
         });
     }
@@ -164,9 +164,9 @@ async fn reconnect(nodes: Vec<Connected>, manager: &str) -> Vec<Connected> {
 }
 
 fn connected(
-    member: Member,
+    member: FakeNode,
     started: Instant,
-    opened: anyhow::Result<(Stream, Assigned)>,
+    opened: anyhow::Result<(AssignmentStream, AssignmentUpdate)>,
 ) -> Connected {
     let (stream, first) = opened.expect("a stream");
     assert_eq!(first.values.len(), 1, "its task has its file");

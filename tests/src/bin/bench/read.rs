@@ -68,7 +68,7 @@ fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
 fn measure_view(view: &str) -> Vec<Figure> {
     let aim = AIMS[usize::from(own_directories())];
     let machine = Machine::start();
-    let disk = machine.node.ground().small_disk("tmpfs", 8);
+    let disk = machine.node.test_env().small_disk("tmpfs", 8);
     let mut grants = Vec::new();
     for (_, size) in SIZES {
         let name = format!("s{size}");

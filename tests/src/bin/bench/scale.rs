@@ -117,9 +117,10 @@ pub(crate) struct Tasks {
 impl Tasks {
     pub(crate) fn new(node: &Node, size: Size) -> Self {
         let cgroups: Vec<PathBuf> = (0..size.services)
-            .map(|service| node.ground().cgroup().child(&format!("t{service}")))
+            .map(|service| node.test_env().cgroup().child(&format!("t{service}")))
             .collect();
-        let probes = cgroups.iter().map(|cgroup| Probe::in_cgroup(node.ground(), cgroup)).collect();
+        let probes =
+            cgroups.iter().map(|cgroup| Probe::in_cgroup(node.test_env(), cgroup)).collect();
         let last = size.grants - 1;
         Self { probes, cgroups, file: node.path(&format!("f{last}")), last }
     }

@@ -106,7 +106,7 @@ struct Task {
 
 impl Task {
     fn start(node: &Node, number: usize) -> Self {
-        let cgroup = node.ground().cgroup().child(&format!("t{number}"));
+        let cgroup = node.test_env().cgroup().child(&format!("t{number}"));
         let process = Command::new("sleep").arg("infinity").stdin(Stdio::null()).spawn();
         let process = process.expect("sleep is there");
         std::fs::write(cgroup.join("cgroup.procs"), process.id().to_string()).expect("it is ours");

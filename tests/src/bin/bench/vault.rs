@@ -47,7 +47,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         return Vec::new();
     }
     let mut machine = Machine::start();
-    let ground = machine.node.ground().clone();
+    let ground = machine.node.test_env().clone();
     let runtime = Runtime::new().expect("a runtime");
     let mut vault = Vault::start(&ground);
     let mut figures = deliveries(&mut machine, &vault, &runtime);
@@ -86,7 +86,7 @@ fn deliveries(machine: &mut Machine, vault: &Vault<'_>, runtime: &Runtime) -> Ve
         took[1].push(until(start, &|| fs::read_to_string(&file).ok()));
         let start = Instant::now();
         runtime.block_on(operator.rotate("pw", value.as_bytes())).expect("a version");
-        took[0].push(until(start, &|| task.text(machine.at("pw")).ok()));
+        took[0].push(until(start, &|| task.text(machine.secret_path("pw")).ok()));
     }
     let took = took.map(|all| median(&all));
     let used = [node_memory(&mut machine.node).total(), memory(agent.pid()).rss];
