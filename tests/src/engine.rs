@@ -49,7 +49,7 @@ impl Docker {
     /// Hides the machine's own Docker and containerd from this thread and its children. Call this
     /// inside [`in_task_directories`](crate::in_task_directories), before the node starts.
     pub fn hide_others() {
-        assert!(crate::own_directories(), "these mounts would stay on the machine");
+        assert!(crate::uses_task_directories(), "these mounts would stay on the machine");
         for folder in ["/run/docker", "/run/containerd", "/etc/docker"] {
             fs::create_dir_all(folder).expect("root can do this");
             let mounted = rustix::mount::mount("kht", folder, "tmpfs", MountFlags::empty(), None);

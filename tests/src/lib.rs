@@ -66,4 +66,4 @@ pub use probe::{Fd, Probe, RunFailed};
 pub use probe_protocol::*;
 pub use relay::Relay;
 pub use soak::is_soak;
-pub use views::{in_both_views, in_task_directories, own_directories};
+pub use views::{in_both_views, in_task_directories, uses_task_directories};

@@ -19,7 +19,7 @@ use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::TestEnv;
 use crate::mounts;
 use crate::probe::{Probe, RunFailed};
-use crate::views::own_directories;
+use crate::views::uses_task_directories;
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
@@ -189,7 +189,7 @@ impl Node {
         let mut command = self.command(["run", "--service", service]);
         command.args(args).arg("--").arg(probe_binary());
         let probe = Probe::start(&self.ground, &format!("task-{service}"), command)?;
-        if own_directories() {
+        if uses_task_directories() {
             let views = self.ok(["task", "ls", "--format", "{{.View}}"]);
             assert!(views.lines().any(|view| view == "directory"), "it has the caller view");
         }

@@ -77,12 +77,12 @@ impl Operator {
 
     /// Creates a secret.
     pub async fn create(&self, name: &str, value: &[u8]) -> Result<Acked, Status> {
-        let changed = self.api.clone().create_secret(self.new_secret(name, value)).await?;
+        let changed = self.api.clone().create_secret(self.create_request(name, value)).await?;
         Ok(acked(changed.into_inner()))
     }
 
     /// Builds the request that creates a secret, with the encrypted value, but does not send it.
-    pub fn new_secret(&self, name: &str, value: &[u8]) -> v1::CreateSecretRequest {
+    pub fn create_request(&self, name: &str, value: &[u8]) -> v1::CreateSecretRequest {
         v1::CreateSecretRequest {
             name: name.to_owned(),
             labels: Default::default(),

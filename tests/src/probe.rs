@@ -163,7 +163,7 @@ impl Probe {
     }
 
     /// Closes the probe's stdin, which makes it exit, and returns the exit code.
-    pub fn end(self) -> i32 {
+    pub fn exit(self) -> i32 {
         self.input.borrow_mut().take();
         let status = self.child.borrow_mut().wait().expect("our own child");
         exit_code(status)

@@ -176,7 +176,7 @@ impl Systemd {
 
     /// Repeats a shell command inside until it succeeds, and returns its standard output.
     #[track_caller]
-    pub fn until(&self, what: &str, script: &str) -> String {
+    pub fn wait_until(&self, what: &str, script: &str) -> String {
         wait::until(what, || match self.run(script) {
             ran if ran.code == 0 => Ok(ran.stdout),
             ran => Err(format!("{}{}", ran.stdout, ran.stderr)),

@@ -39,6 +39,6 @@ pub fn in_task_directories<T: Send + 'static>(check: impl FnOnce() -> T + Send +
 }
 
 /// Whether each task of this test must have a directory of its own.
-pub fn own_directories() -> bool {
+pub fn uses_task_directories() -> bool {
     OWN_DIRECTORIES.get()
 }

@@ -79,7 +79,7 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
         machine.wait_until("the job's end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
         let web = machine.task("web");
         machine.rotate("db", "two");
-        assert_eq!(web.end(), 0);
+        assert_eq!(web.exit(), 0);
         wait::until("the end of both", || {
             match machine.cluster.ok(["service", "ps", "web", "job"]) {
                 tasks if tasks.contains("Running") => Err(tasks),
@@ -374,7 +374,7 @@ fn secrets_that_reuse_a_name_are_distinguished() {
     let task = machine.web("one");
     task.text(machine.secret_path("pw")).unwrap();
     wait_for_rows(cluster, "audit reads", "{{.Secret}}", &["pw"]);
-    task.end();
+    task.exit();
     cluster.ok(["service", "rm", "--force", "web"]);
     cluster.ok(["secret", "rm", "pw"]);
     machine.secret("pw", "two");
@@ -451,7 +451,7 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     machine.cluster.resume();
     machine.node.ok(["node", "status", "--wait"]);
     assert_eq!(query(&machine.cluster, "audit unused", "{{.Secret}}").stdout, "");
-    task.end();
+    task.exit();
     machine.wait_until("an unused grant", || {
         query(&machine.cluster, "audit unused", "{{.Secret}}").stdout == "pw\n"
     });

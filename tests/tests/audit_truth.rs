@@ -13,7 +13,7 @@ use std::thread;
 use keyhole_tests::{Cluster, CommandOutput, Node, NodeOptions, Probe, is_soak, wait};
 
 use crate::canary::task_id;
-use crate::history::Choices;
+use crate::history::Rng;
 use crate::operators::RemoteOperator;
 
 const STEPS: usize = 30;
@@ -70,7 +70,7 @@ struct Run {
     clocks: Vec<Probe>,
     nodes: Vec<Node>,
     cluster: Cluster,
-    rng: Choices,
+    rng: Rng,
     operators: Vec<Operator>,
     /// Who runs the commands of this step. `None` is root.
     actor: Option<usize>,
@@ -111,7 +111,7 @@ impl Run {
             clocks: nodes.iter().map(|node| node.task("tick")).collect(),
             nodes,
             cluster,
-            rng: Choices(seed),
+            rng: Rng(seed),
             operators: Vec::new(),
             actor: None,
             serial: 0,
@@ -323,7 +323,7 @@ impl Run {
             "canary" => self.begin_canary(),
             "start" => self.start_task(service),
             "end" if !self.tasks.is_empty() => {
-                self.tasks.remove(self.rng.below(self.tasks.len())).probe.end();
+                self.tasks.remove(self.rng.below(self.tasks.len())).probe.exit();
             }
             "leave" => {
                 if let Some(place) = self.actor {

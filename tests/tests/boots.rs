@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{SmallDisk, TestEnv, is_soak, wait};
 
-use super::history::Choices;
+use super::history::Rng;
 use super::systemd::{DOCKER, start_engine};
 
 /// Looks at its secrets with the commands `$1` and `$2`. Then it reads `$3` times, or for ever, and prints each
@@ -81,7 +81,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     let seed = std::env::var("KEYHOLE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("KEYHOLE_SEED={seed}");
-    let mut choices = Choices(seed);
+    let mut choices = Rng(seed);
     let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 1024);
     let mut systemd = install(&ground, &disk);
@@ -120,7 +120,7 @@ fn no_process_notices_a_power_cut() {
     let systemd = Systemd::boot(&ground, &[("forks.service", unit)]);
     let log = systemd.folder().join("log");
     systemd.ok("systemctl start forks");
-    systemd.until("the forks", "grep ready /tmp/test/log");
+    systemd.wait_until("the forks", "grep ready /tmp/test/log");
     systemd.cut_power();
     assert_eq!(std::fs::read_to_string(log).unwrap(), "ready\n");
 }
@@ -163,7 +163,7 @@ fn install(ground: &TestEnv, disk: &SmallDisk) -> Systemd {
 }
 
 /// Starts everything after a boot, in any order. The manager is so many milliseconds late.
-fn start(systemd: &Systemd, choices: &mut Choices, late: usize) {
+fn start(systemd: &Systemd, choices: &mut Rng, late: usize) {
     let mut starts = vec![(late, "keyhole-manager")];
     let others = ["keyhole-node", "dockerd", "podman-restart"];
     for unit in others.into_iter().chain(UNITS.map(|unit| unit.0)) {

@@ -92,7 +92,7 @@ fn start_engine(systemd: &Systemd) {
     systemd
         .ok("mount --bind /proc/sys/net /proc/sys/net && mount -o remount,bind,rw /proc/sys/net");
     systemd.ok("systemctl start dockerd");
-    systemd.until("the engine", "docker version");
+    systemd.wait_until("the engine", "docker version");
 }
 
 struct Project(Systemd);
@@ -196,7 +196,7 @@ fn check_lifecycle(server: &Server) {
     project.compose(&format!("exec -T db {} > dumps/shop.sql", server.dump));
     project.compose("down");
     machine.ok("systemctl restart keyhole-rotator");
-    machine.until("the pause", "keyhole rotator ls | grep paused");
+    machine.wait_until("the pause", "keyhole rotator ls | grep paused");
     project.wait_for_clean_status();
     project.compose("up -d");
     project.wait_until_serving();

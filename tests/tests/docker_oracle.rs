@@ -14,7 +14,7 @@ use std::process::Command;
 use keyhole_tests::engine::{Docker, DockerMachine};
 use keyhole_tests::{Cluster, CommandOutput, TestEnv, is_soak, run};
 
-use crate::history::Choices;
+use crate::history::Rng;
 
 /// Targets in the folder, below it and outside.
 const TARGETS: [&str; 5] = ["pw", "tls/key", "/run/secrets/token", "/etc/app/tls.key", "other"];
@@ -38,7 +38,7 @@ struct Engines {
     keyhole: DockerMachine,
     /// Has the folders of the projects, which both engines share.
     ground: TestEnv,
-    rng: Choices,
+    rng: Rng,
     /// What has happened, for failure messages.
     transcript: Vec<String>,
 }
@@ -48,7 +48,7 @@ impl Engines {
         let keyhole = DockerMachine::start(Cluster::start());
         let ground = TestEnv::new();
         let transcript = vec![format!("KEYHOLE_SEED={seed}")];
-        Self { plain: Docker::start(&ground), keyhole, ground, rng: Choices(seed), transcript }
+        Self { plain: Docker::start(&ground), keyhole, ground, rng: Rng(seed), transcript }
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> T {

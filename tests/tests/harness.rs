@@ -93,7 +93,7 @@ fn the_probe_maps_forks_and_becomes_another_user() {
     assert_eq!(other.slurp(&file), Err(EACCES));
     probe.call(ProbeRequest::DropCapabilities).unwrap();
     assert!(probe.slurp(&file).is_ok(), "root owns it");
-    assert_eq!(probe.end(), 0);
+    assert_eq!(probe.exit(), 0);
 }
 
 /// The name of a test's cgroup contains the pid of the test process. If an earlier test process

@@ -27,9 +27,9 @@ const MIN_OPERATIONS: usize = 300;
 const READS: [Input; 2] = [Input::Read, Input::ReadGrant];
 
 /// A seeded random number generator (splitmix64).
-pub(super) struct Choices(pub(super) u64);
+pub(super) struct Rng(pub(super) u64);
 
-impl Choices {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -141,7 +141,7 @@ fn refusal_output(input: Input, status: &Status) -> Output {
 
 /// Sends random requests to random managers until the test stops it.
 async fn client(shared: Arc<Shared>, seed: u64) -> History {
-    let mut rng = Choices(seed);
+    let mut rng = Rng(seed);
     let mut history = History::new();
     let mut operators: BTreeMap<usize, Operator> = BTreeMap::new();
     while !shared.stop.load(Ordering::Relaxed) {
@@ -206,7 +206,7 @@ struct Faults<'a> {
     managers: &'a mut [Cluster],
     clocks: &'a [Clock],
     network: &'a Network,
-    rng: Choices,
+    rng: Rng,
 }
 
 impl Faults<'_> {
@@ -307,7 +307,7 @@ fn run(hosts: usize) {
         .map(|at| runtime.spawn(client(shared.clone(), seed ^ (at as u64 + 1) << 32)))
         .collect();
     let mut faults =
-        Faults { managers: &mut managers, clocks: &clocks, network: &network, rng: Choices(seed) };
+        Faults { managers: &mut managers, clocks: &clocks, network: &network, rng: Rng(seed) };
     let mut struck: BTreeMap<&str, usize> = BTreeMap::new();
     // A busy machine needs more time until there are enough operations.
     while shared.started.elapsed() < Duration::from_secs(seconds)

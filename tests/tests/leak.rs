@@ -24,7 +24,7 @@ use keyhole_tests::{
 };
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 
-use crate::stores::Follower;
+use crate::stores::SyncFixture;
 
 /// 48 random bytes.
 fn marker() -> Vec<u8> {
@@ -272,26 +272,26 @@ const QUOTED: &str = "q7Zk2mVx9Lp4Tn8Rw3Hc";
 #[test]
 #[ignore = "needs root"]
 fn stderr_of_external_programs_is_shown_only_by_check() {
-    let mut shop = Follower::new();
+    let mut shop = SyncFixture::new();
     let script = format!("#!/bin/sh\necho 'ERROR: connection refused near {QUOTED}' >&2; exit 7");
-    std::fs::create_dir(shop.at("bin")).unwrap();
+    std::fs::create_dir(shop.path("bin")).unwrap();
     let programs = ["sops", "aws", "kubectl", "psql", "mariadb", "redis-cli"];
     let files = programs.map(|name| format!("bin/{name}"));
     for file in files.iter().map(String::as_str).chain(["etc/keyhole/sources/own"]) {
         shop.write(file, &script);
-        std::fs::set_permissions(shop.at(file), PermissionsExt::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(shop.path(file), PermissionsExt::from_mode(0o755)).unwrap();
     }
-    shop.env.push(("PATH", format!("{}:/usr/bin:/bin", shop.at("bin"))));
+    shop.env.push(("PATH", format!("{}:/usr/bin:/bin", shop.path("bin"))));
     shop.write("file.yaml", "a: ENC[x]");
     shop.write("login", "[client]\nuser=a\npassword=b");
     let database = |source: &str| {
-        let admin = shop.at("login");
+        let admin = shop.path("login");
         format!(
             "['shop.{source}']\nsource = '{source}'\nhost = '127.0.0.1:1'\nroles = ['a', 'b']\nadmin = '{admin}'\n"
         )
     };
     let mut sections = ["postgres", "mysql", "redis"].map(database).to_vec();
-    let sops_path = format!("path = '{}'", shop.at("file.yaml"));
+    let sops_path = format!("path = '{}'", shop.path("file.yaml"));
     for (source, setting) in [
         ("sops", &*sops_path),
         ("aws", "path = ''"),
@@ -304,12 +304,12 @@ fn stderr_of_external_programs_is_shown_only_by_check() {
 
     let _rotator = shop.start();
     wait::until("a diagnosis for each section", || {
-        let problems = shop.ask(&["ls", "--format", "{{.Problem}}"]).stdout;
+        let problems = shop.run_rotator(&["ls", "--format", "{{.Problem}}"]).stdout;
         let diagnosed = problems.matches("(exit status: 7): connection refused").count();
         (diagnosed == sections.len()).then_some(()).ok_or(problems)
     });
     shop.assert_nowhere(QUOTED);
-    let checked = shop.ask(&["check"]);
+    let checked = shop.run_rotator(&["check"]);
     assert_eq!(checked.stderr.matches(QUOTED).count(), sections.len(), "{checked:?}");
     shop.assert_nowhere(QUOTED);
 }
@@ -317,19 +317,19 @@ fn stderr_of_external_programs_is_shown_only_by_check() {
 #[test]
 #[ignore = "needs root"]
 fn known_values_are_redacted_from_source_errors() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let fields = serde_json::json!({"": STANDARD.encode(QUOTED)});
     let item = serde_json::json!({"name": "token", "stamp": "1", "fields": fields});
     shop.write("page", &serde_json::json!({"items": [item]}).to_string());
     let _rotator = shop.start();
-    shop.becomes("shop.token", QUOTED);
+    shop.wait_for_value("shop.token", QUOTED);
     let item = serde_json::json!({"name": "token", "error": format!("{QUOTED} has expired")});
     shop.write("page", &serde_json::json!({"items": [item]}).to_string());
-    shop.reports("item token: [value] has expired");
-    let source = shop.at("etc/keyhole/sources/own");
+    shop.wait_for_problem("item token: [value] has expired");
+    let source = shop.path("etc/keyhole/sources/own");
     let script = format!("#!/bin/sh\necho '{{\"error\": \"cannot parse {QUOTED}\"}}'; exit 1");
     std::fs::write(source, script).unwrap();
-    shop.reports("cannot parse [value]");
+    shop.wait_for_problem("cannot parse [value]");
     shop.assert_nowhere(QUOTED);
 }
 

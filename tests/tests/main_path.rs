@@ -362,7 +362,7 @@ fn existing_cgroups_can_be_added_as_tasks() {
     assert_eq!(second.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let ran = machine.node.keyhole(["task", "rm", id.trim_end()]);
     assert!(ran.code == 1 && ran.stderr.contains(id.trim_end()), "{ran:?}");
-    assert_eq!(second.end(), 0);
+    assert_eq!(second.exit(), 0);
     machine.wait_until("the task by pid to end", || {
         !machine.node.ok(["task", "ls", "--no-trunc"]).contains(&by_pid.display().to_string())
     });

@@ -73,7 +73,7 @@ fn a_task_that_exited_while_its_node_was_down_is_dropped() {
     let ended = machine.task("web");
     let cgroup = ended.cgroup();
     machine.node.stop(Signal::TERM);
-    ended.end();
+    ended.exit();
     machine.node.resume();
     machine.wait_until("the task's file", || {
         lives.text(machine.secret_path("pw")) == Ok("one".into())
@@ -108,7 +108,7 @@ fn tasks_from_before_a_reboot_are_released() {
     };
     assert_eq!(running(), (1, false));
     machine.node.stop(Signal::KILL);
-    before.end();
+    before.exit();
     std::fs::remove_dir_all(machine.node.data().join("tasks")).unwrap();
     machine.node.resume();
     machine.wait_until("the managers to know", || running() == (0, true));

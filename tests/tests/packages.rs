@@ -62,7 +62,7 @@ fn prepare_docker(machine: &Systemd) {
 
 /// The machine reaches no registry, so Debian's busybox stands for the image of that name.
 fn provide_image(machine: &Systemd) {
-    machine.until("the engine", "docker import /tmp/test/image.tar busybox");
+    machine.wait_until("the engine", "docker import /tmp/test/image.tar busybox");
 }
 
 /// Starts a container that reads the secret `pw` continuously.
@@ -119,7 +119,7 @@ fn first_use(distribution: &str) {
     machine.power_off();
     let machine = boot(&ground, &disk, distribution);
     assert_eq!(machine.ok(FIND_ID), cluster);
-    machine.until("the engine", "docker version");
+    machine.wait_until("the engine", "docker version");
     let run = lines.text.lines().last().unwrap();
     assert_eq!(machine.ok(run), "correct horse");
 
@@ -197,7 +197,7 @@ fn the_package_adopts_a_manual_installation() {
     machine.power_off();
     let machine = boot(&ground, &disk, "bookworm");
     machine.ok("mkdir /var/lib/keyhole/manager && systemctl enable --now keyhole-manager");
-    machine.until("some attempts", "[ $(systemctl show -P NRestarts keyhole-manager) -ge 6 ]");
+    machine.wait_until("some attempts", "[ $(systemctl show -P NRestarts keyhole-manager) -ge 6 ]");
     assert_eq!(machine.ok("ls -A /var/lib/keyhole/manager"), "");
     machine
         .ok("rmdir /var/lib/keyhole/manager && mv /var/lib/keyhole/away /var/lib/keyhole/manager");

@@ -280,11 +280,11 @@ fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
     systemd.ok("keyhole service create proxy --secret pem --on-rotate reload");
     systemd.ok("systemctl start proxy");
     systemd.ok("python3 /tmp/test/client 8443 http last > /tmp/test/said 2>&1 &");
-    systemd.until("the first answer", "grep ready /tmp/test/said");
+    systemd.wait_until("the first answer", "grep ready /tmp/test/said");
     systemd.ok("keyhole secret rotate --wait=read pem=/tmp/test/second.pem");
     systemd.ok("keyhole service update proxy --on-rotate signal:HUP --wait");
     systemd.ok("keyhole secret rotate --wait=read pem=/tmp/test/last.pem");
-    let said = systemd.until("the client", "grep -E 'done|Error' /tmp/test/said");
+    let said = systemd.wait_until("the client", "grep -E 'done|Error' /tmp/test/said");
     assert!(said.contains("done after"), "{said}");
 }
 
@@ -309,5 +309,5 @@ fn in_a_unit_the_signal_goes_to_the_main_process() {
     systemd.ok("keyhole service create app --secret token --on-rotate signal:HUP");
     systemd.ok("systemctl start app");
     systemd.ok("echo two | keyhole secret rotate --wait token -");
-    assert_eq!(systemd.until("the signal", "grep . /tmp/test/told").trim(), "main");
+    assert_eq!(systemd.wait_until("the signal", "grep . /tmp/test/told").trim(), "main");
 }

@@ -53,7 +53,7 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     wait_for_log(&systemd, "typed", "one");
     systemd.ok("echo two | keyhole secret rotate pw -");
     wait_for_log(&systemd, "log", "one one stop two stop two");
-    systemd.until(
+    systemd.wait_until(
         "the report",
         "keyhole status --format json | grep 'neither a unit nor a container'",
     );
@@ -66,11 +66,13 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
     });
     // A new worker must not proceed to the other unit.
     systemd.ok("keyhole node reload");
-    systemd
-        .until("the report", "keyhole status --format json | grep '1 task keeps its old version'");
+    systemd.wait_until(
+        "the report",
+        "keyhole status --format json | grep '1 task keeps its old version'",
+    );
     wait_for_log(&systemd, "log", "stop");
     systemd.ok("rm /tmp/test/log.broken; systemctl restart a b");
-    systemd.until("the report's end", "! keyhole status | grep RESTART");
+    systemd.wait_until("the report's end", "! keyhole status | grep RESTART");
 }
 
 #[test]
@@ -101,7 +103,7 @@ fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
     systemd.ok("echo two | keyhole secret rotate pw -");
     wait_for_log(&systemd, "log", "one one stop two stop two");
     wait_for_log(&systemd, "deaf", "one two");
-    systemd.until(
+    systemd.wait_until(
         "all to be current",
         "keyhole secret status pw 2>&1 | grep 'nobody uses an old one'",
     );
@@ -126,7 +128,7 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
     wait_for_log(&systemd, "job", "one");
     systemd.ok("echo two | keyhole secret rotate pw -");
     wait_for_log(&systemd, "log", "one bad one two");
-    systemd.until("the rollout", "! keyhole status | grep ROLLOUT");
+    systemd.wait_until("the rollout", "! keyhole status | grep ROLLOUT");
     assert!(
         systemd
             .run("keyhole secret status --wait=read --wait-timeout 2s pw")
@@ -154,7 +156,7 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
     ["wrapped", "plain", "once"].iter().for_each(|log| wait_for_log(&systemd, log, "one"));
 
     systemd.ok("systemctl kill --kill-who=main -s STOP dockerd && echo two | keyhole secret rotate --wait pw -");
-    systemd.until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd does not answer'");
+    systemd.wait_until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd does not answer'");
     assert_eq!(systemd.log_in("keyhole run --service web -- cat /run/secrets/pw").stdout, "two\n");
     wait_for_log(&systemd, "plain", "one");
     systemd.ok("systemctl kill --kill-who=main -s CONT dockerd");

@@ -7,7 +7,7 @@ use std::{fs, thread};
 use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{CommandOutput, TestEnv, is_soak, wait};
 
-use crate::history::Choices;
+use crate::history::Rng;
 use crate::systemd::{DOCKER, start_engine};
 
 /// The machine and the port of each replica. The third machine runs the client.
@@ -84,7 +84,7 @@ impl Site {
         fs::write(client.folder().join("client.py"), include_str!("../rollout/client.py")).unwrap();
         fs::write(client.folder().join("addresses"), addresses()).unwrap();
         client.ok("systemd-run -p StandardOutput=file:/tmp/test/served /usr/bin/python3 /tmp/test/client.py /tmp/test/addresses");
-        client.until("the client", "grep good /tmp/test/served");
+        client.wait_until("the client", "grep good /tmp/test/served");
     }
 
     fn set_restart_policy(&self, policy: &str) {
@@ -102,8 +102,8 @@ impl Site {
     }
 
     /// Runs a command. Meanwhile, the leader or a node's worker may be killed.
-    fn change(&self, command: &str, rng: &mut Choices) -> (CommandOutput, bool) {
-        let leader = self.machines[2].until(
+    fn change(&self, command: &str, rng: &mut Rng) -> (CommandOutput, bool) {
+        let leader = self.machines[2].wait_until(
             "a leader",
             "keyhole manager ls --wait 3 --format '{{.Hostname}} {{.Status}}' | grep Leader",
         );
@@ -124,7 +124,8 @@ impl Site {
             let shell = operator.command(command);
             let running = scope.spawn(|| keyhole_tests::run(shell, b""));
             if let Some((machine, kill)) = fault {
-                operator.until("the change", &format!("[ $({version}) != {} ]", before.trim()));
+                operator
+                    .wait_until("the change", &format!("[ $({version}) != {} ]", before.trim()));
                 // The moment of the fault is part of the seed.
                 thread::sleep(delay);
                 self.machines[machine].ok(kill);
@@ -132,14 +133,14 @@ impl Site {
             running.join().unwrap()
         });
         println!("{command} with {fault:?} after {delay:?}: {ran:?}");
-        self.machines[2].until("the managers", "keyhole cluster status --check");
+        self.machines[2].wait_until("the managers", "keyhole cluster status --check");
         for machine in &self.machines[..2] {
-            machine.until("the node", "keyhole node status --wait");
+            machine.wait_until("the node", "keyhole node status --wait");
         }
         (ran, fault.is_some())
     }
 
-    fn expect_success(&self, command: &str, value: &str, rng: &mut Choices) {
+    fn expect_success(&self, command: &str, value: &str, rng: &mut Rng) {
         let (mut ran, had_fault) =
             self.change(&format!("{command} --wait=read --wait-timeout 100s"), rng);
         if ran.code != 0 && had_fault {
@@ -149,7 +150,7 @@ impl Site {
         self.all_serve(value).unwrap();
     }
 
-    fn expect_failure(&self, rng: &mut Choices) {
+    fn expect_failure(&self, rng: &mut Rng) {
         let value = ["exit", "late", "hang"][rng.below(3)];
         // The rollout itself waits five minutes for a replica that hangs.
         let limit = if value == "hang" { "12s" } else { "100s" };
@@ -173,12 +174,12 @@ impl Site {
 
     fn run_seed(&self, seed: u64) {
         println!("KEYHOLE_SEED={seed}");
-        let rng = &mut Choices(seed);
+        let rng = &mut Rng(seed);
         let operator = &self.machines[2];
         self.set_restart_policy(["no", "always"][rng.below(2)]);
         let good = format!("good{seed}");
         self.expect_success(&format!("echo {good} | keyhole secret rotate pw -"), &good, rng);
-        operator.until("a clean status", "keyhole status --check");
+        operator.wait_until("a clean status", "keyhole status --check");
         let version = operator.ok("keyhole secret inspect -f '{{.CurrentVersion}}' pw");
         (0..=rng.below(2)).for_each(|_| self.expect_failure(rng));
         match rng.below(3) {
@@ -189,7 +190,7 @@ impl Site {
                 rng,
             ),
         }
-        operator.until(
+        operator.wait_until(
             "a clean status",
             "keyhole service update --force web && keyhole status --check",
         );

@@ -558,6 +558,6 @@ fn the_unit_runs_a_custom_source_with_a_secret() {
     systemd.ok("keyhole service create rotator --secret pw");
     systemd.ok("keyhole operator create rotator --role rotator --secrets db --out /etc/keyhole/rotator.operator");
     systemd.ok("systemctl enable --now keyhole-rotator");
-    systemd.until("the secret", "keyhole secret inspect db");
+    systemd.wait_until("the secret", "keyhole secret inspect db");
     assert_eq!(systemd.ok("keyhole rotator ls --format '{{.Credential}}'"), "one\n");
 }

@@ -11,7 +11,7 @@ fn user(machine: &Systemd, unit: &str) -> String {
     let process = format!("/proc/$(systemctl show -P MainPID {unit})");
     let user =
         format!("grep -qx keyhole {process}/comm && ps -o user:20= -p $(basename {process})");
-    machine.until("the unit's program", &user).trim().to_owned()
+    machine.wait_until("the unit's program", &user).trim().to_owned()
 }
 
 #[track_caller]
@@ -22,14 +22,20 @@ fn assert_low_exposure(machine: &Systemd, unit: &str) {
 #[track_caller]
 fn assert_runs_as_root(machine: &Systemd, unit: &str, reason: &str) {
     assert_eq!(user(machine, unit), "root");
-    machine.until(reason, &format!("journalctl -u {unit} | grep 'without its own user.*{reason}'"));
-    machine.until("the note", &format!("keyhole status | grep 'journalctl -u {unit} -g sandbox'"));
+    machine.wait_until(
+        reason,
+        &format!("journalctl -u {unit} | grep 'without its own user.*{reason}'"),
+    );
+    machine.wait_until(
+        "the note",
+        &format!("keyhole status | grep 'journalctl -u {unit} -g sandbox'"),
+    );
 }
 
 #[track_caller]
 fn assert_refuses_to_start(machine: &Systemd, unit: &str, reason: &str) {
     assert_ne!(machine.run(&format!("systemctl restart {unit}")).code, 0);
-    machine.until(
+    machine.wait_until(
         reason,
         &format!("journalctl -u {unit} | grep 'cannot start in its sandbox.*{reason}'"),
     );
@@ -114,11 +120,12 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     machine.ok("systemctl start keyhole-rotator");
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
     assert_low_exposure(&machine, "keyhole-rotator");
-    machine.until("a new certificate", "! cmp /etc/keyhole/rotator.operator /tmp/before");
-    machine.until("a call of psql", "keyhole rotator ls | grep -i 'connection refused'");
+    machine.wait_until("a new certificate", "! cmp /etc/keyhole/rotator.operator /tmp/before");
+    machine.wait_until("a call of psql", "keyhole rotator ls | grep -i 'connection refused'");
 
     machine.ok(&format!("{add} blog other && systemctl restart keyhole-rotator"));
-    machine.until("a call of psql", "keyhole rotator ls | grep -i 'other.*connection refused'");
+    machine
+        .wait_until("a call of psql", "keyhole rotator ls | grep -i 'other.*connection refused'");
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
 
     machine.ok("keyhole service update rotator --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");

@@ -2,7 +2,7 @@
 
 use keyhole_tests::{
     EACCES, EINVAL, ENODATA, ENOENT, EOPNOTSUPP, ERANGE, EROFS, FileStat, Machine, ProbeRequest,
-    in_both_views, own_directories,
+    in_both_views, uses_task_directories,
 };
 
 const FUSE_MAGIC: i64 = 0x6573_5546;
@@ -79,7 +79,7 @@ fn s33() {
     let root = task.stat(machine.node.mount()).unwrap();
     assert_eq!((root.mode, root.uid, root.gid), (libc::S_IFDIR | 0o755, 0, 0));
     assert_eq!((root.size, root.nlink, root.blocks), (0, 1, 0));
-    let ino = if own_directories() { root.ino } else { before.ino };
+    let ino = if uses_task_directories() { root.ino } else { before.ino };
     assert_eq!(root, FileStat { ino, ..before }, "it says nothing about any task");
     machine.rotate("pw", "longer than before");
     assert_eq!(outsider.stat(machine.node.mount()), Ok(before));

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use keyhole_tests::{
     EACCES, ENOENT, Machine, NodeOptions, Probe, ProbeRequest, in_both_views, in_task_directories,
-    own_directories, probe_binary,
+    probe_binary, uses_task_directories,
 };
 
 /// The node has two ways to ask the kernel about the caller. Runs the check once with each of them,
@@ -246,7 +246,7 @@ fn s10() {
     let outsider = machine.node.outsider();
     // In a task directory, the kernel remembers the names that the task has used. So it gets as far
     // as asking whether the outsider may open the file.
-    let refused = if own_directories() { EACCES } else { ENOENT };
+    let refused = if uses_task_directories() { EACCES } else { ENOENT };
     assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let of = |pid: i32, link: &str| format!("/proc/{pid}/{link}");
     let root = format!("{}{}", of(task.pid(), "root"), machine.node.mount().display());

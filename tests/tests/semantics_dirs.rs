@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use keyhole_tests::{
-    DirEntry, EACCES, ENOENT, Fd, Machine, Probe, ProbeRequest, in_both_views, own_directories,
+    DirEntry, EACCES, ENOENT, Fd, Machine, Probe, ProbeRequest, in_both_views,
+    uses_task_directories,
 };
 
 fn names(entries: &[DirEntry]) -> Vec<&str> {
@@ -114,7 +115,7 @@ fn s30() {
             // At MOUNT itself, another task sees its own files through the descriptor, so its
             // listing is not empty.
             let foreign = folder == "tls"
-                || own_directories()
+                || uses_task_directories()
                 || other.names(machine.node.mount()) == Ok(vec![]);
             if foreign {
                 assert_eq!(
@@ -125,7 +126,7 @@ fn s30() {
             }
             assert!(web.openat(dir, name, libc::O_RDONLY).is_ok());
             // In a task directory, the kernel remembers the names that the task has used.
-            let refused = if own_directories() { EACCES } else { ENOENT };
+            let refused = if uses_task_directories() { EACCES } else { ENOENT };
             assert_eq!(other.openat(passed, name, libc::O_RDONLY), Err(refused), "{folder:?}");
             let again = other.reopen(passed, flags);
             match folder {

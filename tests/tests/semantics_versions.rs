@@ -4,7 +4,7 @@
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_tests::{
     EACCES, EKEYREVOKED, ENOENT, ESTALE, Fd, FileStat, Machine, Probe, ProbeRequest, ProbeResponse,
-    in_both_views, own_directories, wait,
+    in_both_views, uses_task_directories, wait,
 };
 use libc::{
     IN_ALL_EVENTS, IN_CLOSE_WRITE, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_MODIFY, IN_MOVE,
@@ -343,14 +343,14 @@ fn s68_descriptors_are_revoked_when_their_task_exits() {
 fn s68() {
     let machine = Machine::start();
     let outsider = machine.node.outsider();
-    machine.web("hunter2").end();
+    machine.web("hunter2").exit();
     for gone_by_removal in [false, true] {
         let task = machine.task("web");
         let fd = task.open(machine.secret_path("pw"), O_RDONLY).unwrap();
         let passed = task.send_fd(fd, &outsider);
         assert_eq!(outsider.pread(passed, 10, 0), Ok(b"hunter2".to_vec()));
         let cgroup = task.cgroup();
-        assert_eq!(task.end(), 0);
+        assert_eq!(task.exit(), 0);
         if gone_by_removal {
             // Ignore errors: the node may have removed the cgroup already.
             let _ = std::fs::remove_dir(&cgroup);
@@ -377,7 +377,7 @@ fn s69() {
     other.slurp(machine.secret_path("pw")).unwrap();
     let seen = other.events(watcher, 5000);
     let opens = seen.iter().filter(|event| **event == (IN_OPEN, "pw".into())).count();
-    assert_eq!(opens, if own_directories() { 1 } else { 2 }, "{seen:?}");
+    assert_eq!(opens, if uses_task_directories() { 1 } else { 2 }, "{seen:?}");
 }
 
 #[test]
@@ -393,7 +393,7 @@ fn s70() {
     elsewhere.call(ProbeRequest::Unshare(libc::CLONE_NEWNS as u32)).unwrap();
     elsewhere.call(ProbeRequest::MountsPrivate).unwrap();
     let pw = machine.secret_path("pw");
-    if own_directories() {
+    if uses_task_directories() {
         let folder = task.watch(machine.node.mount(), IN_MOVED_TO).unwrap();
         machine.rotate("pw", "not even looked at");
         assert_eq!(task.events(folder, 5000), [(IN_MOVED_TO, "pw".into())]);
@@ -406,7 +406,7 @@ fn s70() {
         // event of the rotation comes before it.
         assert_eq!(probe.text(&pw), Ok(value.into()));
         let in_folder = probe.events(folder, 5000);
-        if own_directories() {
+        if uses_task_directories() {
             assert!(in_folder.contains(&(IN_MOVED_TO, "pw".into())), "{in_folder:?}");
             let of_file = probe.events(file, 5000);
             assert!(of_file.contains(&(IN_DELETE_SELF, String::new())), "{of_file:?}");

@@ -43,11 +43,11 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
     assert!(refused.stderr.contains("token"), "{refused:?}");
     let token = one.ok("keyhole cluster join-token -q manager");
     two.ok(&format!("printf '{token}' | keyhole cluster join --manager 10.0.0.1:7070"));
-    one.until("two managers", "keyhole manager ls -q -f role=voter | wc -l | grep -x 2");
+    one.wait_until("two managers", "keyhole manager ls -q -f role=voter | wc -l | grep -x 2");
     assert_eq!(two.ok("keyhole secret ls --format '{{.Name}}'"), "db_password\n");
     let id = two.ok("keyhole cluster status --format '{{range .Managers}}{{if eq .Addr \"10.0.0.2:7070\"}}{{.NodeID}}{{end}}{{end}}'");
     one.ok(&format!("keyhole manager rm {id}"));
-    two.until(
+    two.wait_until(
         "the end of the removed manager",
         "systemctl show -P ConditionResult keyhole-manager | grep -x no",
     );
@@ -74,7 +74,7 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
     machine.ok("mkdir /var/lib/keyhole/manager; echo KEYHOLE_MANAGER_RUN_INIT=true >> /etc/default/keyhole");
     machine.ok("systemctl start --no-block keyhole-manager");
     let attempts = "[ $(systemctl show -P NRestarts keyhole-manager) -ge";
-    machine.until("more attempts than systemd's usual limit", &format!("{attempts} 6 ]"));
+    machine.wait_until("more attempts than systemd's usual limit", &format!("{attempts} 6 ]"));
     assert_eq!(machine.ok("ls -A /var/lib/keyhole/manager"), "");
     machine
         .ok("rmdir /var/lib/keyhole/manager && mv /var/lib/keyhole/away /var/lib/keyhole/manager");
@@ -82,13 +82,13 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
 
     machine.ok("mv /var/lib/keyhole/manager/kek /run/kek && echo KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole");
     machine.ok("systemctl restart --no-block keyhole-manager");
-    machine.until("some attempts", &format!("{attempts} 3 ]"));
+    machine.wait_until("some attempts", &format!("{attempts} 3 ]"));
     machine.ok("mkdir /key && mv /run/kek /key");
     assert_eq!(machine.ok(id), cluster);
 
     machine.ok("echo KEYHOLE_MANAGER_RUN_LISTEN=10.9.9.9:7070 >> /etc/default/keyhole");
     machine.ok("systemctl stop keyhole-manager; systemctl start --no-block keyhole-manager");
-    machine.until("some attempts", &format!("{attempts} 6 ]"));
+    machine.wait_until("some attempts", &format!("{attempts} 6 ]"));
     machine.ok("ip addr add 10.9.9.9/32 dev lo");
     assert_eq!(machine.ok(id), cluster);
     assert_eq!(machine.ok(READ), "correct horse");
@@ -141,7 +141,10 @@ fn a_manager_joins_with_an_expiring_token_by_a_hostname_whose_first_address_is_u
     let replaced = token("--expiry 1h");
     let short = token("--rotate --expiry 1s");
     assert!(join(&replaced).stderr.contains("is not valid (any more)"));
-    one.until("its end", &format!("[ $(date +%s) -gt {} ]", one.ok("date -d '1 sec' +%s").trim()));
+    one.wait_until(
+        "its end",
+        &format!("[ $(date +%s) -gt {} ]", one.ok("date -d '1 sec' +%s").trim()),
+    );
     assert!(join(&short).stderr.contains("the join token has expired"));
     assert_eq!(join(&token("--expiry 1h")).stdout, "This machine has joined the cluster.\n");
 }
@@ -161,7 +164,8 @@ fn settings_that_systemd_ignores_are_reported() {
     machine.ok(add_line);
     for unit in ["keyhole-manager", "keyhole-node"] {
         machine.ok(&format!("systemctl restart {unit}"));
-        machine.until("a warning", &format!("journalctl -u {unit} | grep 'warning: .*export'"));
+        machine
+            .wait_until("a warning", &format!("journalctl -u {unit} | grep 'warning: .*export'"));
     }
 }
 
@@ -172,7 +176,7 @@ fn status_detects_settings_that_would_break_the_next_start() {
     let machine = Systemd::boot(&ground, &[]);
     init(&machine);
     let shows = |text: &str| {
-        machine.until(text, &format!("keyhole status --format json | grep '{text}'"));
+        machine.wait_until(text, &format!("keyhole status --format json | grep '{text}'"));
     };
     machine.ok("cp /etc/default/keyhole /tmp/clean && systemctl disable -q keyhole-manager");
     machine.ok("echo KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole");
@@ -180,7 +184,7 @@ fn status_detects_settings_that_would_break_the_next_start() {
     shows("its settings now name the key file /key/kek");
     shows("did you mean KEYHOLE_MANAGER_RUN_LISTEN");
     machine.ok("cp /tmp/clean /etc/default/keyhole");
-    machine.until("a healthy cluster", "keyhole cluster status --check");
+    machine.wait_until("a healthy cluster", "keyhole cluster status --check");
     shows("its unit is not enabled");
 }
 

@@ -8,9 +8,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::{CommandOutput, Daemon, free_address, run, wait};
 
-use crate::stores::Follower;
+use crate::stores::SyncFixture;
 
-fn command(shop: &Follower, script: &str) -> Command {
+fn command(shop: &SyncFixture, script: &str) -> Command {
     let mut command = Command::new("bash");
     command
         .args(["-euo", "pipefail", "-c", script])
@@ -20,13 +20,13 @@ fn command(shop: &Follower, script: &str) -> Command {
 }
 
 #[track_caller]
-fn shell(shop: &Follower, script: &str) -> String {
+fn shell(shop: &SyncFixture, script: &str) -> String {
     let ran = run(command(shop, script), b"");
     assert_eq!(ran.code, 0, "{script}: {ran:?}");
     ran.stdout
 }
 
-fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
+fn server(shop: &SyncFixture, script: &str, probe: &str) -> Daemon {
     let server = Daemon::start(
         shop.machine.node.test_env(),
         "server",
@@ -39,7 +39,7 @@ fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
     server
 }
 
-fn import(shop: &Follower, args: &str) -> CommandOutput {
+fn import(shop: &SyncFixture, args: &str) -> CommandOutput {
     let mut command = shop
         .machine
         .cluster
@@ -57,10 +57,10 @@ fn assert_output(ran: &CommandOutput, code: i32, text: &str) {
 }
 
 /// A Vault with TLS, whose folder `secret/shop` the section syncs from with an AppRole.
-fn vault() -> (Follower, Daemon) {
-    let mut shop = Follower::new();
+fn vault() -> (SyncFixture, Daemon) {
+    let mut shop = SyncFixture::new();
     let address = free_address();
-    let ca = shop.at("vault-ca.pem");
+    let ca = shop.path("vault-ca.pem");
     shop.env.extend([
         ("VAULT_ADDR", format!("https://{address}")),
         ("VAULT_TOKEN", "root".into()),
@@ -84,15 +84,15 @@ fn vault() -> (Follower, Daemon) {
     (shop, vault)
 }
 
-fn sync_from_vault(shop: &Follower, path: &str) {
-    shop.configure(&format!("source = 'vault'\npath = '{path}'\nadmin = '{}'", shop.at("login")));
+fn sync_from_vault(shop: &SyncFixture, path: &str) {
+    shop.configure(&format!("source = 'vault'\npath = '{path}'\nadmin = '{}'", shop.path("login")));
 }
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
 fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
     let (shop, _vault) = vault();
-    assert_output(&shop.ask(&["check"]), 1, "mistyped");
+    assert_output(&shop.run_rotator(&["check"]), 1, "mistyped");
     shell(
         &shop,
         r#"vault kv put secret/shop/db user=a password=b; vault kv put secret/shop/dead x=1; vault kv delete secret/shop/dead
@@ -104,20 +104,20 @@ fn vault_remains_the_source_of_truth_through_deletions_and_sealing() {
     assert_output(&import(&shop, "vault path=secret/shop ca=/dev/null"), 1, "no certificate");
 
     let _rotator = shop.start();
-    shop.becomes("shop.db.password", "b");
+    shop.wait_for_value("shop.db.password", "b");
     shell(
         &shop,
         "vault kv metadata delete secret/shop/db; vault kv put secret/shop/db user=a password=again",
     );
-    shop.becomes("shop.db.password", "again");
+    shop.wait_for_value("shop.db.password", "again");
     shell(&shop, "vault kv delete secret/shop/db; vault kv put secret/shop/private a=1");
-    shop.reports("its policy does not allow secret/data/shop/private; item db is gone");
+    shop.wait_for_problem("its policy does not allow secret/data/shop/private; item db is gone");
     let login = shell(&shop, "cat login");
     shop.write("login", "hvs.expired\n");
-    shop.reports("it has expired");
+    shop.wait_for_problem("it has expired");
     shop.write("login", &login);
     shell(&shop, "vault operator seal");
-    shop.reports("Vault is sealed");
+    shop.wait_for_problem("Vault is sealed");
     assert_eq!(shop.value("shop.db.password").unwrap(), "again");
 }
 
@@ -128,9 +128,9 @@ fn vault_kv1_syncs_without_a_hash_of_the_value() {
     shell(&shop, "vault secrets enable -path=old -version=1 kv; vault kv put old/db password=a");
     sync_from_vault(&shop, "old");
     let _rotator = shop.start();
-    shop.becomes("shop.db.password", "a");
+    shop.wait_for_value("shop.db.password", "a");
     shell(&shop, "vault kv put old/db password=b");
-    shop.becomes("shop.db.password", "b");
+    shop.wait_for_value("shop.db.password", "b");
     assert_eq!(shop.versions(), "shop.db.password 2");
 }
 
@@ -145,13 +145,13 @@ fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
     );
     sync_from_vault(&shop, "secret/shop/app");
     let _rotator = shop.start();
-    shop.becomes("shop.KEY", "a");
+    shop.wait_for_value("shop.KEY", "a");
     shell(
         &shop,
         r#"vault policy write shop - <<<'path "secret/*" { capabilities = ["read", "list"] }'
         vault kv put secret/shop/app/gcp - <<<'{"a key": 1}'; vault kv put secret/shop/app KEY=b"#,
     );
-    shop.becomes("shop.KEY", "b");
+    shop.wait_for_value("shop.KEY", "b");
     shop.machine
         .wait_until("the note", || shop.status().contains("the item secret/shop/app was read"));
     assert_eq!(shop.versions(), "shop.KEY 2");
@@ -191,7 +191,7 @@ fn only_a_token_that_cannot_be_renewed_gets_a_warning() {
             vault auth tune -default-lease-ttl=1h -max-lease-ttl={max_ttl} token/"
             ),
         );
-        let ran = shop.ask(&["check"]);
+        let ran = shop.run_rotator(&["check"]);
         assert_eq!(
             (ran.code, ran.stderr.contains("cannot be renewed")),
             (0, is_expiring),
@@ -231,15 +231,15 @@ fn five_hundred_vault_items_are_imported_despite_a_rate_limit() {
     shell(&shop, "vault write sys/quotas/rate-limit/all rate=60 interval=1s");
     let _rotator = shop.start();
     all_have(".v 2");
-    assert_eq!(shop.ask(&["ls", "--format", "{{.Problem}}"]).stdout.trim(), "");
+    assert_eq!(shop.run_rotator(&["ls", "--format", "{{.Problem}}"]).stdout.trim(), "");
 }
 
 #[test]
 #[ignore = "scripts/test-stores installs SOPS"]
 fn a_sops_file_syncs_and_numeric_values_are_flagged() {
-    let mut shop = Follower::new();
+    let mut shop = SyncFixture::new();
     shop.env.extend([
-        ("SOPS_AGE_KEY_FILE", shop.at("key")),
+        ("SOPS_AGE_KEY_FILE", shop.path("key")),
         ("SOPS_DISABLE_VERSION_CHECK", "1".into()),
     ]);
     shell(
@@ -258,26 +258,26 @@ fn a_sops_file_syncs_and_numeric_values_are_flagged() {
     assert_output(&import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"), 1, "no setting");
     shop.configure(&format!(
         "source = 'sops'\npath = '{}'\nadmin = '{}'",
-        shop.at("shop.yaml"),
-        shop.at("key")
+        shop.path("shop.yaml"),
+        shop.path("key")
     ));
     let _rotator = shop.start();
-    shop.becomes("shop.token", "t");
+    shop.wait_for_value("shop.token", "t");
     shell(&shop, r#"sops set shop.yaml '["token"]' '"u"'"#);
-    shop.becomes("shop.token", "u");
+    shop.wait_for_value("shop.token", "u");
     shop.machine.cluster.ok(["secret", "rollback", "shop.token"]);
     shell(&shop, r#"sops set shop.yaml '["zoo"]' '"z"'"#);
-    shop.becomes("shop.zoo", "z");
+    shop.wait_for_value("shop.zoo", "z");
     assert_eq!(shop.value("shop.token").unwrap(), "t");
 
     shell(&shop, "sed -i '1i stripe: hunter2hunter2' shop.yaml");
-    shop.reports("the file has a value that is not encrypted");
+    shop.wait_for_problem("the file has a value that is not encrypted");
     shop.assert_nowhere("hunter2hunter2");
-    assert_output(&shop.ask(&["check"]), 1, "hunter2hunter2");
+    assert_output(&shop.run_rotator(&["check"]), 1, "hunter2hunter2");
 }
 
 /// Encrypts a text as `shop.yaml`, which the section syncs from.
-fn encrypt(shop: &Follower, yaml: &str) {
+fn encrypt(shop: &SyncFixture, yaml: &str) {
     shop.write("plain.yaml", yaml);
     shell(
         shop,
@@ -286,23 +286,23 @@ fn encrypt(shop: &Follower, yaml: &str) {
     );
     shop.configure(&format!(
         "source = 'sops'\npath = '{}'\nadmin = '{}'",
-        shop.at("shop.yaml"),
-        shop.at("key")
+        shop.path("shop.yaml"),
+        shop.path("key")
     ));
 }
 
 #[test]
 #[ignore = "scripts/test-stores installs SOPS"]
 fn a_manifest_in_sops_is_decoded_unless_a_sync_has_its_old_names() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     encrypt(&shop, "data: {pw: YQ==}");
-    assert_output(&shop.ask(&["check", "--adopt", "shop.*"]), 0, "shop.data.pw");
+    assert_output(&shop.run_rotator(&["check", "--adopt", "shop.*"]), 0, "shop.data.pw");
     encrypt(
         &shop,
         "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\ndata: {pw: Yg==, user: eA==}\nstringData: {user: u}",
     );
     assert_output(
-        &shop.ask(&["check", "--adopt", "shop.*"]),
+        &shop.run_rotator(&["check", "--adopt", "shop.*"]),
         0,
         "keeps the values of 'data' in Base64",
     );
@@ -314,7 +314,7 @@ fn a_manifest_in_sops_is_decoded_unless_a_sync_has_its_old_names() {
 #[test]
 #[ignore = "scripts/test-stores installs SOPS"]
 fn every_byte_comes_from_sops_intact_or_is_refused() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let all = Vec::from_iter(0..=u8::MAX);
     let values = all.chunks(16).chain([&all[..], "\u{fffd}\n".as_bytes(), br"\ufffd"]);
     let encoded: Vec<_> = values.map(|bytes| STANDARD.encode(bytes)).collect();
@@ -355,7 +355,7 @@ fn every_byte_comes_from_sops_intact_or_is_refused() {
 #[test]
 #[ignore = "scripts/test-stores installs moto"]
 fn aws_returns_the_current_values_under_exactly_one_prefix() {
-    let mut shop = Follower::new();
+    let mut shop = SyncFixture::new();
     let address = free_address();
     shop.env.extend([
         ("AWS_ENDPOINT_URL", format!("http://{address}")),
@@ -402,17 +402,17 @@ fn aws_returns_the_current_values_under_exactly_one_prefix() {
     shell(&shop, "aws secretsmanager create-secret --name shop/pw --secret-string one");
     shop.configure(&format!("source = 'aws'\npath = 'shop'\nendpoint = 'http://{address}'"));
     let _rotator = shop.start();
-    shop.becomes("shop.pw", "one");
+    shop.wait_for_value("shop.pw", "one");
     shell(&shop, "aws secretsmanager put-secret-value --secret-id shop/pw --secret-string two");
-    shop.becomes("shop.pw", "two");
+    shop.wait_for_value("shop.pw", "two");
 }
 
 #[test]
 #[ignore = "scripts/test-stores installs the API server of Kubernetes"]
 fn kubernetes_secrets_sync_from_a_namespace() {
-    let mut shop = Follower::new();
+    let mut shop = SyncFixture::new();
     let [client, peer, api] = [(); 3].map(|()| free_address());
-    shop.env.push(("KUBECONFIG", shop.at("kubeconfig")));
+    shop.env.push(("KUBECONFIG", shop.path("kubeconfig")));
     shell(&shop, &format!("openssl genrsa -out key.pem; echo dummy,admin,1,system:masters >tokens.csv
         kubectl config set-cluster c --server https://{api} --insecure-skip-tls-verify; kubectl config set-credentials u --token dummy
         kubectl config set-context x --cluster c --user u; kubectl config use-context x"));
@@ -437,11 +437,11 @@ fn kubernetes_secrets_sync_from_a_namespace() {
     );
     shop.configure(&format!(
         "source = 'kubernetes'\nnamespace = 'shop'\nadmin = '{}'",
-        shop.at("kubeconfig")
+        shop.path("kubeconfig")
     ));
     let _rotator = shop.start();
-    shop.becomes("shop.db.password", "b");
+    shop.wait_for_value("shop.db.password", "b");
     shell(&shop, r#"kubectl -n shop patch secret db -p '{"stringData": {"password": "c"}}'"#);
-    shop.becomes("shop.db.password", "c");
+    shop.wait_for_value("shop.db.password", "c");
     assert!(shop.versions().ends_with("shop.db.password 2, shop.db.user 1"));
 }

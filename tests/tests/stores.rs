@@ -21,13 +21,13 @@ answer=$(cat $page) || exit; echo "$ask" >>questions
 while [ -e "$GATE" ]; do touch waiting; sleep 0.05; done; echo "$answer""#;
 
 /// A cluster, and the files of a rotator with the section `shop.*`.
-pub(super) struct Follower {
+pub(super) struct SyncFixture {
     pub(super) machine: Machine,
     pub(super) folder: PathBuf,
     pub(super) env: Vec<(&'static str, String)>,
 }
 
-impl Follower {
+impl SyncFixture {
     pub(super) fn new() -> Self {
         let machine = Machine::start();
         let folder = machine.node.test_env().folder().join("rotator");
@@ -38,18 +38,18 @@ impl Follower {
         let env = ["FOLDER", "HOME"].map(|name| (name, folder.display().to_string())).to_vec();
         let follower = Self { machine, folder, env };
         let create = "operator create rotator --role rotator --secrets shop.* --out".split(' ');
-        follower.machine.cluster.ok(create.chain([follower.at("operator").as_str()]));
+        follower.machine.cluster.ok(create.chain([follower.path("operator").as_str()]));
         follower.configure("source = 'own'");
         follower
     }
 
-    pub(super) fn at(&self, name: &str) -> String {
+    pub(super) fn path(&self, name: &str) -> String {
         self.folder.join(name).display().to_string()
     }
 
     pub(super) fn write(&self, name: &str, text: &str) {
-        fs::write(self.at("new"), text).unwrap();
-        fs::rename(self.at("new"), self.at(name)).unwrap();
+        fs::write(self.path("new"), text).unwrap();
+        fs::rename(self.path("new"), self.path(name)).unwrap();
     }
 
     pub(super) fn configure(&self, settings: &str) {
@@ -65,12 +65,12 @@ impl Follower {
             .arg(keyhole_binary())
             .arg("rotator")
             .args(args);
-        command.args(["--file", &self.at("rotator.toml"), "--operator", &self.at("operator")]);
+        command.args(["--file", &self.path("rotator.toml"), "--operator", &self.path("operator")]);
         command.envs(self.env.clone());
         command
     }
 
-    pub(super) fn ask(&self, args: &[&str]) -> CommandOutput {
+    pub(super) fn run_rotator(&self, args: &[&str]) -> CommandOutput {
         run(self.command(args), b"")
     }
 
@@ -98,7 +98,7 @@ impl Follower {
     }
 
     #[track_caller]
-    pub(super) fn becomes(&self, secret: &str, value: &str) {
+    pub(super) fn wait_for_value(&self, secret: &str, value: &str) {
         wait::until(secret, || {
             self.value(secret).and_then(|read| if read == value { Ok(()) } else { Err(read) })
         });
@@ -106,10 +106,10 @@ impl Follower {
 
     /// Waits until `rotator ls` and `status` have this problem.
     #[track_caller]
-    pub(super) fn reports(&self, text: &str) {
+    pub(super) fn wait_for_problem(&self, text: &str) {
         wait::until(text, || {
             let outputs =
-                [self.ask(&["ls"]).stdout, self.machine.cluster.keyhole(["status"]).stdout];
+                [self.run_rotator(&["ls"]).stdout, self.machine.cluster.keyhole(["status"]).stdout];
             if outputs.iter().all(|output| in_one_line(output).contains(text)) {
                 Ok(())
             } else {
@@ -123,7 +123,7 @@ impl Follower {
     pub(super) fn assert_nowhere(&self, value: &str) {
         let cluster = &self.machine.cluster;
         let status = cluster.keyhole(["status", "--format", "json"]).stdout;
-        for text in [status, self.ask(&["ls"]).stdout, cluster.test_env().logs()] {
+        for text in [status, self.run_rotator(&["ls"]).stdout, cluster.test_env().logs()] {
             assert!(!text.contains(value), "{text}");
         }
         let found = scan::files(cluster.data(), &scan::halves("the value", value.as_bytes()));
@@ -147,7 +147,7 @@ impl Follower {
     }
 
     fn requests(&self) -> Vec<String> {
-        fs::read_to_string(self.at("questions"))
+        fs::read_to_string(self.path("questions"))
             .unwrap_or_default()
             .lines()
             .map(str::to_owned)
@@ -176,13 +176,13 @@ fn item(name: &str, stamp: &str, fields: &[(&str, &str)]) -> Value {
 #[test]
 #[ignore = "needs root"]
 fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let cluster = &shop.machine.cluster;
     shop.offer(&[item("db", "1", &[("user", "a"), ("password", "b")])]);
     let _rotator = shop.start();
-    shop.becomes("shop.db.password", "b");
+    shop.wait_for_value("shop.db.password", "b");
     shop.offer(&[item("db", "2", &[("user", "a"), ("password", "c"), ("port", "5")])]);
-    shop.becomes("shop.db.password", "c");
+    shop.wait_for_value("shop.db.password", "c");
     assert_eq!(shop.versions(), "shop.db.password 2, shop.db.port 1, shop.db.user 1");
     let changes =
         cluster.ok(["audit", "changes", "--secret", "shop.db.port", "--format", "{{.Action}}"]);
@@ -202,7 +202,7 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     shop.whole_run();
     assert_eq!(shop.value("shop.db.password").unwrap(), "b");
     shop.offer(&[item("db", "3", &[("user", "z"), ("password", "c"), ("port", "5")])]);
-    shop.becomes("shop.db.password", "c");
+    shop.wait_for_value("shop.db.password", "c");
     assert!(!shop.status().contains("SYNC NOTE"));
 
     let refusal = cluster.refused_with(["secret", "rotate", "shop.db.user", "-"], b"x");
@@ -210,41 +210,41 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     cluster.ok(["secret", "update", "--origin-rm", "shop.db.user"]);
     shop.machine.rotate("shop.db.user", "mine");
     shop.offer(&[item("db", "4", &[("user", "z"), ("password", "d"), ("port", "5")])]);
-    shop.reports("somebody else has made it");
+    shop.wait_for_problem("somebody else has made it");
     assert_eq!(shop.value("shop.db.password").unwrap(), "c");
-    assert_eq!(shop.ask(&["check"]).code, 1);
-    assert_eq!(shop.ask(&["check", "--adopt", "shop.*", "--item", "other"]).code, 1);
+    assert_eq!(shop.run_rotator(&["check"]).code, 1);
+    assert_eq!(shop.run_rotator(&["check", "--adopt", "shop.*", "--item", "other"]).code, 1);
     assert_eq!(shop.value("shop.db.user").unwrap(), "mine");
-    let adopted = shop.ask(&["check", "--adopt", "shop.*", "--item", "db"]);
+    let adopted = shop.run_rotator(&["check", "--adopt", "shop.*", "--item", "db"]);
     assert!(adopted.code == 0 && adopted.stdout.contains("shop.*: ok, 3 secrets"), "{adopted:?}");
-    shop.becomes("shop.db.user", "z");
+    shop.wait_for_value("shop.db.user", "z");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn no_answer_removes_or_empties_a_secret() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     shop.offer(&[item("a", "1", &[("x", "1"), ("y", "2")]), item("b/c", "1", &[("", "3")])]);
     let mut rotator = shop.start();
-    shop.becomes("shop.b.c", "3");
+    shop.wait_for_value("shop.b.c", "3");
     shop.offer(&[
         item("a", "2", &[("x", "")]),
         item("no name", "1", &[("", "4")]),
         item("z", "1", &[("", "5")]),
     ]);
-    shop.becomes("shop.z", "5");
-    shop.reports("item no name: shop.no name: invalid secret name");
-    shop.reports("shop.a.y is gone from its item or empty, and keeps its value; 1 more");
+    shop.wait_for_value("shop.z", "5");
+    shop.wait_for_problem("item no name: shop.no name: invalid secret name");
+    shop.wait_for_problem("shop.a.y is gone from its item or empty, and keeps its value; 1 more");
     shop.offer(&[
         item("a", "3", &[("x", "1"), ("y", "2")]),
         json!({"name": "z", "error": "no right"}),
     ]);
-    shop.reports("item z: no right; item b/c is gone from the store");
+    shop.wait_for_problem("item z: no right; item b/c is gone from the store");
     shop.write("page", "rubbish");
-    shop.reports("it is not JSON");
+    shop.wait_for_problem("it is not JSON");
     assert_eq!(shop.versions(), "shop.a.x 1, shop.a.y 1, shop.b.c 1, shop.z 1");
     assert!(shop.machine.cluster.keyhole(["status"]).stdout.contains("SYNC"));
-    shop.reports("ago");
+    shop.wait_for_problem("ago");
 
     rotator.terminate();
     let mut machine = shop.machine;
@@ -257,23 +257,23 @@ fn no_answer_removes_or_empties_a_secret() {
 #[test]
 #[ignore = "needs root"]
 fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
-    let mut shop = Follower::new();
+    let mut shop = SyncFixture::new();
     shop.offer(&[item("pw", "A", &[("", "first")])]);
     let mut fast = shop.start();
-    shop.becomes("shop.pw", "first");
+    shop.wait_for_value("shop.pw", "first");
     fast.terminate();
     shop.offer(&[item("pw", "B", &[("", "second")])]);
     shop.write("gate", "");
-    shop.env.push(("GATE", shop.at("gate")));
+    shop.env.push(("GATE", shop.path("gate")));
     let _slow = shop.start();
     shop.env.pop();
     shop.machine.wait_until("the sleeper", || shop.folder.join("waiting").exists());
     let mut fast = shop.start();
-    shop.becomes("shop.pw", "second");
+    shop.wait_for_value("shop.pw", "second");
     shop.offer(&[item("pw", "A", &[("", "first")])]);
-    shop.becomes("shop.pw", "first");
+    shop.wait_for_value("shop.pw", "first");
     fast.terminate();
-    fs::remove_file(shop.at("gate")).unwrap();
+    fs::remove_file(shop.path("gate")).unwrap();
     shop.whole_run();
     assert_eq!(shop.versions(), "shop.pw 3");
 }
@@ -281,21 +281,21 @@ fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
 #[test]
 #[ignore = "needs root"]
 fn a_run_resumes_at_its_cursor_after_a_pause_and_after_a_failure() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     shop.write(
         "page",
         &json!({"items": [item("a", "1", &[("", "1")])], "next": "a", "wait": 1}).to_string(),
     );
     let _rotator = shop.start();
-    shop.reports("a file is missing");
+    shop.wait_for_problem("a file is missing");
     assert_eq!(shop.versions(), "", "the pages of a run are written together");
     shop.write("second", &json!({"items": [item("b", "1", &[("", "2")])]}).to_string());
-    shop.becomes("shop.b", "2");
+    shop.wait_for_value("shop.b", "2");
     let second = &shop.requests()[1];
     assert!(second.contains(r#""after":"a""#), "{second}");
     shop.whole_run();
     assert!(shop.requests().concat().contains(r#""known":{"a":"1","b":"1"}"#));
-    let times = fs::read_to_string(shop.at("times")).unwrap();
+    let times = fs::read_to_string(shop.path("times")).unwrap();
     let millis: Vec<u64> = times.lines().map(|line| line.parse().unwrap()).collect();
     assert!(millis[1] - millis[0] >= 1000, "the store asked for a pause of a second: {millis:?}");
 }
@@ -303,10 +303,10 @@ fn a_run_resumes_at_its_cursor_after_a_pause_and_after_a_failure() {
 #[test]
 #[ignore = "needs root"]
 fn a_rotator_stays_within_its_scope() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     shop.write("rotator.toml", "['sho*']\nsource = 'own'");
     shop.offer(&[item("e", "1", &[("", "1")])]);
-    let ran = shop.ask(&["check", "--adopt", "sho*"]);
+    let ran = shop.run_rotator(&["check", "--adopt", "sho*"]);
     assert!(ran.code == 1 && ran.stderr.contains("not all in your scope"), "{ran:?}");
     assert_eq!(shop.versions(), "");
 }
@@ -314,7 +314,7 @@ fn a_rotator_stays_within_its_scope() {
 #[test]
 #[ignore = "needs root"]
 fn an_import_creates_ordinary_secrets_and_replaces_only_with_force() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let import = |options: &str, text: &str| {
         let args = "secret import --prefix shop. --env-file -"
             .split(' ')
@@ -354,41 +354,41 @@ fn plain_items<const N: usize>(items: [(&str, &str); N]) -> [Value; N] {
 #[test]
 #[ignore = "needs root"]
 fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let cluster = &shop.machine.cluster;
     shop.offer(&plain_items([("user", "a"), ("key", "k"), ("pw", "pw-a")]));
-    assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
+    assert_eq!(shop.run_rotator(&["check", "--adopt", "shop.*"]).code, 0);
     templates::write(cluster, "url", "{{ secret `shop.user` }}:{{ secret `shop.pw` }}");
     templates::write(cluster, "forgotten", "{{ secret `shop.key` | dotenv }}");
 
     shop.offer(&plain_items([("user", "b"), ("key", "it's"), ("pw", "pw-b")]));
     let before = shop.versions();
-    let ran = shop.ask(&["check"]);
+    let ran = shop.run_rotator(&["check"]);
     assert!(ran.code == 1 && ran.stderr.contains("item key: shop.key: a template"), "{ran:?}");
     assert_eq!(shop.versions(), before);
 
     let _rotator = shop.start();
-    shop.becomes("url", "b:pw-b");
+    shop.wait_for_value("url", "b:pw-b");
     assert_eq!(shop.versions(), "forgotten 1, shop.key 1, shop.pw 2, shop.user 2, url 2");
-    shop.reports("item key: shop.key: a template");
+    shop.wait_for_problem("item key: shop.key: a template");
     let rollback = cluster.keyhole(["secret", "rollback", "shop.pw"]);
     assert!(rollback.stderr.contains("together with shop.user"), "{rollback:?}");
     assert!(shop.status().contains("the template forgotten blocks a change"));
-    assert!(!format!("{ran:?} {:?}", shop.ask(&["ls"])).contains("forgotten"));
+    assert!(!format!("{ran:?} {:?}", shop.run_rotator(&["ls"])).contains("forgotten"));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_equal_fields_of_a_blocked_item_are_audited() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let cluster = &shop.machine.cluster;
     shop.offer(&[item("db", "1", &[("user", "a"), ("pw", "one")])]);
     let _rotator = shop.start();
-    shop.becomes("shop.db.pw", "one");
+    shop.wait_for_value("shop.db.pw", "one");
     templates::write(cluster, "env", "{{ secret `shop.db.pw` | dotenv }}");
 
     shop.offer(&[item("db", "2", &[("user", "a"), ("pw", "it's")])]);
-    shop.reports("item db: shop.db.pw: a template");
+    shop.wait_for_problem("item db: shop.db.pw: a template");
     shop.machine.wait_until("the audit event", || {
         let log = fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();
         log.lines().any(|line| line.contains("same_values") && line.contains("shop.db.user"))
@@ -398,10 +398,10 @@ fn the_equal_fields_of_a_blocked_item_are_audited() {
 #[test]
 #[ignore = "needs root"]
 fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let adopt = |value: &str| {
         shop.offer(&["a", "b"].map(|name| item(name, &value[..1], &[("", value)])));
-        shop.ask(&["check", "--adopt", "shop.*"])
+        shop.run_rotator(&["check", "--adopt", "shop.*"])
     };
     assert_eq!(adopt("1").stderr, "");
     for (number, name) in ["a", "b"].repeat(9).into_iter().enumerate() {
@@ -416,7 +416,7 @@ fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
 #[test]
 #[ignore = "needs root"]
 fn an_import_replaces_all_values_of_a_file_in_one_command() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let cluster = &shop.machine.cluster;
     let import = ["secret", "import", "--force", "--env-file", "-"];
     cluster.ok_with(import, b"USER=a\nKEY=k\nPW=pw-a");
@@ -431,20 +431,20 @@ fn an_import_replaces_all_values_of_a_file_in_one_command() {
 #[test]
 #[ignore = "needs root"]
 fn another_path_needs_adopt_and_another_address_only_warns() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     shop.configure("source = 'own'\npath = 'old'\naddress = 'https://user:hunter2@one'");
     shop.offer(&plain_items([("pw", "old")]));
-    assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
+    assert_eq!(shop.run_rotator(&["check", "--adopt", "shop.*"]).code, 0);
     shop.configure("source = 'own'\npath = 'old/'\naddress = 'two'");
-    let ran = shop.ask(&["check"]);
+    let ran = shop.run_rotator(&["check"]);
     assert!(ran.code == 0 && ran.stderr.contains(r#"came from "one""#), "{ran:?}");
 
     shop.configure("source = 'own'\npath = 'new'");
     shop.offer(&plain_items([("pw", "new")]));
     let _rotator = shop.start();
-    shop.reports("it comes from own old, not from own new");
+    shop.wait_for_problem("it comes from own old, not from own new");
     assert_eq!(shop.value("shop.pw").unwrap(), "old");
-    assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
+    assert_eq!(shop.run_rotator(&["check", "--adopt", "shop.*"]).code, 0);
     assert_eq!(shop.value("shop.pw").unwrap(), "new");
     shop.machine.wait_until("a clean status", || !shop.status().contains("SYNC"));
 }
@@ -452,12 +452,12 @@ fn another_path_needs_adopt_and_another_address_only_warns() {
 #[test]
 #[ignore = "needs root"]
 fn a_check_judges_the_fields_that_the_store_has_now() {
-    let shop = Follower::new();
+    let shop = SyncFixture::new();
     let both = [("user", "a"), ("pw", "b")];
     for (fields, code) in [(&both[..], 0), (&both[..1], 1), (&both[..], 0)] {
         shop.offer(&[item("db", &fields.len().to_string(), fields)]);
         for args in [&["check"][..], &["check", "--adopt", "shop.*"]] {
-            assert_eq!(shop.ask(args).code, code, "{args:?} with {fields:?}");
+            assert_eq!(shop.run_rotator(args).code, code, "{args:?} with {fields:?}");
         }
     }
 }

@@ -56,7 +56,7 @@ KillMode=process
 pub(super) fn start_engine(systemd: &Systemd) {
     busybox(&systemd.folder().join("image"), &[]);
     systemd.ok("systemctl start dockerd");
-    systemd.until("the engine", "docker import /tmp/test/image.tar bb");
+    systemd.wait_until("the engine", "docker import /tmp/test/image.tar bb");
 }
 
 const DOCKER_RUN: &str =
@@ -92,10 +92,10 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
 
     // The same after the node was stopped, and the machine booted without it.
     systemd.ok("systemctl stop keyhole-node dockerd");
-    systemd.until("the socket to go", &format!("! ls {PLUGIN}"));
+    systemd.wait_until("the socket to go", &format!("! ls {PLUGIN}"));
     assert_eq!(state("keyhole-node"), "inactive\n");
     systemd.ok("systemctl start keyhole-plugin.socket dockerd");
-    systemd.until("the engine", "docker version");
+    systemd.wait_until("the engine", "docker version");
     assert_eq!(systemd.ok(DOCKER_RUN), "one");
     assert_eq!(
         systemd.ok("docker volume ls --format '{{.Driver}} {{.Name}}' | grep web"),
@@ -122,13 +122,13 @@ fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
         systemd.ok("systemctl kill -s STOP keyhole-manager");
         let log = systemd.folder().join("run");
         systemd.ok(&format!("({DOCKER_RUN}) > /tmp/test/run 2>&1 &"));
-        systemd.until("the engine's request", "keyhole task ls -q | grep .");
+        systemd.wait_until("the engine's request", "keyhole task ls -q | grep .");
         systemd.ok(&format!("({how}) > /dev/null 2>&1 &"));
-        systemd.until("the restart", &format!("journalctl -u keyhole-node | grep '{begun}'"));
+        systemd.wait_until("the restart", &format!("journalctl -u keyhole-node | grep '{begun}'"));
         systemd.ok("systemctl kill -s CONT keyhole-manager");
-        systemd.until("the container", "test -s /tmp/test/run");
+        systemd.wait_until("the container", "test -s /tmp/test/run");
         assert_eq!(std::fs::read_to_string(&log).unwrap(), "one", "{how}");
-        systemd.until("the container's end", "docker volume rm web");
+        systemd.wait_until("the container's end", "docker volume rm web");
     }
 }
 
@@ -159,7 +159,7 @@ fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
     systemd.ok(
         "docker run -d --network none -v web:/run/secrets:ro -v /tmp/test:/test bb sh /test/script",
     );
-    systemd.until("the container", "test -s /tmp/test/container");
+    systemd.wait_until("the container", "test -s /tmp/test/container");
     let folder = systemd.folder().to_owned();
     systemd.power_off();
     let written = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap();
@@ -188,7 +188,7 @@ fn a_node_that_cannot_start_blocks_no_other_unit() {
     assert_eq!(ran.code, 2, "it ends with an error: {ran:?}");
     assert_ne!(systemd.run(&format!("ls {PLUGIN}")).code, 0, "engines would wait");
     systemd.ok("cp /run/options /etc/default/keyhole; systemctl reset-failed keyhole-node");
-    systemd.until("the node", "keyhole node status");
+    systemd.wait_until("the node", "keyhole node status");
     systemd.ok("ls /run/secrets");
 }
 
@@ -229,7 +229,7 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
         assert_eq!((task(), container()), <_>::default(), "after upgrade {turn}");
     }
     systemd.ok("kill -9 $(systemctl show -P MainPID keyhole-node)");
-    systemd.until("the node", "keyhole node status");
+    systemd.wait_until("the node", "keyhole node status");
     systemd.ok("docker stop app && systemctl stop task");
     assert!(reads(&task()) > 100 && reads(&container()) > 100);
     systemd.ok("findmnt /run/secrets && systemctl stop keyhole-node && ! findmnt /run/secrets");
@@ -263,9 +263,9 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
     {
         systemd.run(&format!("systemctl start {unit}"));
         let failed = format!("systemctl show -P ExecMainStatus {unit} | grep -x 243");
-        systemd.until("the unit to fail", &failed);
+        systemd.wait_until("the unit to fail", &failed);
         let log = format!("journalctl -u keyhole-node | grep 'does not start.*{unit}.*{reason}'");
-        systemd.until("the reason in the log", &log);
+        systemd.wait_until("the reason in the log", &log);
     }
 
     systemd.ok("systemctl start run");

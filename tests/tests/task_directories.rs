@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Child;
 
 use keyhole_tests::{
-    Machine, Probe, bench_binary, in_both_views, in_task_directories, own_directories, probe_binary,
+    Machine, Probe, bench_binary, in_both_views, in_task_directories, probe_binary,
+    uses_task_directories,
 };
 use rustix::process::Signal;
 
@@ -94,7 +95,7 @@ fn after_a_restart_of_the_node_a_running_task_has_its_files_again() {
             });
         }
         let views = machine.node.ok(["task", "ls", "--format", "{{.View}}"]);
-        let view = if own_directories() { "directory" } else { "caller" };
+        let view = if uses_task_directories() { "directory" } else { "caller" };
         assert_eq!(views, format!("{view}\n{view}\n"));
         machine.rotate("pw", "rotated");
         for task in [&task, &private] {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use keyhole_tests::{Daemon, Machine, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::history::Choices;
+use crate::history::Rng;
 
 const HOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/holder.py");
 /// Commands that start no process, and commands that do.
@@ -37,7 +37,7 @@ struct Run {
     machine: Machine,
     listener: UnixListener,
     holders: BTreeMap<u32, Holder>,
-    rng: Choices,
+    rng: Rng,
     version: u32,
     /// What has happened, for failure messages.
     transcript: Vec<String>,
@@ -58,7 +58,7 @@ impl Run {
             machine,
             listener,
             holders: BTreeMap::new(),
-            rng: Choices(seed),
+            rng: Rng(seed),
             version: 1,
             transcript: vec![format!("KEYHOLE_SEED={seed}")],
         };

@@ -20,7 +20,7 @@ use keyhole_tests::{
 };
 use rustix::process::Signal;
 
-use crate::history::Choices;
+use crate::history::Rng;
 
 const MANAGERS: usize = 3;
 const NODES: usize = 2;
@@ -55,7 +55,7 @@ struct Run {
     nodes: Vec<Node>,
     managers: Vec<Cluster>,
     network: Network,
-    rng: Choices,
+    rng: Rng,
     version: usize,
     offline: Option<usize>,
     pinned: Option<&'static str>,
@@ -109,7 +109,7 @@ impl Run {
             nodes,
             managers,
             network,
-            rng: Choices(seed),
+            rng: Rng(seed),
             version: 1,
             offline: None,
             pinned: None,

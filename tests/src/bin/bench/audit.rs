@@ -23,7 +23,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let task = machine.web("one");
     task.text(machine.secret_path("pw")).expect("it has the file");
     machine.rotate("pw", "two");
-    task.end();
+    task.exit();
     let folder = machine.cluster.data().join("audit");
     let kinds = ["{\"file\"", "task.claim", "{\"read\"", "secret.rotate", "task.end"];
     let records = wait::until("all kinds of lines", || {

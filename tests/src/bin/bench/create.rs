@@ -129,7 +129,7 @@ pub(crate) type Sealed = Arc<Mutex<Vec<v1::CreateSecretRequest>>>;
 
 /// Builds requests for new secrets, with values encrypted for the manager of this operator.
 pub(crate) fn seal(operator: &Operator, names: impl Iterator<Item = String>) -> Sealed {
-    Arc::new(Mutex::new(names.map(|name| operator.new_secret(&name, &VALUE)).collect()))
+    Arc::new(Mutex::new(names.map(|name| operator.create_request(&name, &VALUE)).collect()))
 }
 
 /// As [`create_all`], for values that are already encrypted.

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use keyhole_tests::{Machine, TestEnv, in_task_directories, own_directories, run};
+use keyhole_tests::{Machine, TestEnv, in_task_directories, run, uses_task_directories};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -66,7 +66,7 @@ fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
 }
 
 fn measure_view(view: &str) -> Vec<Figure> {
-    let aim = AIMS[usize::from(own_directories())];
+    let aim = AIMS[usize::from(uses_task_directories())];
     let machine = Machine::start();
     let disk = machine.node.test_env().small_disk("tmpfs", 8);
     let mut grants = Vec::new();
