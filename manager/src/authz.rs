@@ -20,7 +20,7 @@ pub use subject::{
 use std::sync::Arc;
 
 use keyhole_domain::NodeId;
-use keyhole_state::{Act, Actor, Rejection, Scope, State};
+use keyhole_state::{ActionKind, Actor, Rejection, Scope, State};
 use tonic::{Code, Request, Status};
 
 use crate::audit::AuditLog;
@@ -36,7 +36,7 @@ pub trait Action: Send + Sync + 'static {
     const NEEDS_KEYS: bool;
     /// The permission that an operator needs for this action. `None` if the action is not for
     /// operators.
-    const ACT: Option<Act>;
+    const ACT: Option<ActionKind>;
 }
 
 /// The proof that a caller may do the action `A` now.
@@ -67,7 +67,7 @@ impl Action for OwnWork {
     const NAME: &'static str = "manager.own";
     type Subject = OwnManager;
     const NEEDS_KEYS: bool = false;
-    const ACT: Option<Act> = None;
+    const ACT: Option<ActionKind> = None;
 }
 
 /// The subject of [`OwnWork`]: this manager itself. No caller can be this subject.
@@ -75,7 +75,7 @@ impl Action for OwnWork {
 pub struct OwnManager(());
 
 impl Subject for OwnManager {
-    fn admit(_: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denial> {
+    fn admit(_: &Caller, _: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         Err(Denial::new(Code::PermissionDenied, "only this manager itself may do this"))
     }
 }
@@ -98,7 +98,7 @@ macro_rules! actions {
     ($($subject:ident, $keys:literal: $($name:ident $text:literal),+;)*) => {
         /// All actions. Each has the name of its type, its name in the audit log, and the
         /// permission that an operator needs.
-        pub const ACTIONS: &[(&str, &str, Option<Act>)] =
+        pub const ACTIONS: &[(&str, &str, Option<ActionKind>)] =
             &[$($((stringify!($name), $text, act_of!($subject $name)),)+)*];
         $($(
         #[doc = concat!("`", $text, "`")]
@@ -109,14 +109,14 @@ macro_rules! actions {
             const NAME: &'static str = $text;
             type Subject = $subject;
             const NEEDS_KEYS: bool = $keys;
-            const ACT: Option<Act> = act_of!($subject $name);
+            const ACT: Option<ActionKind> = act_of!($subject $name);
         }
     )+)*};
 }
 
 macro_rules! act_of {
     (OperatorSubject $name:ident) => {
-        Some(Act::$name)
+        Some(ActionKind::$name)
     };
     ($subject:ident $name:ident) => {
         None
@@ -126,7 +126,7 @@ macro_rules! act_of {
 /// One type for each action.
 pub mod act {
     use super::{
-        Act, Action, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller,
+        Action, ActionKind, MemberManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller,
         UnauthenticatedCaller,
     };
 

@@ -165,7 +165,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
     for kind in
         ProblemKind::ALL.iter().filter(|kind| !is_note(**kind) && **kind != ProblemKind::NotShown)
     {
-        let metric = format!("keyhole_problems{{kind=\"{}\"}}", kind.word());
+        let metric = format!("keyhole_problems{{kind=\"{}\"}}", kind.as_str());
         assert!(rules.contains(&metric), "no alert has {metric}");
     }
 }

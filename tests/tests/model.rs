@@ -567,7 +567,7 @@ impl World {
         let index = self.one.index() + 1;
         let result = self.one.apply(index, envelope);
         assert_eq!(result, self.two.apply(index, envelope), "two replicas answer differently");
-        assert_eq!(self.one.invariants(), Ok(()));
+        assert_eq!(self.one.check_invariants(), Ok(()));
         assert_eq!(self.one, self.two, "two replicas of one log differ");
         assert_eq!(bytes(&self.one), bytes(&self.two), "two replicas differ in their bytes");
         result

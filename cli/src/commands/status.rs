@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use keyhole_client::manager::ManagerClient;
 use keyhole_client::options::global::GlobalOptions;
-use keyhole_manager::problems::{ProblemKind, short};
+use keyhole_manager::problems::{ProblemKind, short_duration};
 use keyhole_proto::v1;
 use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
@@ -117,7 +117,7 @@ pub(super) async fn fetch_problems(
     }
     let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
     let too_old = v1::Problem {
-        kind: ProblemKind::NotKnown.word().to_owned(),
+        kind: ProblemKind::NotKnown.as_str().to_owned(),
         heading: ProblemKind::NotKnown.heading().to_owned(),
         text: "this manager is older than 0.3 and lists no problems; until its upgrade".to_owned(),
         command: "keyhole cluster status".to_owned(),
@@ -276,7 +276,7 @@ fn problem_datum(problem: &v1::Problem) -> Datum {
 }
 
 fn has_kind(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {
-    kinds.iter().any(|kind| kind.word() == problem.kind)
+    kinds.iter().any(|kind| kind.as_str() == problem.kind)
 }
 
 impl OfflineMachine {
@@ -297,7 +297,7 @@ impl OfflineMachine {
 }
 
 fn ago(at: u64, now: u64) -> String {
-    format!("{} ago", short(now.saturating_sub(at)))
+    format!("{} ago", short_duration(now.saturating_sub(at)))
 }
 
 fn pluralize(number: usize, noun: &str) -> String {
@@ -391,7 +391,7 @@ mod tests {
 
     fn problem(kind: ProblemKind, name: &str, at: u64) -> v1::Problem {
         v1::Problem {
-            kind: kind.word().to_owned(),
+            kind: kind.as_str().to_owned(),
             heading: kind.heading().to_owned(),
             name: name.to_owned(),
             text: "jobs on web-2 uses version 7 of 8, 2 h after the rotation".to_owned(),

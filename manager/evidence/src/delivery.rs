@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceName};
-use keyhole_state::{Grant, Revocation, State, Task, TaskStanding};
+use keyhole_state::{Grant, Revocation, State, Task, TaskAdmission};
 
 use crate::routes::contents_of;
 use crate::{Caller, Reason};
@@ -57,7 +57,7 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
     };
     let mut nodes = BTreeSet::new();
     for task in tasks {
-        if state.standing(task) == TaskStanding::Admitted && caller.is_blocked_by(&Reason::File) {
+        if state.admission(task) == TaskAdmission::Admitted && caller.is_blocked_by(&Reason::File) {
             nodes.insert(task.node);
         }
     }

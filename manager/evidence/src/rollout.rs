@@ -17,7 +17,7 @@ use std::time::Duration;
 use keyhole_domain::{NodeId, OnRotate, TaskId, Timestamp};
 use keyhole_state::{
     Finding, FindingKind, Mismatch, Platform, ReplicaRef, Rollout, RolloutProgress, Service, State,
-    TaskStanding,
+    TaskAdmission,
 };
 
 pub use observation::{Exit, ExitStatus, FailedOrder, Health, Observation, Receipt, Replica};
@@ -85,7 +85,7 @@ pub fn assess(
     }
     let faults = inputs.faults();
     inputs.track_failure(&faults, &mut progress);
-    let phase = match state.holding_mismatch(service) {
+    let phase = match state.blocking_mismatch(service) {
         Some(mismatch) => Phase::Held(*mismatch),
         None => inputs.advance(&faults, &mut progress),
     };
@@ -121,7 +121,7 @@ impl<'a> Inputs<'a> {
     fn skipped(self) -> u32 {
         let running =
             self.state.tasks_of_service(self.service.id).filter(|task| task.end.is_none());
-        let refused = running.filter(|task| self.state.standing(task) != TaskStanding::Admitted);
+        let refused = running.filter(|task| self.state.admission(task) != TaskAdmission::Admitted);
         (self.observed.offline.len() + refused.count()).try_into().unwrap_or(u32::MAX)
     }
 

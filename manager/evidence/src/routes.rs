@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use keyhole_domain::{NodeId, ReadPattern, Revision, SecretId, ServiceId, TaskId};
-use keyhole_state::{Revocation, RevokedSecret, Service, State, TaskStanding};
+use keyhole_state::{Revocation, RevokedSecret, Service, State, TaskAdmission};
 
 /// One service on one node, which may have the secret in one carrier.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
             routes.push(Route { carrier, service: service.id, service_name, node, reads, link });
         };
         for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
-            let is_entitled = state.standing(task) == TaskStanding::Admitted
+            let is_entitled = state.admission(task) == TaskAdmission::Admitted
                 && service.grants_of(task.id).iter().any(|grant| grant.secret == carrier);
             add(task.node, Link::Task { id: task.id, is_entitled });
         }

@@ -199,7 +199,10 @@ async fn is_in_sync(
 fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Result<(), Status> {
     let caller = by.subject();
     let is_old = manager.view(by, |state| {
-        state.nodes().get(&caller.id()).is_some_and(|node| node.has_replaced(caller.not_before()))
+        state
+            .nodes()
+            .get(&caller.id())
+            .is_some_and(|node| node.has_newer_certificate(caller.not_before()))
     });
     if is_old {
         manager.audit.refused(by.actor(), act::Assignments::NAME, OLD_IDENTITY);

@@ -69,7 +69,7 @@ impl v1::ca_server::Ca for CaApi {
         }
         let holder = CertificateHolder { id: by.subject().id(), role: by.subject().role() };
         let issues_its_own = self.0.view_cluster(&by, |state, cluster| {
-            Ok(state.issues_its_own(
+            Ok(state.must_self_issue(
                 holder.id,
                 ca_number_for_authority(cluster, by.subject().authority()),
             ))
@@ -84,7 +84,7 @@ impl v1::ca_server::Ca for CaApi {
         // If a clock was set back, the new certificate begins earlier than the one that the state knows.
         let not_before = clock::unix_seconds().saturating_sub(BACKDATE_INTERVAL.as_secs());
         let is_earlier = self.0.view(&by, |state| {
-            state.nodes().get(&holder.id).is_some_and(|node| node.has_replaced(not_before))
+            state.nodes().get(&holder.id).is_some_and(|node| node.has_newer_certificate(not_before))
         });
         if is_earlier {
             self.0

@@ -47,7 +47,7 @@ pub(crate) struct LockedReport;
 impl DaemonReport for LockedReport {
     fn collect_metrics(&self, page: &mut MetricsPage) {
         report_locked(page, true);
-        report_problems(page, &[(ProblemKind::Locked.word().to_owned(), 1)].into());
+        report_problems(page, &[(ProblemKind::Locked.as_str().to_owned(), 1)].into());
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -96,14 +96,14 @@ struct ProblemCache {
 }
 
 fn unknown_problems() -> ProblemCounts {
-    [(ProblemKind::NotKnown.word().to_owned(), 1)].into()
+    [(ProblemKind::NotKnown.as_str().to_owned(), 1)].into()
 }
 
 fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
     let series = ProblemKind::ALL
         .iter()
         .filter(|kind| **kind != ProblemKind::NotShown)
-        .map(|kind| (kind.word(), f64::from(*counts.get(kind.word()).unwrap_or(&0))));
+        .map(|kind| (kind.as_str(), f64::from(*counts.get(kind.as_str()).unwrap_or(&0))));
     let help = "The lines of `keyhole status`, by their kind. Managers that follow a leader do not report it";
     page.gauges("problems", help, "kind", series);
 }

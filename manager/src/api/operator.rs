@@ -41,7 +41,7 @@ mod values;
 use std::sync::Arc;
 
 use keyhole_proto::v1;
-use keyhole_state::Act;
+use keyhole_state::ActionKind;
 use keyhole_state::plan::PlanError;
 use keyhole_wire::status::truncate_status;
 use tokio_stream::wrappers::ReceiverStream;
@@ -69,7 +69,7 @@ impl OperatorApi {
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
         match A::ACT {
-            Some(Act::CreateSecret) => self.0.authorize_or_catch_up(request).await,
+            Some(ActionKind::CreateSecret) => self.0.authorize_or_catch_up(request).await,
             _ => self.0.authorize_latest(request).await,
         }
     }

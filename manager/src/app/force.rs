@@ -58,7 +58,7 @@ pub(super) async fn force_new_cluster(
         return Ok(());
     }
     let reachable = reachable(&others).await;
-    if !is_alone && let Health::Whole | Health::Degraded { .. } = health(&offline, &reachable) {
+    if !is_alone && let Health::Healthy | Health::Degraded { .. } = health(&offline, &reachable) {
         let addresses: Vec<&str> = reachable.iter().map(|(_, address)| address.as_str()).collect();
         let reason =
             format!("{} can still be reached, so a majority may still exist", addresses.join(", "));
@@ -97,5 +97,5 @@ async fn reachable(others: &[(u64, String)]) -> Vec<(u64, String)> {
 
 fn health(offline: &OfflineStore, reachable: &[(u64, String)]) -> Health {
     let reached = reachable.iter().map(|(id, _)| *id).chain([offline.member()]).collect();
-    offline.read(|state| Health::of(&state.voters(), &reached))
+    offline.read(|state| Health::from_voters(&state.voters(), &reached))
 }

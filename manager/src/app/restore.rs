@@ -201,7 +201,7 @@ impl PreparedRestore {
             result
                 .as_ref()
                 .map_err(ToString::to_string)
-                .and_then(|_| state.invariants())
+                .and_then(|_| state.check_invariants())
                 .map_err(|reason| backup_error(BackupError::Damaged(reason)))?;
             records.extend(draft.map(|draft| draft.finish(&state, &envelope.command, &result)));
         }

@@ -4,7 +4,7 @@
 //! the caller what to do.
 
 use keyhole_domain::NodeId;
-use keyhole_state::{Act, Node, Scope, State};
+use keyhole_state::{ActionKind, Node, Scope, State};
 use keyhole_wire::tls::{PeerIdentity, Role, key_id};
 use tonic::Code;
 
@@ -36,7 +36,7 @@ impl Denial {
 pub trait Subject: Sized + Send + Sync {
     /// Returns the caller as this kind of subject. Fails if the caller is of another kind, or may
     /// not call now. An operator also needs the right `act`.
-    fn admit(caller: &Caller, state: &State, act: Option<Act>) -> Result<Self, Denial>;
+    fn admit(caller: &Caller, state: &State, act: Option<ActionKind>) -> Result<Self, Denial>;
 }
 
 /// An administrator of the cluster: a user on a manager's machine, or the holder of an operator's
@@ -73,7 +73,7 @@ impl OperatorSubject {
 }
 
 impl Subject for OperatorSubject {
-    fn admit(caller: &Caller, state: &State, act: Option<Act>) -> Result<Self, Denial> {
+    fn admit(caller: &Caller, state: &State, act: Option<ActionKind>) -> Result<Self, Denial> {
         match caller {
             Caller::Local(peer) if peer.is_admin() => {
                 Ok(Self { id: None, scope: Scope::ALL, exporter: None, authority: Vec::new() })
@@ -101,7 +101,7 @@ impl Subject for OperatorSubject {
 fn remote_operator(
     caller: &Caller,
     state: &State,
-    act: Option<Act>,
+    act: Option<ActionKind>,
 ) -> Result<(NodeId, Scope), Denial> {
     let denied = |why: String| Denial::new(Code::PermissionDenied, why);
     let identity = unexpired_identity(caller, state)?;
@@ -175,14 +175,14 @@ impl MemberNode {
 }
 
 impl Subject for MemberNode {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
+    fn admit(caller: &Caller, state: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         // The old certificate of a running node still serves the calls that are on their way.
         let identity =
             unexpired_identity(caller, state).map_err(|denied| {
                 match cluster_identity(caller, state) {
                     Ok(old)
                         if find_node(old, state)
-                            .is_some_and(|node| node.has_replaced(old.not_before)) =>
+                            .is_some_and(|node| node.has_newer_certificate(old.not_before)) =>
                     {
                         Denial::new(Code::Unauthenticated, OLD_IDENTITY)
                     }
@@ -222,7 +222,7 @@ impl MemberManager {
 }
 
 impl Subject for MemberManager {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
+    fn admit(caller: &Caller, state: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         let identity = manager_identity(caller, state)?;
         if state.cluster().is_none() {
             return Ok(Self { member: 0 });
@@ -251,7 +251,7 @@ impl RaftPeer {
 }
 
 impl Subject for RaftPeer {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
+    fn admit(caller: &Caller, state: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         let identity = manager_identity(caller, state)?;
         let known = state.members().values().find(|member| member.node.as_str() == identity.id);
         Ok(Self { demoted: known.filter(|member| !member.voter).map(|member| member.id) })
@@ -293,7 +293,7 @@ impl UnauthenticatedCaller {
 }
 
 impl Subject for UnauthenticatedCaller {
-    fn admit(caller: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denial> {
+    fn admit(caller: &Caller, _: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         match caller {
             Caller::Remote(peer) => Ok(Self { address: peer.addr.to_string() }),
             Caller::Local(_) | Caller::Unknown => Err(no_certificate()),
@@ -328,7 +328,7 @@ impl RenewalCaller {
 }
 
 impl Subject for RenewalCaller {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
+    fn admit(caller: &Caller, state: &State, _: Option<ActionKind>) -> Result<Self, Denial> {
         let identity = cluster_identity(caller, state)?;
         let id = member_id(identity, state)?;
         let PeerIdentity { role, not_before, .. } = *identity;
@@ -456,7 +456,7 @@ mod tests {
         state
     }
 
-    fn refused(change: impl FnOnce(&mut PeerIdentity), act: Option<Act>) -> Option<String> {
+    fn refused(change: impl FnOnce(&mut PeerIdentity), act: Option<ActionKind>) -> Option<String> {
         let mut identity = PeerIdentity {
             cluster: ClusterId::from_entropy([0; 16]),
             role: Role::Operator,
@@ -477,7 +477,7 @@ mod tests {
 
     #[test]
     fn an_operator_needs_its_pinned_key_and_a_role_that_permits_the_action() {
-        let list = Some(Act::ListSecrets);
+        let list = Some(ActionKind::ListSecrets);
         assert_eq!(refused(|_| (), list), None);
         for (why, expected) in [
             (refused(|peer| peer.public_key = [3; 32], list), "has another key"),
@@ -492,7 +492,7 @@ mod tests {
                 refused(|peer| peer.cluster = ClusterId::from_entropy([1; 16]), list),
                 "another cluster",
             ),
-            (refused(|_| (), Some(Act::CreateSecret)), "auditor"),
+            (refused(|_| (), Some(ActionKind::CreateSecret)), "auditor"),
             (refused(|_| (), None), "operators may not do this"),
         ] {
             let why = why.unwrap_or_default();

@@ -33,7 +33,7 @@ pub(crate) fn issue_own_identity(
     let (key, csr) = key_and_csr()?;
     let holder = CertificateHolder { id: own.manager, role: Role::Manager };
     let leaf = issue(cluster, member_key, holder, &csr)?;
-    let chain = std::iter::once(leaf).chain(cluster.crosses(clock::now())).collect();
+    let chain = std::iter::once(leaf).chain(cluster.cross_certificates(clock::now())).collect();
     Ok(Identity::new(chain, key)?)
 }
 

@@ -115,7 +115,7 @@ pub(crate) async fn ca_rotation_blocker<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
 ) -> Option<String> {
-    let behind = manager.view(by, |state| state.left_behind_by_another_ca(clock::now()));
+    let behind = manager.view(by, |state| state.nodes_locked_out_by_ca_rotation(clock::now()));
     if behind.is_empty() {
         return None;
     }
@@ -155,7 +155,7 @@ fn next_step(
     let certain = deadlines.former_cas.is_certain(all_expired, CLOCK_SETTLE_DELAY) || !all_expired;
     if is_leader && new_ca {
         CaStep::NewCa
-    } else if is_leader && certain && state.former_cas_are_done(now) {
+    } else if is_leader && certain && state.can_drop_former_cas(now) {
         CaStep::Propose(Box::new(Command::ForgetFormerCas))
     } else {
         CaStep::Nothing

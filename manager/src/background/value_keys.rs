@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use keyhole_domain::{ClusterId, SecretId, ValueKey};
 use keyhole_secmem::Key32;
-use keyhole_state::{Cluster, Command, Member, NewKey, PlacedValue, ResealItem, State, TokenRole};
+use keyhole_state::{
+    Cluster, Command, Member, NewKey, ResealItem, State, TokenRole, VersionedValue,
+};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::ca::new_token;
@@ -137,7 +139,7 @@ fn reseal(
     old: &Key32,
     epoch: u32,
     current: &Key32,
-    (id, version, value): PlacedValue,
+    (id, version, value): VersionedValue,
 ) -> Result<ResealItem, String> {
     let value_id = ValueKey { secret: id, version };
     let opened = open_value(old, cluster, value_id, &value).map_err(|error| error.to_string())?;

@@ -84,13 +84,13 @@ fn members(status: &RaftStatus) -> RaftMembers {
     }
     members.caught_up =
         members.learners.iter().copied().filter(|id| is_caught_up(status, *id)).collect();
-    members.unreached = members
+    members.unreachable = members
         .voters
         .iter()
         .copied()
         .filter(|id| *id != leader && !is_reachable(status, *id))
         .collect();
-    members.untold = members
+    members.uninformed = members
         .caught_up
         .iter()
         .copied()

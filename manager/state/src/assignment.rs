@@ -17,7 +17,7 @@ use crate::{Availability, Grant, Node, Service, State, Task, UnconstrainedPolicy
 
 /// Whether a task gets secrets now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TaskStanding {
+pub enum TaskAdmission {
     /// The task gets the secrets of its service.
     Admitted,
     /// The task gets no secrets, because it may not run on its node. The text is the reason.
@@ -57,7 +57,7 @@ impl State {
     /// this node needs are left out.
     pub fn assignment(&self, node: NodeId) -> Assignment {
         let tasks = if self.nodes.contains_key(&node) {
-            self.live_tasks(node).filter_map(|task| self.assigned(task)).collect()
+            self.live_tasks(node).filter_map(|task| self.assigned_task(task)).collect()
         } else {
             Vec::new()
         };
@@ -65,24 +65,24 @@ impl State {
     }
 
     /// Whether a task may get secrets on its node now.
-    pub fn standing(&self, task: &Task) -> TaskStanding {
+    pub fn admission(&self, task: &Task) -> TaskAdmission {
         if let Some(end) = &task.end {
             return if end.rejected {
-                TaskStanding::Rejected(end.reason.clone())
+                TaskAdmission::Rejected(end.reason.clone())
             } else {
-                TaskStanding::Ended
+                TaskAdmission::Ended
             };
         }
         let (Some(service), Some(node)) =
             (self.services.get(&task.service), self.nodes.get(&task.node))
         else {
-            return TaskStanding::Ended;
+            return TaskAdmission::Ended;
         };
         let refusal = self
             .refusal(service, node)
             .or_else(|| pod_refusal(service, node, task.pod.as_ref(), self.level))
             .or_else(|| task.waits_for_node.then(|| PAUSED_REASON.to_owned()));
-        refusal.map_or(TaskStanding::Admitted, TaskStanding::Rejected)
+        refusal.map_or(TaskAdmission::Admitted, TaskAdmission::Rejected)
     }
 
     /// How many running tasks of a node would lose their files if the node had these labels.
@@ -133,20 +133,20 @@ impl State {
 
     /// The description of a task for its node. It contains the task's files, or the reason why the
     /// task gets no files. `None` if the task has ended.
-    pub fn assigned(&self, task: &Task) -> Option<AssignedTask> {
+    pub fn assigned_task(&self, task: &Task) -> Option<AssignedTask> {
         let service = self.services.get(&task.service)?;
         let is_canary = self.is_canary(task);
-        let resolved = match self.standing(task) {
-            TaskStanding::Admitted if is_canary || service.retained_by(task.id).is_some() => {
+        let resolved = match self.admission(task) {
+            TaskAdmission::Admitted if is_canary || service.retained_by(task.id).is_some() => {
                 service
                     .grants_of(task.id)
                     .iter()
                     .map(|grant| self.resolve_grant(grant, Some(task)))
                     .collect()
             }
-            TaskStanding::Admitted => self.resolved_grants(service),
-            TaskStanding::Rejected(reason) => Err(reason),
-            TaskStanding::Ended => return None,
+            TaskAdmission::Admitted => self.resolved_grants(service),
+            TaskAdmission::Rejected(reason) => Err(reason),
+            TaskAdmission::Ended => return None,
         };
         let (grants, rejected) = match resolved {
             Ok(grants) => (grants, None),
@@ -164,7 +164,7 @@ impl State {
             rejected,
             on_rotate,
             is_canary,
-            is_held: self.holding_mismatch(service).is_some(),
+            is_held: self.blocking_mismatch(service).is_some(),
         })
     }
 

@@ -42,7 +42,7 @@ impl State {
         if let Some(last) = heads.last()
             && last.seq >= head.seq
         {
-            return Err(Rejection::AuditWentBack { member, seq: head.seq, noted: last.seq });
+            return Err(Rejection::AuditHeadRegressed { member, seq: head.seq, noted: last.seq });
         }
         heads.push(head);
         if heads.len() > MAX_HEADS {

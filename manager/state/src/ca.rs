@@ -97,7 +97,7 @@ impl State {
     ///
     /// A caller with a certificate from the current root CA is not refused, because it may be a
     /// manager that does not yet know that it was promoted.
-    pub fn issues_its_own(&self, id: NodeId, presented_ca: u32) -> bool {
+    pub fn must_self_issue(&self, id: NodeId, presented_ca: u32) -> bool {
         let former = self.cluster().is_none_or(|cluster| cluster.ca_number != presented_ca);
         former && self.members.values().any(|member| member.voter && member.node == id)
     }
@@ -115,7 +115,7 @@ impl State {
     }
 
     /// How many managers, nodes and operators still need a certificate of the current root CA.
-    pub fn former_certificates(&self) -> usize {
+    pub fn outdated_certificate_count(&self) -> usize {
         let nodes = self.nodes.values().filter(|node| node.former_certificate).count();
         let others = self
             .cluster()
@@ -137,7 +137,7 @@ impl State {
     /// rotation drops the oldest. A node that has not renewed its certificate may still depend on
     /// it. Connected nodes renew within a minute. After `RENEWAL_GRACE`, the remaining nodes are
     /// offline and the list is empty.
-    pub fn left_behind_by_another_ca(&self, now: Timestamp) -> Vec<NodeId> {
+    pub fn nodes_locked_out_by_ca_rotation(&self, now: Timestamp) -> Vec<NodeId> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let since = cluster.ca_since.unwrap_or(cluster.created_at);
         if cluster.former_cas.len() < MAX_FORMER_CAS
@@ -153,12 +153,12 @@ impl State {
     ///
     /// For `TRUST_AFTER_REMOVAL` after a manager's removal, only the deadlines count. The removed
     /// manager may need its old certificate to connect and learn of its removal.
-    pub fn former_cas_are_done(&self, now: Timestamp) -> bool {
+    pub fn can_drop_former_cas(&self, now: Timestamp) -> bool {
         let Some(cluster) = self.cluster() else { return false };
         let removal_grace_elapsed =
             cluster.removed_at.is_none_or(|at| now.0.saturating_sub(at.0) >= TRUST_AFTER_REMOVAL);
         let all_expired = cluster.former_cas.iter().all(|former| former.until <= now);
         !cluster.former_cas.is_empty()
-            && (all_expired || (removal_grace_elapsed && self.former_certificates() == 0))
+            && (all_expired || (removal_grace_elapsed && self.outdated_certificate_count() == 0))
     }
 }

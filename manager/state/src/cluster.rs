@@ -176,7 +176,7 @@ impl Cluster {
 
     /// The cross certificates that a manager sends with its own certificate, in DER, newest first.
     /// A peer that trusts only a previous root CA needs them to accept the manager.
-    pub fn crosses(&self, at: Timestamp) -> Vec<Vec<u8>> {
+    pub fn cross_certificates(&self, at: Timestamp) -> Vec<Vec<u8>> {
         let newest = self.former_cas.iter().rev().chain(self.forgotten_cas.iter().rev());
         let valid = newest.take(MAX_FORMER_CAS).filter(|former| at < former.until);
         valid.map(|former| former.cross.clone()).collect()
@@ -184,7 +184,7 @@ impl Cluster {
 
     /// Whether the last backup was made before the current root CA was introduced. A cluster
     /// restored from this backup would be refused by peers that trust only the current root CA.
-    pub fn backup_is_of_former_ca(&self) -> bool {
+    pub fn backup_predates_ca(&self) -> bool {
         self.last_backup_at.is_some_and(|at| self.ca_since.is_some_and(|since| at < since))
     }
 
@@ -213,7 +213,7 @@ impl Cluster {
 
     /// When the first previous root CA stops being trusted. The state does not record which of them
     /// signed a given certificate.
-    pub fn former_trust_ends(&self) -> Option<Timestamp> {
+    pub fn former_ca_deadline(&self) -> Option<Timestamp> {
         self.former_cas.iter().map(|former| former.until).min()
     }
 

@@ -10,7 +10,7 @@ use crate::{Grant, Service, State};
 
 impl State {
     /// Checks all invariants. The error describes the first broken invariant.
-    pub fn invariants(&self) -> Result<(), String> {
+    pub fn check_invariants(&self) -> Result<(), String> {
         self.verify_name_indexes()?;
         self.verify_versions()?;
         self.verify_results()?;

@@ -65,7 +65,7 @@ impl ValueStats {
 }
 
 /// A stored value with its secret and version.
-pub type PlacedValue = (SecretId, Version, Arc<SealedValue>);
+pub type VersionedValue = (SecretId, Version, Arc<SealedValue>);
 
 impl State {
     pub(crate) fn rotate_keyring(
@@ -175,7 +175,7 @@ impl State {
         from: Option<SecretId>,
         count: usize,
         mut bytes: u64,
-    ) -> Vec<PlacedValue> {
+    ) -> Vec<VersionedValue> {
         let current = self.cluster.as_ref().map_or(0, |cluster| cluster.epoch);
         let start = from.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Included);
         let secrets = self.secrets.range((start, std::ops::Bound::Unbounded));

@@ -164,7 +164,7 @@ impl State {
 
     /// Whether a node's reported `level` still has to be recorded. Nothing is recorded below
     /// cluster level 1.
-    pub fn awaits_level(&self, node: NodeId, level: u32) -> bool {
+    pub fn needs_level_update(&self, node: NodeId, level: u32) -> bool {
         self.level >= 1 && self.nodes.get(&node).is_some_and(|node| node.level != level)
     }
 
@@ -185,7 +185,7 @@ impl State {
             return Err(Rejection::LevelRaced);
         }
         if level < self.level {
-            return Err(Rejection::LevelFalls { level, current: self.level });
+            return Err(Rejection::LevelDowngrade { level, current: self.level });
         }
         // Wake all node streams, so that the managers record the nodes' levels.
         let nodes = self.nodes.keys().copied().collect();

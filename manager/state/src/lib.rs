@@ -54,7 +54,7 @@ mod trial;
 mod versions;
 
 pub use apply::{CommandEffects, Outcome, local_author};
-pub use assignment::TaskStanding;
+pub use assignment::TaskAdmission;
 pub use audit_head::AuditHead;
 pub use ca::NewCa;
 pub use cluster::{
@@ -63,13 +63,13 @@ pub use cluster::{
 pub use command::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NodeChange, RotateItem,
 };
-pub use keyring::{NewKey, PlacedValue, ResealItem};
+pub use keyring::{NewKey, ResealItem, VersionedValue};
 pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};
 pub use mismatch::Mismatch;
 pub use node::{Availability, ForcedRemoval, Node};
 pub use operator::{Operator, Role};
 pub use origin::{ItemSync, NewField, Origin, StoreItem, SyncedSecrets};
-pub use permit::Act;
+pub use permit::ActionKind;
 pub use rejection::{Rejection, RejectionKind};
 pub use resolve::LookupIntent;
 pub use restore::Restoration;

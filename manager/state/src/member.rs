@@ -59,9 +59,9 @@ pub struct RaftMembers {
     /// The learners that are reachable and have nearly all of the log.
     pub caught_up: BTreeSet<u64>,
     /// The learners of `caught_up` that have not received the last membership change yet.
-    pub untold: BTreeSet<u64>,
+    pub uninformed: BTreeSet<u64>,
     /// The voters that do not answer the leader.
-    pub unreached: BTreeSet<u64>,
+    pub unreachable: BTreeSet<u64>,
     /// The Raft id of the leader.
     pub leader: u64,
 }
@@ -70,7 +70,7 @@ pub struct RaftMembers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
     /// All voters are reachable.
-    Whole,
+    Healthy,
     /// Some voters are unreachable, but the reachable voters are a majority.
     Degraded {
         /// The number of unreachable voters.
@@ -90,12 +90,12 @@ pub enum Health {
 impl Health {
     /// The health of a cluster with these voters. `reached` are the reachable members.
     #[must_use]
-    pub fn of(voters: &BTreeSet<u64>, reached: &BTreeSet<u64>) -> Self {
+    pub fn from_voters(voters: &BTreeSet<u64>, reached: &BTreeSet<u64>) -> Self {
         let have = voters.intersection(reached).count();
         let needed = voters.len() / 2 + 1;
         match voters.len() - have {
             _ if have < needed => Self::NoQuorum { have, needed },
-            0 => Self::Whole,
+            0 => Self::Healthy,
             missing => Self::Degraded { missing, spare: have - needed },
         }
     }
@@ -239,7 +239,7 @@ impl State {
     /// # Errors
     /// [`Rejection::QuorumLost`] with the numbers, or [`Rejection::LastVoter`] if no other manager
     /// votes.
-    pub fn quorum_without(
+    pub fn check_quorum_without(
         &self,
         id: u64,
         voting: &BTreeSet<u64>,
@@ -279,7 +279,7 @@ impl State {
         let mut voters: BTreeSet<u64> = raft.voters.intersection(&wanted).copied().collect();
         // While a voter is unreachable, one more voter would make a majority harder to reach, and
         // the next failure could stop the cluster.
-        if raft.unreached.is_disjoint(&wanted) {
+        if raft.unreachable.is_disjoint(&wanted) {
             voters.extend(
                 wanted.intersection(&raft.learners).filter(|id| raft.caught_up.contains(id)),
             );
@@ -292,7 +292,7 @@ impl State {
         // A learner that is removed from Raft gets no more log entries. So the learner must first
         // receive the last membership change. From this change, the learner knows that it has no
         // vote. Do not wait for a learner that is far behind.
-        let informed = raft.learners.difference(&raft.untold);
+        let informed = raft.learners.difference(&raft.uninformed);
         let removed: BTreeSet<u64> =
             informed.filter(|id| !self.members.contains_key(id)).copied().collect();
         (!removed.is_empty()).then_some(MembershipStep::Remove(removed))

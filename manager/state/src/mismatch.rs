@@ -77,7 +77,7 @@ impl State {
     }
 
     /// The mismatch that holds back notifications and restarts for a service.
-    pub fn holding_mismatch(&self, service: &Service) -> Option<&Mismatch> {
+    pub fn blocking_mismatch(&self, service: &Service) -> Option<&Mismatch> {
         self.mismatches()
             .iter()
             .find(|mismatch| !mismatch.is_forced && self.has_mismatch(service, mismatch))

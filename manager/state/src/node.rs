@@ -67,7 +67,7 @@ const MAX_FORCED_REMOVALS: usize = 100;
 impl Node {
     /// Whether the node has switched to a newer certificate than the one valid from `not_before`.
     /// If so, only a stale copy of its data directory can present that one.
-    pub fn has_replaced(&self, not_before: u64) -> bool {
+    pub fn has_newer_certificate(&self, not_before: u64) -> bool {
         not_before < self.certified_since
     }
 
@@ -76,7 +76,7 @@ impl Node {
     /// cannot do that, but a running node would have replaced it by now.
     pub fn may_renew(&self, not_before: u64, is_expired: bool) -> bool {
         let is_current = [0, not_before].contains(&self.certified_since);
-        is_current || is_expired && !self.has_replaced(not_before)
+        is_current || is_expired && !self.has_newer_certificate(not_before)
     }
 
     /// The facts that the constraints of services can refer to.

@@ -84,7 +84,7 @@ impl Operator {
     }
 
     /// When the newest certificate expires.
-    pub fn certificate_ends(&self) -> Timestamp {
+    pub fn certificate_expiry(&self) -> Timestamp {
         Timestamp(self.not_after.saturating_mul(1_000_000_000))
     }
 }
@@ -92,11 +92,11 @@ impl Operator {
 impl State {
     /// When an operator is locked out, because the certificate expires or its root CA stops being
     /// trusted.
-    pub fn access_ends(&self, operator: &Operator) -> Timestamp {
-        let expiry = operator.certificate_ends();
+    pub fn access_expiry(&self, operator: &Operator) -> Timestamp {
+        let expiry = operator.certificate_expiry();
         if let Some(cluster) = self.cluster()
             && cluster.uncertified_operators.contains(&operator.id)
-            && let Some(trusted_until) = cluster.former_trust_ends().or(cluster.ca_since)
+            && let Some(trusted_until) = cluster.former_ca_deadline().or(cluster.ca_since)
         {
             return expiry.min(trusted_until);
         }

@@ -96,7 +96,7 @@ impl ItemSync {
 
 impl Origin {
     /// Whether the secret is a field of this item, regardless of the stamp.
-    pub fn is_of(&self, item: &StoreItem) -> bool {
+    pub fn belongs_to(&self, item: &StoreItem) -> bool {
         self.item.section == item.section && self.item.name == item.name
     }
 }
@@ -136,7 +136,7 @@ impl Secret {
 
 impl State {
     /// The secrets with an origin whose names begin with `prefix`.
-    pub fn origins_from<'a>(
+    pub fn origins_with_prefix<'a>(
         &'a self,
         prefix: &str,
     ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> + use<'a> {
@@ -157,22 +157,24 @@ impl State {
         &'a self,
         item: &'a StoreItem,
     ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> {
-        self.origins_from(&item.section.name_for(&item.name, ""))
-            .filter(|(_, origin)| origin.is_of(item))
+        self.origins_with_prefix(&item.section.name_for(&item.name, ""))
+            .filter(|(_, origin)| origin.belongs_to(item))
     }
 
     /// The secrets whose values were replaced by the sync that wrote this secret's current version.
     pub fn synced_with<'a>(&'a self, secret: &'a Secret) -> impl Iterator<Item = &'a Secret> {
         let written = |secret: &Secret| Some(secret.versions.get(secret.current)?.index);
-        let section =
-            secret.origin.iter().flat_map(|origin| self.origins_from(origin.item.section.prefix()));
+        let section = secret
+            .origin
+            .iter()
+            .flat_map(|origin| self.origins_with_prefix(origin.item.section.prefix()));
         section.map(|(other, _)| other).filter(move |other| {
             other.current != Version::FIRST && written(other) == written(secret)
         })
     }
 
     /// Checks that nobody has written the item since a rotator saw it at the index `seen`.
-    pub fn check_seen(&self, item: &StoreItem, seen: u64) -> Result<(), Rejection> {
+    pub fn check_item_unchanged(&self, item: &StoreItem, seen: u64) -> Result<(), Rejection> {
         if self.fields_of(item).next().map_or(0, |(_, origin)| origin.index) == seen {
             Ok(())
         } else {
@@ -181,7 +183,7 @@ impl State {
     }
 
     /// Checks that the item's secrets do not belong to another source or path. Handlers call this,
-    /// so that it holds at cluster level 2 as well; [`Self::check_seen`] covers the time until the
+    /// so that it holds at cluster level 2 as well; [`Self::check_item_unchanged`] covers the time until the
     /// command is applied.
     pub fn check_store(&self, item: &StoreItem) -> Result<(), Rejection> {
         let Some((secret, Origin { item: known, .. })) = self.fields_of(item).next() else {
@@ -208,7 +210,7 @@ impl State {
         adopt: bool,
     ) -> Result<(), Rejection> {
         let why = match &secret.origin {
-            Some(origin) if origin.is_of(item) => return Ok(()),
+            Some(origin) if origin.belongs_to(item) => return Ok(()),
             Some(origin) => format!("it comes from {}; rename one of them", origin.item),
             None if self.template(secret.id).is_some() => {
                 "a template makes it; rename one of them".to_owned()
@@ -235,7 +237,7 @@ impl State {
         if !item.is_well_formed(self.level) {
             return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });
         }
-        self.check_seen(item, *seen)?;
+        self.check_item_unchanged(item, *seen)?;
         let prefix = item.section.name_for(&item.name, "");
         let mut names = BTreeSet::new();
         let mut check_name = |name: &SecretName| {
@@ -244,7 +246,7 @@ impl State {
                 return Err(Rejection::NameTaken { name: name.to_string(), why });
             }
             if earlier.names.contains(name) || !names.insert(name.clone()) {
-                return Err(Rejection::Twice { name: name.to_string() });
+                return Err(Rejection::DuplicateSecret { name: name.to_string() });
             }
             Ok(())
         };

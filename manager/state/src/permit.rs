@@ -36,11 +36,11 @@ macro_rules! acts {
     ($($permission:ident: $($act:ident)+;)*) => {
         /// All requests that an operator can make. Each variant has the name of its request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Act {
+        pub enum ActionKind {
             $($($act,)+)*
         }
 
-        impl Act {
+        impl ActionKind {
             fn permission(self) -> Permission {
                 match self {
                     $($(Self::$act)|+ => Permission::$permission,)*
@@ -76,7 +76,7 @@ acts! {
         RenewOperator FindManagers;
 }
 
-impl Act {
+impl ActionKind {
     /// Whether an operator with this role may make this request. `limited` is true if the operator
     /// has a scope. An operator with a scope may not make requests that concern the whole cluster,
     /// not even as an admin. The names in the request are checked separately, by [`State::permit`].
@@ -96,49 +96,49 @@ impl Act {
 }
 
 /// The operator request that produces this command, if there is one.
-pub(crate) fn action_for(command: &Command) -> Option<Act> {
+pub(crate) fn action_for(command: &Command) -> Option<ActionKind> {
     Some(match command {
-        Command::CreateSecret { .. } => Act::CreateSecret,
-        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => Act::UpdateSecret,
-        Command::SyncItems { .. } => Act::FollowStore,
-        Command::ApplyServices { .. } => Act::ApplyServices,
-        Command::RotateSecrets { .. } | Command::BeginTrial { .. } => Act::RotateSecrets,
-        Command::WriteTemplate(_) => Act::ApplySecrets,
+        Command::CreateSecret { .. } => ActionKind::CreateSecret,
+        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => ActionKind::UpdateSecret,
+        Command::SyncItems { .. } => ActionKind::FollowStore,
+        Command::ApplyServices { .. } => ActionKind::ApplyServices,
+        Command::RotateSecrets { .. } | Command::BeginTrial { .. } => ActionKind::RotateSecrets,
+        Command::WriteTemplate(_) => ActionKind::ApplySecrets,
         Command::RollbackSecret { .. }
         | Command::RollbackSecrets { .. }
-        | Command::EndTrial { .. } => Act::RollbackSecret,
-        Command::AskRotation { .. } => Act::AskRotation,
-        Command::RotateAtSource { .. } => Act::RotateAtSource,
-        Command::RemoveSecret { .. } => Act::RemoveSecret,
-        Command::CreateService { .. } => Act::CreateService,
-        Command::UpdateService { .. } => Act::UpdateService,
-        Command::RollbackService { .. } => Act::RollbackService,
-        Command::RemoveService { .. } => Act::RemoveService,
-        Command::ChangeNode { .. } => Act::UpdateNode,
-        Command::RemoveNode { .. } => Act::RemoveNode,
-        Command::PromoteMember { .. } => Act::PromoteManager,
-        Command::DemoteMember { .. } => Act::DemoteManager,
-        Command::RemoveMember { .. } => Act::RemoveManager,
-        Command::RotateKeyring(_) => Act::RotateKeys,
-        Command::RotateCa(_) => Act::RotateCa,
-        Command::TransferLeader { .. } => Act::TransferLeader,
-        Command::ShowToken { .. } | Command::RotateToken { .. } => Act::JoinToken,
+        | Command::EndTrial { .. } => ActionKind::RollbackSecret,
+        Command::AskRotation { .. } => ActionKind::AskRotation,
+        Command::RotateAtSource { .. } => ActionKind::RotateAtSource,
+        Command::RemoveSecret { .. } => ActionKind::RemoveSecret,
+        Command::CreateService { .. } => ActionKind::CreateService,
+        Command::UpdateService { .. } => ActionKind::UpdateService,
+        Command::RollbackService { .. } => ActionKind::RollbackService,
+        Command::RemoveService { .. } => ActionKind::RemoveService,
+        Command::ChangeNode { .. } => ActionKind::UpdateNode,
+        Command::RemoveNode { .. } => ActionKind::RemoveNode,
+        Command::PromoteMember { .. } => ActionKind::PromoteManager,
+        Command::DemoteMember { .. } => ActionKind::DemoteManager,
+        Command::RemoveMember { .. } => ActionKind::RemoveManager,
+        Command::RotateKeyring(_) => ActionKind::RotateKeys,
+        Command::RotateCa(_) => ActionKind::RotateCa,
+        Command::TransferLeader { .. } => ActionKind::TransferLeader,
+        Command::ShowToken { .. } | Command::RotateToken { .. } => ActionKind::JoinToken,
         Command::RenewStoreKeys(new) => match new.why {
-            RenewalReason::Autolock | RenewalReason::NoAutolock => Act::UpdateCluster,
-            RenewalReason::UnlockKey => Act::UnlockKey,
-            RenewalReason::Stores => Act::RotateStoreKeys,
+            RenewalReason::Autolock | RenewalReason::NoAutolock => ActionKind::UpdateCluster,
+            RenewalReason::UnlockKey => ActionKind::UnlockKey,
+            RenewalReason::Stores => ActionKind::RotateStoreKeys,
             // Only the leader performs this step of a shred.
             RenewalReason::Shred => return None,
         },
-        Command::ShowUnlockKey | Command::NoteUnlockKey { .. } => Act::UnlockKey,
-        Command::Shred => Act::Shred,
+        Command::ShowUnlockKey | Command::NoteUnlockKey { .. } => ActionKind::UnlockKey,
+        Command::Shred => ActionKind::Shred,
         // An operator cannot change a manager's address. The manager reports its address itself.
-        Command::ChangeCluster(change) if change.address.is_none() => Act::UpdateCluster,
-        Command::ForgetFormerCas | Command::RaiseLevel { .. } => Act::UpdateCluster,
-        Command::NoteBackup { .. } => Act::Backup,
-        Command::CreateOperator(_) => Act::CreateOperator,
-        Command::RenewOperator { .. } => Act::RenewOperator,
-        Command::RemoveOperator { .. } => Act::RemoveOperator,
+        Command::ChangeCluster(change) if change.address.is_none() => ActionKind::UpdateCluster,
+        Command::ForgetFormerCas | Command::RaiseLevel { .. } => ActionKind::UpdateCluster,
+        Command::NoteBackup { .. } => ActionKind::Backup,
+        Command::CreateOperator(_) => ActionKind::CreateOperator,
+        Command::RenewOperator { .. } => ActionKind::RenewOperator,
+        Command::RemoveOperator { .. } => ActionKind::RemoveOperator,
         Command::Init(_)
         | Command::ClaimTask { .. }
         | Command::EndTask { .. }
@@ -164,14 +164,14 @@ impl State {
     /// The names in the request are not checked here.
     ///
     /// # Errors
-    /// [`Rejection::UnknownOperator`] or [`Rejection::NotYourRole`].
-    pub fn admit_operator(&self, id: NodeId, act: Act) -> Result<&Operator, Rejection> {
+    /// [`Rejection::UnknownOperator`] or [`Rejection::RoleNotAllowed`].
+    pub fn admit_operator(&self, id: NodeId, act: ActionKind) -> Result<&Operator, Rejection> {
         let operator = self.operators.get(&id).ok_or(Rejection::UnknownOperator { id })?;
         let limited = operator.scope.is_limited();
         if act.is_allowed(operator.role, limited) {
             Ok(operator)
         } else {
-            Err(Rejection::NotYourRole {
+            Err(Rejection::RoleNotAllowed {
                 name: operator.name.to_string(),
                 role: operator.role,
                 limited,
@@ -185,7 +185,7 @@ impl State {
     ///
     /// # Errors
     /// [`Rejection::NeedsLevel`] if some managers may not know it.
-    /// [`Rejection::NotAnOperators`] if no operator may run this command, and the errors of
+    /// [`Rejection::NotAnOperatorCommand`] if no operator may run this command, and the errors of
     /// [`Self::admit_operator`]. [`Rejection::NotFound`] or [`Rejection::OutOfScope`] if an object is
     /// not in the operator's scope.
     pub fn permit(&self, envelope: &Envelope) -> Result<(), Rejection> {
@@ -194,7 +194,7 @@ impl State {
             return Ok(());
         };
         let Some(act) = action_for(&envelope.command) else {
-            return Err(Rejection::NotAnOperators);
+            return Err(Rejection::NotAnOperatorCommand);
         };
         let check = PermissionCheck { state: self, operator: self.admit_operator(*id, act)? };
         match &envelope.command {

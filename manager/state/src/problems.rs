@@ -21,8 +21,8 @@ mod stores;
 mod without_rollouts;
 
 pub use facts::{
-    Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, ProblemFacts, ProgramEnd,
-    RefusedStart, RotatorFacts, SectionFacts, StoppedRestart, TaskWithoutFiles,
+    ClusterFacts, ManagerFacts, NodePollResult, OldVersionUse, Outage, ProblemFacts, ProgramExit,
+    RefusedStart, RotatorFacts, SectionFacts, StoppedRestart, TaskWithoutFiles, UnknownVersionUse,
 };
 pub use kind::{Problem, ProblemKind};
 
@@ -32,7 +32,7 @@ const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 /// A value or certificate is listed when it expires within this time. Automatic renewal happens
 /// earlier.
-pub const SOON: u64 = 14 * DAY;
+pub const EXPIRY_WARNING: u64 = 14 * DAY;
 /// A rotation may be this late.
 const ROTATION_GRACE: u64 = 5 * MINUTE;
 
@@ -49,7 +49,7 @@ pub fn problems(visible: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> 
         )),
     }
     // Without a quorum, this manager's state may be stale, and its nodes have disconnected.
-    if facts.cluster.as_ref().is_none_or(|cluster| cluster.can_change) {
+    if facts.cluster.as_ref().is_none_or(|cluster| cluster.has_quorum) {
         collector.check_nodes();
         collector.check_tasks();
         collector.check_exits();
@@ -104,8 +104,8 @@ impl Collector<'_> {
         command: &str,
     ) -> Problem {
         let (kind, when) = match at.0.checked_sub(self.facts.now.0) {
-            Some(left @ 1..) => (ProblemKind::EndsSoon, format!("in {}", short(left))),
-            _ => (ProblemKind::Ended, format!("{} ago", short(self.age(at)))),
+            Some(left @ 1..) => (ProblemKind::EndsSoon, format!("in {}", short_duration(left))),
+            _ => (ProblemKind::Ended, format!("{} ago", short_duration(self.age(at)))),
         };
         let text = format!("{when}, {}; {what}", format_date(at));
         Problem { subject, at, ..Problem::new(kind, name, text, command) }
@@ -117,7 +117,7 @@ fn status_command(secret: &Secret) -> String {
 }
 
 /// Formats a duration compactly, such as `6 h`.
-pub fn short(nanos: u64) -> String {
+pub fn short_duration(nanos: u64) -> String {
     match nanos / MINUTE {
         minutes @ ..60 => format!("{minutes} min"),
         minutes @ ..2_880 => format!("{} h", minutes / 60),

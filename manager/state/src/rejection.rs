@@ -41,7 +41,7 @@ pub enum Rejection {
         "{kind} {name} not found: it is only the beginning of an id; give the name, or {}",
         required_id_text(intent)
     )]
-    BeginningOfId { kind: &'static str, name: String, intent: LookupIntent },
+    IdPrefixTooShort { kind: &'static str, name: String, intent: LookupIntent },
     #[error("{kind} {name} is ambiguous ({count} matches found); give more of the id")]
     Ambiguous { kind: &'static str, name: String, count: usize },
     #[error("{kind} {name} already exists")]
@@ -58,14 +58,14 @@ pub enum Rejection {
     )]
     VersionRaced { name: String, given: Version, next: Version },
     #[error("secret {name} is named twice in one command")]
-    Twice { name: String },
+    DuplicateSecret { name: String },
     #[error("secret {name} has no version {version}; kept versions: {}", join_truncated(kept))]
     NoVersion { name: String, version: Version, kept: Vec<Version> },
     #[error(
         "secret {name} has no version before {current}; kept versions: {}",
         join_truncated(kept)
     )]
-    NothingBefore { name: String, current: Version, kept: Vec<Version> },
+    NoPreviousVersion { name: String, current: Version, kept: Vec<Version> },
     #[error("secret {name}: {error}")]
     Value { name: String, error: keyhole_domain::ValueLenError },
     #[error(
@@ -131,7 +131,7 @@ pub enum Rejection {
         "the audit of manager {member} ends at line {seq}, but it had {noted} lines before: its files were cut or \
          replaced by older ones; run 'keyhole audit verify' there"
     )]
-    AuditWentBack { member: u64, seq: u64, noted: u64 },
+    AuditHeadRegressed { member: u64, seq: u64, noted: u64 },
     #[error(
         "operator {id} is not known to this cluster (any more); ask an administrator for a new certificate"
     )]
@@ -141,11 +141,11 @@ pub enum Rejection {
         article(role),
         scope_suffix(limited)
     )]
-    NotYourRole { name: String, role: Role, limited: bool },
+    RoleNotAllowed { name: String, role: Role, limited: bool },
     #[error("{what} is not in the scope of operator {name}")]
     OutOfScope { name: String, what: String },
     #[error("operators may not do this")]
-    NotAnOperators,
+    NotAnOperatorCommand,
     #[error("the cluster's keys changed while they were sealed for member {id}; try again")]
     KeysRaced { id: u64 },
     #[error(
@@ -158,14 +158,14 @@ pub enum Rejection {
     #[error("node {node} has {limit} tasks, which is the limit; end some of them")]
     TooManyTasks { node: NodeId, limit: usize },
     #[error("task {task} belongs to another node")]
-    NotYourTask { task: String },
+    TaskOnOtherNode { task: String },
     #[error(
         "{what} needs cluster level {level}: run 'keyhole cluster update --level {level}'; managers older than {} can \
          then no longer take part", first_release(*level)
     )]
     NeedsLevel { what: String, level: u32 },
     #[error("the cluster is at level {current} and cannot go back to level {level}")]
-    LevelFalls { level: u32, current: u32 },
+    LevelDowngrade { level: u32, current: u32 },
     #[error(
         "a manager joined or left while the others were asked which levels they know; run the command again"
     )]
@@ -185,7 +185,7 @@ pub enum Rejection {
     )]
     IsInput { name: String, templates: Vec<String> },
     #[error("secret {name} cannot be made from a template, because {why}: choose another name")]
-    NoTemplate { name: String, why: &'static str },
+    TemplateNotAllowed { name: String, why: &'static str },
     #[error(
         "secret {name} is made from a template, so it cannot be an input: name its own inputs instead"
     )]
@@ -205,11 +205,11 @@ pub enum Rejection {
     #[error(
         "version {version} of secret {name} has a credential that was ended at its source: pin a newer one"
     )]
-    InputEnded { name: String, version: Version },
+    InputRevoked { name: String, version: Version },
     #[error(
         "secret {name}: a newer run of a rotator has begun, so the credential of this one is not used"
     )]
-    OlderRun { name: String },
+    StaleRun { name: String },
     #[error(
         "the source's name of a credential needs 1 to {limit} bytes, without control characters"
     )]
@@ -221,7 +221,7 @@ pub enum Rejection {
     #[error(
         "the credential of version {version} of secret {name} was ended at its source; make a new one: keyhole secret rotate {name}"
     )]
-    Ended { name: String, version: Version },
+    CredentialRevoked { name: String, version: Version },
     #[error(
         "secret {name} comes from {origin}: change it there, or free it with 'keyhole secret update --origin-rm {name}'"
     )]
@@ -237,17 +237,17 @@ pub enum Rejection {
     )]
     ItemText { limit: usize },
     #[error("task {task} cannot try the new version, because {why}")]
-    NoCanary { task: String, why: &'static str },
+    InvalidCanaryTask { task: String, why: &'static str },
     #[error("a trial needs 1 to {limit} tasks: name them with --canary-task")]
     CanaryCount { limit: usize },
     #[error(
         "version {version} of secret {name} is no longer on trial, and version {current} is current"
     )]
-    NoTrial { name: String, version: Version, current: Version },
+    NotCanaryVersion { name: String, version: Version, current: Version },
     #[error(
         "version {version} of secret {name} is on trial: make it current with 'keyhole secret rollback --to {version} {name}'"
     )]
-    OnTrial { name: String, version: Version },
+    IsCanaryVersion { name: String, version: Version },
     #[error(transparent)]
     Labels(#[from] LabelsError),
 }
@@ -305,14 +305,14 @@ impl Rejection {
     pub fn kind(&self) -> RejectionKind {
         match self {
             Self::NotFound { .. }
-            | Self::BeginningOfId { .. }
+            | Self::IdPrefixTooShort { .. }
             | Self::NoVersion { .. }
             | Self::NoMember { .. } => RejectionKind::NotFound,
             Self::Exists { .. } => RejectionKind::AlreadyExists,
             Self::NotInitialised
             | Self::AlreadyInitialised { .. }
             | Self::InUse { .. }
-            | Self::NothingBefore { .. }
+            | Self::NoPreviousVersion { .. }
             | Self::NoPreviousSpec { .. }
             | Self::NotAMember { .. }
             | Self::LastVoter { .. }
@@ -321,30 +321,30 @@ impl Rejection {
             | Self::QuotaBelowUse { .. }
             | Self::NotForwarded { .. }
             | Self::Autolock { .. }
-            | Self::AuditWentBack { .. }
+            | Self::AuditHeadRegressed { .. }
             | Self::NeedsLevel { .. }
-            | Self::LevelFalls { .. }
-            | Self::NotYourTask { .. }
+            | Self::LevelDowngrade { .. }
+            | Self::TaskOnOtherNode { .. }
             | Self::NoSource { .. }
             | Self::IsResult { .. }
             | Self::HasOrigin { .. }
             | Self::NoOrigin { .. }
-            | Self::NoCanary { .. }
+            | Self::InvalidCanaryTask { .. }
             | Self::CanaryCount { .. }
-            | Self::NoTrial { .. }
-            | Self::OnTrial { .. }
+            | Self::NotCanaryVersion { .. }
+            | Self::IsCanaryVersion { .. }
             | Self::NameTaken { .. }
             | Self::IsInput { .. }
-            | Self::NoTemplate { .. }
+            | Self::TemplateNotAllowed { .. }
             | Self::ResultAsInput { .. }
             | Self::TooManyResults { .. }
             | Self::ResultsTooLarge
-            | Self::InputEnded { .. }
+            | Self::InputRevoked { .. }
             | Self::StillCurrent { .. }
             | Self::StillPinned { .. }
-            | Self::Ended { .. } => RejectionKind::FailedPrecondition,
+            | Self::CredentialRevoked { .. } => RejectionKind::FailedPrecondition,
             Self::VersionRaced { .. }
-            | Self::OlderRun { .. }
+            | Self::StaleRun { .. }
             | Self::StampRaced { .. }
             | Self::OutOfSequence { .. }
             | Self::IdTaken { .. }
@@ -357,7 +357,7 @@ impl Rejection {
             | Self::StoreKeysRaced { .. }
             | Self::Epoch { .. } => RejectionKind::Aborted,
             Self::Ambiguous { .. }
-            | Self::Twice { .. }
+            | Self::DuplicateSecret { .. }
             | Self::CredentialName { .. }
             | Self::ItemText { .. }
             | Self::Value { .. }
@@ -366,9 +366,9 @@ impl Rejection {
             | Self::TooManyConstraints { .. }
             | Self::Labels(_) => RejectionKind::InvalidArgument,
             Self::UnknownOperator { .. }
-            | Self::NotYourRole { .. }
+            | Self::RoleNotAllowed { .. }
             | Self::OutOfScope { .. }
-            | Self::NotAnOperators => RejectionKind::PermissionDenied,
+            | Self::NotAnOperatorCommand => RejectionKind::PermissionDenied,
             Self::Quota { .. } | Self::TooManyTasks { .. } => RejectionKind::ResourceExhausted,
         }
     }

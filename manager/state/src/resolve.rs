@@ -62,7 +62,7 @@ pub(crate) fn unique_match<'a, V>(
     };
     let name = text.to_owned();
     if !intent.accepts(text.len()) {
-        return Err(Rejection::BeginningOfId { kind, name, intent });
+        return Err(Rejection::IdPrefixTooShort { kind, name, intent });
     }
     match matches.count() {
         0 => Ok(found),

@@ -302,7 +302,7 @@ impl State {
         let rotation = self.rotation_mut(item.id)?;
         let name = rotation.name.clone();
         if rotation.run != run {
-            return Err(Rejection::OlderRun { name: name.to_string() });
+            return Err(Rejection::StaleRun { name: name.to_string() });
         }
         let has_valid_length = (1..=MAX_CREDENTIAL_BYTES).contains(&credential.len());
         if !has_valid_length || credential.contains(char::is_control) {
@@ -353,7 +353,7 @@ impl State {
             Some(CredentialLife::Ending { now: before }) => now || before,
             Some(CredentialLife::Ended(_)) | None => {
                 let name = self.rotation_mut(id)?.name.to_string();
-                return Err(Rejection::Ended { name, version });
+                return Err(Rejection::CredentialRevoked { name, version });
             }
         };
         let rotation = self.rotation_mut(id)?;
@@ -397,11 +397,11 @@ impl State {
         let secret = self.secret(id)?;
         let name = secret.name.to_string();
         if self.revoked_versions(id).contains(&version) {
-            Err(Rejection::Ended { name, version })
+            Err(Rejection::CredentialRevoked { name, version })
         } else if let Some(stored) = secret.versions.get(version)
             && stored.inputs.iter().any(|input| self.is_input_revoked(input))
         {
-            Err(Rejection::InputEnded { name, version })
+            Err(Rejection::InputRevoked { name, version })
         } else {
             Ok(())
         }

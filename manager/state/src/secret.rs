@@ -288,7 +288,7 @@ impl State {
         for item in &new_versions {
             let secret = self.secret(item.id)?;
             if !seen.insert(item.id) {
-                return Err(Rejection::Twice { name: secret.name.to_string() });
+                return Err(Rejection::DuplicateSecret { name: secret.name.to_string() });
             }
             let next = secret.last.next();
             if item.version != next {
@@ -374,16 +374,18 @@ impl State {
         let previous =
             secret.versions.numbers().rfind(|version| secret.is_rollback_candidate(*version));
         match to.or(previous) {
-            None => {
-                Err(Rejection::NothingBefore { name, current: secret.current, kept: secret.kept() })
-            }
+            None => Err(Rejection::NoPreviousVersion {
+                name,
+                current: secret.current,
+                kept: secret.kept(),
+            }),
             Some(version) if self.revoked_versions(id).contains(&version) => {
-                Err(Rejection::Ended { name, version })
+                Err(Rejection::CredentialRevoked { name, version })
             }
             Some(version)
                 if secret.trial.as_ref().is_some_and(|trial| trial.version == version) =>
             {
-                Err(Rejection::OnTrial { name, version })
+                Err(Rejection::IsCanaryVersion { name, version })
             }
             Some(version) if secret.versions.contains(version) => Ok(version),
             Some(version) => Err(Rejection::NoVersion { name, version, kept: secret.kept() }),
@@ -418,7 +420,7 @@ impl State {
             self.check_rollback(id, Some(version))?;
             let secret = self.secret(id)?;
             if !seen.insert(id) {
-                return Err(Rejection::Twice { name: secret.name.to_string() });
+                return Err(Rejection::DuplicateSecret { name: secret.name.to_string() });
             }
             if secret.current != version {
                 changed.push((id, version));

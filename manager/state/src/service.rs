@@ -319,7 +319,7 @@ impl State {
             if let Some(trial) = &secret.trial
                 && request.pinned == Some(trial.version)
             {
-                return Err(Rejection::OnTrial {
+                return Err(Rejection::IsCanaryVersion {
                     name: secret.name.to_string(),
                     version: trial.version,
                 });

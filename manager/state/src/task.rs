@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    Availability, Outcome, Rejection, RowKey, Service, State, TaskStanding, apply::CommandEffects,
+    Availability, Outcome, Rejection, RowKey, Service, State, TaskAdmission, apply::CommandEffects,
 };
 
 /// How many ended tasks are remembered for each service. This is also Docker's default.
@@ -96,8 +96,8 @@ impl State {
             self.tasks.insert(Task { waits_for_node: paused, ..task });
             return Ok(self.claim_effects(id, None));
         }
-        let reason = match self.standing(&task) {
-            TaskStanding::Rejected(reason) => Some(reason),
+        let reason = match self.admission(&task) {
+            TaskAdmission::Rejected(reason) => Some(reason),
             _ if paused => Some(PAUSED_REASON.to_owned()),
             _ => None,
         };
@@ -125,7 +125,9 @@ impl State {
         reason: &str,
     ) -> Result<CommandEffects, Rejection> {
         match self.tasks.get(&id) {
-            Some(task) if task.node != node => Err(Rejection::NotYourTask { task: id.to_string() }),
+            Some(task) if task.node != node => {
+                Err(Rejection::TaskOnOtherNode { task: id.to_string() })
+            }
             Some(task) if task.end.is_none() => Ok(self.end_tasks(at, [id], false, reason)),
             // The task has already ended. A node repeats its report if the response was lost.
             _ => Ok(CommandEffects::rows([], Outcome::Done)),

@@ -190,7 +190,7 @@ impl State {
     /// `added` is the number of bytes that other commands store first.
     pub(crate) fn check_template(&self, new: &NewTemplate, added: u64) -> Result<(), Rejection> {
         let NewTemplate { name, expected, text, inputs, result, .. } = new;
-        let refuse = |why| Err(Rejection::NoTemplate { name: name.to_string(), why });
+        let refuse = |why| Err(Rejection::TemplateNotAllowed { name: name.to_string(), why });
         let before = self.secrets.get(&result.id);
         let actual = before.map_or(0, |secret| secret.index);
         if actual != *expected

@@ -12,7 +12,7 @@ use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, Version};
 use crate::apply::{ApplyContext, CommandEffects};
 use crate::{
     Grant, Outcome, Rejection, RenderedResult, RotateItem, RowKey, Secret, SecretVersion, State,
-    Task, TaskStanding, changed_results,
+    Task, TaskAdmission, changed_results,
 };
 
 /// Every secret in a group stores its own copy of the list of canaries.
@@ -95,7 +95,7 @@ impl State {
                     .grants_of(task.id)
                     .iter()
                     .any(|grant| grant.pinned.is_none() && secrets.contains(&grant.secret));
-                if has_unpinned_grant && self.standing(task) == TaskStanding::Admitted {
+                if has_unpinned_grant && self.admission(task) == TaskAdmission::Admitted {
                     tasks.push(task);
                 }
             }
@@ -114,7 +114,7 @@ impl State {
         let followers = self.followers(secrets);
         let mut canaries = Vec::new();
         for id in tasks {
-            let refuse = |why| Rejection::NoCanary { task: id.to_string(), why };
+            let refuse = |why| Rejection::InvalidCanaryTask { task: id.to_string(), why };
             let Some(task) = followers.iter().find(|task| task.id == *id) else {
                 return Err(refuse("it does not run, or does not follow the secret"));
             };
@@ -193,7 +193,7 @@ impl State {
     ) -> Result<CommandEffects, Rejection> {
         let secret = self.secret(id)?;
         if secret.trial.as_ref().is_none_or(|trial| trial.version != version) {
-            return Err(Rejection::NoTrial {
+            return Err(Rejection::NotCanaryVersion {
                 name: secret.name.to_string(),
                 version,
                 current: secret.current,

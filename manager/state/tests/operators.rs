@@ -74,22 +74,22 @@ fn a_former_ca_is_trusted_until_operators_have_renewed() {
     cluster.run_ok(LOCAL, Command::RotateCa(Box::new(new)));
     cluster.run_ok(Actor::Manager(1), Command::NoteCertificate { member: 1, ca_number: 1 });
     let ids: Vec<NodeId> = cluster.state.operators().keys().copied().collect();
-    assert_eq!(cluster.state.former_certificates(), ids.len());
+    assert_eq!(cluster.state.outdated_certificate_count(), ids.len());
     let (first, rest) = ids.split_first().unwrap();
     let renew = |ca_number| Command::RenewOperator { id: *first, not_after: 1 << 40, ca_number };
     cluster.run_ok(Actor::Operator(*first), renew(0));
     assert_eq!(
-        cluster.state.former_certificates(),
+        cluster.state.outdated_certificate_count(),
         ids.len(),
         "the new one may be lost on its way"
     );
     cluster.run_ok(Actor::Operator(*first), renew(1));
-    assert_eq!(cluster.state.former_certificates(), ids.len() - 1, "the operator has it");
+    assert_eq!(cluster.state.outdated_certificate_count(), ids.len() - 1, "the operator has it");
     for id in rest {
-        assert!(!cluster.state.former_cas_are_done(late));
+        assert!(!cluster.state.can_drop_former_cas(late));
         cluster.run_ok(LOCAL, Command::RemoveOperator { id: *id });
     }
-    assert!(cluster.state.former_cas_are_done(late));
+    assert!(cluster.state.can_drop_former_cas(late));
 }
 
 struct Cluster {
@@ -122,7 +122,7 @@ impl Cluster {
         let envelope = Envelope { at: Timestamp(self.index), actor, via: 1, command };
         let before = self.state.clone();
         let result = self.state.apply(self.index, &envelope);
-        self.state.invariants().unwrap();
+        self.state.check_invariants().unwrap();
         if result.is_err() {
             let mut same = before;
             same.skip(self.index);
@@ -192,35 +192,35 @@ fn rotate(n: u8, to: u64) -> Command {
 }
 
 /// Commands that only some operators may run. Each command comes with the request that leads to it.
-fn commands(cluster: &Cluster) -> Vec<(Act, Command)> {
+fn commands(cluster: &Cluster) -> Vec<(ActionKind, Command)> {
     let token = TokenRecord { hash: [0; 32], salt: [0; 32], epoch: 1 };
     let node = operator(99);
     vec![
-        (Act::CreateSecret, create(9, "web-z")),
+        (ActionKind::CreateSecret, create(9, "web-z")),
         (
-            Act::UpdateSecret,
+            ActionKind::UpdateSecret,
             Command::SetSecretLabels { id: secret(1), expected: 0, labels: Labels::default() },
         ),
-        (Act::RotateSecrets, rotate(1, 2)),
+        (ActionKind::RotateSecrets, rotate(1, 2)),
         (
-            Act::RollbackSecret,
+            ActionKind::RollbackSecret,
             Command::RollbackSecret { id: secret(1), to: None, results: Vec::new() },
         ),
-        (Act::RemoveSecret, Command::RemoveSecret { id: secret(2) }),
-        (Act::CreateService, create_service(9, "web-z", &[1])),
-        (Act::UpdateService, cluster.update(1, &[1, 2], &[])),
-        (Act::RollbackService, Command::RollbackService { id: service(1) }),
-        (Act::RemoveService, Command::RemoveService { id: service(1) }),
-        (Act::UpdateNode, Command::ChangeNode { id: node, change: NodeChange::default() }),
-        (Act::RemoveNode, Command::RemoveNode { id: node, is_forced: false }),
-        (Act::DemoteManager, Command::DemoteMember { id: 7, voters: [].into() }),
-        (Act::RemoveManager, Command::RemoveMember { id: 7, voters: [].into() }),
-        (Act::TransferLeader, Command::TransferLeader { to: 7 }),
-        (Act::JoinToken, Command::ShowToken { role: TokenRole::Manager, is_lasting: false }),
-        (Act::JoinToken, Command::RotateToken { role: TokenRole::Worker, token }),
-        (Act::UpdateCluster, Command::ChangeCluster(ClusterChange::default())),
-        (Act::CreateOperator, new_operator(40, Role::Admin, &[])),
-        (Act::RemoveOperator, Command::RemoveOperator { id: operator(13) }),
+        (ActionKind::RemoveSecret, Command::RemoveSecret { id: secret(2) }),
+        (ActionKind::CreateService, create_service(9, "web-z", &[1])),
+        (ActionKind::UpdateService, cluster.update(1, &[1, 2], &[])),
+        (ActionKind::RollbackService, Command::RollbackService { id: service(1) }),
+        (ActionKind::RemoveService, Command::RemoveService { id: service(1) }),
+        (ActionKind::UpdateNode, Command::ChangeNode { id: node, change: NodeChange::default() }),
+        (ActionKind::RemoveNode, Command::RemoveNode { id: node, is_forced: false }),
+        (ActionKind::DemoteManager, Command::DemoteMember { id: 7, voters: [].into() }),
+        (ActionKind::RemoveManager, Command::RemoveMember { id: 7, voters: [].into() }),
+        (ActionKind::TransferLeader, Command::TransferLeader { to: 7 }),
+        (ActionKind::JoinToken, Command::ShowToken { role: TokenRole::Manager, is_lasting: false }),
+        (ActionKind::JoinToken, Command::RotateToken { role: TokenRole::Worker, token }),
+        (ActionKind::UpdateCluster, Command::ChangeCluster(ClusterChange::default())),
+        (ActionKind::CreateOperator, new_operator(40, Role::Admin, &[])),
+        (ActionKind::RemoveOperator, Command::RemoveOperator { id: operator(13) }),
     ]
 }
 
@@ -299,7 +299,7 @@ fn a_scoped_operator_cannot_make_cluster_wide_changes() {
     ] {
         cluster.assert_refused(21, command, message);
     }
-    for act in [Act::ClusterStatus, Act::AuditHeads, Act::ListOperators] {
+    for act in [ActionKind::ClusterStatus, ActionKind::AuditHeads, ActionKind::ListOperators] {
         assert!(!act.is_allowed(Role::Auditor, true) && !act.is_allowed(Role::Writer, false));
     }
 }

@@ -225,7 +225,7 @@ proptest! {
             let outcome = cluster.run(command);
             prop_assert!(age > 0 || outcome != Err(Rejection::ResultsRaced), "{request:?} was not overtaken");
             let state = &cluster.state;
-            state.invariants().unwrap();
+            state.check_invariants().unwrap();
             // This also shows that a refused command has changed nothing.
             let stored = State::from_rows(state.index(), cluster.rows.values().cloned());
             prop_assert_eq!(stored.secrets(), state.secrets());

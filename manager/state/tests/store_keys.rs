@@ -63,7 +63,7 @@ impl Cluster {
         let envelope = Envelope { at: Timestamp(self.index), actor, via: 1, command };
         let before = self.state.clone();
         let result = self.state.apply(self.index, &envelope);
-        self.state.invariants().unwrap();
+        self.state.check_invariants().unwrap();
         if result.is_err() {
             let same = State::from_rows(
                 self.index,

@@ -107,7 +107,7 @@ fn level_in(level: u32) -> Result<u32> {
 pub fn problem_out(problem: keyhole_state::problems::Problem) -> v1::Problem {
     let (version, current) = problem.versions.map_or((0, 0), |(old, now)| (old.get(), now.get()));
     v1::Problem {
-        kind: problem.kind.word().to_owned(),
+        kind: problem.kind.as_str().to_owned(),
         heading: problem.kind.heading().to_owned(),
         exit_code: problem.exit_code().into(),
         subject: problem.subject.to_owned(),

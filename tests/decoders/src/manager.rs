@@ -78,7 +78,7 @@ pub(crate) fn snapshot(bytes: &[u8]) {
         let state = State::from_rows(1, rows);
         // These rows may form a state that no cluster can reach. The code must still be able to
         // inspect such a state.
-        let _ = (state.invariants(), state.row_keys());
+        let _ = (state.check_invariants(), state.row_keys());
     }
 }
 

@@ -208,6 +208,6 @@ fn voters_if_removable(replica: &RaftHandle, id: u64) -> Option<BTreeSet<u64>> {
         *voter == status.member || silent.is_some_and(|silent| silent < UNREACHABLE_AFTER)
     });
     replica.read(|state: &State| {
-        state.quorum_without(id, &voting, &reached).is_ok().then(|| state.voters())
+        state.check_quorum_without(id, &voting, &reached).is_ok().then(|| state.voters())
     })
 }

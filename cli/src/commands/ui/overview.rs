@@ -42,7 +42,7 @@ pub(super) async fn page(ctx: &mut PageContext<'_>) -> Result<Page, Failure> {
 }
 
 fn is_hidden(problem: &v1::Problem) -> bool {
-    problem.kind == ProblemKind::NotShown.word()
+    problem.kind == ProblemKind::NotShown.as_str()
 }
 
 fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Markup {
@@ -102,7 +102,7 @@ fn object_path(problem: &v1::Problem) -> Option<String> {
     use ProblemKind as Kind;
     let name = &problem.name;
     let kind = match (
-        Kind::ALL.iter().find(|kind| kind.word() == problem.kind)?,
+        Kind::ALL.iter().find(|kind| kind.as_str() == problem.kind)?,
         problem.subject.as_str(),
     ) {
         (Kind::StillInUse | Kind::Rotation | Kind::Trial | Kind::Mismatch, _) | (_, "secret") => {

@@ -174,7 +174,7 @@ pub(super) async fn record_level<A: Action>(
     node: NodeId,
     level: u32,
 ) -> Result<(), Status> {
-    if manager.view(by, |state| state.awaits_level(node, level)) {
+    if manager.view(by, |state| state.needs_level_update(node, level)) {
         manager.propose(by, Command::NoteLevel { node, level }).await?;
     }
     Ok(())

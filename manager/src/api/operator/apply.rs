@@ -80,7 +80,7 @@ pub(super) async fn apply(
     for item in items {
         let _: SecretName = item.secret.parse().map_err(invalid)?;
         if !names.insert(&item.secret) {
-            return Err(rejected(&Rejection::Twice { name: item.secret.clone() }));
+            return Err(rejected(&Rejection::DuplicateSecret { name: item.secret.clone() }));
         }
     }
     let labels = labels::parse(request.labels.clone())?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use keyhole_domain::Timestamp;
 use keyhole_proto::v1;
-use keyhole_state::{Act, Command};
+use keyhole_state::{ActionKind, Command};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -43,7 +43,9 @@ pub(super) async fn start(
         return Ok(ReceiverStream::new(receiver));
     }
     let allowed = manager.view(&by, |state| match by.subject().id() {
-        Some(id) => state.admit_operator(id, Act::Backup)?.check_recipients(&request.recipients),
+        Some(id) => {
+            state.admit_operator(id, ActionKind::Backup)?.check_recipients(&request.recipients)
+        }
         None => Ok(()),
     });
     if let Err(rejection) = allowed {

@@ -52,7 +52,7 @@ fn health(
 ) -> String {
     let voters = managers.iter().filter(|manager| manager.voter).map(|manager| manager.member);
     let reached = managers.iter().filter(|manager| manager.reached).map(|manager| manager.member);
-    let votes = Health::of(&voters.collect(), &reached.collect());
+    let votes = Health::from_voters(&voters.collect(), &reached.collect());
     let has_lost_quorum = raft.leader.is_some() && matches!(votes, Health::NoQuorum { .. });
     if !has_lost_quorum && !managers.iter().any(|manager| manager.leader) {
         return "no manager leads: nothing can be changed; running tasks keep their secrets"
@@ -66,7 +66,7 @@ fn health(
         );
     }
     let health = match votes {
-        Health::Whole => sessions.audit_write_errors().next().map(|(member, reason)| {
+        Health::Healthy => sessions.audit_write_errors().next().map(|(member, reason)| {
             format!(
                 "manager {member} cannot write its audit: {reason}; the new lines wait in memory"
             )
@@ -151,13 +151,13 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
         store_number: cluster.store_keys.number,
         shred: shred_info(state),
         epoch: cluster.epoch,
-        backup_of_former_ca: cluster.backup_is_of_former_ca(),
+        backup_of_former_ca: cluster.backup_predates_ca(),
         last_backup_at: cluster.last_backup_at.map_or(0, |at| at.0),
         former_cas_until: cluster.former_cas.iter().map(|ca| ca.until.0).max().unwrap_or(0),
         ca_number: cluster.ca_number,
         ca_since: cluster.ca_since.unwrap_or(cluster.created_at).0,
         keys_since: cluster.keys_since.unwrap_or(cluster.created_at).0,
-        former_certificates: count(state.former_certificates()),
+        former_certificates: count(state.outdated_certificate_count()),
         ca_certificate: cluster.ca_certificate.clone().into(),
         refused: manager.audit.refusals(),
         level: state.level(),

@@ -164,8 +164,9 @@ async fn prepare_vote_removal<A: Action>(
             .chain(&raft.leader)
             .copied()
             .collect();
-        let voters = manager
-            .view(by, |state| state.quorum_without(id, &voting, &reached).map(|()| state.voters()));
+        let voters = manager.view(by, |state| {
+            state.check_quorum_without(id, &voting, &reached).map(|()| state.voters())
+        });
         match voters {
             Ok(voters) => {
                 if raft.leader == Some(id) {

@@ -183,7 +183,7 @@ fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
         secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),
         services: operator.scope.services().iter().map(ToString::to_string).collect(),
         created_at: operator.created_at.0,
-        expires_at: state.access_ends(operator).0,
+        expires_at: state.access_expiry(operator).0,
         seconds: operator.seconds,
         recipients: operator.recipients.clone(),
         pods: operator.pods.as_ref().map(ToString::to_string),

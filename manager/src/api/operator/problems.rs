@@ -6,9 +6,9 @@ use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
 use keyhole_evidence::{Caller, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
-    Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
-    ProblemKind, ProgramEnd, RefusedStart, RotatorFacts, SOON, SectionFacts, StoppedRestart,
-    TaskWithoutFiles, problems,
+    ClusterFacts, EXPIRY_WARNING, ManagerFacts, NodePollResult, OldVersionUse, Outage, Problem,
+    ProblemFacts, ProblemKind, ProgramExit, RefusedStart, RotatorFacts, SectionFacts,
+    StoppedRestart, TaskWithoutFiles, UnknownVersionUse, problems,
 };
 use keyhole_state::{LookupIntent, Scope, Secret, State};
 use tonic::Status;
@@ -118,8 +118,8 @@ fn add_sections(
 
 fn section_facts(report: &v1::SectionReport) -> SectionFacts {
     SectionFacts {
-        is_followed: report.is_followed,
-        every: report.every_seconds.saturating_mul(1_000_000_000),
+        has_rotator: report.is_followed,
+        interval: report.every_seconds.saturating_mul(1_000_000_000),
         last_success: Timestamp(report.last_success),
         problem: report.problem.clone(),
         templates: report.templates.iter().filter_map(|id| id.parse().ok()).collect(),
@@ -144,10 +144,10 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
     };
     ClusterFacts {
         health: health.to_owned(),
-        can_change: is_current && is_writable(cluster),
+        has_quorum: is_current && is_writable(cluster),
         managers: cluster.managers.iter().map(manager_facts).collect(),
-        ca_ends: Timestamp(cluster.ca_expires_at),
-        certificate_ends: Timestamp(cluster.certificate_expires_at),
+        ca_expiry: Timestamp(cluster.ca_expires_at),
+        certificate_expiry: Timestamp(cluster.certificate_expires_at),
     }
 }
 
@@ -155,7 +155,7 @@ fn manager_facts(manager: &v1::ManagerInfo) -> ManagerFacts {
     ManagerFacts {
         member: manager.member,
         hostname: manager.hostname.clone(),
-        away: (!manager.reached).then_some(Absence { since: Timestamp(manager.away_since) }),
+        outage: (!manager.reached).then_some(Outage { since: Timestamp(manager.away_since) }),
         store_work: manager.store_work.clone(),
         problems: manager.problems.iter().map(|problem| reported_by(manager, problem)).collect(),
         is_stalled: manager.is_stalled,
@@ -168,21 +168,27 @@ fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
     let kind = ProblemKind::ALL
         .iter()
         .copied()
-        .find(|kind| kind.word() == problem.kind)
+        .find(|kind| kind.as_str() == problem.kind)
         .unwrap_or(ProblemKind::Cluster);
     Problem::new(kind, &manager.hostname, &problem.text, &problem.command)
 }
 
-fn classify_answer(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {
+fn classify_answer(
+    node: NodeId,
+    sessions: &ClusterSessions,
+    answers: &NodeAnswers,
+) -> NodePollResult {
     match answers.get(node) {
-        Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => NodeAnswer::LostRecords,
-        Some(answer) if answer.complete => NodeAnswer::Complete,
-        Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodeAnswer::Cut,
-        Some(_) => NodeAnswer::TooOld,
-        None if sessions.view(node).connected => NodeAnswer::Silent,
+        Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => {
+            NodePollResult::LostRecords
+        }
+        Some(answer) if answer.complete => NodePollResult::Complete,
+        Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodePollResult::Truncated,
+        Some(_) => NodePollResult::TooOld,
+        None if sessions.view(node).connected => NodePollResult::TimedOut,
         None => {
             let since = Timestamp(sessions.offline_duration(node).map_or(0, clock::nanos_ago));
-            NodeAnswer::Away(Absence { since })
+            NodePollResult::Offline(Outage { since })
         }
     }
 }
@@ -221,7 +227,7 @@ async fn add_secrets<A: Action>(
 }
 
 fn add_secret(secret: &Secret, facts: &mut ProblemFacts) {
-    let soon = facts.now.0.saturating_add(SOON);
+    let soon = facts.now.0.saturating_add(EXPIRY_WARNING);
     for (version, at) in VersionExpiries::from_secret(secret).all() {
         if at.0 <= soon {
             facts.expiries.push((ValueKey { secret: secret.id, version }, at));
@@ -247,7 +253,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
         facts.restarts.extend(answer.restarts.iter().map(|restart| StoppedRestart {
             node,
             service: restart.service.clone(),
-            why: restart.why.clone(),
+            reason: restart.why.clone(),
         }));
         for (secret, holder) in reads::reported_holders(state, node, answer) {
             if !Caller::Status.is_blocked_by(&holder.reason) {
@@ -257,14 +263,16 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             match holder.version.exact() {
                 Some(version) if version == secret.current => {}
                 Some(version) => {
-                    facts.old_uses.push(OldUse { secret: secret.id, service, node, version })
+                    facts.old_uses.push(OldVersionUse { secret: secret.id, service, node, version })
                 }
                 // An incomplete answer has a line of its own.
                 None if !answer.complete => {}
-                None => facts.doubtful_uses.push(DoubtfulUse { secret: secret.id, service, node }),
+                None => {
+                    facts.unknown_uses.push(UnknownVersionUse { secret: secret.id, service, node })
+                }
             }
         }
-        facts.ends.extend(
+        facts.exits.extend(
             reads::exits_on_current_versions(state, node, answer)
                 .filter(|exit| !exit.is_in_rollout)
                 .filter_map(|exit| exit_facts(state, &exit)),
@@ -272,8 +280,8 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
     }
 }
 
-fn exit_facts(state: &State, exit: &v1::ProgramEnd) -> Option<ProgramEnd> {
-    Some(ProgramEnd {
+fn exit_facts(state: &State, exit: &v1::ProgramEnd) -> Option<ProgramExit> {
+    Some(ProgramExit {
         service: state.find_service(&exit.service, LookupIntent::Grant).ok()?.id,
         secret: state.cause_of(exit.secret.parse().ok()?),
         has_failed: match exit.status {
@@ -289,7 +297,8 @@ fn exit_facts(state: &State, exit: &v1::ProgramEnd) -> Option<ProgramEnd> {
 fn rotator_facts(report: &v1::WatchedSecret) -> RotatorFacts {
     RotatorFacts {
         is_paused: report.is_paused,
-        every: Some(report.every_seconds.saturating_mul(1_000_000_000)).filter(|every| *every != 0),
+        interval: Some(report.every_seconds.saturating_mul(1_000_000_000))
+            .filter(|every| *every != 0),
         unproven: report.unproven.and_then(|unproven| {
             Some((Version::new(unproven.version)?, Timestamp(unproven.until)))
         }),

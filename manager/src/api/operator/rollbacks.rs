@@ -155,7 +155,7 @@ async fn end_trial(
     let applied =
         match manager.propose(by, Command::EndTrial { id, version, has_passed, reason }).await {
             // The caller repeats its verdict if the answer is lost.
-            Err(CommandRefusal::Rejected(Rejection::NoTrial { current, .. }))
+            Err(CommandRefusal::Rejected(Rejection::NotCanaryVersion { current, .. }))
                 if has_passed == (current == version) =>
             {
                 unchanged(manager, by, &[ValueKey { secret: id, version: current }])

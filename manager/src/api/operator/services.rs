@@ -10,7 +10,7 @@ use keyhole_state::plan::service_spec::{GrantArgs, ServiceArgs, UpdateArgs, chec
 use keyhole_state::plan::service_warnings::constraint_warnings;
 use keyhole_state::{
     Command, Grant, LookupIntent, ScopedState, Service, ServiceRequest, ServiceSpec, State,
-    TaskStanding,
+    TaskAdmission,
 };
 use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
@@ -200,7 +200,7 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
     let state = scoped.state;
     let running = state
         .tasks_of_service(service.id)
-        .filter(|task| state.standing(task) == TaskStanding::Admitted)
+        .filter(|task| state.admission(task) == TaskAdmission::Admitted)
         .count();
     let retained = service.retained.iter().map(|retained| v1::RetainedInfo {
         tasks: retained.tasks.iter().map(ToString::to_string).collect(),

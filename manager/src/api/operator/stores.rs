@@ -84,7 +84,7 @@ fn authorize_section(by: &By, text: &str) -> Reply<SectionName> {
 
 fn known_items(state: &State, section: &SectionName) -> Vec<v1::KnownItem> {
     let mut items = BTreeMap::new();
-    let all = state.origins_from(section.prefix());
+    let all = state.origins_with_prefix(section.prefix());
     for (secret, origin) in all.filter(|(_, origin)| origin.item.section == *section) {
         let item = items.entry(&origin.item.name).or_insert_with(|| v1::KnownItem {
             name: origin.item.name.clone(),

@@ -3,7 +3,7 @@
 //! Invariant: a task that was rejected is still shown, with the reason.
 
 use keyhole_proto::v1;
-use keyhole_state::{LookupIntent, ScopedState, State, Task, TaskStanding};
+use keyhole_state::{LookupIntent, ScopedState, State, Task, TaskAdmission};
 use tonic::Status;
 
 use crate::authz::{Authorized, act};
@@ -71,13 +71,13 @@ fn info(sessions: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo 
 
 /// The task's state in Docker's terms, with the reason.
 fn task_state(sessions: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
-    match state.standing(task) {
-        TaskStanding::Rejected(reason) => ("Rejected", reason),
-        TaskStanding::Ended => {
+    match state.admission(task) {
+        TaskAdmission::Rejected(reason) => ("Rejected", reason),
+        TaskAdmission::Ended => {
             let reason = task.end.as_ref().map(|end| end.reason.clone());
             ("Complete", reason.unwrap_or_default())
         }
-        TaskStanding::Admitted => admitted_task_state(sessions, state, task),
+        TaskAdmission::Admitted => admitted_task_state(sessions, state, task),
     }
 }
 
@@ -86,7 +86,7 @@ fn admitted_task_state(
     state: &State,
     task: &Task,
 ) -> (&'static str, String) {
-    let entitled = state.assigned(task);
+    let entitled = state.assigned_task(task);
     if let Some(reason) = entitled.as_ref().and_then(|assigned| assigned.rejected.clone()) {
         return ("Rejected", reason);
     }

@@ -68,7 +68,7 @@ pub fn find_existing<'a>(
             continue;
         };
         if !ids.insert(secret.id) {
-            return Err(Rejection::Twice { name: secret.name.to_string() }.into());
+            return Err(Rejection::DuplicateSecret { name: secret.name.to_string() }.into());
         }
         let labels = edit_labels(&secret.labels, &[], labels)?;
         found.push(Some(ExistingSecret {
@@ -203,7 +203,10 @@ mod tests {
         let find = |other| {
             find_existing(cluster.unscoped(), ["db", other], &BTreeMap::new(), None, |_| None)
         };
-        assert!(matches!(find(id.as_str()), Err(PlanError::Rejected(Rejection::Twice { .. }))));
+        assert!(matches!(
+            find(id.as_str()),
+            Err(PlanError::Rejected(Rejection::DuplicateSecret { .. }))
+        ));
         assert!(matches!(find(&id.as_str()[..12]).unwrap()[..], [Some(_), None]));
     }
 }

@@ -28,7 +28,7 @@ pub fn known_fields<'a>(
     seen: u64,
     adopt: bool,
 ) -> Result<Vec<Option<KnownField>>, PlanError> {
-    state.check_seen(item, seen)?;
+    state.check_item_unchanged(item, seen)?;
     if !adopt {
         state.check_store(item)?;
     }

@@ -1,12 +1,12 @@
 //! Cluster-wide problems: quorum, managers, certificates, backups and the quota.
 
 use super::{
-    Absence, ClusterFacts, Collector, DAY, HOUR, ManagerFacts, Problem, ProblemKind, SECOND, SOON,
-    short,
+    ClusterFacts, Collector, DAY, EXPIRY_WARNING, HOUR, ManagerFacts, Outage, Problem, ProblemKind,
+    SECOND, short_duration,
 };
 use crate::{Cluster, ForcedRemoval, ShredStanding};
 
-/// As [`SOON`], for the root CA. All machines need new certificates after its replacement.
+/// As [`EXPIRY_WARNING`], for the root CA. All machines need new certificates after its replacement.
 const CA_EXPIRY_WARNING: u64 = 30 * DAY;
 /// A daily backup may take two hours longer than the one before.
 const MAX_BACKUP_AGE: u64 = 26 * HOUR;
@@ -30,7 +30,7 @@ impl Collector<'_> {
                 "journalctl -u keyhole-rotator -g sandbox",
             ));
         }
-        if !facts.can_change {
+        if !facts.has_quorum {
             return;
         }
         let Some(cluster) = self.visible.state.cluster() else { return };
@@ -44,10 +44,10 @@ impl Collector<'_> {
     }
 
     fn check_quorum(&mut self, facts: &ClusterFacts) {
-        if facts.health != "ok" || !facts.can_change {
-            let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
+        if facts.health != "ok" || !facts.has_quorum {
+            let kind = if facts.has_quorum { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
             let mut text = facts.health.clone();
-            if !facts.can_change && self.facts.kubernetes.is_some() {
+            if !facts.has_quorum && self.facts.kubernetes.is_some() {
                 text += "; if volumes are lost for good, see 'Most managers are lost' in docs/KUBERNETES.md";
             }
             self.add(Problem::new(kind, "", text, "keyhole manager ls"));
@@ -57,7 +57,7 @@ impl Collector<'_> {
     fn check_managers(&mut self, managers: &[ManagerFacts]) {
         let state = self.visible.state;
         for manager in managers {
-            if let Some(Absence { since }) = manager.away {
+            if let Some(Outage { since }) = manager.outage {
                 // A locked manager does not listen on its port.
                 let (text, command) = if manager.is_stalled {
                     (
@@ -81,24 +81,24 @@ impl Collector<'_> {
     }
 
     fn check_certificates(&mut self, facts: &ClusterFacts) {
-        if self.expires_within(CA_EXPIRY_WARNING, facts.ca_ends) {
+        if self.expires_within(CA_EXPIRY_WARNING, facts.ca_expiry) {
             let what = "after that, no machine can connect";
             let problem = self.expiry_problem(
                 "root CA",
                 "root CA",
-                facts.ca_ends,
+                facts.ca_expiry,
                 what,
                 "keyhole cluster ca --rotate",
             );
             self.add(Problem { kind: ProblemKind::RootCa, ..problem });
         }
         // Managers renew their own certificates long before they expire.
-        if self.expires_within(0, facts.certificate_ends) {
+        if self.expires_within(0, facts.certificate_expiry) {
             let what = "compare its clock with those of the others";
             self.add(self.expiry_problem(
                 "manager",
                 "this manager",
-                facts.certificate_ends,
+                facts.certificate_expiry,
                 what,
                 "date -u",
             ));
@@ -109,10 +109,10 @@ impl Collector<'_> {
         let state = self.visible.state;
         for operator in state.operators().values().filter(|operator| operator.pods.is_none()) {
             let name = operator.name.as_str();
-            let certificate_expiry = operator.certificate_ends();
-            let expiry = state.access_ends(operator);
+            let certificate_expiry = operator.certificate_expiry();
+            let expiry = state.access_expiry(operator);
             // Scale the warning period, or a short-lived certificate would always be listed.
-            let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
+            let soon = EXPIRY_WARNING.min(operator.seconds.saturating_mul(SECOND) / 4);
             let (what, command) = if self.expires_within(0, expiry) {
                 ("remove this operator, and create it again", format!("keyhole operator rm {name}"))
             } else if expiry < certificate_expiry {
@@ -130,11 +130,11 @@ impl Collector<'_> {
         let text = match cluster.last_backup_at {
             None if self.visible.state.secrets().is_empty() => return,
             None => "there is none".to_owned(),
-            Some(_) if cluster.backup_is_of_former_ca() => {
+            Some(_) if cluster.backup_predates_ca() => {
                 "the last one is older than the root CA".to_owned()
             }
             Some(at) if self.age(at) > MAX_BACKUP_AGE => {
-                format!("the last one was made {} ago", short(self.age(at)))
+                format!("the last one was made {} ago", short_duration(self.age(at)))
             }
             Some(_) => return,
         };
@@ -145,7 +145,7 @@ impl Collector<'_> {
         if let Some(at) = cluster.manager_token_shown_at
             && self.age(at) >= DAY
         {
-            let age = short(self.age(at));
+            let age = short_duration(self.age(at));
             let text =
                 format!("the join token for managers was shown {age} ago, and gives all secrets");
             let command = "keyhole cluster join-token --rotate --expiry 1h manager";
@@ -199,7 +199,7 @@ impl Collector<'_> {
                 let text = format!(
                     "joined {} ago under the name of a forcibly removed node; if you did not join it, run 'keyhole \
                      cluster join-token --rotate worker' and 'keyhole node rm --force {}'",
-                    short(age),
+                    short_duration(age),
                     node.id
                 );
                 // The join may have been deliberate, so the command that people copy changes

@@ -19,7 +19,7 @@ pub struct ProblemFacts {
     /// What the leader has found in Kubernetes. `None` outside Kubernetes.
     pub kubernetes: Option<Vec<Problem>>,
     /// How each node has answered.
-    pub nodes: BTreeMap<NodeId, NodeAnswer>,
+    pub nodes: BTreeMap<NodeId, NodePollResult>,
     /// The running tasks that see no files.
     pub without_files: Vec<TaskWithoutFiles>,
     /// The rollout problems of visible services.
@@ -29,11 +29,11 @@ pub struct ProblemFacts {
     /// The services that nodes have not restarted.
     pub restarts: Vec<StoppedRestart>,
     /// Recent exits of programs that had just received a current version.
-    pub ends: Vec<ProgramEnd>,
+    pub exits: Vec<ProgramExit>,
     /// The old versions that programs have.
-    pub old_uses: Vec<OldUse>,
+    pub old_uses: Vec<OldVersionUse>,
     /// The programs whose version of a secret is unknown.
-    pub doubtful_uses: Vec<DoubtfulUse>,
+    pub unknown_uses: Vec<UnknownVersionUse>,
     /// When stored versions expire. Versions that expire far in the future may be omitted.
     pub expiries: Vec<(ValueKey, Timestamp)>,
     /// The secrets for which a rotator has just reported.
@@ -55,7 +55,7 @@ pub struct RotatorFacts {
     pub is_paused: bool,
     /// The maximum interval between rotations, in nanoseconds. `None` if they happen only on
     /// request.
-    pub every: Option<u64>,
+    pub interval: Option<u64>,
     /// A version with which no login was seen, and when the old credential is revoked anyway.
     pub unproven: Option<(Version, Timestamp)>,
 }
@@ -64,9 +64,9 @@ pub struct RotatorFacts {
 #[derive(Debug, Clone, Default)]
 pub struct SectionFacts {
     /// Whether a rotator has just reported.
-    pub is_followed: bool,
+    pub has_rotator: bool,
     /// The sync interval, in nanoseconds.
-    pub every: u64,
+    pub interval: u64,
     /// When a sync last covered the whole store. 0 if unknown.
     pub last_success: Timestamp,
     /// The error message, or empty.
@@ -83,12 +83,12 @@ pub struct ClusterFacts {
     /// `ok`, or what is wrong.
     pub health: String,
     /// Whether there is a leader with a quorum.
-    pub can_change: bool,
+    pub has_quorum: bool,
     pub managers: Vec<ManagerFacts>,
     /// When the root CA expires.
-    pub ca_ends: Timestamp,
+    pub ca_expiry: Timestamp,
     /// When this manager's certificate expires.
-    pub certificate_ends: Timestamp,
+    pub certificate_expiry: Timestamp,
 }
 
 /// The state of one manager.
@@ -98,7 +98,7 @@ pub struct ManagerFacts {
     pub member: u64,
     pub hostname: String,
     /// `None` if the manager is reachable.
-    pub away: Option<Absence>,
+    pub outage: Option<Outage>,
     /// The status of a pending database rewrite. Empty if there is none.
     pub store_work: String,
     /// Whether the manager counts as unreachable although it answers heartbeats.
@@ -111,26 +111,26 @@ pub struct ManagerFacts {
 
 /// How long a machine has been unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Absence {
+pub struct Outage {
     /// 0 if unknown.
     pub since: Timestamp,
 }
 
 /// The outcome of polling a node about its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeAnswer {
+pub enum NodePollResult {
     /// The node reported everything.
     Complete,
     /// The report is incomplete, because a state file was damaged.
     LostRecords,
     /// The report was truncated at the size limit.
-    Cut,
+    Truncated,
     /// The node runs a release before 0.3, which misses some processes.
     TooOld,
     /// The node is connected, but timed out.
-    Silent,
+    TimedOut,
     /// The node is not connected.
-    Away(Absence),
+    Offline(Outage),
 }
 
 /// A running task that sees no files.
@@ -157,12 +157,12 @@ pub struct StoppedRestart {
     pub node: NodeId,
     /// The name or id of the service.
     pub service: String,
-    pub why: String,
+    pub reason: String,
 }
 
 /// A task's main process exited just after receiving a secret's current version.
 #[derive(Debug, Clone)]
-pub struct ProgramEnd {
+pub struct ProgramExit {
     pub service: ServiceId,
     pub secret: SecretId,
     /// Whether the exit code was non-zero.
@@ -175,7 +175,7 @@ pub struct ProgramEnd {
 
 /// A program of a service has an old version.
 #[derive(Debug, Clone)]
-pub struct OldUse {
+pub struct OldVersionUse {
     pub secret: SecretId,
     pub service: ServiceId,
     /// The node of its task.
@@ -185,7 +185,7 @@ pub struct OldUse {
 
 /// A program of a service holds an unknown version.
 #[derive(Debug, Clone)]
-pub struct DoubtfulUse {
+pub struct UnknownVersionUse {
     pub secret: SecretId,
     pub service: ServiceId,
     /// The node of its task.

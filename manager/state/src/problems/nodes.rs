@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::{NodeId, Timestamp};
 
-use super::{Absence, Collector, NodeAnswer, Problem, ProblemKind, TaskWithoutFiles};
+use super::{Collector, NodePollResult, Outage, Problem, ProblemKind, TaskWithoutFiles};
 use crate::Node;
 
 impl Collector<'_> {
     pub(super) fn check_nodes(&mut self) {
         let state = self.visible.state;
-        let former_ca_deadline = state.cluster().and_then(|cluster| cluster.former_trust_ends());
+        let former_ca_deadline = state.cluster().and_then(|cluster| cluster.former_ca_deadline());
         let connected: BTreeMap<_, _> = state
             .nodes()
             .values()
-            .filter(|node| !matches!(self.facts.nodes.get(&node.id), Some(NodeAnswer::Away(_))))
+            .filter(|node| {
+                !matches!(self.facts.nodes.get(&node.id), Some(NodePollResult::Offline(_)))
+            })
             .map(|node| (&node.hostname, node))
             .collect();
         for (id, answer) in &self.facts.nodes {
@@ -23,8 +25,8 @@ impl Collector<'_> {
                 Problem::new(ProblemKind::NotKnown, &node.hostname, text, command)
             };
             let problem = match answer {
-                NodeAnswer::Complete => continue,
-                NodeAnswer::Away(Absence { since }) => {
+                NodePollResult::Complete => continue,
+                NodePollResult::Offline(Outage { since }) => {
                     if node.former_certificate
                         && let Some(deadline) = former_ca_deadline
                     {
@@ -39,18 +41,18 @@ impl Collector<'_> {
                     }
                     offline_node_problem(node, *since, connected.get(&node.hostname).copied())
                 }
-                NodeAnswer::Silent => {
+                NodePollResult::TimedOut => {
                     unknown("does not say what its tasks have read; there", "keyhole node status")
                 }
-                NodeAnswer::LostRecords => unknown(
+                NodePollResult::LostRecords => unknown(
                     "has lost a record of what its tasks have read; this clears at the next read, or in 10 minutes; there",
                     "journalctl -u keyhole-node -g 'state file'",
                 ),
-                NodeAnswer::Cut => unknown(
+                NodePollResult::Truncated => unknown(
                     "has more old versions in use than it can list",
                     &format!("keyhole node ps {id}"),
                 ),
-                NodeAnswer::TooOld => unknown(
+                NodePollResult::TooOld => unknown(
                     "is too old to vouch for its tasks; after its upgrade",
                     "keyhole node reload",
                 ),

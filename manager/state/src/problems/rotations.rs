@@ -2,7 +2,7 @@
 
 use keyhole_domain::{Timestamp, rollback_command};
 
-use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, short, status_command};
+use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, short_duration, status_command};
 use crate::{CredentialLife, Rotation};
 
 impl Collector<'_> {
@@ -40,7 +40,7 @@ impl Collector<'_> {
             return None;
         }
         let (old, _) = rotation.living().filter(|(old, _)| *old < version).last()?;
-        let left = short(until.0.checked_sub(self.facts.now.0)?);
+        let left = short_duration(until.0.checked_sub(self.facts.now.0)?);
         let text =
             format!("no login with version {version} was seen; if it does not work, within {left}");
         let command = rollback_command(&[(&rotation.name, old)]);
@@ -86,11 +86,11 @@ impl Collector<'_> {
         }
         let newest = secret.and_then(|secret| secret.versions.get(secret.last));
         let scheduled = newest
-            .zip(rotator.every)
+            .zip(rotator.interval)
             .map(|(newest, interval)| Timestamp(newest.created_at.0.saturating_add(interval)));
         let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
         let late = self.age(due);
         (late > ROTATION_GRACE)
-            .then(|| (format!("a new credential is {} late", short(late)), command))
+            .then(|| (format!("a new credential is {} late", short_duration(late)), command))
     }
 }

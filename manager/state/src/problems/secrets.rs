@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Version, rollback_command};
 
-use super::{Collector, DoubtfulUse, OldUse, Problem, ProblemKind, SOON, short, status_command};
+use super::{
+    Collector, EXPIRY_WARNING, OldVersionUse, Problem, ProblemKind, UnknownVersionUse,
+    short_duration, status_command,
+};
 use crate::Ingredient;
 
 impl Collector<'_> {
     pub(super) fn check_old_versions(&mut self) {
         let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
-        for OldUse { secret, service, node, version } in &self.facts.old_uses {
+        for OldVersionUse { secret, service, node, version } in &self.facts.old_uses {
             let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
             *known = (*known).min(*version);
         }
@@ -35,7 +38,7 @@ impl Collector<'_> {
                 "{} on {hostname} uses version {version} of {}, {} after the rotation",
                 service.name,
                 secret.current,
-                short(self.age(at))
+                short_duration(self.age(at))
             );
             self.add(Problem {
                 at,
@@ -56,7 +59,7 @@ impl Collector<'_> {
         // A secret that was never rotated has no old version, unless a restore has lost it.
         let was_restored = self.visible.state.revision().incarnation > 1;
         let mut listed = BTreeSet::new();
-        for DoubtfulUse { secret, service, node } in &self.facts.doubtful_uses {
+        for UnknownVersionUse { secret, service, node } in &self.facts.unknown_uses {
             let (Some(service), Some(secret)) =
                 (self.visible.service(*service), self.visible.secret(*secret))
             else {
@@ -81,7 +84,7 @@ impl Collector<'_> {
     /// hold.
     pub(super) fn check_expiries(&mut self) {
         let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
-        for OldUse { secret, service, version, .. } in &self.facts.old_uses {
+        for OldVersionUse { secret, service, version, .. } in &self.facts.old_uses {
             old.entry((*secret, *version)).or_default().insert(*service);
         }
         // A server that rejected a mismatched pair still serves the old certificate.
@@ -94,7 +97,7 @@ impl Collector<'_> {
         let mut expiring: Vec<_> = self.facts.expiries.iter().collect();
         expiring.sort_by_key(|(_, at)| *at);
         for (value, at) in expiring {
-            if !self.expires_within(SOON, *at) {
+            if !self.expires_within(EXPIRY_WARNING, *at) {
                 continue;
             }
             let Some(secret) = self.visible.secret(value.secret) else { continue };
@@ -179,7 +182,7 @@ impl Collector<'_> {
             let text = format!(
                 "version {} has had no verdict for {}; {advice}",
                 trial.version,
-                short(self.age(at))
+                short_duration(self.age(at))
             );
             let command = rollback_command(&[(&secret.name, secret.current)]);
             self.add(Problem {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{ServiceId, Timestamp, rollback_command};
 
-use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short};
-use crate::{LookupIntent, Mismatch, Task, TaskStanding};
+use super::{Collector, MINUTE, Problem, ProblemKind, RefusedStart, short_duration};
+use crate::{LookupIntent, Mismatch, Task, TaskAdmission};
 
 /// The kubelet retries a waiting pod every two minutes, which keeps its problem listed.
 const REFUSAL_AGE: u64 = 10 * MINUTE;
@@ -77,8 +77,8 @@ impl Collector<'_> {
                 .nodes()
                 .get(&task.node)
                 .is_some_and(|node| node.availability == crate::Availability::Pause);
-            if let TaskStanding::Rejected(reason) =
-                state.standing(&Task { end: None, waits_for_node, ..task.clone() })
+            if let TaskAdmission::Rejected(reason) =
+                state.admission(&Task { end: None, waits_for_node, ..task.clone() })
                 && newest.get(&(task.service, task.node)).is_none_or(|(at, ..)| *at < end.at)
             {
                 newest.insert((task.service, task.node), (end.at, task, reason));
@@ -91,7 +91,7 @@ impl Collector<'_> {
                 task.pod.as_ref().map_or_else(|| "a task".to_owned(), |pod| format!("pod {pod}"));
             let text = format!(
                 "{who} on {hostname} could not start {} ago: {reason}",
-                short(self.age(at))
+                short_duration(self.age(at))
             );
             let command = format!("keyhole service ps {}", service.name);
             self.add(Problem {

@@ -2,7 +2,7 @@
 
 use keyhole_domain::{SectionName, rollback_command};
 
-use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, SectionFacts, short};
+use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, SectionFacts, short_duration};
 
 impl Collector<'_> {
     pub(super) fn check_syncs(&mut self) {
@@ -10,7 +10,7 @@ impl Collector<'_> {
             if let Some(problem) = self.sync_problem(name, facts) {
                 self.add(problem);
             }
-            if facts.is_followed && !facts.warnings.is_empty() {
+            if facts.has_rotator && !facts.warnings.is_empty() {
                 let text = format!("{}; on the rotator's machine", facts.warnings.join("; "));
                 self.add(Problem::new(
                     ProblemKind::SyncNote,
@@ -34,21 +34,21 @@ impl Collector<'_> {
         } else {
             "systemctl status keyhole-rotator"
         };
-        let (mut text, command) = if !facts.is_followed {
+        let (mut text, command) = if !facts.has_rotator {
             (
                 "no rotator follows its store; if that is wanted, free its secrets with 'secret update --origin-rm'".to_owned(),
                 find_rotator.to_owned(),
             )
         } else if !facts.problem.is_empty() {
             (self.describe_failure(facts), check_command(name))
-        } else if age > facts.every.saturating_add(ROTATION_GRACE) {
+        } else if age > facts.interval.saturating_add(ROTATION_GRACE) {
             ("its run has not finished".to_owned(), check_command(name))
         } else {
             return None;
         };
         match facts.last_success.0 {
             0 => text += "; no success is known",
-            _ => text += &format!("; last success {} ago", short(age)),
+            _ => text += &format!("; last success {} ago", short_duration(age)),
         }
         text += "; on the rotator's machine";
         let problem = Problem::new(ProblemKind::Sync, &name.to_string(), text, command);

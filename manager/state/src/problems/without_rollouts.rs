@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::{SecretId, ServiceId, Verdict, Version, rollback_command};
 
-use super::{Collector, DAY, Problem, ProblemKind, ProgramEnd, StoppedRestart};
+use super::{Collector, DAY, Problem, ProblemKind, ProgramExit, StoppedRestart};
 
 /// This many new tasks must fail before a version is blamed.
 const MIN_FAILED_STARTS: usize = 3;
@@ -14,8 +14,8 @@ const SUSPECT_PERIOD: u64 = 7 * DAY;
 
 impl Collector<'_> {
     pub(super) fn check_exits(&mut self) {
-        let mut groups: BTreeMap<(ServiceId, SecretId), Vec<&ProgramEnd>> = BTreeMap::new();
-        for exit in self.facts.ends.iter().filter(|exit| !exit.is_restart) {
+        let mut groups: BTreeMap<(ServiceId, SecretId), Vec<&ProgramExit>> = BTreeMap::new();
+        for exit in self.facts.exits.iter().filter(|exit| !exit.is_restart) {
             groups.entry((exit.service, exit.secret)).or_default().push(exit);
         }
         for ((service, secret), exits) in groups {
@@ -50,7 +50,7 @@ impl Collector<'_> {
     }
 
     pub(super) fn check_restarts(&mut self) {
-        for StoppedRestart { node, service, why } in &self.facts.restarts {
+        for StoppedRestart { node, service, reason: why } in &self.facts.restarts {
             let Ok(service) = self.visible.find_service(service, crate::LookupIntent::Grant) else {
                 continue;
             };

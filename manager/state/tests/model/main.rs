@@ -87,7 +87,7 @@ proptest! {
             let result = state.apply(index, &envelope);
             prop_assert_eq!(&result, &replica.apply(index, &envelope));
             prop_assert_eq!(&state, &replica, "two replicas of one log differ");
-            prop_assert_eq!(state.invariants(), Ok(()));
+            prop_assert_eq!(state.check_invariants(), Ok(()));
             match &result {
                 Ok(applied) => {
                     mirror(&mut rows, &state, applied);

@@ -31,7 +31,7 @@ fn the_level_rises_only_with_all_members_and_never_falls() {
     assert_eq!(raise(&mut cluster, 1, &[1, 2, 3]), Err(Rejection::LevelRaced));
     raise(&mut cluster, 1, &[1, 2]).unwrap();
     raise(&mut cluster, 1, &[1, 2]).unwrap();
-    let falls = Rejection::LevelFalls { level: 0, current: 1 };
+    let falls = Rejection::LevelDowngrade { level: 0, current: 1 };
     assert_eq!(raise(&mut cluster, 0, &[1, 2]), Err(falls));
     assert_eq!(cluster.state.level(), 1);
 }
@@ -103,7 +103,7 @@ fn a_rollback_goes_back_to_the_version_that_was_current_before() {
                 cluster.rotate(1, version).unwrap();
                 assert_eq!(roll_back(&mut cluster), Ok(1), "from {version}");
             }
-            assert!(matches!(roll_back(&mut cluster), Err(Rejection::NothingBefore { .. })));
+            assert!(matches!(roll_back(&mut cluster), Err(Rejection::NoPreviousVersion { .. })));
         }
     }
 }

@@ -64,7 +64,7 @@ impl Cluster {
 
     fn run(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         let result = self.run_unchecked(command);
-        self.state.invariants().unwrap();
+        self.state.check_invariants().unwrap();
         result
     }
 
@@ -238,7 +238,7 @@ fn rollback_moves_current_and_numbers_are_never_reused() {
         |to| Command::RollbackSecret { id: SecretId::from_entropy(id(1)), to, results: Vec::new() };
     cluster.run(rollback(None)).unwrap();
     assert_eq!(cluster.secret(1).current, Version::FIRST);
-    assert!(matches!(cluster.run(rollback(None)), Err(Rejection::NothingBefore { .. })));
+    assert!(matches!(cluster.run(rollback(None)), Err(Rejection::NoPreviousVersion { .. })));
     let missing = cluster.run(rollback(Version::new(7))).unwrap_err();
     assert!(missing.to_string().contains("kept versions: 1, 2"), "{missing}");
     assert!(matches!(cluster.rotate(1, 2), Err(Rejection::VersionRaced { .. })));
@@ -334,7 +334,7 @@ fn a_node_that_may_not_hold_a_service_gets_nothing_and_its_task_says_why() {
     assert!(reason.contains("host1") && reason.contains("node.hostname==other"), "{reason}");
     assert!(cluster.state.assignment(NodeId::from_entropy(id(1))).tasks.is_empty());
     let task = &cluster.state.tasks()[&TaskId::from_entropy(id(1))];
-    assert_eq!(cluster.state.standing(task), TaskStanding::Rejected(reason));
+    assert_eq!(cluster.state.admission(task), TaskAdmission::Rejected(reason));
 }
 
 #[test]
@@ -436,7 +436,7 @@ fn a_node_cannot_end_or_claim_another_nodes_task() {
     let task = TaskId::from_entropy(id(1));
     let other = NodeId::from_entropy(id(2));
     let end = Command::EndTask { id: task, node: other, reason: "mine".into() };
-    assert!(matches!(cluster.run(end), Err(Rejection::NotYourTask { .. })));
+    assert!(matches!(cluster.run(end), Err(Rejection::TaskOnOtherNode { .. })));
     assert!(matches!(cluster.claim(1, 1, 2), Err(Rejection::IdTaken { .. })));
 }
 

@@ -72,16 +72,16 @@ fn a_removal_that_would_lose_the_quorum_is_refused_with_the_numbers() {
     let set = |members: &[u64]| -> BTreeSet<u64> { members.iter().copied().collect() };
     let all = set(&[1, 2, 3, 4, 5]);
     // Without manager 5 there are four voters. Three of them must be reachable.
-    state.quorum_without(5, &all, &set(&[1, 2, 3])).unwrap();
-    let refused = state.quorum_without(1, &all, &set(&[1, 2, 3])).unwrap_err();
+    state.check_quorum_without(5, &all, &set(&[1, 2, 3])).unwrap();
+    let refused = state.check_quorum_without(1, &all, &set(&[1, 2, 3])).unwrap_err();
     assert_eq!(refused, Rejection::QuorumLost { id: 1, left: 4, needed: 3, have: 2 });
     // Manager 5 does not vote in Raft yet, so it is not needed for the quorum.
-    state.quorum_without(5, &set(&[1, 2]), &set(&[1])).unwrap();
+    state.check_quorum_without(5, &set(&[1, 2]), &set(&[1])).unwrap();
     // The state now removes managers 1 and 2, but Raft still counts them as voters.
     for id in [1, 2] {
         cluster.run(Command::RemoveMember { id, voters: [].into() }).unwrap();
     }
-    let refused = cluster.state.quorum_without(3, &all, &set(&[1, 2, 3, 4])).unwrap_err();
+    let refused = cluster.state.check_quorum_without(3, &all, &set(&[1, 2, 3, 4])).unwrap_err();
     assert_eq!(refused, Rejection::QuorumLost { id: 3, left: 2, needed: 2, have: 1 });
 }
 
@@ -104,7 +104,7 @@ fn only_one_of_two_concurrent_removals_succeeds() {
             }
         };
         for id in [3, 4] {
-            cluster.state.quorum_without(id, &voters, &reached).unwrap();
+            cluster.state.check_quorum_without(id, &voters, &reached).unwrap();
         }
         cluster.run(without(3)).unwrap();
         let before = cluster.state.clone();
@@ -142,8 +142,8 @@ fn raft_membership_converges_and_always_has_a_voter() {
         joint: false,
         learners: set(learners),
         caught_up: set(caught_up),
-        untold: set(&[]),
-        unreached: set(&[]),
+        uninformed: set(&[]),
+        unreachable: set(&[]),
         leader: voters[0],
     };
     let step = |cluster: &Cluster, raft: RaftMembers| cluster.state.membership_step(&raft);
@@ -156,7 +156,7 @@ fn raft_membership_converges_and_always_has_a_voter() {
     let both = Some(MembershipStep::SetVoters(set(&[1, 3])));
     assert_eq!(step(&cluster, raft(&[1], &[2, 3], &[3])), both);
     // While manager 2 is unreachable, promoting manager 3 would make the majority larger.
-    let degraded = RaftMembers { unreached: set(&[2]), ..raft(&[1, 2], &[3], &[3]) };
+    let degraded = RaftMembers { unreachable: set(&[2]), ..raft(&[1, 2], &[3], &[3]) };
     assert_eq!(step(&cluster, degraded), None);
     assert_eq!(step(&cluster, raft(&[1, 2, 3], &[], &[])), None);
     // The leader was lost during a membership change, so Raft is still in joint consensus. Without
@@ -173,7 +173,7 @@ fn raft_membership_converges_and_always_has_a_voter() {
     assert_eq!(step(&cluster, raft(&[2, 3], &[1], &[1])), without);
     let gone = Some(MembershipStep::Remove(set(&[3])));
     assert_eq!(step(&cluster, raft(&[2], &[1, 3], &[1])), gone);
-    let untold = RaftMembers { untold: set(&[3]), ..raft(&[2], &[1, 3], &[1, 3]) };
+    let untold = RaftMembers { uninformed: set(&[3]), ..raft(&[2], &[1, 3], &[1, 3]) };
     assert_eq!(step(&cluster, untold), None, "it does not know yet that it has no vote");
     // A leader without a vote must first transfer leadership, even if it should vote again.
     let demoted = RaftMembers { leader: 1, ..raft(&[2], &[1, 3], &[]) };
@@ -226,19 +226,19 @@ fn a_restored_cluster_has_its_data_and_new_keys() {
     let new = cluster.state.cluster().unwrap();
     assert_eq!((new.id, new.incarnation, new.next_member), (old.id, 2, 4));
     assert_eq!(new.roots(Timestamp(999)), [vec![2], vec![1]]);
-    assert_eq!(new.crosses(Timestamp(999)), [vec![12]]);
+    assert_eq!(new.cross_certificates(Timestamp(999)), [vec![12]]);
     assert_eq!(new.roots(Timestamp(1000)), [vec![2]], "a former root's time has an end");
-    assert!(new.crosses(Timestamp(1000)).is_empty());
+    assert!(new.cross_certificates(Timestamp(1000)).is_empty());
     assert_ne!(new.worker_token, old.worker_token);
     cluster.run(Command::ForgetFormerCas).unwrap();
     let now = cluster.state.cluster().unwrap();
     assert_eq!(now.roots(Timestamp(0)), [vec![2]]);
     assert_eq!(
-        (now.forgotten_roots(), now.crosses(Timestamp(999))),
+        (now.forgotten_roots(), now.cross_certificates(Timestamp(999))),
         (vec![vec![1]], vec![vec![12]])
     );
     assert!(
-        now.crosses(Timestamp(1000)).is_empty(),
+        now.cross_certificates(Timestamp(1000)).is_empty(),
         "who knows it only is told as long as it holds"
     );
 }
@@ -252,14 +252,14 @@ fn nodes_that_another_ca_rotation_would_lock_out_are_reported() {
     let node = *cluster.state.nodes().keys().next().unwrap();
     let mut before = cluster.state.cluster().unwrap().ca_certificate.clone();
     for number in 1..=6 {
-        assert_eq!(cluster.state.left_behind_by_another_ca(Timestamp(0)), []);
+        assert_eq!(cluster.state.nodes_locked_out_by_ca_rotation(Timestamp(0)), []);
         cluster.run(new_ca(number, &before, &[1])).unwrap();
         before = vec![9, u8::try_from(number).unwrap()];
     }
-    assert_eq!(cluster.state.left_behind_by_another_ca(Timestamp(0)), [node]);
-    assert_eq!(cluster.state.left_behind_by_another_ca(LATE), [], "who is so slow is off");
+    assert_eq!(cluster.state.nodes_locked_out_by_ca_rotation(Timestamp(0)), [node]);
+    assert_eq!(cluster.state.nodes_locked_out_by_ca_rotation(LATE), [], "who is so slow is off");
     cluster.run(Command::SyncTasks { node, live: vec![], seen: None, ca_number: 6 }).unwrap();
-    assert_eq!(cluster.state.left_behind_by_another_ca(Timestamp(0)), []);
+    assert_eq!(cluster.state.nodes_locked_out_by_ca_rotation(Timestamp(0)), []);
 }
 
 /// A node that was only slow to renew its certificate still belongs to the cluster. So the node
@@ -364,10 +364,10 @@ fn a_voter_can_renew_only_a_certificate_from_the_current_ca() {
     let before = cluster.state.cluster().unwrap().ca_certificate.clone();
     cluster.run(new_ca(1, &before, &[1, 2])).unwrap();
     let manager = cluster.state.members()[&2].node;
-    assert!(cluster.state.issues_its_own(manager, 0));
-    assert!(!cluster.state.issues_its_own(manager, 1));
+    assert!(cluster.state.must_self_issue(manager, 0));
+    assert!(!cluster.state.must_self_issue(manager, 1));
     cluster.run(Command::DemoteMember { id: 2, voters: [].into() }).unwrap();
-    assert!(!cluster.state.issues_its_own(manager, 0), "it holds no key");
+    assert!(!cluster.state.must_self_issue(manager, 0), "it holds no key");
 }
 
 /// Only the six newest previous root CAs are trusted. Each TLS handshake sends their cross
@@ -382,14 +382,14 @@ fn at_most_six_former_root_cas_are_trusted() {
     }
     let now = cluster.state.cluster().unwrap();
     assert_eq!(now.roots(LATE), [9, 3, 4, 5, 6, 7, 8].map(|number| [9, number]));
-    assert_eq!(now.crosses(LATE), [9, 8, 7, 6, 5, 4].map(|number| [7, number]));
+    assert_eq!(now.cross_certificates(LATE), [9, 8, 7, 6, 5, 4].map(|number| [7, number]));
     // The cross certificates of forgotten root CAs are still sent. A peer that trusts only an old
     // root CA needs them to verify the managers.
     cluster.run(Command::ForgetFormerCas).unwrap();
     cluster.run(new_ca(10, &before, &[1])).unwrap();
     let now = cluster.state.cluster().unwrap();
     assert_eq!(now.roots(LATE), [10, 9].map(|number| [9, number]));
-    assert_eq!(now.crosses(LATE), [10, 9, 8, 7, 6, 5].map(|number| [7, number]));
+    assert_eq!(now.cross_certificates(LATE), [10, 9, 8, 7, 6, 5].map(|number| [7, number]));
 }
 
 /// A previous root CA stays trusted until everybody has a certificate of the current root CA.
@@ -413,7 +413,7 @@ fn a_former_ca_is_trusted_until_all_peers_have_renewed() {
     }
     let sync = |ca_number| Command::SyncTasks { node, live: vec![], seen: None, ca_number };
     cluster.run(sync(0)).unwrap();
-    let outdated = |cluster: &Cluster| cluster.state.cluster().unwrap().backup_is_of_former_ca();
+    let outdated = |cluster: &Cluster| cluster.state.cluster().unwrap().backup_predates_ca();
     let backup = Command::NoteBackup { recipients: vec![] };
     assert!(!outdated(&cluster), "there is none");
     cluster.run(backup.clone()).unwrap();
@@ -423,11 +423,11 @@ fn a_former_ca_is_trusted_until_all_peers_have_renewed() {
     cluster.run(backup).unwrap();
     assert!(!outdated(&cluster));
     assert!(applied.nodes.contains(&node), "it is told");
-    assert_eq!(cluster.state.former_certificates(), 3);
-    assert!(!cluster.state.former_cas_are_done(LATE));
+    assert_eq!(cluster.state.outdated_certificate_count(), 3);
+    assert!(!cluster.state.can_drop_former_cas(LATE));
     let over = cluster.state.cluster().unwrap().former_cas[0].until;
-    assert!(over > LATE && !cluster.state.former_cas_are_done(Timestamp(over.0 - 1)));
-    assert!(cluster.state.former_cas_are_done(over), "nobody holds it up for longer than that");
+    assert!(over > LATE && !cluster.state.can_drop_former_cas(Timestamp(over.0 - 1)));
+    assert!(cluster.state.can_drop_former_cas(over), "nobody holds it up for longer than that");
     let now = cluster.state.cluster().unwrap();
     assert_eq!(now.roots(Timestamp(0)), [second, first]);
     // A joining manager needs the key of the current root CA. Copies of the previous CA's key are
@@ -436,18 +436,18 @@ fn a_former_ca_is_trusted_until_all_peers_have_renewed() {
     assert!(matches!(raced, Err(Rejection::KeysRaced { id: 3 })), "those are of the CA before");
     cluster.run(sync(0)).unwrap();
     cluster.run(Command::NoteCertificate { member: 1, ca_number: 0 }).unwrap();
-    assert_eq!(cluster.state.former_certificates(), 3, "those were of the CA before");
+    assert_eq!(cluster.state.outdated_certificate_count(), 3, "those were of the CA before");
     cluster.run(sync(1)).unwrap();
     cluster.run(Command::NoteCertificate { member: 1, ca_number: 1 }).unwrap();
-    assert_eq!(cluster.state.former_certificates(), 1);
+    assert_eq!(cluster.state.outdated_certificate_count(), 1);
     cluster.run(Command::RemoveMember { id: 2, voters: [].into() }).unwrap();
-    assert!(cluster.state.former_cas_are_done(LATE), "who is gone holds nothing up");
+    assert!(cluster.state.can_drop_former_cas(LATE), "who is gone holds nothing up");
     let removed_at = cluster.state.cluster().unwrap().removed_at.unwrap();
-    assert!(!cluster.state.former_cas_are_done(removed_at), "for some time it is told");
+    assert!(!cluster.state.can_drop_former_cas(removed_at), "for some time it is told");
     assert!(cluster.state.cluster().unwrap().new_ca_due, "it has known the key");
     assert!(cluster.state.new_ca_is_due(LATE, Timestamp(0)));
     cluster.run(Command::ForgetFormerCas).unwrap();
-    assert!(!cluster.state.former_cas_are_done(LATE));
+    assert!(!cluster.state.can_drop_former_cas(LATE));
     cluster.run(new_ca(2, second, &[1])).unwrap();
     assert!(!cluster.state.cluster().unwrap().new_ca_due);
     assert!(!cluster.state.new_ca_is_due(LATE, LATE), "it holds long enough");
@@ -472,10 +472,10 @@ fn a_manager_is_found_by_id_host_name_address_or_raft_id() {
 #[test]
 fn health_reports_the_remaining_fault_tolerance() {
     let health = |voters: u64, reached: u64| {
-        Health::of(&(1..=voters).collect(), &(1..=reached).chain([99]).collect())
+        Health::from_voters(&(1..=voters).collect(), &(1..=reached).chain([99]).collect())
     };
-    assert_eq!(health(1, 1), Health::Whole);
-    assert_eq!(health(5, 5), Health::Whole);
+    assert_eq!(health(1, 1), Health::Healthy);
+    assert_eq!(health(5, 5), Health::Healthy);
     assert_eq!(health(5, 4), Health::Degraded { missing: 1, spare: 1 });
     assert_eq!(health(3, 2), Health::Degraded { missing: 1, spare: 0 });
     assert_eq!(health(2, 1), Health::NoQuorum { have: 1, needed: 2 });
@@ -648,7 +648,7 @@ fn audit_heads_must_increase_and_old_ones_are_evicted() {
     assert!(gap < Some(100), "and old ones in between: {kept:?}");
     for seq in [1000, 7] {
         let refused = cluster.run(note(seq)).unwrap_err();
-        assert_eq!(refused, Rejection::AuditWentBack { member: 1, seq, noted: 1000 });
+        assert_eq!(refused, Rejection::AuditHeadRegressed { member: 1, seq, noted: 1000 });
     }
     for seq in 1..=1000 {
         cluster.run(note((1 << 60) + seq)).unwrap();

@@ -54,7 +54,8 @@ fn end_task(cluster: &mut Cluster, task: u8, node: u8) -> Result<CommandEffects,
 
 /// The files of a task, such as `key=s0:1`.
 fn files(cluster: &Cluster, task: u8) -> Vec<String> {
-    let assigned = cluster.state.assigned(&cluster.state.tasks()[&TaskId::from_entropy(id(task))]);
+    let assigned =
+        cluster.state.assigned_task(&cluster.state.tasks()[&TaskId::from_entropy(id(task))]);
     let grants = assigned.unwrap().grants;
     let files = grants
         .iter()

@@ -74,7 +74,7 @@ fn only_the_newest_run_delivers_a_credential() {
     let stale_run = cluster.begin();
     cluster.renew("shop_a", 1);
     let refused = cluster.deliver(stale_run, "shop_a", 2);
-    assert_eq!(refused, Err(Rejection::OlderRun { name: "db".to_owned() }));
+    assert_eq!(refused, Err(Rejection::StaleRun { name: "db".to_owned() }));
     assert_eq!((cluster.secret(1).current, cluster.living()), (version(1), vec![(1, "shop_a")]));
 }
 
@@ -83,7 +83,7 @@ fn a_revoked_credential_cannot_be_restored_or_pinned() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
-    let ended = Err(Rejection::Ended { name: "db".to_owned(), version: version(1) });
+    let ended = Err(Rejection::CredentialRevoked { name: "db".to_owned(), version: version(1) });
     // From here on, the source may already have revoked the credential.
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
     assert_eq!(
@@ -106,10 +106,10 @@ fn a_credential_is_not_delivered_while_it_is_being_revoked() {
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
     let run = cluster.begin();
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
-    assert!(matches!(cluster.deliver(run, "shop_a", 3), Err(Rejection::OlderRun { .. })));
+    assert!(matches!(cluster.deliver(run, "shop_a", 3), Err(Rejection::StaleRun { .. })));
     // The other way round, the new password is safe from the rotator that comes too late.
     cluster.renew("shop_a", 3);
-    assert!(matches!(cluster.revoke(1), Err(Rejection::Ended { .. })));
+    assert!(matches!(cluster.revoke(1), Err(Rejection::CredentialRevoked { .. })));
 }
 
 #[test]

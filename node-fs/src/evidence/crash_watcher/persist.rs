@@ -28,7 +28,7 @@ type Values = BTreeMap<SecretId, Version>;
 pub struct SavedTrials {
     at: Timestamp,
     running: Vec<SavedWatch>,
-    /// Each exit is an encoded [`v1::ProgramEnd`].
+    /// Each exit is an encoded [`v1::ProgramExit`].
     ends: Vec<(Vec<u8>, Values)>,
     /// When the node found that an earlier file was lost.
     lost_at: Option<Timestamp>,

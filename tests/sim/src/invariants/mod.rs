@@ -164,7 +164,7 @@ impl Checker {
     /// managers. Everything that was acknowledged must be there.
     pub(crate) fn settled(&mut self, member: u64, state: &State) -> Result<(), String> {
         self.machine.state(member, state.index(), digest(state))?;
-        state.invariants().map_err(|reason| format!("state of m{member}: {reason}"))?;
+        state.check_invariants().map_err(|reason| format!("state of m{member}: {reason}"))?;
         self.acknowledged.check_state(member, state)?;
         self.rejected.check_state(member, state)
     }

@@ -91,7 +91,7 @@ impl Simulation<'_> {
             })
         };
         let members = status.members.keys().copied().collect();
-        Health::of(&members, &reached) == Health::Whole && !reached.iter().any(differs)
+        Health::from_voters(&members, &reached) == Health::Healthy && !reached.iter().any(differs)
     }
 
     /// Whether all members that the leader knows have the same state. With old disks, the cluster

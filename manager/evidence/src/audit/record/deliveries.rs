@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Version};
-use keyhole_state::{Command, RenderedResult, Service, SourceStep, State, Task, TaskStanding};
+use keyhole_state::{Command, RenderedResult, Service, SourceStep, State, Task, TaskAdmission};
 
 use crate::audit::undo::{GrantChange, TaskCount, Undo};
 use crate::audit::value::Value;
@@ -229,7 +229,7 @@ pub(in crate::audit) fn count_tasks<'a>(
     tasks: impl IntoIterator<Item = &'a Task>,
 ) -> BTreeMap<(NodeId, ServiceId), TaskCount> {
     let mut counts = BTreeMap::new();
-    for task in tasks.into_iter().filter(|task| state.standing(task) == TaskStanding::Admitted) {
+    for task in tasks.into_iter().filter(|task| state.admission(task) == TaskAdmission::Admitted) {
         let (Some(node), Some(service)) =
             (state.nodes().get(&task.node), state.services().get(&task.service))
         else {

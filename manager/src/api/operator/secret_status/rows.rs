@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, TaskId, Verdict, Version};
 use keyhole_evidence::{Caller, Carrier, Doubt, HeldVersion, Holder, Reason};
 use keyhole_proto::v1;
-use keyhole_state::{ScopedState, Secret, Service, Task, TaskStanding};
+use keyhole_state::{ScopedState, Secret, Service, Task, TaskAdmission};
 use keyhole_wire::records::verdict_to_proto;
 
 use crate::reads::{HolderReports, process_out};
@@ -105,7 +105,7 @@ impl<'a> Rows<'a> {
     ) -> Vec<v1::TaskDelivery> {
         let state = self.scoped.state;
         let shown = self.inquiry.sessions.view(task.node).shown.task(task.id).unwrap_or_default();
-        let is_admitted = state.standing(task) == TaskStanding::Admitted;
+        let is_admitted = state.admission(task) == TaskAdmission::Admitted;
         let mut versions = BTreeMap::new();
         for grant in service.grants_of(task.id).iter().filter(|grant| grant.secret == carrier.id) {
             let version = shown

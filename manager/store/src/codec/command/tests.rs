@@ -685,7 +685,7 @@ fn every_command_and_every_row_round_trips() {
         let back = decode_envelope(v1::Envelope::decode(&*bytes).unwrap()).unwrap();
         assert_eq!(back, envelope);
         state.apply(at as u64 + 1, &by_root(envelope)).unwrap();
-        state.invariants().unwrap();
+        state.check_invariants().unwrap();
         let rows: Vec<_> = state.row_keys().into_iter().filter_map(|key| state.row(key)).collect();
         let again = rows.iter().map(|row| decode_row(encode_row(row)).unwrap());
         assert_eq!(State::from_rows(state.index(), again), state);
