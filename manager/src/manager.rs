@@ -233,7 +233,7 @@ impl Manager {
             .into_iter()
             .map(|command| Envelope { at, actor: by.actor().clone(), via, command })
             .collect();
-        if let Err(refused) = self.replica.read(|state| state.check_together(&envelopes)) {
+        if let Err(refused) = self.replica.read(|state| state.check_batch(&envelopes)) {
             self.audit.refused(by.actor(), A::NAME, &refused.to_string());
             return Err(CommandRefusal::Rejected(refused));
         }

@@ -42,7 +42,7 @@ pub(crate) fn exits_on_current_versions(
             return None;
         }
         Some(v1::ProgramEnd {
-            is_in_rollout: state.joins_rollouts(node),
+            is_in_rollout: state.supports_rollouts(node),
             hostname: state
                 .nodes()
                 .get(&node)

@@ -44,7 +44,7 @@ pub(crate) fn unobserved(state: &State, services: &[ServiceId]) -> Vec<ObservedR
     let unobserved = rollouts.map(|rollout| {
         let mut silent = served.remove(&rollout.service).unwrap_or_default();
         silent.extend(state.tasks_of_service(rollout.service).map(|task| task.node));
-        silent.retain(|node| state.joins_rollouts(*node));
+        silent.retain(|node| state.supports_rollouts(*node));
         ObservedRollout {
             rollout: rollout.clone(),
             observation: Observation { now: clock::now(), silent, ..Default::default() },
@@ -135,7 +135,8 @@ fn health_request(
         .secrets
         .iter()
         .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().record()));
-    let restarted_by_nodes = rollout.ordered().filter(|replica| replica.platform != Platform::Pod);
+    let restarted_by_nodes =
+        rollout.ordered_restarts().filter(|replica| replica.platform != Platform::Pod);
     Some(v1::HealthQuestion {
         service: service.name.to_string(),
         change: rollout.change.revision.index,

@@ -40,10 +40,10 @@ fn active_versions(state: &State, id: SecretId) -> BTreeSet<Version> {
     let mut versions = state.pinned_versions(id);
     if let Some(secret) = state.secrets().get(&id) {
         versions.insert(secret.current);
-        versions.extend(secret.trial.as_ref().map(|trial| trial.version));
+        versions.extend(secret.canary.as_ref().map(|trial| trial.version));
     }
     if let Some(rotation) = state.rotations().get(&id) {
-        versions.extend(rotation.living().map(|(version, _)| version));
+        versions.extend(rotation.unrevoked().map(|(version, _)| version));
     }
     versions
 }

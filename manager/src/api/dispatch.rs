@@ -246,7 +246,7 @@ async fn refuse_clone(
     let may_be_clone = other.is_none()
         && (last == Revision::default()
             || run.suspected
-            || manager.view(by, |state| state.misses_tasks(node, live)));
+            || manager.view(by, |state| state.has_unlisted_tasks(node, live)));
     if may_be_clone {
         other = other_managers::find_duplicate_node(manager, run.clone()).await;
     }
@@ -323,7 +323,10 @@ async fn claim(
 }
 
 fn is_canary_task(state: &State, task: TaskId) -> bool {
-    state.trials().flat_map(|(_, version)| &version.canaries).any(|canary| canary.task == task)
+    state
+        .canary_versions()
+        .flat_map(|(_, version)| &version.canaries)
+        .any(|canary| canary.task == task)
 }
 
 /// The pod of a claim, if the claim has a token. A node has the tokens of its own pods, but it must not

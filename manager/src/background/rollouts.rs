@@ -159,7 +159,7 @@ async fn evict(
     for restart in &mut progress.restarts {
         let task = restart.replica.task;
         if restart.replica.platform == Platform::Pod
-            && observed.rollout.ordered().any(|ordered| *ordered == restart.replica)
+            && observed.rollout.ordered_restarts().any(|ordered| *ordered == restart.replica)
             && observed.observation.replicas.iter().any(|replica| replica.id.task == task)
             && let Some(pod) = manager.view(by, |state| state.tasks().get(&task)?.pod.clone())
         {

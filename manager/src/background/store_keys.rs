@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use keyhole_secmem::Key32;
 use keyhole_state::{
-    Cluster, Command, Member, NewStoreKeys, RenewalReason, ShredStanding, State, StoreDue,
-    StoreUnder,
+    Cluster, Command, Member, NewStoreKeys, PendingRewrite, RenewalReason, ShredProgress, State,
+    StoreKeyId,
 };
 
 use super::wrapped_key::SharedWrappedKeys;
@@ -123,7 +123,7 @@ async fn step(
     let replica = manager.own_replica(by);
     let SealedFor { number, locked } = replica.store().as_sealed().sealed_for();
     let member = manager.own.member;
-    let current = StoreUnder { number, locked };
+    let current = StoreKeyId { number, locked };
     let due = || manager.view(by, |state| state.pending_rewrite(member, current));
     if let Some(wanted) = due() {
         // The store may already have keys for a newer request. Then this manager's copy of the
@@ -138,7 +138,7 @@ async fn step(
         let known = state.members().contains_key(&member);
         let keys = state.cluster().map_or(0, |cluster| cluster.store_keys.number);
         let is_reported =
-            !known || current.number > keys || state.store_written(member).under == current;
+            !known || current.number > keys || state.store_report(member).under == current;
         (is_reported, state.store_waits_for_unlock_key(member, current))
     });
     if is_reported {
@@ -173,8 +173,8 @@ fn next_request(
     if !manager.own_replica(by).status().is_leader {
         return Ok(None);
     }
-    let request = manager.view(by, |state| match (state.shredding(), state.cluster()) {
-        (Some(ShredStanding::Ready), Some(cluster)) => {
+    let request = manager.view(by, |state| match (state.shred_progress(), state.cluster()) {
+        (Some(ShredProgress::Ready), Some(cluster)) => {
             new_store_keys(state, cluster, RenewalReason::Shred).map(Some)
         }
         (_, Some(cluster)) if cluster.store_keys.renewal_due => {
@@ -195,10 +195,10 @@ async fn rewrite_store(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
     locations: &KeyLocations,
-    due: StoreDue,
+    due: PendingRewrite,
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
-    let StoreUnder { number, locked } = due.under;
+    let StoreKeyId { number, locked } = due.under;
     let sealed = replica.store().as_sealed();
     if !sealed.is_locked() {
         // The store may have been rewritten for another request just now. Then its key is still in

@@ -76,7 +76,7 @@ pub(super) fn add_report(
     for v1::FailedOrder { order, why } in &report.failed_orders {
         let Some(order) = order else { continue };
         if let Some(own) = rollout
-            .ordered()
+            .ordered_restarts()
             .find(|replica| replica.node == node && replica.task.as_str() == order.task)
         {
             seen.failed_orders.push(FailedOrder {

@@ -156,7 +156,7 @@ impl State {
         let on_rotate = service
             .spec
             .on_rotate()
-            .filter(|action| !(action.is_restart() && self.joins_rollouts(task.node)));
+            .filter(|action| !(action.is_restart() && self.supports_rollouts(task.node)));
         Some(AssignedTask {
             id: task.id,
             service: service.name.clone(),

@@ -10,7 +10,7 @@ use keyhole_domain::{
 
 use crate::{
     Availability, Member, MemberKeys, Mismatch, NewCa, NewKey, NewStoreKeys, Operator,
-    RenderedResult, ResealItem, Restoration, SealedKey, SealedValue, SourceStep, StoreUnder,
+    RenderedResult, ResealItem, Restoration, SealedKey, SealedValue, SourceStep, StoreKeyId,
     TokenRecord, TokenRole, UnconstrainedPolicy,
 };
 
@@ -233,7 +233,7 @@ pub enum Command {
     /// Makes every manager re-encrypt its database with new keys.
     RenewStoreKeys(Box<NewStoreKeys>),
     /// A manager reports which keys encrypt its database.
-    NoteStore { member: u64, under: StoreUnder },
+    NoteStore { member: u64, under: StoreKeyId },
     /// Starts a shred, which erases all deleted data from the disks of all managers.
     Shred,
     /// Audits a request for the unlock key, which opens the managers' databases after a restart.

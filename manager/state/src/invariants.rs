@@ -113,7 +113,7 @@ impl State {
                 return Err(format!("secret {name}: a version is above the last one made"));
             }
             let rotation = self.rotations.get(&secret.id);
-            let living = rotation.map_or(0, |rotation| rotation.living().count());
+            let living = rotation.map_or(0, |rotation| rotation.unrevoked().count());
             let pinned = self.pinned_versions(secret.id).len();
             if secret.versions.len() > KEPT_VERSIONS + pinned + living + 2 {
                 return Err(format!("secret {name}: {} versions kept", secret.versions.len()));

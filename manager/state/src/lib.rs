@@ -80,7 +80,7 @@ pub use rollout::{
     ChangedSecret, Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout, RolloutChange,
     RolloutProgress, RolloutUpdate, ServiceFailure,
 };
-pub use rotation::{Credential, CredentialLife, Rotation, RotationRequest, SourceStep};
+pub use rotation::{Credential, CredentialStatus, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};
 pub use scope::{Pattern, Scope, ScopeError, ScopedState};
 pub use search::SearchPage;
@@ -89,10 +89,10 @@ pub use service::{Grant, Service, ServiceRequest, ServiceSpec};
 pub use service_batch::ServiceChange;
 pub use state::State;
 pub use store_keys::{
-    NewStoreKeys, RenewalReason, Shred, ShredStanding, StoreDue, StoreKeys, StoreUnder,
-    StoreWritten, UnlockSeal,
+    NewStoreKeys, PendingRewrite, RenewalReason, Shred, ShredProgress, StoreKeyId, StoreKeys,
+    StoreReport, UnlockSeal,
 };
 pub use task::{Task, TaskEnd};
 pub use template::{Ingredient, NewTemplate, Template};
-pub use trial::{Canary, VersionTrial};
+pub use trial::{CanaryTask, CanaryVersion};
 pub use versions::Versions;

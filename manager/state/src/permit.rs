@@ -210,7 +210,7 @@ impl State {
             }),
             Command::ApplyServices { changes } => changes.iter().try_for_each(|change| {
                 self.permit(&Envelope {
-                    command: change.alone(),
+                    command: change.to_command(),
                     actor: envelope.actor.clone(),
                     ..*envelope
                 })
@@ -224,7 +224,7 @@ impl State {
             Command::EndTrial { id, has_passed, .. } => {
                 check.secret(*id)?;
                 let mut inputs =
-                    self.tried_with(*id).into_iter().filter(|id| self.template(*id).is_none());
+                    self.canary_group(*id).into_iter().filter(|id| self.template(*id).is_none());
                 check.require(!has_passed || inputs.all(|id| check.secret(id).is_ok()), || {
                     "another secret of this trial".to_owned()
                 })

@@ -184,7 +184,7 @@ impl ServiceSpec {
 
 impl Rollout {
     /// The runs that are to be replaced for the latest change.
-    pub fn ordered(&self) -> impl Iterator<Item = &ReplicaRef> {
+    pub fn ordered_restarts(&self) -> impl Iterator<Item = &ReplicaRef> {
         self.progress
             .restarts
             .iter()
@@ -195,12 +195,12 @@ impl Rollout {
 
 impl ReplicaRef {
     /// Whether both are runs of one unit, container or pod.
-    pub fn is_same_place(&self, other: &Self) -> bool {
+    pub fn is_same_slot(&self, other: &Self) -> bool {
         self.node == other.node && self.name == other.name
     }
 
     /// Whether its successor has the same name.
-    pub fn keeps_name(&self) -> bool {
+    pub fn has_stable_name(&self) -> bool {
         matches!(self.platform, Platform::Unit | Platform::Container)
     }
 }
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Whether a node takes part in rollouts. Any other node restarts its tasks by itself.
-    pub fn joins_rollouts(&self, node: NodeId) -> bool {
+    pub fn supports_rollouts(&self, node: NodeId) -> bool {
         self.level >= 3 && self.nodes.get(&node).is_some_and(|node| node.level >= 3)
     }
 

@@ -56,7 +56,7 @@ pub struct Credential {
     /// The log index of the run that has created it. `None` below cluster level 3.
     pub run: Option<u64>,
     /// Whether the source still accepts it.
-    pub life: CredentialLife,
+    pub life: CredentialStatus,
     /// What the revocation left behind, such as open sessions. Stored here because the waiting
     /// operator is on another machine.
     pub warnings: Vec<String>,
@@ -64,16 +64,16 @@ pub struct Credential {
 
 /// Whether a source accepts a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CredentialLife {
+pub enum CredentialStatus {
     /// The source accepts it.
-    Living,
+    Active,
     /// The rotator must revoke it. Its version can no longer become current.
-    Ending {
+    Revoking {
         /// Whether open sessions are terminated too.
         now: bool,
     },
     /// It was revoked at this time.
-    Ended(Timestamp),
+    Revoked(Timestamp),
 }
 
 /// What a rotator reports about a secret.
@@ -120,10 +120,10 @@ pub enum SourceStep {
 
 impl Rotation {
     /// The versions whose credentials the source may still accept.
-    pub fn living(&self) -> impl Iterator<Item = (Version, &Credential)> {
+    pub fn unrevoked(&self) -> impl Iterator<Item = (Version, &Credential)> {
         self.credentials
             .iter()
-            .filter(|(_, credential)| !matches!(credential.life, CredentialLife::Ended(_)))
+            .filter(|(_, credential)| !matches!(credential.life, CredentialStatus::Revoked(_)))
             .map(|(version, credential)| (*version, credential))
     }
 
@@ -131,7 +131,7 @@ impl Rotation {
     fn is_revoked(&self, version: Version) -> bool {
         self.credentials
             .get(&version)
-            .is_some_and(|credential| credential.life != CredentialLife::Living)
+            .is_some_and(|credential| credential.life != CredentialStatus::Active)
     }
 
     fn record_delivery(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
@@ -141,9 +141,9 @@ impl Rotation {
         for credential in self.credentials.values_mut() {
             if credential.id == new.id {
                 // The source has given it a new password, so the older one no longer works.
-                credential.life = CredentialLife::Ended(at);
-            } else if now && credential.life == CredentialLife::Living {
-                credential.life = CredentialLife::Ending { now };
+                credential.life = CredentialStatus::Revoked(at);
+            } else if now && credential.life == CredentialStatus::Active {
+                credential.life = CredentialStatus::Revoking { now };
             }
         }
         self.credentials.insert(version, new);
@@ -196,9 +196,9 @@ impl State {
                 let credential = self.rotation_mut(id)?.credentials.get_mut(version);
                 // A rotator may report this twice.
                 if let Some(credential) = credential
-                    && matches!(credential.life, CredentialLife::Ending { .. })
+                    && matches!(credential.life, CredentialStatus::Revoking { .. })
                 {
-                    credential.life = CredentialLife::Ended(context.at);
+                    credential.life = CredentialStatus::Revoked(context.at);
                     credential.warnings = warnings
                         .iter()
                         .take(MAX_WARNINGS)
@@ -264,7 +264,7 @@ impl State {
             let current = self.secrets.get(&id).map(|secret| secret.current);
             for (version, credential) in &mut rotation.credentials {
                 if Some(*version) != current {
-                    credential.life = CredentialLife::Ended(at);
+                    credential.life = CredentialStatus::Revoked(at);
                 }
             }
         }
@@ -275,7 +275,7 @@ impl State {
     }
 
     /// Whether a secret with this name exists that no rotator has ever managed.
-    pub fn is_foreign_to_rotators(&self, name: &SecretName) -> bool {
+    pub fn is_unmanaged_secret(&self, name: &SecretName) -> bool {
         self.secret_names.get(name).is_some_and(|id| !self.rotations.contains_key(id))
     }
 
@@ -320,7 +320,7 @@ impl State {
         let credential = Credential {
             id: credential.to_owned(),
             run: (self.level() >= 3).then_some(run.index),
-            life: CredentialLife::Living,
+            life: CredentialStatus::Active,
             warnings: Vec::new(),
         };
         self.rotation_mut(item.id)?.record_delivery(
@@ -345,13 +345,13 @@ impl State {
         let known = self.rotations.get(&id);
         let life = known.and_then(|known| Some(known.credentials.get(&version)?.life));
         let now = match life {
-            Some(CredentialLife::Living) => {
+            Some(CredentialStatus::Active) => {
                 self.check_revocable(id, version, now)?;
                 now
             }
             // An earlier attempt did not finish.
-            Some(CredentialLife::Ending { now: before }) => now || before,
-            Some(CredentialLife::Ended(_)) | None => {
+            Some(CredentialStatus::Revoking { now: before }) => now || before,
+            Some(CredentialStatus::Revoked(_)) | None => {
                 let name = self.rotation_mut(id)?.name.to_string();
                 return Err(Rejection::CredentialRevoked { name, version });
             }
@@ -359,7 +359,7 @@ impl State {
         let rotation = self.rotation_mut(id)?;
         rotation.run = run;
         if let Some(credential) = rotation.credentials.get_mut(&version) {
-            credential.life = CredentialLife::Ending { now };
+            credential.life = CredentialStatus::Revoking { now };
         }
         Ok(CommandEffects::rows([RowKey::Rotation(id)], Outcome::Done))
     }

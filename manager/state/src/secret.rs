@@ -85,7 +85,7 @@ pub struct Secret {
     /// The external store that is the secret's source of truth.
     pub origin: Option<Box<crate::Origin>>,
     /// The canary version, which only some tasks see.
-    pub trial: Option<Box<crate::VersionTrial>>,
+    pub canary: Option<Box<crate::CanaryVersion>>,
     /// The newest version that a removed node may have had. `None` before cluster level 3.
     pub on_removed_node: Option<Version>,
 }
@@ -183,7 +183,7 @@ impl State {
                 last: Version::FIRST,
                 versions,
                 origin: None,
-                trial: None,
+                canary: None,
                 on_removed_node: None,
             },
         );
@@ -331,7 +331,7 @@ impl State {
     /// # Errors
     /// What [`Self::apply`] would answer to the first command that it refuses for its caller, its values or
     /// the quota.
-    pub fn check_together(&self, envelopes: &[Envelope]) -> Result<(), Rejection> {
+    pub fn check_batch(&self, envelopes: &[Envelope]) -> Result<(), Rejection> {
         let mut added = 0;
         for envelope in envelopes {
             self.permit(envelope)?;
@@ -383,7 +383,7 @@ impl State {
                 Err(Rejection::CredentialRevoked { name, version })
             }
             Some(version)
-                if secret.trial.as_ref().is_some_and(|trial| trial.version == version) =>
+                if secret.canary.as_ref().is_some_and(|trial| trial.version == version) =>
             {
                 Err(Rejection::IsCanaryVersion { name, version })
             }
@@ -499,7 +499,7 @@ impl State {
         for id in secrets {
             let mut pinned = self.pinned_versions(id);
             // The rotator still has to revoke these credentials.
-            let living = self.rotations.get(&id).into_iter().flat_map(Rotation::living);
+            let living = self.rotations.get(&id).into_iter().flat_map(Rotation::unrevoked);
             pinned.extend(living.map(|(version, _)| version));
             let Some(secret) = self.secrets.get_mut(&id) else {
                 continue;

@@ -37,7 +37,7 @@ pub struct Grant {
 
 impl Grant {
     /// Whether the request is for the same file. How programs use the file makes no difference.
-    pub fn is(&self, request: &GrantRequest) -> bool {
+    pub fn is_same_file(&self, request: &GrantRequest) -> bool {
         let GrantRequest { secret, target, uid, gid, mode, pinned, reads: _ } = request;
         (self.secret, &self.target, self.uid) == (*secret, target, *uid)
             && (self.gid, self.mode, self.pinned) == (*gid, *mode, *pinned)
@@ -52,7 +52,7 @@ impl Grant {
 
 impl GrantRequest {
     /// The grant that results from this request.
-    pub fn numbered(&self, id: GrantId) -> Grant {
+    pub fn with_id(&self, id: GrantId) -> Grant {
         let Self { secret, target, uid, gid, mode, pinned, reads } = self.clone();
         Grant { id, secret, target, uid, gid, mode, pinned, reads }
     }
@@ -282,10 +282,10 @@ impl State {
         let cluster = self.cluster_mut()?;
         let mut grants = Vec::with_capacity(requests.len());
         for request in requests {
-            if let Some(unchanged) = before.iter().find(|grant| grant.is(request)) {
-                grants.push(request.numbered(unchanged.id));
+            if let Some(unchanged) = before.iter().find(|grant| grant.is_same_file(request)) {
+                grants.push(request.with_id(unchanged.id));
             } else {
-                grants.push(request.numbered(GrantId(cluster.next_grant)));
+                grants.push(request.with_id(GrantId(cluster.next_grant)));
                 cluster.next_grant += 1;
             }
         }
@@ -316,7 +316,7 @@ impl State {
                 let kept = secret.versions.numbers().collect();
                 return Err(Rejection::NoVersion { name: secret.name.to_string(), version, kept });
             }
-            if let Some(trial) = &secret.trial
+            if let Some(trial) = &secret.canary
                 && request.pinned == Some(trial.version)
             {
                 return Err(Rejection::IsCanaryVersion {

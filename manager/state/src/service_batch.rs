@@ -20,7 +20,7 @@ pub struct ServiceChange {
 
 impl ServiceChange {
     /// The command that makes only this change.
-    pub fn alone(&self) -> Command {
+    pub fn to_command(&self) -> Command {
         let Self { id, name, expected, spec } = self.clone();
         match spec {
             None => Command::RemoveService { id },
@@ -79,7 +79,9 @@ impl State {
                     let revoked = self
                         .service(*id)?
                         .retained_grants()
-                        .filter(|grant| !spec.grants.iter().any(|wanted| grant.is(wanted)))
+                        .filter(|grant| {
+                            !spec.grants.iter().any(|wanted| grant.is_same_file(wanted))
+                        })
                         .map(|grant| grant.id)
                         .collect();
                     let running = RunningTasks::Follow { revoked };

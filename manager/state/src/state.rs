@@ -197,7 +197,7 @@ impl State {
             secrets.iter().map(|(id, secret)| (secret.name.clone(), *id)).collect();
         state.canary_secrets = secrets
             .iter()
-            .filter(|(_, secret)| secret.trial.is_some())
+            .filter(|(_, secret)| secret.canary.is_some())
             .map(|(id, _)| *id)
             .collect();
         state.secrets = secrets.into_iter().collect();
@@ -220,7 +220,7 @@ impl State {
                     name: secret.name.clone(),
                     labels: secret.labels.clone(),
                     origin: secret.origin.clone(),
-                    trial: secret.trial.clone(),
+                    canary: secret.canary.clone(),
                     ..*secret
                 };
                 Row::Secret(bare)

@@ -28,7 +28,7 @@ pub struct StoreKeys {
     /// key that no operator has. Otherwise, nobody could open their databases after a restart.
     pub seen: u64,
     /// Each manager's last report about the keys of its database, by Raft id.
-    pub written: BTreeMap<u64, StoreWritten>,
+    pub written: BTreeMap<u64, StoreReport>,
     /// The last shred that an operator asked for.
     pub shred: Option<Shred>,
     /// Whether the leader must start a renewal. This is needed after a demotion, because the
@@ -41,7 +41,7 @@ pub struct StoreKeys {
 
 /// Which keys a database is encrypted with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StoreUnder {
+pub struct StoreKeyId {
     /// The number of the renewal that the database was rewritten for. 0 if the database still has
     /// its first keys.
     pub number: u64,
@@ -51,9 +51,9 @@ pub struct StoreUnder {
 
 /// A manager's report about its database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StoreWritten {
+pub struct StoreReport {
     /// The keys that the database is encrypted with.
-    pub under: StoreUnder,
+    pub under: StoreKeyId,
     /// The time of the report, by the manager's own clock.
     pub at: Timestamp,
 }
@@ -111,9 +111,9 @@ pub struct UnlockSeal {
 
 /// A pending rewrite of a manager's database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoreDue {
+pub struct PendingRewrite {
     /// The keys that the rewritten database has to be encrypted with.
-    pub under: StoreUnder,
+    pub under: StoreKeyId,
     /// Before the rewrite, the manager has to delete its log entries up to this index. `None` if
     /// the log can stay.
     pub purge: Option<u64>,
@@ -121,7 +121,7 @@ pub struct StoreDue {
 
 /// The progress of the last shred.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ShredStanding {
+pub enum ShredProgress {
     /// Some values are still encrypted with an old value key.
     Values,
     /// All values are encrypted with a new value key. Next, the leader must start a renewal.
@@ -140,7 +140,7 @@ impl State {
     ) -> Result<CommandEffects, Rejection> {
         let index = self.index;
         let voters = self.voters();
-        let ready = self.shredding() == Some(ShredStanding::Ready);
+        let ready = self.shred_progress() == Some(ShredProgress::Ready);
         let keys = &mut self.cluster_mut()?.store_keys;
         let locked = keys.unlock.is_some();
         let wanted = match new.why {
@@ -205,7 +205,7 @@ impl State {
         &mut self,
         at: Timestamp,
         member: u64,
-        under: StoreUnder,
+        under: StoreKeyId,
     ) -> Result<CommandEffects, Rejection> {
         if !self.members.contains_key(&member) {
             return Err(Rejection::NoMember { id: member });
@@ -214,16 +214,16 @@ impl State {
         if under.number > keys.number {
             return Err(Rejection::StoreKeysRaced { given: under.number, current: keys.number });
         }
-        keys.written.insert(member, StoreWritten { under, at });
+        keys.written.insert(member, StoreReport { under, at });
         Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// The keys that a manager's database should be encrypted with. A manager without a vote has no
     /// unlock key, so a key file opens its database.
-    fn desired_store_keys(&self, member: u64) -> StoreUnder {
+    fn desired_store_keys(&self, member: u64) -> StoreKeyId {
         let keys = self.cluster.as_ref().map(|cluster| &cluster.store_keys);
         let unlock = keys.and_then(|keys| keys.unlock.as_ref());
-        StoreUnder {
+        StoreKeyId {
             number: keys.map_or(0, |keys| keys.number),
             locked: unlock.is_some_and(|key| key.seals.contains_key(&member)),
         }
@@ -237,12 +237,12 @@ impl State {
 
     /// Whether a manager must delay its rewrite until an operator has received the new unlock key.
     /// `current` identifies the keys that encrypt its database now.
-    pub fn store_waits_for_unlock_key(&self, member: u64, current: StoreUnder) -> bool {
+    pub fn store_waits_for_unlock_key(&self, member: u64, current: StoreKeyId) -> bool {
         let unseen = self.desired_store_keys(member).locked && self.unlock_key_is_unseen();
         unseen && self.store_needs_rewrite(member, current)
     }
 
-    fn store_needs_rewrite(&self, member: u64, current: StoreUnder) -> bool {
+    fn store_needs_rewrite(&self, member: u64, current: StoreKeyId) -> bool {
         let wanted = self.desired_store_keys(member);
         // A higher number means that the database was rewritten for a renewal that this state has
         // not applied yet.
@@ -251,7 +251,7 @@ impl State {
 
     /// The rewrite that a manager must perform now, if any. `current` identifies the keys that
     /// encrypt its database.
-    pub fn pending_rewrite(&self, member: u64, current: StoreUnder) -> Option<StoreDue> {
+    pub fn pending_rewrite(&self, member: u64, current: StoreKeyId) -> Option<PendingRewrite> {
         let wanted = self.desired_store_keys(member);
         let waits = self.store_waits_for_unlock_key(member, current);
         if waits || !self.store_needs_rewrite(member, current) {
@@ -266,11 +266,11 @@ impl State {
         let votes = self.members.get(&member).is_some_and(|member| member.voter);
         let demoted =
             keys.filter(|keys| !votes && current.number < keys.number).map(|keys| keys.index);
-        Some(StoreDue { under: wanted, purge: shred.max(demoted) })
+        Some(PendingRewrite { under: wanted, purge: shred.max(demoted) })
     }
 
     /// The keys that a manager's database is encrypted with, as the manager last reported.
-    pub fn store_written(&self, member: u64) -> StoreWritten {
+    pub fn store_report(&self, member: u64) -> StoreReport {
         let written =
             self.cluster.as_ref().and_then(|cluster| cluster.store_keys.written.get(&member));
         written.copied().unwrap_or_default()
@@ -278,26 +278,26 @@ impl State {
 
     /// Whether a manager's database still has to be rewritten with other keys.
     pub fn store_is_behind(&self, member: u64) -> bool {
-        self.store_written(member).under != self.desired_store_keys(member)
+        self.store_report(member).under != self.desired_store_keys(member)
     }
 
     /// The progress of the last shred, if there was one.
-    pub fn shredding(&self) -> Option<ShredStanding> {
+    pub fn shred_progress(&self) -> Option<ShredProgress> {
         let cluster = self.cluster.as_ref()?;
         let shred = cluster.store_keys.shred?;
         let Some((number, _)) = shred.stores else {
             // A value key stays in the keyring as long as a value is encrypted with it. So if all
             // old keys are gone, no value is encrypted with an old key.
             let clean = cluster.keyring.keys().all(|epoch| *epoch >= shred.epoch);
-            return Some(if clean { ShredStanding::Ready } else { ShredStanding::Values });
+            return Some(if clean { ShredProgress::Ready } else { ShredProgress::Values });
         };
         let pending: BTreeSet<u64> = self
             .members
             .keys()
             .copied()
-            .filter(|id| self.store_written(*id).under.number < number)
+            .filter(|id| self.store_report(*id).under.number < number)
             .collect();
-        Some(if pending.is_empty() { ShredStanding::Done } else { ShredStanding::Stores(pending) })
+        Some(if pending.is_empty() { ShredProgress::Done } else { ShredProgress::Stores(pending) })
     }
 }
 

@@ -207,7 +207,7 @@ impl State {
 
     /// Whether a node should run a task that is not in `live`.
     #[must_use]
-    pub fn misses_tasks(&self, node: NodeId, live: &[TaskId]) -> bool {
+    pub fn has_unlisted_tasks(&self, node: NodeId, live: &[TaskId]) -> bool {
         let live: BTreeSet<&TaskId> = live.iter().collect();
         self.live_tasks(node).any(|task| !live.contains(&task.id))
     }
@@ -217,7 +217,7 @@ impl State {
     #[must_use]
     pub fn needs_sync(&self, node: NodeId, live: &[TaskId]) -> bool {
         self.nodes.get(&node).is_none_or(|node| node.former_certificate)
-            || self.misses_tasks(node, live)
+            || self.has_unlisted_tasks(node, live)
             || self.revocations_need_sync(node, live)
     }
 

@@ -20,17 +20,17 @@ const MAX_CANARIES: usize = 256;
 
 /// A secret's canary version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VersionTrial {
+pub struct CanaryVersion {
     pub version: Version,
     /// The log index at which the canary began, which identifies its group.
     pub index: u64,
     /// The tasks that see the version.
-    pub canaries: Vec<Canary>,
+    pub canaries: Vec<CanaryTask>,
 }
 
 /// A task that sees a canary version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Canary {
+pub struct CanaryTask {
     /// The task. It may have ended.
     pub task: TaskId,
     pub service: ServiceId,
@@ -40,8 +40,8 @@ pub struct Canary {
 }
 
 impl Secret {
-    fn canary_version_for(&self, task: TaskId) -> Option<&VersionTrial> {
-        self.trial
+    fn canary_version_for(&self, task: TaskId) -> Option<&CanaryVersion> {
+        self.canary
             .as_deref()
             .filter(|trial| trial.canaries.iter().any(|canary| canary.task == task))
     }
@@ -49,18 +49,18 @@ impl Secret {
 
 impl State {
     /// The secrets that have a canary version.
-    pub fn trials(&self) -> impl Iterator<Item = (&Secret, &VersionTrial)> {
+    pub fn canary_versions(&self) -> impl Iterator<Item = (&Secret, &CanaryVersion)> {
         let secrets = self.canary_secrets.iter().filter_map(|id| self.secrets.get(id));
-        secrets.filter_map(|secret| Some((secret, secret.trial.as_deref()?)))
+        secrets.filter_map(|secret| Some((secret, secret.canary.as_deref()?)))
     }
 
     /// The secrets in this secret's canary group, including itself. Empty if it has no canary
     /// version.
-    pub fn tried_with(&self, id: SecretId) -> Vec<SecretId> {
-        let Some(own) = self.secrets.get(&id).and_then(|secret| secret.trial.as_ref()) else {
+    pub fn canary_group(&self, id: SecretId) -> Vec<SecretId> {
+        let Some(own) = self.secrets.get(&id).and_then(|secret| secret.canary.as_ref()) else {
             return Vec::new();
         };
-        self.trials()
+        self.canary_versions()
             .filter(|(_, trial)| trial.index == own.index)
             .map(|(secret, _)| secret.id)
             .collect()
@@ -69,7 +69,7 @@ impl State {
     /// Whether a task sees any canary version. Nodes below level 2 are excluded, because they would
     /// share the version with other tasks.
     pub fn is_canary(&self, task: &Task) -> bool {
-        self.trials().any(|(secret, _)| secret.canary_version_for(task.id).is_some())
+        self.canary_versions().any(|(secret, _)| secret.canary_version_for(task.id).is_some())
             && self.nodes.get(&task.node).is_some_and(|node| node.level >= 2)
     }
 
@@ -85,7 +85,7 @@ impl State {
     }
 
     /// The running tasks that would get a new version of one of these secrets.
-    pub fn followers(&self, secrets: &BTreeSet<SecretId>) -> Vec<&Task> {
+    pub fn unpinned_tasks(&self, secrets: &BTreeSet<SecretId>) -> Vec<&Task> {
         let services: BTreeSet<ServiceId> =
             secrets.iter().flat_map(|id| self.users_of(*id)).map(|service| service.id).collect();
         let mut tasks = Vec::new();
@@ -107,11 +107,11 @@ impl State {
         &self,
         secrets: &BTreeSet<SecretId>,
         tasks: &BTreeSet<TaskId>,
-    ) -> Result<Vec<Canary>, Rejection> {
+    ) -> Result<Vec<CanaryTask>, Rejection> {
         if !(1..=MAX_CANARIES).contains(&tasks.len()) {
             return Err(Rejection::CanaryCount { limit: MAX_CANARIES });
         }
-        let followers = self.followers(secrets);
+        let followers = self.unpinned_tasks(secrets);
         let mut canaries = Vec::new();
         for id in tasks {
             let refuse = |why| Rejection::InvalidCanaryTask { task: id.to_string(), why };
@@ -128,7 +128,12 @@ impl State {
                 ));
             }
             let may_move = on_rotate == Some(OnRotate::Restart);
-            canaries.push(Canary { task: *id, service: task.service, node: task.node, may_move });
+            canaries.push(CanaryTask {
+                task: *id,
+                service: task.service,
+                node: task.node,
+                may_move,
+            });
         }
         Ok(canaries)
     }
@@ -168,7 +173,7 @@ impl State {
             };
             secret.versions.insert(*version, stored);
             secret.last = *version;
-            secret.trial = Some(Box::new(VersionTrial {
+            secret.canary = Some(Box::new(CanaryVersion {
                 version: *version,
                 index,
                 canaries: canaries.clone(),
@@ -192,7 +197,7 @@ impl State {
         has_passed: bool,
     ) -> Result<CommandEffects, Rejection> {
         let secret = self.secret(id)?;
-        if secret.trial.as_ref().is_none_or(|trial| trial.version != version) {
+        if secret.canary.as_ref().is_none_or(|trial| trial.version != version) {
             return Err(Rejection::NotCanaryVersion {
                 name: secret.name.to_string(),
                 version,
@@ -215,7 +220,7 @@ impl State {
         id: SecretId,
         effects: &mut CommandEffects,
     ) -> Result<(), Rejection> {
-        let group = self.tried_with(id);
+        let group = self.canary_group(id);
         for id in &group {
             effects.nodes.extend(self.invalidate_secret(*id));
             let has_other_inputs = self
@@ -257,7 +262,7 @@ impl State {
     }
 
     fn close_canary_group(&mut self, id: SecretId, has_failed: bool, effects: &mut CommandEffects) {
-        for id in self.tried_with(id) {
+        for id in self.canary_group(id) {
             self.clear_canary_version(id, effects, |stored| stored.has_failed = has_failed);
         }
     }
@@ -270,7 +275,7 @@ impl State {
     ) -> Option<&mut Secret> {
         self.canary_secrets.remove(&id);
         let secret = self.secrets.get_mut(&id)?;
-        let trial = secret.trial.take()?;
+        let trial = secret.canary.take()?;
         self.switches.entry(id).or_default();
         mark(secret.versions.newest_mut()?);
         effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, trial.version)]);
@@ -286,13 +291,14 @@ impl State {
         effects: &mut CommandEffects,
     ) {
         let Some(task) = self.tasks.get(&to).filter(|task| task.end.is_none()) else { return };
-        let before = Canary { task: from, service: task.service, node: task.node, may_move: true };
+        let before =
+            CanaryTask { task: from, service: task.service, node: task.node, may_move: true };
         for id in &self.canary_secrets {
             if let Some(secret) = self.secrets.get_mut(id)
-                && let Some(trial) = &mut secret.trial
+                && let Some(trial) = &mut secret.canary
                 && let Some(canary) = trial.canaries.iter_mut().find(|canary| **canary == before)
             {
-                *canary = Canary { task: to, may_move: false, ..before };
+                *canary = CanaryTask { task: to, may_move: false, ..before };
                 effects.rows.insert(RowKey::Secret(*id));
             }
         }
@@ -300,8 +306,8 @@ impl State {
 
     pub(crate) fn verify_canary_versions(&self) -> Result<(), String> {
         for secret in self.secrets.values() {
-            let is_valid = secret.trial.as_ref().is_none_or(|trial| {
-                let tried_with = self.tried_with(secret.id);
+            let is_valid = secret.canary.as_ref().is_none_or(|trial| {
+                let tried_with = self.canary_group(secret.id);
                 trial.version == secret.last
                     && trial.version != secret.current
                     && secret.versions.contains(trial.version)
@@ -311,8 +317,8 @@ impl State {
                         may_be_unchanged || tried_with.contains(&template.secret)
                     })
             });
-            if !is_valid || secret.trial.is_some() != self.canary_secrets.contains(&secret.id) {
-                return Err(format!("secret {} has {:?}", secret.name, secret.trial));
+            if !is_valid || secret.canary.is_some() != self.canary_secrets.contains(&secret.id) {
+                return Err(format!("secret {} has {:?}", secret.name, secret.canary));
             }
         }
         Ok(())

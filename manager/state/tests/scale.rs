@@ -32,7 +32,7 @@ fn secret(n: usize) -> [Row; 2] {
         last: Version::FIRST,
         versions: Versions::default(),
         origin: None,
-        trial: None,
+        canary: None,
         on_removed_node: None,
     };
     let version = SecretVersion {

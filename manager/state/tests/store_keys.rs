@@ -36,8 +36,8 @@ fn renewal(number: u64, voters: &[u64], why: RenewalReason) -> Command {
     Command::RenewStoreKeys(Box::new(NewStoreKeys { number, unlock, why }))
 }
 
-fn under(number: u64, locked: bool) -> StoreUnder {
-    StoreUnder { number, locked }
+fn under(number: u64, locked: bool) -> StoreKeyId {
+    StoreKeyId { number, locked }
 }
 
 impl Cluster {
@@ -87,7 +87,7 @@ impl Cluster {
     /// These managers rewrite their databases with the keys that the state asks for.
     fn rewrite_stores(&mut self, members: &[u64]) {
         for member in members {
-            let current = self.state.store_written(*member).under;
+            let current = self.state.store_report(*member).under;
             let due = self.state.pending_rewrite(*member, current).unwrap();
             self.run_ok(Command::NoteStore { member: *member, under: due.under });
         }
@@ -132,7 +132,7 @@ fn toggling_autolock_makes_every_voter_rewrite_its_database() {
     cluster.run_ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     assert_eq!(cluster.behind(), [1, 2, 3]);
     cluster.receive_unlock_key(1);
-    let due = StoreDue { under: under(1, true), purge: None };
+    let due = PendingRewrite { under: under(1, true), purge: None };
     assert_eq!(cluster.state.pending_rewrite(2, under(0, false)), Some(due));
     assert_eq!(
         cluster.state.pending_rewrite(2, under(2, true)),
@@ -142,8 +142,8 @@ fn toggling_autolock_makes_every_voter_rewrite_its_database() {
     cluster.rewrite_stores(&[1, 3]);
     assert_eq!(cluster.behind(), [2]);
     assert_eq!(
-        cluster.state.store_written(3),
-        StoreWritten { under: under(1, true), at: Timestamp(cluster.index) }
+        cluster.state.store_report(3),
+        StoreReport { under: under(1, true), at: Timestamp(cluster.index) }
     );
     cluster.run_ok(Command::ShowUnlockKey);
     let refused = cluster.run(renewal(2, &[1, 2, 3], RenewalReason::Autolock)).unwrap_err();
@@ -151,7 +151,7 @@ fn toggling_autolock_makes_every_voter_rewrite_its_database() {
     cluster.run_ok(renewal(2, &[], RenewalReason::NoAutolock));
     assert_eq!(cluster.behind(), [1, 2, 3]);
     cluster.rewrite_stores(&[1, 2, 3]);
-    assert!(cluster.behind().is_empty() && !cluster.state.store_written(1).under.locked);
+    assert!(cluster.behind().is_empty() && !cluster.state.store_report(1).under.locked);
 }
 
 /// The manager that made the unlock key may crash before an operator gets the key. If the databases
@@ -233,7 +233,7 @@ fn only_voters_hold_the_unlock_key() {
     assert_eq!(cluster.behind(), [4]);
     cluster.rewrite_stores(&[4]);
     cluster.run_ok(Command::DemoteMember { id: 4, voters: [].into() });
-    let due = StoreDue { under: under(1, false), purge: None };
+    let due = PendingRewrite { under: under(1, false), purge: None };
     assert_eq!(cluster.state.pending_rewrite(4, under(1, true)), Some(due));
     cluster.rewrite_stores(&[4]);
     cluster.run_ok(Command::PromoteMember { id: 4, keys: keys(Some(1)) });
@@ -246,21 +246,25 @@ fn only_voters_hold_the_unlock_key() {
 #[test]
 fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.state.shredding(), None);
+    assert_eq!(cluster.state.shred_progress(), None);
     cluster.run_ok(Command::Shred);
     assert!(cluster.state.cluster().unwrap().rekey, "a new value key is due");
-    assert_eq!(cluster.state.shredding(), Some(ShredStanding::Values));
+    assert_eq!(cluster.state.shred_progress(), Some(ShredProgress::Values));
     cluster.new_key(2);
-    assert_eq!(cluster.state.shredding(), Some(ShredStanding::Values), "a value is under the old");
+    assert_eq!(
+        cluster.state.shred_progress(),
+        Some(ShredProgress::Values),
+        "a value is under the old"
+    );
     assert!(cluster.run(renewal(1, &[], RenewalReason::Shred)).is_err());
     cluster.reseal(2);
-    assert_eq!(cluster.state.shredding(), Some(ShredStanding::Ready));
+    assert_eq!(cluster.state.shred_progress(), Some(ShredProgress::Ready));
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)), None, "nobody asked for it yet");
     cluster.run_ok(renewal(1, &[], RenewalReason::Shred));
     let due = cluster.state.pending_rewrite(1, under(0, false)).unwrap();
     let asked = cluster.index;
-    assert_eq!(due, StoreDue { under: under(1, false), purge: Some(asked) });
-    assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([1, 2, 3].into())));
+    assert_eq!(due, PendingRewrite { under: under(1, false), purge: Some(asked) });
+    assert_eq!(cluster.state.shred_progress(), Some(ShredProgress::Stores([1, 2, 3].into())));
     cluster.rewrite_stores(&[1]);
     // Another renewal starts before the shred is complete. A manager that has not rewritten its
     // database yet must still delete its old log entries.
@@ -268,13 +272,13 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     let purge = |id, number| cluster.state.pending_rewrite(id, under(number, false)).unwrap().purge;
     assert_eq!((purge(1, 1), purge(2, 0)), (None, Some(asked)));
     cluster.rewrite_stores(&[2]);
-    assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([3].into())));
+    assert_eq!(cluster.state.shred_progress(), Some(ShredProgress::Stores([3].into())));
     cluster.run_ok(Command::RemoveMember { id: 3, voters: [].into() });
-    assert_eq!(cluster.state.shredding(), Some(ShredStanding::Done));
+    assert_eq!(cluster.state.shred_progress(), Some(ShredProgress::Done));
     cluster.run_ok(Command::Shred);
     assert_eq!(
-        cluster.state.shredding(),
-        Some(ShredStanding::Values),
+        cluster.state.shred_progress(),
+        Some(ShredProgress::Values),
         "for what was deleted since"
     );
 }
@@ -296,7 +300,7 @@ fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     cluster.run_ok(renewal(2, &[1, 2], RenewalReason::Stores));
     cluster.receive_unlock_key(2);
     assert!(!due(&cluster));
-    let theirs = StoreDue { under: under(2, true), purge: None };
+    let theirs = PendingRewrite { under: under(2, true), purge: None };
     assert_eq!(cluster.state.pending_rewrite(1, under(1, true)), Some(theirs));
     let third = cluster.state.pending_rewrite(3, under(1, true)).unwrap();
     assert_eq!(third.under, under(2, false));

@@ -16,7 +16,7 @@ use keyhole_rotator::contract::{NONE_FREE, NewCredential, RunNumber, SourceReque
 use keyhole_rotator::source::Error;
 use keyhole_rotator::work::{self, ManagerError, Managers, Sources};
 use keyhole_state::{
-    Actor, Command, CommandEffects, CredentialLife, Envelope, Rejection, SealedValue, SourceStep,
+    Actor, Command, CommandEffects, CredentialStatus, Envelope, Rejection, SealedValue, SourceStep,
     State, fixture,
 };
 use serde_json::{Value, json};
@@ -164,9 +164,9 @@ impl Managers for World {
                 rotation.credentials.iter().map(|(version, credential)| CredentialInfo {
                     version: version.get(),
                     id: credential.id.clone(),
-                    ending: matches!(credential.life, CredentialLife::Ending { .. }),
-                    now: matches!(credential.life, CredentialLife::Ending { now: true }),
-                    ended_at: u64::from(matches!(credential.life, CredentialLife::Ended(_))),
+                    ending: matches!(credential.life, CredentialStatus::Revoking { .. }),
+                    now: matches!(credential.life, CredentialStatus::Revoking { now: true }),
+                    ended_at: u64::from(matches!(credential.life, CredentialStatus::Revoked(_))),
                     ..CredentialInfo::default()
                 });
             Some(RotationInfo {
@@ -188,7 +188,7 @@ impl Managers for World {
         let work = |inner: &mut Inner| match step {
             Step::Begin(_) => {
                 inner.source(SourceStep::Begin { name: "db".parse().unwrap() })?;
-                let living = inner.state.rotations()[&db()].living();
+                let living = inner.state.rotations()[&db()].unrevoked();
                 let keep = living.map(|(_, credential)| credential.id.clone()).collect();
                 Ok(RotateAtSourceReply { run: inner.run(), keep, ..Default::default() })
             }
@@ -198,7 +198,7 @@ impl Managers for World {
                 let rotation = inner.state.rotations().get(&db());
                 let credential = rotation.and_then(|rotation| rotation.credentials.get(&target));
                 let is_decided = credential.is_some_and(|credential| {
-                    matches!(credential.life, CredentialLife::Ending { .. })
+                    matches!(credential.life, CredentialStatus::Revoking { .. })
                 });
                 if users > 0 && !end.now && !is_decided {
                     let needed_by = format!("{users} programs still have it");

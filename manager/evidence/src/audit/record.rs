@@ -70,7 +70,10 @@ impl Draft {
             secrets: named.filter_map(|id| SecretRef::of(state, id)).collect(),
             changes,
             deliveries: Deliveries::before(state, command),
-            canaries: state.trials().map(|(secret, trial)| (secret.id, trial.version)).collect(),
+            canaries: state
+                .canary_versions()
+                .map(|(secret, trial)| (secret.id, trial.version))
+                .collect(),
             policy: state.cluster().map(|cluster| cluster.unconstrained),
         })
     }
@@ -127,7 +130,7 @@ impl Draft {
 
     fn add_ended_canaries(&mut self, state: &State) {
         for &(id, version) in &self.canaries {
-            let trial = state.secrets().get(&id).and_then(|secret| secret.trial.as_ref());
+            let trial = state.secrets().get(&id).and_then(|secret| secret.canary.as_ref());
             if trial.is_some_and(|trial| trial.version == version) {
                 continue;
             }

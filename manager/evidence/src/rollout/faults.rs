@@ -104,7 +104,7 @@ impl<'a> Inputs<'a> {
             }
             _ if exit.is_restarted
                 && self.is_repeated(change, exit, |other| {
-                    other.is_restarted && other.id.is_same_place(&exit.id)
+                    other.is_restarted && other.id.is_same_slot(&exit.id)
                 }) =>
             {
                 FindingKind::KeepsExiting
@@ -162,7 +162,7 @@ impl<'a> Inputs<'a> {
         let earlier_crashes = self.observed.exits.iter().filter(|exit| {
             exit.status.is_error()
                 && exit.id.platform == fault.finding.replica.platform
-                && (!exit.id.keeps_name() || exit.id.is_same_place(&fault.finding.replica))
+                && (!exit.id.has_stable_name() || exit.id.is_same_slot(&fault.finding.replica))
                 && exit.receipt.revision < fault.change.revision
                 && exit.at <= fault.started_at
                 && elapsed(exit.at, fault.change.at) < RECOVERY_PERIOD
@@ -191,9 +191,9 @@ impl<'a> Inputs<'a> {
                 fault.predates_change() && fault.change.revision.index == failure.since;
             if fault.exit.is_some()
                 && replica.platform != Platform::Job
-                && (replica.keeps_name() || is_first_round)
+                && (replica.has_stable_name() || is_first_round)
                 && failure.lost.len() < MAX_LOST
-                && !failure.lost.iter().any(|lost| lost.is_same_place(replica))
+                && !failure.lost.iter().any(|lost| lost.is_same_slot(replica))
             {
                 failure.lost.push(replica.clone());
             }
@@ -229,7 +229,7 @@ impl<'a> Inputs<'a> {
         let has_succeeded =
             |exit: &Exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash;
         let is_acceptable = |replica: &Replica| {
-            if replica.id.is_same_place(&failure.finding.replica) {
+            if replica.id.is_same_slot(&failure.finding.replica) {
                 is_steady(replica)
             } else {
                 replica.health == Health::Healthy || replica.health_since < failure.change.at

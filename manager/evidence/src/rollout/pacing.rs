@@ -68,7 +68,7 @@ impl<'a> Inputs<'a> {
     /// Starts the units and containers that an earlier change has left down.
     fn restart_crashed(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
         for fault in faults {
-            let Some(exit) = fault.exit.filter(|exit| exit.can_start && exit.id.keeps_name())
+            let Some(exit) = fault.exit.filter(|exit| exit.can_start && exit.id.has_stable_name())
             else {
                 continue;
             };
@@ -76,7 +76,7 @@ impl<'a> Inputs<'a> {
                 && (fault.change.is_canary || self.service.spec.on_rotate().is_some())
                 && progress.pause.is_none()
                 && progress.restarts.len() < MAX_BATCH
-                && !progress.restarts.iter().any(|restart| restart.replica.is_same_place(&exit.id))
+                && !progress.restarts.iter().any(|restart| restart.replica.is_same_slot(&exit.id))
             {
                 progress.restarts.push(self.new_restart(&exit.id));
             }
@@ -123,12 +123,12 @@ impl<'a> Inputs<'a> {
             // other replica.
             Occupant::Successor(replica) => {
                 restart.change != self.rollout.change.revision.index
-                    && replica.id.keeps_name()
+                    && replica.id.has_stable_name()
                     && self.needs_restart(replica)
                     && self.unproven(replica).is_none()
             }
             Occupant::Nobody => {
-                restart.replica.keeps_name()
+                restart.replica.has_stable_name()
                     && (self.failed_order(restart).is_some_and(|order| order.why.is_none())
                         || self.is_shut_down(restart)
                         || !self.state.nodes().contains_key(&restart.replica.node))

@@ -30,7 +30,7 @@ pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
     if original.platform == Platform::Pod {
         original.task == other.task
     } else {
-        original.is_same_place(other) && original.run == other.run
+        original.is_same_slot(other) && original.run == other.run
     }
 }
 
@@ -39,13 +39,13 @@ impl<'a> Inputs<'a> {
         self.observed
             .exits
             .iter()
-            .filter(|exit| exit.id.is_same_place(slot))
+            .filter(|exit| exit.id.is_same_slot(slot))
             .max_by_key(|exit| exit.at)
     }
 
     /// Whether a unit or container has run again and succeeded, as a database migration does.
     pub(super) fn has_completed(self, lost: &ReplicaRef) -> bool {
-        lost.keeps_name()
+        lost.has_stable_name()
             && self.last_exit(lost).is_some_and(|exit| {
                 exit.status == ExitStatus::Code(0) && !exit.is_restarted && exit.id.run != lost.run
             })
@@ -103,7 +103,7 @@ impl<'a> Inputs<'a> {
             occupants.push(match (original, successor) {
                 (Some(original), _) => Occupant::Original(original),
                 (None, Some(successor)) => Occupant::Successor(successor),
-                (None, None) if slot.keeps_name() || !self.has_answered(slot.node) => {
+                (None, None) if slot.has_stable_name() || !self.has_answered(slot.node) => {
                     Occupant::Nobody
                 }
                 (None, None) => match unmatched

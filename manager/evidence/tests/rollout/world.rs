@@ -329,7 +329,7 @@ impl World {
         if rollout.progress.pause.is_some() {
             return None;
         }
-        let replica = rollout.ordered().find(|replica| {
+        let replica = rollout.ordered_restarts().find(|replica| {
             replica.run == app.id.run
                 || !app.is_running && replica.node == app.id.node && replica.name == app.id.name
         })?;

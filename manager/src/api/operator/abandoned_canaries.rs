@@ -20,7 +20,8 @@ pub(super) async fn with_warnings<A: OperatorAction, R: HasWarnings>(
     change: impl Future<Output = Result<R, Status>>,
 ) -> Result<R, Status> {
     let before: Vec<ValueKey> = manager.view(by, |state| {
-        let inputs = state.trials().filter(|(secret, _)| state.template(secret.id).is_none());
+        let inputs =
+            state.canary_versions().filter(|(secret, _)| state.template(secret.id).is_none());
         inputs
             .map(|(secret, trial)| ValueKey { secret: secret.id, version: trial.version })
             .collect()

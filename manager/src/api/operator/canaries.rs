@@ -7,7 +7,7 @@ use keyhole_proto::v1;
 use keyhole_state::plan::canary::{
     TaskActivity, candidates, check_mismatches, find_tasks, read_pattern, uncovered_services,
 };
-use keyhole_state::{Canary, Command, ScopedState, Secret, State, changed_results};
+use keyhole_state::{CanaryTask, Command, ScopedState, Secret, State, changed_results};
 use tonic::Status;
 
 use super::{OperatorAction, to_status};
@@ -87,7 +87,7 @@ pub(super) fn describe(
     secret: &Secret,
     answers: &[(SecretId, BTreeSet<NodeId>, NodeAnswers)],
 ) -> Option<v1::TrialInfo> {
-    let trial = secret.trial.as_ref()?;
+    let trial = secret.canary.as_ref()?;
     let canaries = &trial.canaries;
     Some(v1::TrialInfo {
         untried_services: uncovered_services(scoped, secret.id, canaries).into_iter().collect(),
@@ -102,7 +102,7 @@ pub(super) fn describe(
 fn describe_task(
     scoped: ScopedState<'_>,
     secret: &Secret,
-    canary: &Canary,
+    canary: &CanaryTask,
     answers: &[(SecretId, BTreeSet<NodeId>, NodeAnswers)],
 ) -> Option<v1::CanaryInfo> {
     let state = scoped.state;
@@ -134,11 +134,11 @@ fn describe_task(
 /// The exit of a program that had read the canary version, unless it was a requested restart.
 fn find_exit(
     state: &State,
-    canary: &Canary,
+    canary: &CanaryTask,
     answers: &[(SecretId, BTreeSet<NodeId>, NodeAnswers)],
 ) -> Option<v1::ProgramEnd> {
     answers.iter().find_map(|(carrier, _, answers)| {
-        let version = state.secrets().get(carrier)?.trial.as_ref()?.version.get();
+        let version = state.secrets().get(carrier)?.canary.as_ref()?.version.get();
         let mut exits = answers.get(canary.node)?.ends.iter();
         exits
             .find(|exit| {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_proto::v1;
-use keyhole_state::{Cluster, Health, ShredStanding, State};
+use keyhole_state::{Cluster, Health, ShredProgress, State};
 use tonic::Status;
 
 use super::{audit_heads, managers};
@@ -168,10 +168,10 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
 /// no shredding yet.
 fn shred_info(state: &State) -> Option<v1::ShredInfo> {
     let shred = state.cluster()?.store_keys.shred?;
-    let (values, members) = match state.shredding()? {
-        ShredStanding::Values | ShredStanding::Ready => (true, Vec::new()),
-        ShredStanding::Stores(members) => (false, members.into_iter().collect()),
-        ShredStanding::Done => (false, Vec::new()),
+    let (values, members) = match state.shred_progress()? {
+        ShredProgress::Values | ShredProgress::Ready => (true, Vec::new()),
+        ShredProgress::Stores(members) => (false, members.into_iter().collect()),
+        ShredProgress::Done => (false, Vec::new()),
     };
     Some(v1::ShredInfo { at: shred.at.0, done: !values && members.is_empty(), values, members })
 }

@@ -248,7 +248,7 @@ struct ManagerFacts<'a> {
 
 impl ManagerFacts<'_> {
     fn info(&self, state: &State, member: &Member) -> v1::ManagerInfo {
-        let store = state.store_written(member.id);
+        let store = state.store_report(member.id);
         // Without a report from the leader, a manager is reachable if it has answered this one.
         let answers = match (&self.progress, self.sessions) {
             (None, Some(sessions)) => Some(sessions.version(member.id).is_some()),

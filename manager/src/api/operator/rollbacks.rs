@@ -142,7 +142,7 @@ async fn end_trial(
     let others = manager.read_scoped(by, |scoped| {
         scoped
             .state
-            .tried_with(id)
+            .canary_group(id)
             .into_iter()
             .filter(|other| *other != id)
             .filter_map(|other| scoped.secret(other))

@@ -86,7 +86,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
     }
     let canaries = state
         .tasks_of_service(service.id)
-        .filter(|task| state.is_canary(task) && state.joins_rollouts(task.node));
+        .filter(|task| state.is_canary(task) && state.supports_rollouts(task.node));
     let doubts = canaries.filter_map(|task| {
         let (kind, text) = report.doubt_about(task)?;
         Some((

@@ -10,7 +10,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
 use keyhole_state::plan::rotator_run::{format_run, parse_run};
 use keyhole_state::{
-    Command, Credential, CredentialLife, LookupIntent, Rotation, ScopedState, Secret, SourceStep,
+    Command, Credential, CredentialStatus, LookupIntent, Rotation, ScopedState, Secret, SourceStep,
     State,
 };
 use tonic::Status;
@@ -105,11 +105,11 @@ fn credential_info(
     v1::CredentialInfo {
         version: version.get(),
         id: credential.id.clone(),
-        ending: matches!(credential.life, CredentialLife::Ending { .. }),
-        now: matches!(credential.life, CredentialLife::Ending { now: true }),
+        ending: matches!(credential.life, CredentialStatus::Revoking { .. }),
+        now: matches!(credential.life, CredentialStatus::Revoking { now: true }),
         ended_at: match credential.life {
-            CredentialLife::Ended(at) => at.0,
-            CredentialLife::Living | CredentialLife::Ending { .. } => 0,
+            CredentialStatus::Revoked(at) => at.0,
+            CredentialStatus::Active | CredentialStatus::Revoking { .. } => 0,
         },
         made_after: credential.run.or(previous_index).unwrap_or(0),
         made_before: index.unwrap_or(0),
@@ -177,7 +177,7 @@ async fn begin_run(
     name: &SecretName,
     adopt: bool,
 ) -> Reply<v1::RotateAtSourceReply> {
-    if !adopt && manager.view(by, |state| state.is_foreign_to_rotators(name)) {
+    if !adopt && manager.view(by, |state| state.is_unmanaged_secret(name)) {
         return Err(Status::failed_precondition(format!(
             "secret {name} exists, and no rotator has made it: choose another name, or let the rotator \
              replace its value with 'keyhole rotator check --adopt {name}'"
@@ -186,7 +186,7 @@ async fn begin_run(
     let applied = propose_step(manager, by, name, SourceStep::Begin { name: name.clone() }).await?;
     Ok(manager.view(by, |state| {
         let rotation = state.secret_id(name).and_then(|id| state.rotations().get(&id));
-        let living = rotation.into_iter().flat_map(Rotation::living);
+        let living = rotation.into_iter().flat_map(Rotation::unrevoked);
         let keep = living.map(|(_, credential)| credential.id.clone()).collect();
         let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
         let known = all.map(|credential| credential.id.clone()).collect();
@@ -212,7 +212,7 @@ async fn revoke(
     let version = parse_version(version)?;
     let is_decided = manager.view(by, |state| {
         let credential = state.rotations().get(&id)?.credentials.get(&version)?;
-        Some(matches!(credential.life, CredentialLife::Ending { .. }))
+        Some(matches!(credential.life, CredentialStatus::Revoking { .. }))
     });
     let mut reply = v1::RotateAtSourceReply::default();
     if !now && is_decided != Some(true) {

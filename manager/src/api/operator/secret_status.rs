@@ -34,7 +34,7 @@ pub(super) async fn secret_status(
     let (poll, questions, is_rotated) = manager.read_scoped(by, |scoped| {
         let secret =
             scoped.find_secret(&request.object, LookupIntent::Show).map_err(|e| rejected(&e))?;
-        let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
+        let canaries = secret.canary.iter().flat_map(|trial| &trial.canaries);
         let poll = canaries::readers_request(canaries.map(|canary| canary.task));
         Ok::<_, Status>((
             poll,

@@ -288,7 +288,7 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         version: version.get(),
         created_at: stored.created_at.0,
         author: stored.author.to_string(),
-        trial: match &secret.trial {
+        trial: match &secret.canary {
             Some(trial) if trial.version == version => "on trial",
             _ if stored.has_failed => "failed",
             _ => "",

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, ReadPattern, SHORT_ID_LEN, SecretId, ServiceName, TaskId, ValueKey};
 
 use super::PlanError;
-use crate::{Canary, Mismatch, ScopedState, State, Task};
+use crate::{CanaryTask, Mismatch, ScopedState, State, Task};
 
 /// How many tasks of one service are polled for their reads.
 const MAX_CANDIDATES: usize = 32;
@@ -50,7 +50,7 @@ pub fn candidates(
     secrets: &BTreeSet<SecretId>,
 ) -> Result<Vec<Candidates>, PlanError> {
     let mut services = BTreeMap::new();
-    for task in scoped.state.followers(secrets) {
+    for task in scoped.state.unpinned_tasks(secrets) {
         let Some(service) = scoped.service(task.service) else {
             return Err(refusal(
                 "a service outside your scope has the secret, and you could not watch it; name tasks with --canary-task",
@@ -79,7 +79,7 @@ pub fn find_tasks(
     secrets: &BTreeSet<SecretId>,
     prefixes: &[String],
 ) -> Result<BTreeSet<TaskId>, PlanError> {
-    let mut followers = scoped.state.followers(secrets);
+    let mut followers = scoped.state.unpinned_tasks(secrets);
     followers.retain(|task| scoped.service(task.service).is_some());
     let mut tasks = BTreeSet::new();
     for prefix in prefixes {
@@ -115,7 +115,7 @@ fn refusal(reason: &str) -> PlanError {
 pub fn uncovered_services(
     scoped: ScopedState<'_>,
     secret: SecretId,
-    canaries: &[Canary],
+    canaries: &[CanaryTask],
 ) -> BTreeSet<String> {
     let state = scoped.state;
     state
@@ -149,14 +149,14 @@ fn carries_canary(state: &State, carrier: SecretId, secret: SecretId) -> bool {
 }
 
 fn has_canary_version(state: &State, id: SecretId) -> bool {
-    state.secrets().get(&id).is_some_and(|secret| secret.trial.is_some())
+    state.secrets().get(&id).is_some_and(|secret| secret.canary.is_some())
 }
 
 /// The warning for a canary version that was abandoned without a verdict.
 pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<String> {
     let ValueKey { secret: id, version } = canary;
     let secret = scoped.state.secrets().get(&id)?;
-    let is_running = secret.trial.as_ref().is_some_and(|trial| trial.version == version);
+    let is_running = secret.canary.as_ref().is_some_and(|trial| trial.version == version);
     let has_failed = scoped.state.level() >= 3 && secret.versions.get(version)?.has_failed;
     if is_running || has_failed || secret.current == version {
         return None;
@@ -223,7 +223,7 @@ mod tests {
         let tasks = [web, pinned].map(|service| cluster.start_task(service, 3));
         cluster.start_canary(db, tasks[0]);
         let state = &cluster.state;
-        let canaries = &state.secrets()[&db].trial.as_ref().unwrap().canaries;
+        let canaries = &state.secrets()[&db].canary.as_ref().unwrap().canaries;
         assert_eq!(
             uncovered_services(cluster.unscoped(), db, canaries),
             ["idle".to_owned()].into()

@@ -29,7 +29,7 @@ impl RollbackPlan {
         for &(id, to) in requested {
             let secret = state.secrets().get(&id);
             // During a canary, going back means staying at the current version.
-            let kept = secret.filter(|secret| secret.trial.is_some()).map(|secret| secret.current);
+            let kept = secret.filter(|secret| secret.canary.is_some()).map(|secret| secret.current);
             let version = state.check_rollback(id, to.or(kept))?;
             targets.push(ValueKey { secret: id, version });
             if let Some(secret) = secret
@@ -75,7 +75,7 @@ impl RollbackPlan {
 
 /// The canary version that a rollback to `to` passes or fails. `None` for an ordinary rollback.
 pub fn decided_canary(secret: &Secret, to: Option<Version>) -> Option<Version> {
-    let canary = secret.trial.as_ref()?.version;
+    let canary = secret.canary.as_ref()?.version;
     to.is_none_or(|to| to == canary || to == secret.current).then_some(canary)
 }
 

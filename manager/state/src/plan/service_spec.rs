@@ -126,7 +126,7 @@ impl UpdateArgs<'_> {
         let grants = self.add_grants(scoped, &kept)?;
         // A grant that is removed and added again is not revoked.
         for retained in service.retained_grants() {
-            if grants.iter().any(|grant| retained.is(grant)) {
+            if grants.iter().any(|grant| retained.is_same_file(grant)) {
                 revoked.remove(&retained.id);
             }
         }
@@ -186,7 +186,9 @@ impl UpdateArgs<'_> {
             let added = args.resolve(scoped)?;
             match by_target.get(&added.target) {
                 // A grant that differs only in `reads=` replaces the existing one.
-                Some(&index) if kept[index].is(&added) && kept[index].reads != added.reads => {
+                Some(&index)
+                    if kept[index].is_same_file(&added) && kept[index].reads != added.reads =>
+                {
                     grants[index] = added;
                 }
                 _ => grants.push(added),

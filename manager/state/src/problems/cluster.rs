@@ -4,7 +4,7 @@ use super::{
     ClusterFacts, Collector, DAY, EXPIRY_WARNING, HOUR, ManagerFacts, Outage, Problem, ProblemKind,
     SECOND, short_duration,
 };
-use crate::{Cluster, ForcedRemoval, ShredStanding};
+use crate::{Cluster, ForcedRemoval, ShredProgress};
 
 /// As [`EXPIRY_WARNING`], for the root CA. All machines need new certificates after its replacement.
 const CA_EXPIRY_WARNING: u64 = 30 * DAY;
@@ -64,7 +64,7 @@ impl Collector<'_> {
                         "answers heartbeats, but cannot work with the leader; check the network",
                         "keyhole manager ls",
                     )
-                } else if state.store_written(manager.member).under.locked {
+                } else if state.store_report(manager.member).under.locked {
                     (
                         "does not answer; it may have restarted and be locked; there",
                         "keyhole status",
@@ -175,7 +175,7 @@ impl Collector<'_> {
             return;
         }
         for manager in managers {
-            let is_locked = self.visible.state.store_written(manager.member).under.locked;
+            let is_locked = self.visible.state.store_report(manager.member).under.locked;
             if is_locked && manager.has_unlock_program == Some(false) {
                 self.add(Problem::new(
                     ProblemKind::ManualStart,
@@ -226,7 +226,7 @@ impl Collector<'_> {
                 self.add(Problem::new(ProblemKind::Store, hostname, text, command));
             }
         }
-        if state.shredding().is_some_and(|standing| standing != ShredStanding::Done) {
+        if state.shred_progress().is_some_and(|standing| standing != ShredProgress::Done) {
             let text = "it is not finished, so deleted values may still be on disks";
             self.add(Problem::new(ProblemKind::Shred, "", text, command));
         }

@@ -3,7 +3,7 @@
 use keyhole_domain::{Timestamp, rollback_command};
 
 use super::{Collector, Problem, ProblemKind, ROTATION_GRACE, short_duration, status_command};
-use crate::{CredentialLife, Rotation};
+use crate::{CredentialStatus, Rotation};
 
 impl Collector<'_> {
     pub(super) fn check_rotations(&mut self) {
@@ -25,7 +25,7 @@ impl Collector<'_> {
             }
         }
         for name in self.facts.rotators.keys() {
-            if !visible.state.is_foreign_to_rotators(name) || !visible.has_secret_name(name) {
+            if !visible.state.is_unmanaged_secret(name) || !visible.has_secret_name(name) {
                 continue;
             }
             let text = "its rotator leaves it alone, because somebody else has made it; to replace its value";
@@ -39,7 +39,7 @@ impl Collector<'_> {
         if self.visible.state.secrets().get(&rotation.secret)?.current != version {
             return None;
         }
-        let (old, _) = rotation.living().filter(|(old, _)| *old < version).last()?;
+        let (old, _) = rotation.unrevoked().filter(|(old, _)| *old < version).last()?;
         let left = short_duration(until.0.checked_sub(self.facts.now.0)?);
         let text =
             format!("no login with version {version} was seen; if it does not work, within {left}");
@@ -71,8 +71,8 @@ impl Collector<'_> {
             let text = "tasks use it, but its database is stopped or was started without Keyhole; in its project";
             return Some((text.to_owned(), "keyhole docker compose up -d".to_owned()));
         }
-        let has_old_credential = rotation.living().any(|(version, credential)| {
-            credential.life == CredentialLife::Living
+        let has_old_credential = rotation.unrevoked().any(|(version, credential)| {
+            credential.life == CredentialStatus::Active
                 && secret.is_some_and(|secret| secret.current != version)
         });
         let command = match secret {

@@ -158,7 +158,7 @@ impl Collector<'_> {
 
     pub(super) fn check_canary_versions(&mut self) {
         let visible = self.visible;
-        for (secret, trial) in visible.state.trials() {
+        for (secret, trial) in visible.state.canary_versions() {
             if visible.secret(secret.id).is_none() || visible.state.template(secret.id).is_some() {
                 continue;
             }

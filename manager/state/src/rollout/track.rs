@@ -27,8 +27,8 @@ impl Rollout {
         if failure.change != self.change {
             return;
         }
-        for lost in failure.lost.iter().filter(|lost| lost.keeps_name()) {
-            if !restarts.iter().any(|restart| restart.replica.is_same_place(lost)) {
+        for lost in failure.lost.iter().filter(|lost| lost.has_stable_name()) {
+            if !restarts.iter().any(|restart| restart.replica.is_same_slot(lost)) {
                 restarts.push(Restart {
                     replica: lost.clone(),
                     since: failure.since,

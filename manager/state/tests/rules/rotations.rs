@@ -63,7 +63,7 @@ impl Cluster {
     }
 
     fn living(&self) -> Vec<(u64, &str)> {
-        let living = self.state.rotations()[&db()].living();
+        let living = self.state.rotations()[&db()].unrevoked();
         living.map(|(version, credential)| (version.get(), credential.id.as_str())).collect()
     }
 }
@@ -140,7 +140,10 @@ fn an_urgent_rotation_revokes_the_old_credential_on_delivery() {
     cluster.run(Command::AskRotation { ids: vec![db()], now: true }).unwrap();
     cluster.renew("shop_b", 2);
     let life = |number| cluster.state.rotations()[&db()].credentials[&version(number)].life;
-    assert_eq!((life(1), life(2)), (CredentialLife::Ending { now: true }, CredentialLife::Living));
+    assert_eq!(
+        (life(1), life(2)),
+        (CredentialStatus::Revoking { now: true }, CredentialStatus::Active)
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use keyhole_proto::v1::{self, actor, envelope};
 use keyhole_state::{
     Actor, ClusterChange, Command, Envelope, InitCluster, ItemSync, NewCa, NewField, NewKey,
     NewStoreKeys, NewTemplate, NodeChange, RenderedResult, RenewalReason, ResealItem, Restoration,
-    RotateItem, RunningTasks, ServiceChange, SourceStep, StoreUnder,
+    RotateItem, RunningTasks, ServiceChange, SourceStep, StoreKeyId,
 };
 
 use super::wire::{WireForm, convert, enumeration, mandatory, oneof, record};
@@ -164,7 +164,7 @@ oneof!(Command as envelope::Command,
         }
         envelope::Command::NoteStore(note) => Command::NoteStore {
             member: note.member,
-            under: StoreUnder { number: note.number, locked: note.locked },
+            under: StoreKeyId { number: note.number, locked: note.locked },
         },
         envelope::Command::RaiseLevel(raise) => Command::RaiseLevel {
             level: level_in(raise.level)?,

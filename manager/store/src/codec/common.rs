@@ -47,7 +47,7 @@ convert!(Revision as Option<v1::RevisionRef>, |at| Some(revision_out(*at)), |at,
 /// A request is stored as a grant with the number 0.
 impl WireForm<v1::GrantRecord> for GrantRequest {
     fn to_wire(&self) -> v1::GrantRecord {
-        self.numbered(GrantId(0)).to_wire()
+        self.with_id(GrantId(0)).to_wire()
     }
 
     fn from_wire(wire: v1::GrantRecord, field: &'static str) -> Result<Self> {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use keyhole_domain::{Timestamp, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
-    AuditHead, Canary, Cluster, Credential, CredentialLife, ForcedRemoval, Node, Origin,
-    RetainedGrants, Revocation, RevokedSecret, Rotation, RotationRequest, Row, Secret,
-    SecretVersion, Service, Shred, StoreItem, StoreKeys, StoreUnder, StoreWritten, Task, TaskEnd,
-    Template, VersionTrial,
+    AuditHead, CanaryTask, CanaryVersion, Cluster, Credential, CredentialStatus, ForcedRemoval,
+    Node, Origin, RetainedGrants, Revocation, RevokedSecret, Rotation, RotationRequest, Row,
+    Secret, SecretVersion, Service, Shred, StoreItem, StoreKeyId, StoreKeys, StoreReport, Task,
+    TaskEnd, Template,
 };
 use prost::Message;
 
@@ -94,11 +94,11 @@ record!(RevokedSecret as v1::revocation_record::Secret, "node.revocation.secret.
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });
 record!(Secret as v1::SecretRow, "secret." {
-    id, name, labels, created_at, updated_at, index, current, last, origin, trial, on_removed_node;
-    versions
+    id, name, labels, created_at, updated_at, index, current, last, origin, canary as trial,
+    on_removed_node; versions
 });
-record!(VersionTrial as v1::TrialRecord, "trial." { version, index, canaries });
-record!(Canary as v1::trial_record::Canary, "canary." { task, service, node, may_move });
+record!(CanaryVersion as v1::TrialRecord, "trial." { version, index, canaries });
+record!(CanaryTask as v1::trial_record::Canary, "canary." { task, service, node, may_move });
 record!(Origin as v1::OriginRecord, "origin." { item, index, taken });
 record!(StoreItem as v1::StoreItem, "item." { section, store, address, name, stamp });
 record!(Service as v1::ServiceRow, "service." {
@@ -146,14 +146,14 @@ impl WireForm<Option<v1::StoreKeys>> for StoreKeys {
     }
 }
 
-impl WireForm<store_keys::Written> for StoreWritten {
+impl WireForm<store_keys::Written> for StoreReport {
     fn to_wire(&self) -> store_keys::Written {
-        let StoreUnder { number, locked } = self.under;
+        let StoreKeyId { number, locked } = self.under;
         store_keys::Written { number, locked, at: self.at.0 }
     }
 
     fn from_wire(written: store_keys::Written, _: &'static str) -> Result<Self> {
-        let under = StoreUnder { number: written.number, locked: written.locked };
+        let under = StoreKeyId { number: written.number, locked: written.locked };
         Ok(Self { under, at: Timestamp(written.at) })
     }
 }
@@ -177,11 +177,11 @@ impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
                 version: version.get(),
                 id: credential.id.clone(),
                 run: credential.run,
-                ending: matches!(credential.life, CredentialLife::Ending { .. }),
-                now: matches!(credential.life, CredentialLife::Ending { now: true }),
+                ending: matches!(credential.life, CredentialStatus::Revoking { .. }),
+                now: matches!(credential.life, CredentialStatus::Revoking { now: true }),
                 ended: match credential.life {
-                    CredentialLife::Ended(at) => at.0,
-                    CredentialLife::Living | CredentialLife::Ending { .. } => 0,
+                    CredentialStatus::Revoked(at) => at.0,
+                    CredentialStatus::Active | CredentialStatus::Revoking { .. } => 0,
                 },
                 warnings: credential.warnings.clone(),
             })
@@ -193,9 +193,9 @@ impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
             .into_iter()
             .map(|record| {
                 let life = match (record.ended, record.ending) {
-                    (0, false) => CredentialLife::Living,
-                    (0, true) => CredentialLife::Ending { now: record.now },
-                    (at, _) => CredentialLife::Ended(Timestamp(at)),
+                    (0, false) => CredentialStatus::Active,
+                    (0, true) => CredentialStatus::Revoking { now: record.now },
+                    (at, _) => CredentialStatus::Revoked(Timestamp(at)),
                 };
                 let version = WireForm::from_wire(record.version, "credential.version")?;
                 Ok((

@@ -24,7 +24,7 @@ pub(super) struct ChangeList {
 
 /// What a change does to the spec of its service.
 pub fn service_changes(state: &State, change: &ServiceChange) -> Vec<ChangeKind> {
-    let changes = ChangeList::new(state, &change.alone()).changes;
+    let changes = ChangeList::new(state, &change.to_command()).changes;
     changes.into_iter().map(|change| change.what).collect()
 }
 
@@ -127,7 +127,7 @@ impl ChangeList {
             Some(_) => {}
         }
         let first = self.changes.len();
-        self.add_command(state, &change.alone());
+        self.add_command(state, &change.to_command());
         // A refused command may name a service that does not exist.
         for added in &mut self.changes[first..] {
             added.service = Some(name.to_owned());

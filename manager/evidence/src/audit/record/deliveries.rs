@@ -42,7 +42,7 @@ impl<'a> Footprint<'a> {
             }
             Command::EndTrial { id, has_passed: true, .. } => {
                 let mut all = BTreeSet::new();
-                for secret in state.tried_with(*id) {
+                for secret in state.canary_group(*id) {
                     all.extend(
                         state.templates_of(secret).map(|template| template.secret).chain([secret]),
                     );
@@ -153,7 +153,7 @@ impl Deliveries {
         let task_services = tasks.iter().filter_map(|task| state.services().get(&task.service));
         let retaining = task_services.filter(|service| !service.retained.is_empty());
         // Many commands can cancel a canary, and canaries are few, so include them all.
-        let canaries = state.trials().flat_map(|(_, trial)| &trial.canaries);
+        let canaries = state.canary_versions().flat_map(|(_, trial)| &trial.canaries);
         let services: BTreeSet<_> = services
             .into_iter()
             .chain(retaining.map(|service| service.id))
@@ -214,7 +214,7 @@ pub(in crate::audit) fn granted_values(state: &State, service: &Service) -> BTre
         values.extend(granted_value(state, grant.secret, grant.pinned));
         if grant.pinned.is_none()
             && let Some(trial) =
-                state.secrets().get(&grant.secret).and_then(|secret| secret.trial.as_ref())
+                state.secrets().get(&grant.secret).and_then(|secret| secret.canary.as_ref())
             && trial.canaries.iter().any(|canary| canary.service == service.id)
         {
             values.extend(granted_value(state, grant.secret, Some(trial.version)));

@@ -95,7 +95,7 @@ pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
             named.extend(items.iter().flat_map(|sync| &sync.same).map(|same| same.secret))
         }
         Command::EndTrial { id, .. } => {
-            named.extend(state.tried_with(*id).into_iter().chain([*id]))
+            named.extend(state.canary_group(*id).into_iter().chain([*id]))
         }
         Command::BeginTrial { items, .. } => named.extend(items.iter().map(|item| item.id)),
         Command::AskRotation { ids, .. } => named.extend(ids),
@@ -128,11 +128,11 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
             [secret(id)].into_iter().chain(rendered_results(state, &changed, results)).collect()
         }
         Command::EndTrial { id, .. } => {
-            let all = state.tried_with(*id);
+            let all = state.canary_group(*id);
             if all.is_empty() {
                 return vec![secret(id)];
             }
-            let canaries = state.trials().filter(|(secret, _)| all.contains(&secret.id));
+            let canaries = state.canary_versions().filter(|(secret, _)| all.contains(&secret.id));
             canaries.map(|(secret, trial)| version(state, secret.id, trial.version)).collect()
         }
         Command::RotateSecrets { items, results, .. }

@@ -242,7 +242,7 @@ fn history() -> Vec<Command> {
             unlock: Some(third_key()),
             why: RenewalReason::Autolock,
         })),
-        Command::NoteStore { member: 3, under: StoreUnder { number: 1, locked: true } },
+        Command::NoteStore { member: 3, under: StoreKeyId { number: 1, locked: true } },
         Command::AddMember {
             member: fourth,
             keys: MemberKeys {
