@@ -18,7 +18,7 @@ use keyhole_domain::{
 };
 use keyhole_manager::codec::encode_row;
 use keyhole_state::*;
-use keyhole_view::{Denial, Ino, InodeKind, MountFacts, TaskRefusal, View};
+use keyhole_view::{Denial, Ino, InodeKind, MountProperties, TaskRefusal, View};
 use proptest::prelude::*;
 use prost::Message;
 
@@ -31,7 +31,7 @@ const TARGETS: [&str; 6] = ["a", "b", "a/b", "tls/key", "tls/cert", "x/y/z"];
 /// three names that never exist.
 const NAMES: [&str; 11] =
     ["a", "b", "tls", "key", "cert", "x", "y", "z", ".hidden", "s0", "nothing"];
-const FACTS: MountFacts = MountFacts { mounted: Timestamp(5) };
+const FACTS: MountProperties = MountProperties { mounted: Timestamp(5) };
 
 fn secret(n: u8) -> SecretId {
     SecretId::from_entropy([n; 16])
@@ -483,7 +483,7 @@ impl Machine {
 
     fn check_file(&mut self, owner: u8, ino: Ino, file: File) {
         let opened = self.view.open(Some(task(owner)), ino, 0).unwrap();
-        let value = self.view.readable(ino).unwrap().key;
+        let value = self.view.value_for_read(ino).unwrap().key;
         assert_eq!(value, opened.value);
         assert_eq!((value.secret, value.version.get()), (secret(file.secret), file.version));
         let attr = self.view.attr(ino).unwrap();
@@ -503,7 +503,7 @@ impl Machine {
             }
             // Also an older version, as long as it can be read.
             let opened = self.view.open(Some(task(*owner)), *ino, 0);
-            assert_eq!(opened.is_ok(), self.view.readable(*ino).is_ok(), "{file:?}");
+            assert_eq!(opened.is_ok(), self.view.value_for_read(*ino).is_ok(), "{file:?}");
         }
     }
 
@@ -514,7 +514,7 @@ impl Machine {
             let OpenFile { by, ino, path, file } = held;
             let here = model.tasks.get(by).is_some_and(|(_, on)| *on == self.number);
             let sees = if here { model.expected_files(*by) } else { BTreeMap::new() };
-            match self.view.readable(*ino) {
+            match self.view.value_for_read(*ino) {
                 Ok(value) => {
                     let bytes = (value.key.secret, value.key.version.get());
                     assert_eq!(bytes, (secret(file.secret), file.version), "other bytes: {path}");

@@ -271,9 +271,9 @@ fn find_main_process(
     members
         .roots()
         .map(|(pid, stat)| stat.id(pid))
-        .min_by_key(|id| id.birth_order())
+        .min_by_key(|id| id.start_order())
         .filter(|oldest| {
-            candidate.as_ref().is_none_or(|other| oldest.birth_order() < other.id.birth_order())
+            candidate.as_ref().is_none_or(|other| oldest.start_order() < other.id.start_order())
         })
         .and_then(ProcessHandle::open)
         .or(candidate)

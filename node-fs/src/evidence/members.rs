@@ -11,7 +11,7 @@ use std::path::Path;
 
 use keyhole_domain::TaskId;
 use keyhole_view::readers::{Lineage, ProcessCensus, ProcessId};
-use keyhole_view::{CallersMount, mounted_for, pod_of_cgroup};
+use keyhole_view::{CallerMount, pod_of_cgroup, task_for_container_mount};
 
 use crate::kernel::cgroups::processes_below;
 use crate::kernel::mountinfo;
@@ -198,9 +198,10 @@ impl TaskMembers {
 /// The volumes that a process has mounted.
 pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
     let entries = mountinfo::read_for(pid)?;
-    let mounts =
-        entries.iter().map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
-    Ok(mounts.filter_map(mounted_for).collect())
+    let mounts = entries
+        .iter()
+        .map(|entry| CallerMount { root: &entry.root, mount_point: &entry.mount_point });
+    Ok(mounts.filter_map(task_for_container_mount).collect())
 }
 
 /// The uid of the pod that a process is in.

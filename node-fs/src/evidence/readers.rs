@@ -90,10 +90,10 @@ impl ReaderTracker {
         let process = process.unwrap_or(&unknown);
         self.opens.lock().record(&read, container);
         let mut readers = self.readers.lock();
-        if readers.unjournaled().repeat(&read, process) {
+        if readers.unjournaled().try_record_repeat(&read, process) {
             return;
         }
-        if readers.table().is_first(&read) {
+        if readers.table().is_first_read(&read) {
             self.crash_watcher.start_on_read(file, process, container);
             if let Some(task) = updater.tasks().get(&task) {
                 let last = ServiceRead {
@@ -105,7 +105,7 @@ impl ReaderTracker {
             }
         } else if readers
             .table()
-            .last(task, read.secret)
+            .last_read(task, read.secret)
             .is_some_and(|last| last.value != read.value)
             && self.crash_watcher.exits.has_older_receipt(task)
         {

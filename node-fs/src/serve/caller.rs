@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use keyhole_domain::TaskId;
 use keyhole_view::SharedMap;
-use keyhole_view::cgroup::{CgroupId, nearest};
+use keyhole_view::cgroup::{CgroupId, nearest_task};
 use parking_lot::Mutex;
 use rustix::fs::AtFlags;
 use rustix::process::{Pid, PidfdFlags};
@@ -177,7 +177,7 @@ impl CallerResolver {
     pub fn task_of(&self, tid: u32) -> io::Result<Option<TaskId>> {
         let Some(cgroup) = self.cgroup_of(tid)? else { return Ok(None) };
         let lineage = ok_unless_exhausted(self.lineage(cgroup))?;
-        Ok(lineage.and_then(|lineage| nearest(&lineage, &self.registered.load())))
+        Ok(lineage.and_then(|lineage| nearest_task(&lineage, &self.registered.load())))
     }
 
     /// The process of the thread `tid`, which waits for our answer to its `cache`. `None` if

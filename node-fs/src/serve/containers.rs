@@ -1,6 +1,6 @@
 //! Decides whether a process may open the files of a volume, and which container it is in.
 //!
-//! The rule is [`mounted_for`]: the volume has to be mounted at a path of the container's own. For
+//! The rule is [`task_for_container_mount`]: the volume has to be mounted at a path of the container's own. For
 //! the volume of a pod, the container also has to be in this pod. Invariant: an admission is cached
 //! only for one combination of volume, mount namespace and cgroup.
 
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 use keyhole_view::cgroup::CgroupId;
-use keyhole_view::{CallersMount, mounted_for, pod_of_cgroup};
+use keyhole_view::{CallerMount, pod_of_cgroup, task_for_container_mount};
 use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
@@ -74,9 +74,10 @@ impl VolumeUsers {
             return Ok(Some(container.clone()));
         }
         let entries = ok_unless_exhausted(mountinfo::read_for(thread))?.unwrap_or_default();
-        let mounts =
-            entries.iter().map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
-        if !mounts.into_iter().any(|mount| mounted_for(mount) == Some(volume)) {
+        let mounts = entries
+            .iter()
+            .map(|entry| CallerMount { root: &entry.root, mount_point: &entry.mount_point });
+        if !mounts.into_iter().any(|mount| task_for_container_mount(mount) == Some(volume)) {
             return Ok(None);
         }
         let path = ok_unless_exhausted(self.cgroups.path_of(cgroup))?;

@@ -23,7 +23,7 @@ use fuser::{
 use keyhole_domain::TaskId;
 use keyhole_view::{
     Denial, FileState, GENERATION, Ino, LookupEntry, ShownFile, StatFs, XattrAnswer,
-    prepares_a_task,
+    is_setup_process,
 };
 
 use crate::kernel::processes::read_text;
@@ -137,7 +137,7 @@ impl SecretsFilesystem {
 
     /// The task for whose files this caller has to wait before it enters or lists a directory.
     fn awaited_task(&self, request: &Request, directory: Ino) -> Result<Option<TaskId>, Errno> {
-        if !self.published_view.view().has_to_wait(directory)
+        if !self.published_view.view().may_block_on(directory)
             || self.mounter.is_caller(request.pid())
         {
             return Ok(None);
@@ -147,7 +147,7 @@ impl SecretsFilesystem {
         let view = self.published_view.view();
         Ok(task.filter(|task| {
             view.is_awaited(*task)
-                && !read_text(request.pid(), "comm").is_ok_and(|name| prepares_a_task(&name))
+                && !read_text(request.pid(), "comm").is_ok_and(|name| is_setup_process(&name))
         }))
     }
 
@@ -361,11 +361,11 @@ impl Filesystem for SecretsFilesystem {
     ) {
         let _serving = self.meter.serving();
         let value = self.answer(request, || {
-            let key = self.published_view.view().readable(Ino(ino.0)).map_err(errno)?;
+            let key = self.published_view.view().value_for_read(Ino(ino.0)).map_err(errno)?;
             self.published_view.values().open(&key).or_else(|error| {
                 // During this read, the file may have been revoked and its value dropped. In this
                 // case, return the error for a revoked file.
-                self.published_view.view().readable(Ino(ino.0)).map_err(errno)?;
+                self.published_view.view().value_for_read(Ino(ino.0)).map_err(errno)?;
                 tracing::error!(%error, "cannot answer a read");
                 Err(Errno::EIO)
             })

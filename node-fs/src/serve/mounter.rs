@@ -37,7 +37,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use keyhole_domain::TaskId;
-use keyhole_view::{Attr, Denial, ENDLESS_CACHE_TIMEOUT, HIDDEN, Ino, LookupEntry, NameMove, View};
+use keyhole_view::{
+    Attr, Denial, INFINITE_TTL, Ino, LookupEntry, NameMove, RESERVED_NAME_PREFIX, View,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -127,7 +129,7 @@ impl Batch {
             .map(|(index, change)| ((change.directory, change.name().into()), index))
             .collect();
         // A name that was used before could still lead to an older file.
-        Self { hidden: format!("{HIDDEN}{}.", now().0), moves, by_name }
+        Self { hidden: format!("{RESERVED_NAME_PREFIX}{}.", now().0), moves, by_name }
     }
 
     fn hidden(&self, directory: Ino, name: &str) -> Option<&NameMove> {
@@ -157,7 +159,7 @@ impl Batch {
 
 /// The hidden name of a task's own directory in the root of the filesystem.
 pub(crate) fn directory_name(task: TaskId) -> String {
-    format!("{HIDDEN}{task}")
+    format!("{RESERVED_NAME_PREFIX}{task}")
 }
 
 impl Mounter {
@@ -220,7 +222,7 @@ impl Mounter {
     /// Sends a no-op request to the filesystem, and waits for the reply.
     pub(crate) fn ping(&self) -> io::Result<()> {
         // There is no such directory.
-        self.send_one(&Request::Forget { directory: HIDDEN.to_owned() })
+        self.send_one(&Request::Forget { directory: RESERVED_NAME_PREFIX.to_owned() })
     }
 
     /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's
@@ -348,7 +350,7 @@ impl Mounter {
                 Ok(LookupEntry { attr, name_ttl })
             };
             if let Some(change) = batch.hidden(directory, name) {
-                return known(change.new, ENDLESS_CACHE_TIMEOUT);
+                return known(change.new, INFINITE_TTL);
             }
             if let Some(change) = batch.named(directory, name) {
                 // Only the mounter may get this answer: a task may have read the new file already.
@@ -361,7 +363,7 @@ impl Mounter {
         // name up again, and after ENOENT it would remember that the task has no directory.
         let is_first = || text.is_some_and(|name| self.forgetting.lock().remove(name));
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
-            Denial::NoEntry if directory == Ino::ROOT && !is_first() => Denial::NotYours,
+            Denial::NoEntry if directory == Ino::ROOT && !is_first() => Denial::WrongTask,
             denied => denied,
         })
     }

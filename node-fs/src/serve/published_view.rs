@@ -118,7 +118,7 @@ impl PublishedView {
 
     /// Removes those of `values` that nobody needs any more.
     fn forget(&self, assigned: &AssignedValues, values: &BTreeSet<ShownValue>) {
-        let unread = self.view().without_readers(assigned, values);
+        let unread = self.view().unreferenced_values(assigned, values);
         self.values.remove(&unread.difference(&self.retained.lock().values).copied().collect());
     }
 
@@ -168,11 +168,11 @@ impl PublishedView {
         let held = |ino| self.handles.held(ino);
         let (next, mut changes) = match (last.as_mut(), changed) {
             (Some(assigned), Selection::Only(changed)) => {
-                touched.extend(assigned.follow(Arc::clone(&assignment), changed));
-                view.next_for(changed, &assignment, live, now, held)
+                touched.extend(assigned.update(Arc::clone(&assignment), changed));
+                view.next_incremental(changed, &assignment, live, now, held)
             }
             (None, _) | (_, Selection::All) => {
-                *last = Some(AssignedValues::of(Arc::clone(&assignment)));
+                *last = Some(AssignedValues::new(Arc::clone(&assignment)));
                 touched.extend(self.values.extents().into_iter().map(|(shown, _)| shown));
                 view.next(&assignment, live, now, held)
             }
@@ -237,7 +237,7 @@ impl PublishedView {
 
     /// Whether the task has a directory of its own, mounted in a mount namespace of the task.
     pub fn has_own_directory(&self, task: TaskId) -> bool {
-        self.handles.held(self.view().directory_of(task))
+        self.handles.held(self.view().task_dir_ino(task))
     }
 
     /// Unmounts the own directory of an ended task, so that its processes see what outsiders see.

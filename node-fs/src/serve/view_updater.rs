@@ -20,7 +20,7 @@ use keyhole_domain::{
     Assignment, Pod, Revision, SecretId, Selection, ServiceId, ServiceName, TaskId, Timestamp,
     ValueKey,
 };
-use keyhole_view::{OfflineTasks, ShownValue, TaskEnd, TaskRefusal, View};
+use keyhole_view::{OfflineTasks, ShownValue, TaskExit, TaskRefusal, View};
 use tokio::sync::{oneshot, watch};
 
 use crate::kernel::clock::now;
@@ -521,7 +521,7 @@ impl ViewUpdater {
         {
             let service = registered.service_id;
             let account = registered.pod().map(Pod::full_account);
-            self.offline.ended(&assigned, TaskEnd { at: now(), service, account });
+            self.offline.record_exit(&assigned, TaskExit { at: now(), service, account });
         }
         self.expire_offline();
     }
@@ -530,7 +530,7 @@ impl ViewUpdater {
     fn expire_offline(&mut self) -> bool {
         let grace = u64::try_from(self.offline_grace.as_nanos()).unwrap_or(u64::MAX);
         let since = Timestamp(now().0.saturating_sub(grace));
-        self.offline.tidy(self.registry.ids(), since)
+        self.offline.prune(self.registry.ids(), since)
     }
 
     /// Merges `change` with the newer changes that already wait. Secrets may change faster than
@@ -585,7 +585,7 @@ impl ViewUpdater {
             self.offline.revoke(service, secrets);
         }
         self.assignment = assignment;
-        self.offline.assigned(&self.assignment, self.registry.ids());
+        self.offline.reconcile(&self.assignment, self.registry.ids());
         self.show(values);
     }
 
@@ -608,7 +608,7 @@ impl ViewUpdater {
         registered: Selection<BTreeSet<TaskId>>,
     ) {
         self.saved = None;
-        let assignment = self.offline.add_to(&self.assignment);
+        let assignment = self.offline.merge_into(&self.assignment);
         let shown = self.published_view.assignment();
         let touched = match (registered, shown) {
             (Selection::Only(mut touched), Some(shown)) => {

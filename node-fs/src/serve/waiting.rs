@@ -43,7 +43,7 @@ pub struct HeldRequest {
 impl HeldRequest {
     fn answer(self, view: &View) {
         // The managers may have refused the task, or it was removed.
-        let attr = if view.shows(self.task) { view.attr(self.ino) } else { Err(Denial::NotYours) };
+        let attr = if view.shows(self.task) { view.attr(self.ino) } else { Err(Denial::WrongTask) };
         match attr {
             Ok(attr) => self.reply.attr(&attr.ttl, &attributes(&attr)),
             Err(denied) => self.reply.error(errno(denied)),

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{Target, TaskId};
-use keyhole_view::{CallersMount, mounted_for};
+use keyhole_view::{CallerMount, task_for_container_mount};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
@@ -322,6 +322,11 @@ fn mounted_in_containers() -> BTreeSet<TaskId> {
     mountinfo::other_namespaces()
         .iter()
         .flat_map(|namespace| &namespace.mounts)
-        .filter_map(|entry| mounted_for(CallersMount { root: &entry.root, at: &entry.mount_point }))
+        .filter_map(|entry| {
+            task_for_container_mount(CallerMount {
+                root: &entry.root,
+                mount_point: &entry.mount_point,
+            })
+        })
         .collect()
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use keyhole_domain::{TaskId, Timestamp};
 use keyhole_secmem::SecretFd;
 use keyhole_view::readers::{Readers, ReadersChange};
-use keyhole_view::{MountFacts, View};
+use keyhole_view::{MountProperties, View};
 
 use super::{StartKind, WorkerError};
 use crate::cluster::join::Membership;
@@ -73,7 +73,7 @@ pub(super) fn view(
     let worker_starts = saved.worker_starts;
     let held = saved.values.iter().map(|(key, extent)| (*key, *extent));
     let values = SealedValues::open_in(&memory.key, memory.values, held)?;
-    let info = MountFacts { mounted: saved.mounted };
+    let info = MountProperties { mounted: saved.mounted };
     let view = View::resume(info, std::mem::take(&mut saved.record));
     let published = PublishedView::new(view, memory.handles, values);
     let (updater, handle) = ViewUpdater::resume(UpdaterStart {

@@ -23,7 +23,7 @@ use keyhole_node_fs::serve::mounter::Mounter;
 use keyhole_node_fs::serve::published_view::PublishedView;
 use keyhole_secmem::{SecretBytes, harden};
 use keyhole_view::cgroup::CgroupId;
-use keyhole_view::{MountFacts, ShownValue, View};
+use keyhole_view::{MountProperties, ShownValue, View};
 use serde::{Deserialize, Serialize};
 
 /// The secrets that the worker must show. Each key of `tasks` is the id of a task's cgroup. Its
@@ -50,7 +50,7 @@ pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
     assert_eq!(callers.source(), scenario.identity);
     let callers = Arc::new(callers);
     let values = SealedValues::open_in(&inheritance.key, inheritance.values, []).unwrap();
-    let view = View::empty(MountFacts { mounted: Timestamp(1) });
+    let view = View::empty(MountProperties { mounted: Timestamp(1) });
     let published_view = PublishedView::new(view, inheritance.handles, values);
     let meter = Arc::new(RequestMeter::default());
     // In these tests, no task has a directory of its own. So the mounter is never started.

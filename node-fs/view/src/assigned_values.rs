@@ -19,10 +19,10 @@ pub struct AssignedValues {
 
 impl AssignedValues {
     /// Counts all values of `assignment`.
-    pub fn of(assignment: Arc<Assignment>) -> Self {
+    pub fn new(assignment: Arc<Assignment>) -> Self {
         let tasks = assignment.tasks.iter().map(|task| task.id).collect();
         let mut values = Self::default();
-        values.follow(assignment, &tasks);
+        values.update(assignment, &tasks);
         values
     }
 
@@ -37,7 +37,7 @@ impl AssignedValues {
 
     /// Switches to the assignment `next`, and returns the values that are no longer referenced.
     /// `changed` must contain every task that differs; see [`Assignment::changed_tasks`].
-    pub fn follow(&mut self, next: Arc<Assignment>, changed: &BTreeSet<TaskId>) -> Vec<ShownValue> {
+    pub fn update(&mut self, next: Arc<Assignment>, changed: &BTreeSet<TaskId>) -> Vec<ShownValue> {
         let previous = std::mem::replace(&mut self.assignment, next);
         let mut released = Vec::new();
         for task in changed {
@@ -106,7 +106,7 @@ mod tests {
                 let had = scan(values.assignment());
                 let has = scan(&next);
                 let changed = values.assignment().changed_tasks(&next);
-                let mut released = values.follow(Arc::new(next), &changed);
+                let mut released = values.update(Arc::new(next), &changed);
                 released.sort_unstable();
                 prop_assert_eq!(released, Vec::from_iter(&had - &has));
                 prop_assert_eq!(BTreeSet::from_iter(values.ref_counts.keys().copied()), has);

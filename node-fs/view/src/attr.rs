@@ -10,17 +10,17 @@ use keyhole_domain::Timestamp;
 use crate::Ino;
 
 /// An effectively infinite cache timeout. The kernel clamps it to its own maximum.
-pub const ENDLESS_CACHE_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 365 * 10);
+pub const INFINITE_TTL: Duration = Duration::from_secs(3_600 * 24 * 365 * 10);
 
 /// Block size that stat(2) and statfs(2) report, in bytes.
 pub const BLOCK_BYTES: u32 = 4096;
 
 /// Maximum length of a file name, in bytes.
-pub const NAME_BYTES: u32 = 255;
+pub const NAME_MAX_BYTES: u32 = 255;
 
 /// Properties of the mount that are the same for every caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MountFacts {
+pub struct MountProperties {
     /// When the filesystem was mounted. The root directory has this time as atime, mtime and ctime,
     /// so they never change.
     pub mounted: Timestamp,
@@ -67,12 +67,8 @@ impl Attr {
 
     /// The attributes of the root directory. They never change and are the same for all callers, so
     /// the kernel may cache them.
-    pub(crate) const fn root(facts: &MountFacts) -> Self {
-        Self {
-            ttl: ENDLESS_CACHE_TIMEOUT,
-            nlink: 1,
-            ..Self::directory(Ino::ROOT, 0, facts.mounted)
-        }
+    pub(crate) const fn root(facts: &MountProperties) -> Self {
+        Self { ttl: INFINITE_TTL, nlink: 1, ..Self::directory(Ino::ROOT, 0, facts.mounted) }
     }
 
     /// The attributes of a directory: mode 0755, owned by root:root. The kernel must not cache
@@ -110,5 +106,5 @@ pub struct StatFs {
 
 impl StatFs {
     pub const CONSTANT: Self =
-        Self { blocks: 0, files: 0, block_bytes: BLOCK_BYTES, name_bytes: NAME_BYTES };
+        Self { blocks: 0, files: 0, block_bytes: BLOCK_BYTES, name_bytes: NAME_MAX_BYTES };
 }

@@ -12,7 +12,7 @@ pub enum Denial {
     #[error("this name is reserved")]
     Reserved,
     #[error("the file belongs to another task")]
-    NotYours,
+    WrongTask,
     #[error("the secrets are read-only")]
     ReadOnly,
     #[error("the file is not current any more; look it up again")]
@@ -42,7 +42,7 @@ impl Denial {
             Self::Reserved => ENOMEM,
             // The caller already holds the inode, so ENOENT would hide nothing. EACCES is the errno
             // that most programs report clearly.
-            Self::NotYours => EACCES,
+            Self::WrongTask => EACCES,
             Self::ReadOnly => EROFS,
             // After ESTALE, the kernel looks up the whole path again and retries the open once.
             Self::Stale => ESTALE,

@@ -11,7 +11,7 @@ use keyhole_domain::{
 
 use crate::ino::FileKey;
 use crate::readers::HeldValue;
-use crate::{Attr, ENDLESS_CACHE_TIMEOUT, Ino, InodeKind};
+use crate::{Attr, INFINITE_TTL, Ino, InodeKind};
 
 /// A file with its attributes. It is plain data, so a node's worker process can save it for the
 /// next worker.
@@ -157,7 +157,7 @@ impl ShownFile {
             gid: self.gid,
             time: self.shown,
             ttl: match state {
-                FileState::Current => ENDLESS_CACHE_TIMEOUT,
+                FileState::Current => INFINITE_TTL,
                 _ => Duration::ZERO,
             },
         }

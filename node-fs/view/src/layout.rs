@@ -11,7 +11,7 @@ use std::time::Duration;
 use keyhole_domain::{Target, Timestamp};
 
 use crate::ino::{ViewKind, cookie};
-use crate::{Attr, ENDLESS_CACHE_TIMEOUT, Ino, ShownFile};
+use crate::{Attr, INFINITE_TTL, Ino, ShownFile};
 
 /// The inode that a name resolves to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,8 +208,7 @@ impl Layouts {
         let task_ino = |path: &str| number(ViewKind::TaskDirectory, path);
         let ino = task_ino("");
         let root = DirInodes { ino, parent: ino };
-        let task_directory =
-            caller_view.renumbered(files, root, ENDLESS_CACHE_TIMEOUT, task_ino)?;
+        let task_directory = caller_view.renumbered(files, root, INFINITE_TTL, task_ino)?;
         Ok(Self { caller_view, task_directory })
     }
 

@@ -29,18 +29,18 @@ mod xattr;
 
 pub use assigned_values::AssignedValues;
 pub use attr::{
-    Attr, BLOCK_BYTES, ENDLESS_CACHE_TIMEOUT, InodeKind, MountFacts, NAME_BYTES, StatFs,
+    Attr, BLOCK_BYTES, INFINITE_TTL, InodeKind, MountProperties, NAME_MAX_BYTES, StatFs,
 };
 pub use denial::Denial;
 pub use file::{FileState, ShownFile, ShownValue};
 pub use ino::{GENERATION, Ino};
-pub use offline::{OfflineTasks, TaskEnd};
+pub use offline::{OfflineTasks, TaskExit};
 pub use open_flags::open_mutates;
 pub use shared::{Shard, SharedMap};
 pub use tree::TaskRefusal;
 pub use view::{
-    DirectoryEntry, HIDDEN, KeptSet, LookupEntry, NameMove, SET, TaskView, View, ViewChanges,
-    ViewRecord, VolumeTasks, prepares_a_task,
+    DirectoryEntry, LookupEntry, NameMove, RESERVED_NAME_PREFIX, SET_DIR_NAME, SavedFileSet,
+    TaskView, View, ViewChanges, ViewRecord, VolumeTasks, is_setup_process,
 };
-pub use volume::{CallersMount, mounted_for, pod_of_cgroup};
+pub use volume::{CallerMount, pod_of_cgroup, task_for_container_mount};
 pub use xattr::{XATTR_SECRET, XATTR_VERSION, XattrAnswer};

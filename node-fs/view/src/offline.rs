@@ -14,7 +14,7 @@ use keyhole_domain::{
 
 /// The exit of a task whose files may be needed again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TaskEnd {
+pub struct TaskExit {
     pub at: Timestamp,
     /// The service's id, if a manager has sent it. The name alone is not enough, because it can be
     /// reused.
@@ -27,18 +27,18 @@ pub struct TaskEnd {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OfflineTasks {
     /// The last task of each service that has exited.
-    exited: BTreeMap<ServiceName, (AssignedTask, TaskEnd)>,
+    exited: BTreeMap<ServiceName, (AssignedTask, TaskExit)>,
     /// The tasks that no manager knows yet, and those that the managers have refused.
     started: BTreeMap<TaskId, AssignedTask>,
 }
 
 impl OfflineTasks {
     /// Restores the output of [`OfflineTasks::tasks`].
-    pub fn resume(tasks: impl IntoIterator<Item = (AssignedTask, Option<TaskEnd>)>) -> Self {
+    pub fn resume(tasks: impl IntoIterator<Item = (AssignedTask, Option<TaskExit>)>) -> Self {
         let mut offline = Self::default();
         for (task, exited) in tasks {
             match exited {
-                Some(exit) => offline.ended(&task, exit),
+                Some(exit) => offline.record_exit(&task, exit),
                 None => {
                     offline.started.insert(task.id, task);
                 }
@@ -48,13 +48,13 @@ impl OfflineTasks {
     }
 
     /// All tasks, in the form that [`OfflineTasks::resume`] needs.
-    pub fn tasks(&self) -> impl Iterator<Item = (&AssignedTask, Option<TaskEnd>)> {
+    pub fn tasks(&self) -> impl Iterator<Item = (&AssignedTask, Option<TaskExit>)> {
         let exited = self.exited.values().map(|(task, exit)| (task, Some(exit.clone())));
         exited.chain(self.started.values().map(|task| (task, None)))
     }
 
     /// Remembers the files of a task that has exited on its own.
-    pub fn ended(&mut self, task: &AssignedTask, exit: TaskEnd) {
+    pub fn record_exit(&mut self, task: &AssignedTask, exit: TaskExit) {
         if task.rejected.is_none() && !task.is_canary {
             self.exited.insert(task.service.clone(), (task.clone(), exit));
         }
@@ -132,7 +132,7 @@ impl OfflineTasks {
     }
 
     /// Must be called for each new assignment, which overrides what the node remembers.
-    pub fn assigned(&mut self, assignment: &Assignment, live: &BTreeSet<TaskId>) {
+    pub fn reconcile(&mut self, assignment: &Assignment, live: &BTreeSet<TaskId>) {
         for task in &assignment.tasks {
             let remembered =
                 self.exited.contains_key(&task.service) || self.started.contains_key(&task.id);
@@ -145,7 +145,7 @@ impl OfflineTasks {
 
     /// Forgets tasks that no longer run, and the files of services whose last task exited before
     /// `since`. Returns whether anything was removed.
-    pub fn tidy(&mut self, live: &BTreeSet<TaskId>, since: Timestamp) -> bool {
+    pub fn prune(&mut self, live: &BTreeSet<TaskId>, since: Timestamp) -> bool {
         let before = (self.started.len(), self.exited.len());
         self.started.retain(|id, _| live.contains(id));
         self.exited.retain(|_, (_, exit)| exit.at > since);
@@ -159,7 +159,7 @@ impl OfflineTasks {
     }
 
     /// The assignment together with the tasks that no manager knows yet.
-    pub fn add_to(&self, assignment: &Arc<Assignment>) -> Arc<Assignment> {
+    pub fn merge_into(&self, assignment: &Arc<Assignment>) -> Arc<Assignment> {
         if self.started.is_empty() {
             return Arc::clone(assignment);
         }
@@ -188,8 +188,8 @@ mod tests {
         }
     }
 
-    fn exit(at: u64) -> TaskEnd {
-        TaskEnd {
+    fn exit(at: u64) -> TaskExit {
+        TaskExit {
             at: Timestamp(at),
             service: Some(ServiceId::from_entropy([7; 16])),
             account: None,
@@ -215,7 +215,7 @@ mod tests {
             offline.start(new.id, "web", &assignment(&[&canary]), &ids(&[&canary, &new]), |_| None),
             None
         );
-        offline.ended(&canary, exit(10));
+        offline.record_exit(&canary, exit(10));
         assert_eq!(offline, OfflineTasks::default());
     }
 
@@ -233,7 +233,7 @@ mod tests {
                 account_of,
             );
             let mut offline = OfflineTasks::default();
-            offline.ended(&first, TaskEnd { account: had.map(str::to_owned), ..exit(10) });
+            offline.record_exit(&first, TaskExit { account: had.map(str::to_owned), ..exit(10) });
             let exited =
                 offline.start(new.id, "web", &Assignment::default(), &ids(&[&new]), account_of);
             assert_eq!(running, exited);
@@ -257,22 +257,22 @@ mod tests {
         };
         assert_eq!(start(&mut offline, "web"), Some(web.id));
         assert_eq!(start(&mut offline, "api"), None, "it does not run");
-        let all = offline.add_to(&Arc::new(assigned.clone()));
+        let all = offline.merge_into(&Arc::new(assigned.clone()));
         assert_eq!(*all, assignment(&[&web, &api, &new]));
 
         let mut offline = OfflineTasks::default();
-        offline.ended(&api, exit(10));
-        assert!(!offline.tidy(&ids(&[]), Timestamp(9)));
+        offline.record_exit(&api, exit(10));
+        assert!(!offline.prune(&ids(&[]), Timestamp(9)));
         let source = offline.start(new.id, "api", &Assignment::default(), &ids(&[]), |_| None);
         assert_eq!(source, Some(api.id));
         assert_eq!(
             (offline.service_id("api"), offline.service_id("web")),
             (exit(10).service, None)
         );
-        assert_eq!(offline.add_to(&Arc::new(assigned)).tasks.len(), 3, "each task once");
-        assert!(offline.tidy(&ids(&[&new]), Timestamp(10)));
+        assert_eq!(offline.merge_into(&Arc::new(assigned)).tasks.len(), 3, "each task once");
+        assert!(offline.prune(&ids(&[&new]), Timestamp(10)));
         assert!(offline.started(new.id).is_some());
-        assert!(offline.tidy(&ids(&[]), Timestamp(10)) && offline == OfflineTasks::default());
+        assert!(offline.prune(&ids(&[]), Timestamp(10)) && offline == OfflineTasks::default());
     }
 
     #[test]
@@ -281,29 +281,29 @@ mod tests {
         let old = task(2, "web");
         let web = task(1, "web");
         let mut offline = OfflineTasks::default();
-        offline.ended(&old, exit(10));
+        offline.record_exit(&old, exit(10));
         let rejected = AssignedTask { rejected: Some("why".to_owned()), ..task(4, "web") };
-        offline.ended(&rejected, exit(11));
+        offline.record_exit(&rejected, exit(11));
         let source = offline.start(new.id, "web", &Assignment::default(), &ids(&[]), |_| None);
         assert_eq!(source, Some(old.id));
         let again = OfflineTasks::resume(offline.tasks().map(|(task, at)| (task.clone(), at)));
         assert_eq!(again, offline);
 
-        offline.assigned(&assignment(&[&old]), &ids(&[&new]));
+        offline.reconcile(&assignment(&[&old]), &ids(&[&new]));
         assert_eq!(again, offline, "a task that has ended says nothing new");
-        offline.assigned(&assignment(&[&web, &new]), &ids(&[&web, &new]));
+        offline.reconcile(&assignment(&[&web, &new]), &ids(&[&web, &new]));
         assert_eq!(offline, OfflineTasks::default());
 
         let mut offline = again;
         offline.refuse(new.id, new.service.clone(), "removed".to_owned());
         assert!(offline.values().is_empty());
-        let all = offline.add_to(&Arc::new(assignment(&[])));
+        let all = offline.merge_into(&Arc::new(assignment(&[])));
         assert_eq!(all.find(new.id).unwrap().rejected.as_deref(), Some("removed"));
         assert_eq!(
             offline.start(web.id, "web", &Assignment::default(), &ids(&[&new]), |_| None),
             None
         );
-        offline.assigned(&assignment(&[&new]), &ids(&[&new]));
+        offline.reconcile(&assignment(&[&new]), &ids(&[&new]));
         assert_eq!(offline, OfflineTasks::default(), "the managers have it again");
     }
 }

@@ -127,19 +127,19 @@ impl Readers {
 
     /// The fast path for a read that repeats a recent one, as most do. If this returns false, the
     /// caller must apply the read as a [`ReadersChange`].
-    pub fn repeat(&mut self, read: &Read, process: &Process) -> bool {
+    pub fn try_record_repeat(&mut self, read: &Read, process: &Process) -> bool {
         let history =
             self.0.get_mut(&read.task).and_then(|task| task.secrets.get_mut(&read.secret));
         history.is_some_and(|history| history.repeat(read, process))
     }
 
     /// Whether this is the task's first read of the secret since the node has shown this file.
-    pub fn is_first(&self, read: &Read) -> bool {
+    pub fn is_first_read(&self, read: &Read) -> bool {
         self.history(read.task, read.secret).is_none_or(|history| history.newest_shown < read.shown)
     }
 
     /// Whether processes can hold only the values in `shown`, which makes a census unnecessary.
-    pub fn has_only(&self, task: TaskId, secret: SecretId, shown: &[HeldValue]) -> bool {
+    pub fn holds_only(&self, task: TaskId, secret: SecretId, shown: &[HeldValue]) -> bool {
         let mut values = self.history(task, secret).into_iter().flat_map(SecretHistory::values);
         !self.has_unrecorded(task) && values.all(|value| shown.contains(&value))
     }
@@ -158,7 +158,7 @@ impl Readers {
     }
 
     /// The newest read of a secret in a task.
-    pub fn last(&self, task: TaskId, secret: SecretId) -> Option<&LastRead> {
+    pub fn last_read(&self, task: TaskId, secret: SecretId) -> Option<&LastRead> {
         self.history(task, secret)?.last.as_ref()
     }
 

@@ -37,20 +37,20 @@ use std::sync::Arc;
 use keyhole_domain::{Assignment, Revision, TaskId, Timestamp};
 
 use crate::SharedMap;
-pub use answer::{DirectoryEntry, HIDDEN, LookupEntry, SET};
+pub use answer::{DirectoryEntry, LookupEntry, RESERVED_NAME_PREFIX, SET_DIR_NAME};
 use answer::{PLACEHOLDER, TOKEN_FOLDERS};
-pub use awaited::prepares_a_task;
+pub use awaited::is_setup_process;
 pub use names::NameMove;
-pub use saved::{KeptSet, TaskView, ViewRecord};
+pub use saved::{SavedFileSet, TaskView, ViewRecord};
 
 use crate::ino::{InodeNumbering, ViewKind};
 use crate::tree::{FileSet, TaskTree};
-use crate::{AssignedValues, FileState, Ino, MountFacts, ShownFile, ShownValue, TaskRefusal};
+use crate::{AssignedValues, FileState, Ino, MountProperties, ShownFile, ShownValue, TaskRefusal};
 
 /// The files of all tasks on this node. Each caller sees only those of its own task.
 #[derive(Debug, Clone)]
 pub struct View {
-    facts: MountFacts,
+    facts: MountProperties,
     numbering: InodeNumbering,
     revision: Revision,
     current: Arc<Current>,
@@ -126,7 +126,7 @@ struct Past {
 
 impl View {
     /// The view before the first assignment: everybody sees an empty directory.
-    pub fn empty(facts: MountFacts) -> Self {
+    pub fn empty(facts: MountProperties) -> Self {
         Self {
             facts,
             numbering: InodeNumbering::SHA256,
@@ -199,13 +199,13 @@ impl View {
             .chain(assignment.tasks.iter().map(|task| &task.id))
             .copied()
             .collect();
-        self.next_for(&all, assignment, live, now, held)
+        self.next_incremental(&all, assignment, live, now, held)
     }
 
     /// The incremental form of [`View::next`]. `touched` must contain every task that has changed
     /// in `assignment` or `live` since this view was built. In a new incarnation, that is every
     /// task.
-    pub fn next_for(
+    pub fn next_incremental(
         &self,
         touched: &BTreeSet<TaskId>,
         assignment: &Assignment,
@@ -268,7 +268,7 @@ impl View {
     ///
     /// `assigned` must belong to this view's assignment. Its values are never returned, even if
     /// their tasks do not run on this node yet.
-    pub fn without_readers(
+    pub fn unreferenced_values(
         &self,
         assigned: &AssignedValues,
         values: &BTreeSet<ShownValue>,
@@ -308,12 +308,12 @@ impl View {
         for id in touched.iter().chain(refused.filter(|id| !touched.contains(id))) {
             let is_live = live.contains(id);
             // Once an assignment has mentioned a task, its processes never block again.
-            let is_known = self.current.directories.contains_key(&self.directory_of(*id))
+            let is_known = self.current.directories.contains_key(&self.task_dir_ino(*id))
                 && !self.current.awaited.contains(id);
             if is_live {
-                current.directories.insert(self.directory_of(*id), *id);
+                current.directories.insert(self.task_dir_ino(*id), *id);
             } else {
-                current.directories.remove(&self.directory_of(*id));
+                current.directories.remove(&self.task_dir_ino(*id));
             }
             let tree = self.current.trees.get(id);
             current.awaited.remove(id);

@@ -9,15 +9,15 @@ use std::path::Path;
 
 use keyhole_domain::TaskId;
 
-use crate::HIDDEN;
+use crate::RESERVED_NAME_PREFIX;
 
 /// A mount in the mount namespace of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CallersMount<'a> {
+pub struct CallerMount<'a> {
     /// The part of the filesystem that is mounted.
     pub root: &'a Path,
     /// The mount point, as the caller sees it.
-    pub at: &'a Path,
+    pub mount_point: &'a Path,
 }
 
 /// The task whose directory is mounted here for a container. The host's own mount does not count;
@@ -27,11 +27,11 @@ pub struct CallersMount<'a> {
 /// `docker cp`. That mount propagates to every namespace that receives the host's mounts, and a
 /// namespace created in the meantime keeps its copy. So the path decides, not the host's current
 /// mount table.
-pub fn mounted_for(mount: CallersMount<'_>) -> Option<TaskId> {
+pub fn task_for_container_mount(mount: CallerMount<'_>) -> Option<TaskId> {
     let name = mount.root.components().nth(1)?.as_os_str().to_str()?;
-    let task: TaskId = name.strip_prefix(HIDDEN)?.parse().ok()?;
-    let is_host_mount = mount.at.file_name()? == task.as_str()
-        || mount.at.iter().any(|folder| is_container_dir(folder.as_encoded_bytes()));
+    let task: TaskId = name.strip_prefix(RESERVED_NAME_PREFIX)?.parse().ok()?;
+    let is_host_mount = mount.mount_point.file_name()? == task.as_str()
+        || mount.mount_point.iter().any(|folder| is_container_dir(folder.as_encoded_bytes()));
     (!is_host_mount).then_some(task)
 }
 
@@ -41,7 +41,7 @@ fn is_container_dir(name: &[u8]) -> bool {
 }
 
 /// The uid of the pod that a cgroup belongs to. The kubelet's mount paths do not identify the task,
-/// so [`mounted_for`] alone would admit the host, and every pod that mounts the host's directories.
+/// so [`task_for_container_mount`] alone would admit the host, and every pod that mounts the host's directories.
 ///
 /// The first pod in the path counts, because a container can create arbitrarily named child
 /// cgroups.
@@ -83,9 +83,12 @@ mod tests {
     #[test]
     fn only_a_containers_own_mount_grants_access() {
         let task = TaskId::from_entropy([1; 16]);
-        let root = format!("/{HIDDEN}{task}");
+        let root = format!("/{RESERVED_NAME_PREFIX}{task}");
         let mounted = |root: &str, at: &str| {
-            mounted_for(CallersMount { root: Path::new(root), at: Path::new(at) })
+            task_for_container_mount(CallerMount {
+                root: Path::new(root),
+                mount_point: Path::new(at),
+            })
         };
         assert_eq!(mounted(&root, "/run/secrets"), Some(task));
         assert_eq!(mounted(&format!("{root}/tls"), "/etc/tls"), Some(task), "a part of it");

@@ -156,7 +156,7 @@ impl<'a> ReplicaSearch<'a> {
             .iter()
             .filter_map(|pid| ProcessHandle::open(members.processes.get(pid)?.id(*pid)))
             .collect();
-        held.sort_by_key(|process| process.id.birth_order());
+        held.sort_by_key(|process| process.id.start_order());
         let (run, status) = match held.first() {
             Some(main) => self.describe(task, main)?,
             None => idle_pod(task)?,

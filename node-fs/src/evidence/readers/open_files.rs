@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 
 use keyhole_domain::HoldKind;
-use keyhole_view::{FileState, HIDDEN, SET, ShownFile};
+use keyhole_view::{FileState, RESERVED_NAME_PREFIX, SET_DIR_NAME, ShownFile};
 
 use crate::kernel::mountinfo;
 use crate::kernel::processes::{self, is_gone, read_text};
@@ -49,7 +49,7 @@ impl FileReferences {
         {
             return Some(HoldKind::Open);
         }
-        let in_set = [SET.as_bytes(), b"/", target].concat();
+        let in_set = [SET_DIR_NAME.as_bytes(), b"/", target].concat();
         let is_mounted = self.mounted.contains(target)
             || self.mounted.contains(&in_set)
             || is_in_set && self.mounted.iter().any(|component| leads_through_set(component));
@@ -81,7 +81,7 @@ impl FileReferences {
             let root = strip_deleted(mount.root.as_os_str().as_bytes());
             let components = root.split(|byte| *byte == b'/').skip(1);
             let below: Vec<&[u8]> = components
-                .skip_while(|component| component.starts_with(HIDDEN.as_bytes()))
+                .skip_while(|component| component.starts_with(RESERVED_NAME_PREFIX.as_bytes()))
                 .collect();
             self.mounted.insert(below.join(&b'/'));
         }
@@ -131,5 +131,5 @@ pub(super) fn strip_deleted(path: &[u8]) -> &[u8] {
 }
 
 fn leads_through_set(path: &[u8]) -> bool {
-    path.split(|byte| *byte == b'/').any(|component| component == SET.as_bytes())
+    path.split(|byte| *byte == b'/').any(|component| component == SET_DIR_NAME.as_bytes())
 }

@@ -259,13 +259,13 @@ impl<'a> ReportBuilder<'a> {
         let mut secrets: BTreeSet<_> = past.iter().map(|(file, _)| file.value.secret).collect();
         if let Some(secret) = self.secret
             && with_readers
-            && self.tracker.readers.lock().table().last(task, secret).is_some()
+            && self.tracker.readers.lock().table().last_read(task, secret).is_some()
         {
             secrets.insert(secret);
         }
         let readers = self.tracker.readers.lock();
         for (&secret, values) in shown {
-            if !readers.table().has_only(task, secret, values) {
+            if !readers.table().holds_only(task, secret, values) {
                 secrets.insert(secret);
             }
         }
@@ -285,7 +285,7 @@ impl<'a> ReportBuilder<'a> {
             }
             return secrets;
         };
-        let has_read = readers.table().last(task, secret).is_some();
+        let has_read = readers.table().last_read(task, secret).is_some();
         if has_read || is_unrecorded || !self.view.shows(task) { vec![secret] } else { Vec::new() }
     }
 
@@ -293,7 +293,7 @@ impl<'a> ReportBuilder<'a> {
     /// container that made this read has exited. Without a record of the containers, one may have.
     fn init_container(&self, task: &Task, secret: SecretId, shown: &[HeldValue]) -> Option<Holder> {
         task.pod()?;
-        let last = self.tracker.readers.lock().table().last(task.id, secret)?.clone();
+        let last = self.tracker.readers.lock().table().last_read(task.id, secret)?.clone();
         if shown.contains(&last.value) {
             return None;
         }
@@ -383,7 +383,7 @@ impl<'a> ReportBuilder<'a> {
             reads.container = container.unwrap_or_default();
         }
         reads.opens_repeatedly = self.tracker.opens.lock().is_repeated(task.id, secret);
-        if let Some(last) = self.tracker.readers.lock().table().last(task.id, secret) {
+        if let Some(last) = self.tracker.readers.lock().table().last_read(task.id, secret) {
             reads.version = self.version(last.value).0;
             reads.at = last.at.0;
             reads.program.clone_from(&last.program);

@@ -70,7 +70,7 @@ impl ReaderTracker {
         for (&secret, pattern) in secrets {
             let readers = self.readers.lock();
             let mut holders = readers.table().holders(task.id, secret, &census);
-            let last = readers.table().last(task.id, secret).map(|last| last.value);
+            let last = readers.table().last_read(task.id, secret).map(|last| last.value);
             drop(readers);
             holders.extend(open.remove(&secret).unwrap_or_default());
             holders.retain(|holder| pattern.counts(holder.kind) && !is_shown(secret, holder.value));

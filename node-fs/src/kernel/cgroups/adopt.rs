@@ -86,7 +86,7 @@ pub(super) fn check(
         delegated: &delegated(root, lowest)?,
         allow_delegated,
     };
-    Ok(cgroup::adopt(&facts)?)
+    Ok(cgroup::check_adoption(&facts)?)
 }
 
 /// Looks at this cgroup and its ancestors, without the root cgroup. Returns each of them in which a

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use keyhole_domain::{AssignedGrant, AssignedTask, Assignment, Pod, ServiceId, TaskId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_view::{
-    FileState, Ino, KeptSet, OfflineTasks, ShownFile, ShownValue, TaskEnd, TaskView, ViewRecord,
+    FileState, Ino, OfflineTasks, SavedFileSet, ShownFile, ShownValue, TaskExit, TaskView,
+    ViewRecord,
 };
 use keyhole_wire::records::{self, RecordError};
 use prost::Message;
@@ -207,7 +208,7 @@ fn known_file(file: &ShownFile, state: FileState) -> v1::KnownFile {
     }
 }
 
-fn known_set(set: &KeptSet) -> v1::KnownSet {
+fn known_set(set: &SavedFileSet) -> v1::KnownSet {
     v1::KnownSet { task: set.task.to_string(), files: set.files.iter().map(|ino| ino.0).collect() }
 }
 
@@ -232,7 +233,7 @@ impl TryFrom<v1::NodeState> for SavedState {
         });
         let sets = state.sets.into_iter().map(|set| {
             let files = set.files.into_iter().map(Ino).collect();
-            Ok(KeptSet { task: records::parse("task id", &set.task)?, files })
+            Ok(SavedFileSet { task: records::parse("task id", &set.task)?, files })
         });
         Ok(Self {
             assignment: Assignment { revision, tasks },
@@ -280,9 +281,9 @@ fn service_id(text: &str) -> Result<Option<ServiceId>, RecordError> {
     }
 }
 
-fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskEnd>), RecordError> {
+fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskExit>), RecordError> {
     let task = known.task.as_ref().ok_or_else(|| RecordError::new("task", "(missing)"))?;
-    let end = TaskEnd {
+    let end = TaskExit {
         at: Timestamp(known.ended),
         service: service_id(&known.service_id)?,
         account: Some(known.account.clone()).filter(|account| !account.is_empty()),

@@ -7,7 +7,7 @@ use keyhole_domain::{
 };
 use keyhole_domain::{SecretId, ServiceId, Timestamp, ValueKey, Version};
 use keyhole_secmem::{SecretBytes, SecretFd};
-use keyhole_view::{MountFacts, ShownValue, View, ViewRecord};
+use keyhole_view::{MountProperties, ShownValue, View, ViewRecord};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 
@@ -117,7 +117,7 @@ fn state(n: u8) -> Snapshot {
     };
     let live: BTreeSet<TaskId> = (1..=n).map(task).collect();
     let mounted = Timestamp(77);
-    let view = View::empty(MountFacts { mounted });
+    let view = View::empty(MountProperties { mounted });
     let (view, _) = view.next(&assignment, &live, Timestamp(78), |_| false);
     let value = |n: u8| {
         let shown = ShownValue { incarnation: 1, key: key(n) };

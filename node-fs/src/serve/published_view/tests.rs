@@ -4,7 +4,7 @@ use keyhole_domain::{
     AssignedGrant, AssignedTask, GrantId, Revision, SecretId, TaskId, Timestamp, ValueKey, Version,
 };
 use keyhole_secmem::{SecretBytes, SecretFd};
-use keyhole_view::{MountFacts, ShownValue};
+use keyhole_view::{MountProperties, ShownValue};
 
 use super::*;
 use crate::memory::value_memory;
@@ -51,7 +51,7 @@ fn published_view() -> Arc<PublishedView> {
     let handles = HandleCounts::load(HandleCounts::create().unwrap()).unwrap();
     let values =
         SealedValues::open_in(&SecretFd::create().unwrap(), value_memory::memfd(), []).unwrap();
-    PublishedView::new(View::empty(MountFacts { mounted: NOW }), handles, values)
+    PublishedView::new(View::empty(MountProperties { mounted: NOW }), handles, values)
 }
 
 fn insert(published_view: &PublishedView, version: u64) {
@@ -81,14 +81,14 @@ fn an_open_version_is_kept_until_its_last_handle_closes() {
     published_view.hold(first).unwrap();
     let changes = show(&published_view, 2);
     assert_eq!(changes.retired, BTreeSet::from([first]));
-    assert_eq!(published_view.view().readable(first), Ok(shown(1)));
+    assert_eq!(published_view.view().value_for_read(first), Ok(shown(1)));
     published_view.release(first, 1);
     published_view.sweep();
     assert_eq!(kept(&published_view), [1, 2]);
     published_view.release(first, 1);
     published_view.sweep();
     assert_eq!(kept(&published_view), [2]);
-    assert!(published_view.view().readable(first).is_err());
+    assert!(published_view.view().value_for_read(first).is_err());
 }
 
 /// Guarantee G9. A worker may die before it has answered a request to close a file. Then the next
@@ -126,7 +126,7 @@ fn a_revoked_file_is_unreadable_at_once_although_it_is_open() {
     let empty = Assignment { revision: Revision { incarnation: 1, index: 2 }, tasks: vec![] };
     let changes = published_view.publish(&empty, &BTreeSet::new(), NOW);
     assert_eq!(changes.revoked, BTreeSet::from([first]));
-    assert_eq!(published_view.view().readable(first), Err(keyhole_view::Denial::Revoked));
+    assert_eq!(published_view.view().value_for_read(first), Err(keyhole_view::Denial::Revoked));
     assert!(kept(&published_view).is_empty());
 }
 
@@ -137,7 +137,7 @@ fn values_of_a_task_that_is_not_live_yet_stay() {
     published_view.publish(&assignment(1), &BTreeSet::new(), NOW);
     assert_eq!(kept(&published_view), [1]);
     published_view.publish(&assignment(1), &BTreeSet::from([task()]), NOW);
-    assert_eq!(published_view.view().readable(password(&published_view)), Ok(shown(1)));
+    assert_eq!(published_view.view().value_for_read(password(&published_view)), Ok(shown(1)));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 
 use keyhole_domain::{AssignedGrant, AssignedTask, FileMode, GrantId, SecretId, Version};
 use keyhole_secmem::{SecretBytes, SecretFd};
-use keyhole_view::{FileState, Ino, MountFacts, ShownValue};
+use keyhole_view::{FileState, Ino, MountProperties, ShownValue};
 
 use super::*;
 use crate::kernel::cgroups::CgroupRoot;
@@ -50,7 +50,7 @@ impl SupervisorMemory {
         let values = File::from(self.values.try_clone().unwrap());
         let held = saved.values.iter().map(|(key, extent)| (*key, *extent));
         let values = SealedValues::open_in(&self.key, values, held).unwrap();
-        let view = View::resume(MountFacts { mounted: saved.mounted }, saved.record.clone());
+        let view = View::resume(MountProperties { mounted: saved.mounted }, saved.record.clone());
         let handles = HandleCounts::load(self.handles.try_clone().unwrap()).unwrap();
         let published_view = PublishedView::new(view, handles, values);
         let root = Arc::new(CgroupRoot::find().unwrap());
@@ -136,7 +136,7 @@ fn file(updater: &UpdaterHandle, n: u8) -> Option<Ino> {
 
 /// The bytes that a reader of the inode gets. `None` if the inode cannot be read.
 fn read(updater: &UpdaterHandle, ino: Ino) -> Option<Vec<u8>> {
-    let key = updater.published_view().view().readable(ino).ok()?;
+    let key = updater.published_view().view().value_for_read(ino).ok()?;
     Some(updater.published_view().values().open(&key).unwrap().slice(0, u32::MAX).to_vec())
 }
 

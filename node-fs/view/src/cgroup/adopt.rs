@@ -61,7 +61,7 @@ pub enum AdoptError {
 ///
 /// A cgroup inside another task's cgroup is allowed. A process belongs to the task of the nearest
 /// registered cgroup, so it never gets the secrets of both tasks.
-pub fn adopt(facts: &Adoption<'_>) -> Result<(), AdoptError> {
+pub fn check_adoption(facts: &Adoption<'_>) -> Result<(), AdoptError> {
     let Adoption { cgroup, node, runtimes, tasks, delegated, allow_delegated } = *facts;
     if cgroup.is_root() {
         return Err(AdoptError::Root);
@@ -75,10 +75,10 @@ pub fn adopt(facts: &Adoption<'_>) -> Result<(), AdoptError> {
     if let Some((task, _)) = tasks.iter().find(|(_, at)| at == cgroup) {
         return Err(AdoptError::IsTask { cgroup: cgroup.clone(), task: *task });
     }
-    if let Some((task, at)) = tasks.iter().find(|(_, at)| cgroup.is_above(at)).cloned() {
+    if let Some((task, at)) = tasks.iter().find(|(_, at)| cgroup.is_ancestor_of(at)).cloned() {
         return Err(AdoptError::HoldsTask { cgroup: cgroup.clone(), task, at });
     }
-    let ancestors = delegated.iter().filter(|(at, _)| at.is_above(cgroup));
+    let ancestors = delegated.iter().filter(|(at, _)| at.is_ancestor_of(cgroup));
     match ancestors.max_by_key(|(at, _)| at.components().count()) {
         Some((at, uid)) if !allow_delegated => {
             Err(AdoptError::Delegated { cgroup: cgroup.clone(), at: at.clone(), uid: *uid })
@@ -101,7 +101,7 @@ mod tests {
 
     /// Checks a cgroup on a machine with a node, Docker, one task and a delegated user session.
     fn check(cgroup: &str, allow_delegated: bool) -> Result<(), AdoptError> {
-        adopt(&Adoption {
+        check_adoption(&Adoption {
             cgroup: &path(cgroup),
             node: &[path("/system.slice/keyhole-node.service")],
             runtimes: &[("docker".to_owned(), path("/system.slice/docker.service"))],

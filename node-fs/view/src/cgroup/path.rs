@@ -23,7 +23,7 @@ impl Shard for CgroupId {
 
 /// Returns the task of the nearest registered cgroup, if there is one. `ids` are the caller's
 /// cgroup and its ancestors, nearest first.
-pub fn nearest(ids: &[CgroupId], registered: &SharedMap<CgroupId, TaskId>) -> Option<TaskId> {
+pub fn nearest_task(ids: &[CgroupId], registered: &SharedMap<CgroupId, TaskId>) -> Option<TaskId> {
     ids.iter().find_map(|id| registered.get(id).copied())
 }
 
@@ -111,7 +111,7 @@ impl CgroupPath {
     }
 
     /// Whether `other` is a strict descendant of this cgroup.
-    pub fn is_above(&self, other: &Self) -> bool {
+    pub fn is_ancestor_of(&self, other: &Self) -> bool {
         self != other && self.contains(other)
     }
 }
@@ -175,10 +175,10 @@ mod tests {
     fn containing_is_by_component_not_by_prefix() {
         assert!(path("/a").contains(&path("/a/b")));
         assert!(path("/a").contains(&path("/a")));
-        assert!(!path("/a").is_above(&path("/a")));
+        assert!(!path("/a").is_ancestor_of(&path("/a")));
         assert!(!path("/a").contains(&path("/ab")));
         assert!(!path("/a/b").contains(&path("/a")));
-        assert!(path("/").contains(&path("/a")) && path("/").is_above(&path("/a")));
+        assert!(path("/").contains(&path("/a")) && path("/").is_ancestor_of(&path("/a")));
         assert!(path("/").contains(&path("/")));
     }
 
@@ -188,9 +188,9 @@ mod tests {
         let inner = TaskId::from_entropy([2; 16]);
         let registered = [(CgroupId(10), outer), (CgroupId(30), inner)].into_iter().collect();
         let ids = |ids: &[u64]| ids.iter().map(|id| CgroupId(*id)).collect::<Vec<_>>();
-        assert_eq!(nearest(&ids(&[40, 30, 20, 10, 1]), &registered), Some(inner));
-        assert_eq!(nearest(&ids(&[20, 10, 1]), &registered), Some(outer));
-        assert_eq!(nearest(&ids(&[20, 1]), &registered), None);
-        assert_eq!(nearest(&[], &registered), None);
+        assert_eq!(nearest_task(&ids(&[40, 30, 20, 10, 1]), &registered), Some(inner));
+        assert_eq!(nearest_task(&ids(&[20, 10, 1]), &registered), Some(outer));
+        assert_eq!(nearest_task(&ids(&[20, 1]), &registered), None);
+        assert_eq!(nearest_task(&[], &registered), None);
     }
 }

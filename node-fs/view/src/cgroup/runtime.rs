@@ -52,7 +52,7 @@ pub enum Runtime {
 
 /// Why a path does not identify a workload.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotNamed {
+pub enum IdentifyError {
     #[error("{component:?} is a monitor, not the container")]
     Monitor { component: String },
     #[error("{component:?} has no {wanted}")]
@@ -62,7 +62,7 @@ pub enum NotNamed {
 }
 
 /// Returns the workload at `path`, or `None` for the root.
-pub fn identify(path: &CgroupPath) -> Result<Option<Runtime>, NotNamed> {
+pub fn identify(path: &CgroupPath) -> Result<Option<Runtime>, IdentifyError> {
     let parts: Vec<&str> = path.components().collect();
     let workload = match parts.as_slice() {
         [] => return Ok(None),
@@ -82,11 +82,11 @@ pub fn identify(path: &CgroupPath) -> Result<Option<Runtime>, NotNamed> {
         [top, ..] if top.starts_with("lxc.") => Some(parse_lxc(top)?),
         parts => parse_system_unit(parts)?,
     };
-    workload.map(Some).ok_or_else(|| NotNamed::Unknown { path: path.to_string() })
+    workload.map(Some).ok_or_else(|| IdentifyError::Unknown { path: path.to_string() })
 }
 
 /// Checks a container's id. It must have 64 hex digits in lower case, like a SHA-256 hash.
-fn container_id(id: &str, component: &str) -> Result<String, NotNamed> {
+fn container_id(id: &str, component: &str) -> Result<String, IdentifyError> {
     if id.len() == 64 && id.bytes().all(is_lower_hex) {
         Ok(id.to_owned())
     } else {
@@ -98,20 +98,20 @@ fn is_lower_hex(byte: u8) -> bool {
     matches!(byte, b'0'..=b'9' | b'a'..=b'f')
 }
 
-fn bad_id(component: &str, wanted: &'static str) -> NotNamed {
-    NotNamed::BadId { component: component.to_owned(), wanted }
+fn bad_id(component: &str, wanted: &'static str) -> IdentifyError {
+    IdentifyError::BadId { component: component.to_owned(), wanted }
 }
 
 /// Reads the name of a scope, such as `docker-ID.scope`. Returns the prefix and the container's id,
 /// or `None` if no container runtime uses such a name.
-fn parse_container_scope(scope: &str) -> Option<Result<(&str, String), NotNamed>> {
+fn parse_container_scope(scope: &str) -> Option<Result<(&str, String), IdentifyError>> {
     let (prefix, id) = scope.strip_suffix(".scope")?.rsplit_once('-')?;
     match prefix {
         "docker" | "cri-containerd" | "crio" | "libpod" => {
             Some(container_id(id, scope).map(|id| (prefix, id)))
         }
         "crio-conmon" | "libpod-conmon" => {
-            Some(Err(NotNamed::Monitor { component: scope.to_owned() }))
+            Some(Err(IdentifyError::Monitor { component: scope.to_owned() }))
         }
         _ => None,
     }
@@ -119,7 +119,7 @@ fn parse_container_scope(scope: &str) -> Option<Result<(&str, String), NotNamed>
 
 /// Reads the path below `kubepods`: an optional QoS class, the pod, and the container. The rest of
 /// the path is ignored, because the container may have created more cgroups below its own.
-fn parse_pod(below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
+fn parse_pod(below: &[&str]) -> Result<Option<Runtime>, IdentifyError> {
     let below = match below {
         [class, rest @ ..] if is_qos_class(class) => rest,
         all => all,
@@ -163,7 +163,7 @@ fn is_uuid(text: &str) -> bool {
     }) && parts.next().is_none()
 }
 
-fn parse_podman(scope: &str, user: Option<u32>) -> Result<Runtime, NotNamed> {
+fn parse_podman(scope: &str, user: Option<u32>) -> Result<Runtime, IdentifyError> {
     match parse_container_scope(scope) {
         Some(Ok(("libpod", container))) => Ok(Runtime::Podman { container, user }),
         Some(Err(error)) => Err(error),
@@ -171,7 +171,7 @@ fn parse_podman(scope: &str, user: Option<u32>) -> Result<Runtime, NotNamed> {
     }
 }
 
-fn parse_nomad(scope: &str) -> Result<Runtime, NotNamed> {
+fn parse_nomad(scope: &str) -> Result<Runtime, IdentifyError> {
     let workload = scope.strip_suffix(".scope").and_then(|name| name.split_once('.'));
     match workload {
         Some((alloc, task)) if is_uuid(alloc) && !task.is_empty() => {
@@ -181,11 +181,11 @@ fn parse_nomad(scope: &str) -> Result<Runtime, NotNamed> {
     }
 }
 
-fn parse_lxc(top: &str) -> Result<Runtime, NotNamed> {
+fn parse_lxc(top: &str) -> Result<Runtime, IdentifyError> {
     match top.strip_prefix("lxc.payload.") {
         Some(name) if !name.is_empty() => Ok(Runtime::Lxc { name: name.to_owned() }),
         _ if top.starts_with("lxc.monitor.") => {
-            Err(NotNamed::Monitor { component: top.to_owned() })
+            Err(IdentifyError::Monitor { component: top.to_owned() })
         }
         _ => Err(bad_id(top, "container name")),
     }
@@ -193,7 +193,7 @@ fn parse_lxc(top: &str) -> Result<Runtime, NotNamed> {
 
 /// Reads the path below a user's service manager, which runs rootless containers and the user's own
 /// units.
-fn parse_user_unit(manager: &str, below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
+fn parse_user_unit(manager: &str, below: &[&str]) -> Result<Option<Runtime>, IdentifyError> {
     let uid = manager.strip_prefix("user@").and_then(|rest| rest.strip_suffix(".service"));
     let user = uid.and_then(|uid| uid.parse().ok()).ok_or_else(|| bad_id(manager, "uid"))?;
     let Some(name) = below.iter().find(|part| !part.ends_with(".slice")) else {
@@ -207,7 +207,7 @@ fn parse_user_unit(manager: &str, below: &[&str]) -> Result<Option<Runtime>, Not
 
 /// The first part that is not a slice names the unit. The parts after it are ignored, because the
 /// unit itself may have created these cgroups.
-fn parse_system_unit(parts: &[&str]) -> Result<Option<Runtime>, NotNamed> {
+fn parse_system_unit(parts: &[&str]) -> Result<Option<Runtime>, IdentifyError> {
     let Some(name) = parts.iter().find(|part| !part.ends_with(".slice")) else {
         return Ok(None);
     };

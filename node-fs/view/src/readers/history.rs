@@ -129,7 +129,7 @@ impl Periods {
             period.until = Until::NextRead;
         }
         period.youngest =
-            period.youngest.into_iter().chain(child).max_by_key(|child| child.birth_order());
+            period.youngest.into_iter().chain(child).max_by_key(|child| child.start_order());
         if from.tick < period.from.tick {
             period.from = from;
         }
@@ -153,7 +153,7 @@ impl Periods {
     /// Closes the periods of the values from `child` and from older children.
     fn close_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
         for period in &mut self.0 {
-            if period.youngest.is_none_or(|youngest| youngest.birth_order() <= child.birth_order())
+            if period.youngest.is_none_or(|youngest| youngest.start_order() <= child.start_order())
             {
                 period.close(moment);
             }
@@ -254,9 +254,9 @@ impl SecretHistory {
                 memory.from_children.close_up_to(child, moment)
             }
             // In `cat pw | app`, the shell forks `app` after `cat`, and perhaps before the read.
-            memory.from_children.begin(read, child.birth(), Some(child));
+            memory.from_children.begin(read, child.start_moment(), Some(child));
             memory.first_child_read.get_or_insert(moment);
-            circulates_from = child.birth();
+            circulates_from = child.start_moment();
             child = *ancestor;
         }
         self.circulating.begin(read, circulates_from, None);

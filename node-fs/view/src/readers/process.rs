@@ -23,12 +23,12 @@ impl ProcessId {
     pub const UNKNOWN: Self = Self { pid: 0, start: 0 };
 
     /// A sort key that puts older processes first.
-    pub fn birth_order(self) -> (u64, u32) {
+    pub fn start_order(self) -> (u64, u32) {
         (self.start, self.pid)
     }
 
     /// The moment just after the process was started.
-    pub fn birth(self) -> KernelMoment {
+    pub fn start_moment(self) -> KernelMoment {
         KernelMoment { tick: self.start, last_pid: Some(self.pid) }
     }
 }

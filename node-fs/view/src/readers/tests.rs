@@ -65,7 +65,7 @@ impl FakeTask {
         let shown = Timestamp(version);
         let at = Timestamp(self.at);
         let read = Read { task: TASK, secret: SECRET, value: value(version), shown, at };
-        if !self.readers.repeat(&read, &process) {
+        if !self.readers.try_record_repeat(&read, &process) {
             self.readers.apply(&ReadersChange::Read(read, process, self.moment()));
         }
     }
@@ -105,12 +105,12 @@ fn the_newest_read_of_a_process_counts_also_after_a_rollback() {
     assert_eq!(task.old_holders(), [(MAIN, HoldKind::Read)]);
     task.read(MAIN, 2);
     assert_eq!(task.old_holders(), []);
-    assert!(task.readers.has_only(TASK, SECRET, &[value(2)]));
+    assert!(task.readers.holds_only(TASK, SECRET, &[value(2)]));
     task.read(MAIN, 1);
     assert_eq!(task.holders_of(value(2)), []);
     task.exit(MAIN);
     assert_eq!(task.old_holders(), []);
-    assert_eq!(task.readers.last(TASK, SECRET).unwrap().program, "app");
+    assert_eq!(task.readers.last_read(TASK, SECRET).unwrap().program, "app");
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn lost_record_matters_until_each_older_process_has_read_or_exited() {
     let child = task.fork(MAIN);
     task.read(MAIN, 2);
     task.fork(MAIN);
-    assert!(!task.readers.has_only(TASK, SECRET, &[value(2)]));
+    assert!(!task.readers.holds_only(TASK, SECRET, &[value(2)]));
     assert_eq!(task.holders_of(HeldValue::Unrecorded), [(child, HoldKind::Fork)]);
     task.exit(child);
     assert_eq!(task.holders_of(HeldValue::Unrecorded), []);

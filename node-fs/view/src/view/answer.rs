@@ -16,17 +16,17 @@ use crate::layout::{Directory, LayoutNode};
 use crate::tree::TaskTree;
 use crate::xattr;
 use crate::{
-    Attr, Denial, ENDLESS_CACHE_TIMEOUT, FileState, Ino, InodeKind, ShownFile, ShownValue, StatFs,
+    Attr, Denial, FileState, INFINITE_TTL, Ino, InodeKind, ShownFile, ShownValue, StatFs,
     XattrAnswer, open_mutates,
 };
 
 /// The name of a directory with all files of the caller, as they are at the moment of the lookup.
 /// The directory is in the mount's root, but no listing shows it.
-pub const SET: &str = ".set";
+pub const SET_DIR_NAME: &str = ".set";
 
 /// The prefix of names that are reserved for the node. Each task has a directory in the mount's
 /// root, named with this prefix and the task's id. Only the node's mounter can look these names up.
-pub const HIDDEN: &str = ".keyhole.";
+pub const RESERVED_NAME_PREFIX: &str = ".keyhole.";
 
 /// The name of an empty directory in a volume without files. Docker tries to copy files into an empty
 /// volume, and would fail.
@@ -72,7 +72,7 @@ impl View {
         parent: Ino,
         name: &[u8],
     ) -> Result<LookupEntry, Denial> {
-        if parent == Ino::ROOT && name.starts_with(HIDDEN.as_bytes()) {
+        if parent == Ino::ROOT && name.starts_with(RESERVED_NAME_PREFIX.as_bytes()) {
             return Err(Denial::Reserved);
         }
         let caller = self.volume_of(parent).or(caller);
@@ -85,14 +85,14 @@ impl View {
             && dir_name.as_bytes() == name
         {
             let attr = Attr::directory(*ino, 0, self.facts.mounted);
-            return Ok(LookupEntry { attr, name_ttl: ENDLESS_CACHE_TIMEOUT });
+            return Ok(LookupEntry { attr, name_ttl: INFINITE_TTL });
         }
         let tree = self.caller_tree(caller).ok_or(Denial::NoEntry)?;
         let root = [ViewKind::CallerView, ViewKind::TaskDirectory]
             .into_iter()
             .find(|view_kind| tree.layouts.get(*view_kind).root() == parent);
         if let Some(view_kind) = root
-            && name == SET.as_bytes()
+            && name == SET_DIR_NAME.as_bytes()
         {
             let attr = current_set_attr(tree, view_kind).ok_or(Denial::NoEntry)?;
             return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
@@ -109,15 +109,17 @@ impl View {
         if parent != Ino::ROOT {
             return self.lookup(self.owner(parent), parent, name);
         }
-        let id = name.strip_prefix(HIDDEN.as_bytes()).and_then(|id| std::str::from_utf8(id).ok());
+        let id = name
+            .strip_prefix(RESERVED_NAME_PREFIX.as_bytes())
+            .and_then(|id| std::str::from_utf8(id).ok());
         let task = id.and_then(|id| id.parse().ok()).ok_or(Denial::NoEntry)?;
-        let attr = self.task_directory_attr(self.directory_of(task)).ok_or(Denial::NoEntry)?;
+        let attr = self.task_directory_attr(self.task_dir_ino(task)).ok_or(Denial::NoEntry)?;
         // The name is not cached, so that everybody else who uses it gets an error each time.
         Ok(LookupEntry { attr, name_ttl: Duration::ZERO })
     }
 
     /// The inode number of a task's own directory.
-    pub fn directory_of(&self, task: TaskId) -> Ino {
+    pub fn task_dir_ino(&self, task: TaskId) -> Ino {
         self.numbering.dir(ViewKind::TaskDirectory, &task, "")
     }
 
@@ -164,7 +166,7 @@ impl View {
             return Err(if self.is_dir(ino) { Denial::IsADirectory } else { Denial::Stale });
         };
         if caller != Some(file.task) {
-            return Err(Denial::NotYours);
+            return Err(Denial::WrongTask);
         }
         if open_mutates(flags) {
             return Err(Denial::ReadOnly);
@@ -180,7 +182,7 @@ impl View {
     ///
     /// The caller is not checked, because it may have exited before a buffered READ arrives. The
     /// open descriptor confers the right to read.
-    pub fn readable(&self, ino: Ino) -> Result<ShownValue, Denial> {
+    pub fn value_for_read(&self, ino: Ino) -> Result<ShownValue, Denial> {
         match self.file(ino) {
             Some((_, FileState::Revoked)) => Err(Denial::Revoked),
             Some((file, _)) => Ok(file.shown_value()),
@@ -204,7 +206,7 @@ impl View {
         }
         match (self.owner(ino), self.file(ino)) {
             (None, _) => Err(Denial::Stale),
-            (Some(task), _) if caller != Some(task) => Err(Denial::NotYours),
+            (Some(task), _) if caller != Some(task) => Err(Denial::WrongTask),
             (Some(_), Some(_)) => Err(Denial::NotADirectory),
             (Some(_), None) => Err(Denial::Stale),
         }
@@ -306,7 +308,7 @@ impl View {
     /// The placeholder in this directory, if the directory is a volume without files.
     fn placeholder(&self, directory: Ino) -> Option<Attr> {
         let task =
-            self.volume_of(directory).filter(|task| self.directory_of(*task) == directory)?;
+            self.volume_of(directory).filter(|task| self.task_dir_ino(*task) == directory)?;
         let is_empty = self.caller_tree(Some(task)).is_none_or(|tree| tree.files.is_empty());
         let ino = self.numbering.dir(ViewKind::TaskDirectory, &task, PLACEHOLDER);
         is_empty.then(|| Attr::directory(ino, 0, self.facts.mounted))
@@ -321,7 +323,7 @@ impl View {
     /// The attributes of the mount's root or of a task's own directory.
     fn root_attr(&self, ino: Ino) -> Attr {
         let root = Attr { ino, ..Attr::root(&self.facts) };
-        if self.has_to_wait(ino) { Attr { ttl: Duration::ZERO, ..root } } else { root }
+        if self.may_block_on(ino) { Attr { ttl: Duration::ZERO, ..root } } else { root }
     }
 
     fn node_attr(&self, tree: &TaskTree, node: LayoutNode) -> Option<Attr> {

@@ -19,7 +19,7 @@ impl View {
     }
 
     /// Whether some processes have to wait before they enter this directory.
-    pub fn has_to_wait(&self, directory: Ino) -> bool {
+    pub fn may_block_on(&self, directory: Ino) -> bool {
         match directory {
             Ino::ROOT => !self.current.awaited.is_empty(),
             _ => {
@@ -32,7 +32,7 @@ impl View {
     /// The directories where processes have to wait in the next view, but not in this one.
     pub(super) fn newly_awaited(&self, next: &Current) -> BTreeSet<Ino> {
         let tasks = next.awaited.difference(&self.current.awaited);
-        let mut dirs: BTreeSet<_> = tasks.map(|task| self.directory_of(*task)).collect();
+        let mut dirs: BTreeSet<_> = tasks.map(|task| self.task_dir_ino(*task)).collect();
         if self.current.awaited.is_empty() && !next.awaited.is_empty() {
             dirs.insert(Ino::ROOT);
         }
@@ -48,7 +48,7 @@ impl View {
 /// - An engine enters a container for `docker cp`.
 /// - The child of systemd that becomes the application is called `(app)` until then, and before that
 ///   like systemd itself.
-pub fn prepares_a_task(name: &str) -> bool {
+pub fn is_setup_process(name: &str) -> bool {
     const PROGRAMS: [&str; 8] =
         ["runc", "crun", "youki", "dockerd", "containerd", "podman", "conmon", "systemd"];
     name.starts_with('(') || PROGRAMS.iter().any(|program| name.starts_with(program))

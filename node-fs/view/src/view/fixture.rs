@@ -8,9 +8,9 @@ use keyhole_domain::{
 };
 
 use super::{View, ViewRecord};
-use crate::MountFacts;
+use crate::MountProperties;
 
-pub(super) const FACTS: MountFacts = MountFacts { mounted: Timestamp(5) };
+pub(super) const FACTS: MountProperties = MountProperties { mounted: Timestamp(5) };
 
 pub(super) fn task(n: u8) -> TaskId {
     TaskId::from_entropy([n; 16])

@@ -11,7 +11,7 @@ use keyhole_domain::{AssignedTask, GrantId, TaskId, Timestamp, ValueKey, Version
 use proptest::prelude::*;
 
 use super::fixture::{FACTS, assigned, assignment, grant, record, task};
-use super::{HIDDEN, NameMove, SET, View, ViewChanges};
+use super::{NameMove, RESERVED_NAME_PREFIX, SET_DIR_NAME, View, ViewChanges};
 use crate::ino::ViewKind;
 use crate::tree::TaskTree;
 use crate::{AssignedValues, Attr, Denial, Ino, InodeKind, ShownValue};
@@ -298,7 +298,7 @@ impl Node {
                 };
                 let is_live = next.current.directories.iter().any(|(_, owner)| *owner == task(n));
                 let is_remembered = is_live
-                    && name != SET
+                    && name != SET_DIR_NAME
                     && self.view.current.trees.get(&task(n)).is_some_and(own);
                 if is_remembered && before.is_some() && before != ino(next) {
                     let moved =
@@ -321,7 +321,7 @@ impl Node {
     }
 
     fn open_set(&mut self, task: TaskId) {
-        let entry = self.view.lookup(Some(task), Ino::ROOT, SET.as_bytes());
+        let entry = self.view.lookup(Some(task), Ino::ROOT, SET_DIR_NAME.as_bytes());
         let files = self.oracle.visible.get(&task).filter(|files| !files.is_empty());
         let Some(files) = files else {
             assert_eq!(entry, Err(Denial::NoEntry));
@@ -342,7 +342,7 @@ impl Node {
         let held = self.held();
         let resumed = View::resume(FACTS, record(&self.view));
         for handle in &self.handles {
-            assert_eq!(resumed.readable(handle.ino), self.view.readable(handle.ino));
+            assert_eq!(resumed.value_for_read(handle.ino), self.view.value_for_read(handle.ino));
         }
         let assignment = assignment(self.oracle.incarnation, self.oracle.tasks());
         let (next, changes) =
@@ -380,7 +380,7 @@ impl Node {
 
     /// The directory of a task, as the mounter finds it. Only live tasks have one.
     fn directory(&self, task: TaskId) -> Option<Ino> {
-        let name = format!("{HIDDEN}{task}");
+        let name = format!("{RESERVED_NAME_PREFIX}{task}");
         assert_eq!(self.view.lookup(Some(task), Ino::ROOT, name.as_bytes()), Err(Denial::Reserved));
         let found = self.view.lookup_for_mounter(Ino::ROOT, name.as_bytes());
         assert_eq!(
@@ -400,7 +400,7 @@ impl Node {
                 .readdir(caller, dir, 2)
                 .map(|entry| (entry.name, (entry.ino, entry.kind)))
                 .collect();
-            for name in NAMES.iter().filter(|name| **name != SET) {
+            for name in NAMES.iter().filter(|name| **name != SET_DIR_NAME) {
                 let lookup = self.view.lookup(caller, dir, name.as_bytes());
                 let lookup = lookup.ok().map(|entry| (entry.attr.ino, entry.attr.kind));
                 assert_eq!(lookup, listed.get(name).copied(), "listing is lookups: {path}{name}");
@@ -427,7 +427,10 @@ impl Node {
             let (key, value) = visible.unwrap()[&path];
             assert_eq!(*self.files.entry(ino).or_insert(key), key, "one inode, one file");
             assert_eq!(*self.inos.entry(key).or_insert(ino), ino, "one file, one inode");
-            assert_eq!(self.view.readable(ino), Ok(ShownValue { incarnation: key.1, key: value }));
+            assert_eq!(
+                self.view.value_for_read(ino),
+                Ok(ShownValue { incarnation: key.1, key: value })
+            );
         }
     }
 
@@ -450,15 +453,19 @@ impl Node {
                 continue;
             }
             let current = self.oracle.is_current(*key);
-            assert_eq!(opened.is_ok(), self.view.readable(*ino).is_ok(), "{key:?} {opened:?}");
+            assert_eq!(
+                opened.is_ok(),
+                self.view.value_for_read(*ino).is_ok(),
+                "{key:?} {opened:?}"
+            );
             if current || pinned.contains(ino) {
                 assert!(opened.is_ok(), "{key:?} {opened:?}");
             } else {
                 let kept = held.contains(ino) || self.grace.contains(ino);
-                assert!(kept || self.view.readable(*ino).is_err() || self.in_held_set(*ino));
+                assert!(kept || self.view.value_for_read(*ino).is_err() || self.in_held_set(*ino));
             }
             if !self.oracle.still_granted(*key) {
-                assert!(self.view.readable(*ino).is_err(), "after revoking nothing");
+                assert!(self.view.value_for_read(*ino).is_err(), "after revoking nothing");
                 assert!(xattr.is_err());
             }
         }
@@ -480,11 +487,11 @@ impl Node {
 
     fn check_handles(&self) {
         let assignment = assignment(self.oracle.incarnation, self.oracle.tasks());
-        let assigned = AssignedValues::of(assignment.into());
+        let assigned = AssignedValues::new(assignment.into());
         for handle in &self.handles {
             let expected = if handle.revoked { Err(Denial::Revoked) } else { Ok(handle.value) };
-            assert_eq!(self.view.readable(handle.ino), expected, "{:?}", handle.key);
-            let unread = self.view.without_readers(&assigned, &[handle.value].into());
+            assert_eq!(self.view.value_for_read(handle.ino), expected, "{:?}", handle.key);
+            let unread = self.view.unreferenced_values(&assigned, &[handle.value].into());
             assert!(handle.revoked || unread.is_empty(), "{:?} has a reader", handle.key);
         }
     }

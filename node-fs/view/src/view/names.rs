@@ -56,7 +56,7 @@ impl View {
         let mut emptied = BTreeSet::new();
         for file in replaced {
             let task = file.task;
-            if !next.directories.contains_key(&self.directory_of(task)) {
+            if !next.directories.contains_key(&self.task_dir_ino(task)) {
                 continue;
             }
             let path = file.target.as_str();

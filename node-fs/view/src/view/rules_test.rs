@@ -9,9 +9,9 @@ use sha2::Digest;
 use super::fixture::{
     FACTS, assigned, assignment, grant, initial_view, next_view, record, task, version,
 };
-use super::{DirectoryEntry, SET, View, prepares_a_task};
+use super::{DirectoryEntry, SET_DIR_NAME, View, is_setup_process};
 use crate::ino::InodeNumbering;
-use crate::{Denial, ENDLESS_CACHE_TIMEOUT, FileState, Ino, InodeKind, TaskRefusal, XattrAnswer};
+use crate::{Denial, FileState, INFINITE_TTL, Ino, InodeKind, TaskRefusal, XattrAnswer};
 
 fn lookup(view: &View, n: u8, dir: Ino, name: &str) -> Result<Ino, Denial> {
     view.lookup(Some(task(n)), dir, name.as_bytes()).map(|entry| entry.attr.ino)
@@ -42,13 +42,13 @@ fn two_tasks() -> View {
 #[test]
 fn tasks_of_one_service_share_no_inode() {
     let view = two_tasks();
-    for name in ["pw", "tls", SET] {
+    for name in ["pw", "tls", SET_DIR_NAME] {
         assert_ne!(lookup(&view, 1, Ino::ROOT, name), lookup(&view, 2, Ino::ROOT, name), "{name}");
     }
     let tls = lookup(&view, 1, Ino::ROOT, "tls").unwrap();
     assert!(lookup(&view, 1, tls, "key").is_ok());
     assert_eq!(lookup(&view, 2, tls, "key"), Err(Denial::NoEntry));
-    assert_eq!(view.opendir(Some(task(2)), tls), Err(Denial::NotYours));
+    assert_eq!(view.opendir(Some(task(2)), tls), Err(Denial::WrongTask));
     assert_eq!(names(&view, Some(task(2)), tls), [".", ".."]);
 }
 
@@ -62,8 +62,8 @@ fn caller_without_a_task_sees_an_empty_directory() {
         assert_eq!(view.opendir(caller, Ino::ROOT), Ok(()));
         assert_eq!(names(&view, caller, Ino::ROOT), [".", ".."]);
         let pw = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
-        assert_eq!(view.open(caller, pw, 0), Err(Denial::NotYours));
-        assert_eq!(view.open(caller, pw, 1), Err(Denial::NotYours), "before the flags");
+        assert_eq!(view.open(caller, pw, 0), Err(Denial::WrongTask));
+        assert_eq!(view.open(caller, pw, 1), Err(Denial::WrongTask), "before the flags");
     }
 }
 
@@ -84,10 +84,7 @@ fn files_have_the_grants_attributes_and_directories_belong_to_root() {
     let attr = pw.attr;
     assert_eq!((attr.size, attr.mode, attr.nlink), (1001, 0o440, 1));
     assert_eq!((attr.uid, attr.gid, attr.blocks()), (1001, 100, 2));
-    assert_eq!(
-        (attr.time, attr.ttl, attr.kind),
-        (Timestamp(10), ENDLESS_CACHE_TIMEOUT, InodeKind::File)
-    );
+    assert_eq!((attr.time, attr.ttl, attr.kind), (Timestamp(10), INFINITE_TTL, InodeKind::File));
     let tls = view.lookup(caller, Ino::ROOT, b"tls").unwrap().attr;
     assert_eq!((tls.size, tls.mode, tls.nlink), (0, 0o755, 2));
     assert_eq!((tls.uid, tls.gid, tls.time, tls.ttl), (0, 0, Timestamp(10), Duration::ZERO));
@@ -112,7 +109,7 @@ fn only_read_only_opens_succeed() {
     assert_eq!(view.opendir(caller, pw), Err(Denial::NotADirectory));
     assert_eq!(view.open(caller, Ino(77), 0), Err(Denial::Stale));
     assert_eq!(view.opendir(caller, Ino(77)), Err(Denial::Stale));
-    assert_eq!(view.readable(Ino(77)), Err(Denial::Stale));
+    assert_eq!(view.value_for_read(Ino(77)), Err(Denial::Stale));
 }
 
 #[test]
@@ -125,7 +122,7 @@ fn a_rotation_retires_the_inode_and_open_files_keep_it() {
     assert_eq!(changes.retired, BTreeSet::from([pw]), "the set before pins nothing by itself");
     let (view, changes) = view.sweep(|ino| ino == pw).unwrap();
     assert!(changes.is_empty());
-    assert_eq!(view.readable(pw).unwrap().key.version, version(1));
+    assert_eq!(view.value_for_read(pw).unwrap().key.version, version(1));
     assert_eq!(view.attr(pw).unwrap().nlink, 0);
     assert_eq!(view.attr(pw).unwrap().ttl, Duration::ZERO);
     let new = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
@@ -133,7 +130,7 @@ fn a_rotation_retires_the_inode_and_open_files_keep_it() {
     assert_eq!(view.attr(new).unwrap().time, Timestamp(20));
     assert!(view.sweep(|ino| ino == pw).is_none());
     let swept = view.sweep(|_| false).unwrap().0;
-    assert_eq!(swept.readable(pw), Err(Denial::Stale));
+    assert_eq!(swept.value_for_read(pw), Err(Denial::Stale));
     assert!(swept.file(pw).is_none());
 }
 
@@ -145,13 +142,13 @@ fn a_file_that_was_opened_while_the_next_view_was_made_can_be_read() {
     // In this case, the open of `pw` is counted only after `next` has asked which inodes are held.
     // So the list of held inodes is empty.
     let (view, _) = next_held(&old, rotated, &[]);
-    assert!(view.readable(pw).is_ok());
+    assert!(view.value_for_read(pw).is_ok());
 }
 
 #[test]
 fn a_set_that_was_opened_while_the_next_view_was_made_is_pinned_by_the_sweep() {
     let old = two_tasks();
-    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
+    let set = lookup(&old, 1, Ino::ROOT, SET_DIR_NAME).unwrap();
     let pw = lookup(&old, 1, set, "pw").unwrap();
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(1, "pw", 2)])], &[]);
     let (view, _) = view.sweep(|ino| ino == set).unwrap();
@@ -166,7 +163,7 @@ fn replaced_version_can_be_reopened_until_it_is_revoked() {
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(1, "pw", 2)])], &[]);
     let open = |by: u8, flags| view.open(Some(task(by)), pw, flags).map(|file| file.ino);
     assert_eq!(open(1, 0), Ok(pw));
-    assert_eq!(open(2, 0), Err(Denial::NotYours));
+    assert_eq!(open(2, 0), Err(Denial::WrongTask));
     assert_eq!(open(1, 1), Err(Denial::ReadOnly));
     let (view, _) = next_held(&view, vec![assigned(1, vec![grant(2, "tls/key", 2)])], &[pw]);
     assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denial::Stale));
@@ -195,10 +192,10 @@ fn revocation_fails_reads_of_open_files_and_spares_other_grants() {
     let left = vec![assigned(1, vec![grant(2, "tls/key", 1)]), assigned(2, grants())];
     let (view, changes) = next_held(&old, left, &[pw]);
     assert_eq!(changes.revoked, BTreeSet::from([pw]));
-    assert_eq!(view.readable(pw), Err(Denial::Revoked));
+    assert_eq!(view.value_for_read(pw), Err(Denial::Revoked));
     assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denial::Stale));
     assert_eq!(lookup(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
-    assert!(view.readable(others).is_ok(), "another task's same grant is another file");
+    assert!(view.value_for_read(others).is_ok(), "another task's same grant is another file");
 }
 
 #[test]
@@ -206,18 +203,18 @@ fn exited_task_loses_all_files() {
     let old = two_tasks();
     let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let tls = lookup(&old, 1, Ino::ROOT, "tls").unwrap();
-    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
+    let set = lookup(&old, 1, Ino::ROOT, SET_DIR_NAME).unwrap();
     let others = || vec![assigned(3, vec![grant(1, "pw", 1)])];
     let (view, changes) = next_held(&old, vec![], &[pw, tls, set]);
     assert_eq!(changes.revoked.len(), 4);
-    assert_eq!(view.readable(pw), Err(Denial::Revoked));
+    assert_eq!(view.value_for_read(pw), Err(Denial::Revoked));
     assert_eq!(view.opendir(Some(task(1)), set), Err(Denial::Stale));
     assert_eq!(view.opendir(Some(task(1)), tls), Err(Denial::Stale));
     assert_eq!(names(&view, Some(task(1)), Ino::ROOT), [".", ".."]);
     let values = record(&old).files.iter().map(|(file, _)| file.shown_value()).collect();
-    let values_of = |tasks| crate::AssignedValues::of(assignment(1, tasks).into());
-    assert_eq!(view.without_readers(&values_of(vec![]), &values), values);
-    assert_eq!(view.without_readers(&values_of(others()), &values).len(), values.len() - 1);
+    let values_of = |tasks| crate::AssignedValues::new(assignment(1, tasks).into());
+    assert_eq!(view.unreferenced_values(&values_of(vec![]), &values), values);
+    assert_eq!(view.unreferenced_values(&values_of(others()), &values).len(), values.len() - 1);
 }
 
 #[test]
@@ -226,7 +223,7 @@ fn revoking_is_never_undone_by_a_newer_version() {
     let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let (view, _) = next_held(&old, vec![], &[pw]);
     let (view, _) = next_held(&view, vec![assigned(1, vec![grant(1, "pw", 2)])], &[pw]);
-    assert_eq!(view.readable(pw), Err(Denial::Revoked));
+    assert_eq!(view.value_for_read(pw), Err(Denial::Revoked));
 }
 
 #[test]
@@ -235,12 +232,12 @@ fn a_restored_cluster_shares_no_inode_with_the_one_before() {
     let old = initial_view(tasks());
     let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let live = BTreeSet::from([task(1)]);
-    let before = old.readable(pw).unwrap();
+    let before = old.value_for_read(pw).unwrap();
     let (view, changes) = old.next(&assignment(2, tasks()), &live, Timestamp(9), |ino| ino == pw);
     let now = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
     assert_ne!(now, pw);
-    assert_ne!(view.readable(now), Ok(before), "the number may mean other bytes now");
-    assert_eq!(view.readable(pw), Ok(before), "it is granted, and what is open stays");
+    assert_ne!(view.value_for_read(now), Ok(before), "the number may mean other bytes now");
+    assert_eq!(view.value_for_read(pw), Ok(before), "it is granted, and what is open stays");
     assert!(changes.retired.contains(&pw) && changes.revoked.is_empty());
 }
 
@@ -263,7 +260,7 @@ fn grant_id_reused_after_a_restore_is_a_different_grant() {
     for other in others {
         let restored = assignment(2, vec![assigned(1, vec![other.clone()])]);
         let (view, changes) = old.next(&restored, &live, Timestamp(9), |_| true);
-        assert_eq!(view.readable(pw), Err(Denial::Revoked), "{other:?}");
+        assert_eq!(view.value_for_read(pw), Err(Denial::Revoked), "{other:?}");
         assert!(changes.revoked.contains(&pw));
     }
 }
@@ -365,7 +362,7 @@ fn inode_number_of_a_held_past_file_is_not_reused() {
         let (view, _) = next_held(&view, vec![], &[ino]);
         let (view, _) = next_held(&view, one(b), &[ino]);
         assert!(refusal(&view, b).contains("inode number"));
-        assert_eq!(view.readable(ino), Err(Denial::Revoked));
+        assert_eq!(view.value_for_read(ino), Err(Denial::Revoked));
         let (view, _) = next_held(&view, vec![], &[]);
         let (view, _) = next_held(&view, one(b), &[]);
         assert_eq!(lookup(&view, b, Ino::ROOT, "pw"), Ok(ino), "when nothing holds it, it is free");
@@ -377,8 +374,8 @@ fn inode_number_of_a_held_past_file_is_not_reused() {
 fn a_set_is_immutable_pinned_and_never_listed() {
     let old = two_tasks();
     let caller = Some(task(1));
-    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
-    assert!(!names(&old, caller, Ino::ROOT).contains(&SET.to_owned()));
+    let set = lookup(&old, 1, Ino::ROOT, SET_DIR_NAME).unwrap();
+    assert!(!names(&old, caller, Ino::ROOT).contains(&SET_DIR_NAME.to_owned()));
     let pw = lookup(&old, 1, set, "pw").unwrap();
     assert_eq!(Ok(pw), lookup(&old, 1, Ino::ROOT, "pw"), "files are shared with the caller view");
     let dir = lookup(&old, 1, set, "tls").unwrap();
@@ -387,7 +384,7 @@ fn a_set_is_immutable_pinned_and_never_listed() {
     let mut view = old;
     for v in 2..5 {
         (view, _) = next_held(&view, at(v), &[set]);
-        assert_ne!(lookup(&view, 1, Ino::ROOT, SET), Ok(set));
+        assert_ne!(lookup(&view, 1, Ino::ROOT, SET_DIR_NAME), Ok(set));
         assert_eq!(lookup(&view, 1, set, "pw"), Ok(pw));
         assert_eq!(names(&view, caller, set), [".", "..", "pw", "tls"]);
         assert_eq!(names(&view, caller, dir), [".", "..", "key"]);
@@ -404,7 +401,7 @@ fn a_set_is_immutable_pinned_and_never_listed() {
 #[test]
 fn a_set_has_no_file_whose_grant_was_revoked() {
     let old = two_tasks();
-    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
+    let set = lookup(&old, 1, Ino::ROOT, SET_DIR_NAME).unwrap();
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(2, "tls/key", 2)])], &[set]);
     assert_eq!(lookup(&view, 1, set, "pw"), Err(Denial::NoEntry));
     assert_eq!(names(&view, Some(task(1)), set), [".", "..", "tls"]);
@@ -417,7 +414,7 @@ fn a_set_has_no_file_whose_grant_was_revoked() {
 #[test]
 fn regression_a_set_outlives_a_sweep_and_a_change_of_worker() {
     let old = two_tasks();
-    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
+    let set = lookup(&old, 1, Ino::ROOT, SET_DIR_NAME).unwrap();
     let left = || vec![assigned(1, vec![grant(2, "tls/key", 1)])];
     let (view, _) = next_held(&old, left(), &[set]);
     let view = view.sweep(|ino| ino == set).map_or(view, |(view, _)| view);
@@ -431,7 +428,7 @@ fn the_same_files_are_the_same_set_whatever_the_revision() {
     let old = two_tasks();
     let grants = vec![grant(2, "tls/key", 1), grant(1, "pw", 1)];
     let view = next_view(&old, vec![assigned(1, grants)]);
-    assert_eq!(lookup(&view, 1, Ino::ROOT, SET), lookup(&old, 1, Ino::ROOT, SET));
+    assert_eq!(lookup(&view, 1, Ino::ROOT, SET_DIR_NAME), lookup(&old, 1, Ino::ROOT, SET_DIR_NAME));
 }
 
 #[test]
@@ -490,7 +487,7 @@ fn xattrs_are_for_the_files_own_task() {
 #[test]
 fn task_without_grants_sees_an_empty_directory() {
     let view = initial_view(vec![assigned(1, vec![])]);
-    assert_eq!(lookup(&view, 1, Ino::ROOT, SET), Err(Denial::NoEntry));
+    assert_eq!(lookup(&view, 1, Ino::ROOT, SET_DIR_NAME), Err(Denial::NoEntry));
     assert_eq!(names(&view, Some(task(1)), Ino::ROOT), [".", ".."]);
 }
 
@@ -498,7 +495,7 @@ fn task_without_grants_sees_an_empty_directory() {
 fn errnos_are_as_documented() {
     for (denied, errno) in [
         (Denial::NoEntry, 2),
-        (Denial::NotYours, 13),
+        (Denial::WrongTask, 13),
         (Denial::NotADirectory, 20),
         (Denial::IsADirectory, 21),
         (Denial::ReadOnly, 30),
@@ -517,16 +514,16 @@ fn resume_drops_a_file_whose_inode_number_does_not_match() {
     let ino = record.files[0].0.ino;
     record.files[0].0.task = task(2);
     let view = View::resume(FACTS, record);
-    assert_eq!(view.readable(ino), Err(Denial::Stale), "its number is another task's");
+    assert_eq!(view.value_for_read(ino), Err(Denial::Stale), "its number is another task's");
 }
 
 #[test]
 fn a_task_directory_has_the_files_of_one_task_and_directories_of_its_own() {
     let view = two_tasks();
-    let directory = view.directory_of(task(1));
+    let directory = view.task_dir_ino(task(1));
     let pw = view.lookup(Some(task(1)), directory, b"pw").unwrap();
     assert_eq!(Ok(pw.attr.ino), lookup(&view, 1, Ino::ROOT, "pw"));
-    assert_eq!(pw.name_ttl, ENDLESS_CACHE_TIMEOUT, "the name leads every caller to this file");
+    assert_eq!(pw.name_ttl, INFINITE_TTL, "the name leads every caller to this file");
     let tls = lookup(&view, 1, directory, "tls").unwrap();
     assert_ne!(Ok(tls), lookup(&view, 1, Ino::ROOT, "tls"));
     assert_eq!(
@@ -577,8 +574,8 @@ fn task_is_awaited_only_until_an_assignment_mentions_it() {
         view.next(&assignment(1, tasks), live, Timestamp(10), |_| false)
     };
     let first = initial_view(vec![assigned(1, vec![grant(1, "pw", 1)])]);
-    let own = first.directory_of(task(2));
-    assert!(!first.has_to_wait(Ino::ROOT) && !first.attr(Ino::ROOT).unwrap().ttl.is_zero());
+    let own = first.task_dir_ino(task(2));
+    assert!(!first.may_block_on(Ino::ROOT) && !first.attr(Ino::ROOT).unwrap().ttl.is_zero());
 
     let (late, changes) = next(&first, vec![assigned(1, vec![grant(1, "pw", 1)])], &live);
     assert!(late.is_awaited(task(2)) && !late.is_awaited(task(1)));
@@ -588,32 +585,32 @@ fn task_is_awaited_only_until_an_assignment_mentions_it() {
         "the kernel has to ask again"
     );
     for directory in [Ino::ROOT, own] {
-        assert!(late.has_to_wait(directory) && late.attr(directory).unwrap().ttl.is_zero());
+        assert!(late.may_block_on(directory) && late.attr(directory).unwrap().ttl.is_zero());
     }
-    assert!(!late.has_to_wait(late.directory_of(task(1))));
+    assert!(!late.may_block_on(late.task_dir_ino(task(1))));
 
     let mut rejected = assigned(2, vec![]);
     rejected.rejected = Some("why".to_owned());
     let live = BTreeSet::from([task(2)]);
     for tasks in [vec![assigned(2, vec![])], vec![rejected]] {
         let (arrived, changes) = next(&late, tasks, &live);
-        assert!(!arrived.is_awaited(task(2)) && !arrived.has_to_wait(Ino::ROOT));
-        assert!(!arrived.has_to_wait(own) && !arrived.attr(own).unwrap().ttl.is_zero());
+        assert!(!arrived.is_awaited(task(2)) && !arrived.may_block_on(Ino::ROOT));
+        assert!(!arrived.may_block_on(own) && !arrived.attr(own).unwrap().ttl.is_zero());
         assert!(changes.directories.is_empty());
         let gone = next(&arrived, vec![], &live).0;
         assert!(!gone.is_awaited(task(2)), "its service was removed");
         assert!(!next(&gone, vec![], &live).0.is_awaited(task(2)));
     }
     let ended = next(&late, vec![], &BTreeSet::new()).0;
-    assert!(!ended.has_to_wait(Ino::ROOT), "it has ended");
+    assert!(!ended.may_block_on(Ino::ROOT), "it has ended");
 }
 
 #[test]
 fn runtime_setup_processes_never_block() {
     for name in ["runc:[2:INIT]", "crun", "(app)", "(sd-mkdcreds)", "systemd-executo", "dockerd"] {
-        assert!(prepares_a_task(name), "{name}");
+        assert!(is_setup_process(name), "{name}");
     }
     for name in ["app", "sh", "postgres", "cat", ""] {
-        assert!(!prepares_a_task(name), "{name}");
+        assert!(!is_setup_process(name), "{name}");
     }
 }

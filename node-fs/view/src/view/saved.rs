@@ -11,11 +11,11 @@ use keyhole_domain::TaskId;
 
 use super::{Current, Past, TreeDiff, View, ViewChanges};
 use crate::tree::{FileSet, TaskTree};
-use crate::{FileState, Ino, MountFacts, ShownFile};
+use crate::{FileState, Ino, MountProperties, ShownFile};
 
 /// A set: files that a task saw together in `.set`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptSet {
+pub struct SavedFileSet {
     pub task: TaskId,
     pub files: Vec<Ino>,
 }
@@ -25,7 +25,7 @@ pub struct KeptSet {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ViewRecord {
     pub files: Vec<(ShownFile, FileState)>,
-    pub sets: Vec<KeptSet>,
+    pub sets: Vec<SavedFileSet>,
 }
 
 /// Everything that one task sees in a view. Two of these values are equal if they share one tree,
@@ -78,7 +78,7 @@ impl View {
     /// Files that were open can be read at once. Names and tasks appear only after [`View::next`],
     /// so call `next` before you serve any request. A file whose inode number does not match its
     /// identity is left out. Sets that contain such a file are left out too.
-    pub fn resume(facts: MountFacts, record: ViewRecord) -> Self {
+    pub fn resume(facts: MountProperties, record: ViewRecord) -> Self {
         let mut view = Self::empty(facts);
         for (file, state) in record.files {
             if view.numbering.file(&file.key()) == file.ino {
@@ -198,8 +198,8 @@ impl ViewChanges {
 }
 
 impl FileSet {
-    fn to_record(&self) -> KeptSet {
-        KeptSet { task: self.task, files: self.files.iter().map(|file| file.ino).collect() }
+    fn to_record(&self) -> SavedFileSet {
+        SavedFileSet { task: self.task, files: self.files.iter().map(|file| file.ino).collect() }
     }
 
     /// Whether any directory of the set is open or known to the kernel.
