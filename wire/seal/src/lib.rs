@@ -48,7 +48,7 @@ pub enum SealError {
     )]
     NotAuthentic,
     #[error("this sealing context is used up; open a new stream")]
-    UsedUp,
+    Exhausted,
     #[error("the context of {len} bytes is too long to bind; the limit is {INFO_LIMIT}")]
     InfoTooLong { len: usize },
     /// There is no locked memory left for the plaintext.
@@ -58,7 +58,7 @@ pub enum SealError {
 
 /// A single sealed value, with the key that the receiver needs to open it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealedOne {
+pub struct SealedMessage {
     /// The encapsulated key of HPKE, 32 bytes.
     pub enc: Vec<u8>,
     /// The encrypted value, followed by its tag.
@@ -71,9 +71,9 @@ pub fn seal_one(
     info: &SealInfo,
     aad: &Aad,
     plaintext: &SecretBytes,
-) -> Result<SealedOne, SealError> {
+) -> Result<SealedMessage, SealError> {
     let (mut sealer, enc) = StreamSealer::new(receiver, info)?;
-    Ok(SealedOne { enc, ciphertext: sealer.seal(aad, plaintext)? })
+    Ok(SealedMessage { enc, ciphertext: sealer.seal(aad, plaintext)? })
 }
 
 /// Seals a sequence of values for one receiver. The receiver has to open them in the same order.
@@ -170,7 +170,7 @@ fn key_error(_: HpkeError) -> SealError {
 
 fn aead_error(error: HpkeError) -> SealError {
     match error {
-        HpkeError::MessageLimitReached => SealError::UsedUp,
+        HpkeError::MessageLimitReached => SealError::Exhausted,
         _ => SealError::NotAuthentic,
     }
 }
