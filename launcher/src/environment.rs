@@ -40,7 +40,7 @@ impl Environment {
     }
 
     /// The launcher's command-line options for this environment.
-    pub fn options(&self) -> Vec<String> {
+    pub fn to_args(&self) -> Vec<String> {
         let files = self.files.iter().map(|file| format!("--env-file={file}"));
         let variables =
             self.variables.iter().map(|Variable { name, file }| format!("--env={name}={file}"));

@@ -38,7 +38,7 @@ pub(crate) async fn add_to(
         }
     }
     let mut launcher = vec![json!(PATH)];
-    launcher.extend(environment.options().into_iter().map(Value::from));
+    launcher.extend(environment.to_args().into_iter().map(Value::from));
     launcher.push(json!("--"));
     wrap_command(container, &image["Config"], &launcher)?;
     launcher.insert(1, json!("--health-check"));
@@ -116,7 +116,7 @@ pub(crate) async fn exec(
             ..Default::default()
         };
         let mut command = launcher.to_vec();
-        command.extend(own.options().into_iter().map(Value::from));
+        command.extend(own.to_args().into_iter().map(Value::from));
         command.push(json!("--"));
         command.extend_from_slice(items(&exec["Cmd"]));
         exec["Cmd"] = command.into();

@@ -252,7 +252,7 @@ impl ComposeService {
             format!("{}={}{field}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
         });
         let sorted: BTreeSet<_> = files.collect();
-        sorted.into_iter().chain(self.environment.options()).collect::<Vec<_>>().join(" ")
+        sorted.into_iter().chain(self.environment.to_args()).collect::<Vec<_>>().join(" ")
     }
 }
 
