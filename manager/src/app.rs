@@ -156,8 +156,8 @@ async fn ignore_sighup(mut hangups: Signal) {
 /// The panic's message is left out, because it may contain a secret.
 pub fn harden_process() -> Result<(), StartError> {
     harden::install_panic_hook();
-    harden::forbid_dumps().map_err(|e| StartError::system("harden this process", e))?;
-    harden::forbid_cores().map_err(|e| StartError::system("harden this process", e))
+    harden::set_non_dumpable().map_err(|e| StartError::system("harden this process", e))?;
+    harden::disable_core_dumps().map_err(|e| StartError::system("harden this process", e))
 }
 
 /// Raises the limit of open files to the highest allowed value. Each connected node or operator

@@ -88,7 +88,7 @@ pub fn render_template<'a, E>(
     let pieces: Vec<&[u8]> =
         template.parts.iter().filter_map(|part| literal(part).or_else(|| values.next())).collect();
     Ok(RenderedTemplate {
-        value: SecretBytes::joined(&pieces).map_err(TemplateRenderError::Lock)?,
+        value: SecretBytes::concat(&pieces).map_err(TemplateRenderError::Lock)?,
         newlines,
         empty_fields,
     })

@@ -311,8 +311,8 @@ fn service_threads() -> usize {
 }
 
 fn harden_process() -> Result<(), WorkerError> {
-    harden::forbid_dumps().map_err(|error| WorkerError::Harden(error.to_string()))?;
-    harden::forbid_cores().map_err(|error| WorkerError::Harden(error.to_string()))
+    harden::set_non_dumpable().map_err(|error| WorkerError::Harden(error.to_string()))?;
+    harden::disable_core_dumps().map_err(|error| WorkerError::Harden(error.to_string()))
 }
 
 /// A number for this run of the node, which all its workers share. It comes from the key that is

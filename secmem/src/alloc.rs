@@ -102,7 +102,7 @@ unsafe fn wipe_large(block: *mut u8, len: usize) {
 
 /// Returns free heap memory to the system. Call this after a spike in memory use: glibc otherwise
 /// keeps freed memory that lies below a live block.
-pub fn give_back_free_memory() {
+pub fn trim_heap() {
     // C libraries other than glibc do this by themselves, or cannot do it.
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim has no preconditions, and may run beside other threads' calls.
@@ -132,7 +132,7 @@ mod tests {
             let last = blocks.pop();
             drop(blocks);
             let before = rss_kib();
-            give_back_free_memory();
+            trim_heap();
             assert!(rss_kib() + 50_000 < before, "{before} {}", rss_kib());
             drop(last);
         });

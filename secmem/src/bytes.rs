@@ -62,7 +62,7 @@ impl SecretBytes {
 
     /// Copies `parts` into locked memory, one after the other. The caller has to wipe parts that are
     /// secret and not in locked memory.
-    pub fn joined(parts: &[&[u8]]) -> Result<Self, LockError> {
+    pub fn concat(parts: &[&[u8]]) -> Result<Self, LockError> {
         let mut joined = Self::zeroed(parts.iter().map(|part| part.len()).sum())?;
         let mut offset = 0;
         for part in parts {

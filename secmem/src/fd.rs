@@ -48,11 +48,11 @@ pub struct SecretFd {
 impl SecretFd {
     /// Creates a page with a new random key.
     pub fn create() -> Result<Self, SecretFdError> {
-        Self::filled_by(|key| getrandom::fill(key).map_err(SecretFdError::Random))
+        Self::init_with(|key| getrandom::fill(key).map_err(SecretFdError::Random))
     }
 
     /// Creates a page with a key. `fill` writes the key directly into secret memory.
-    pub fn filled_by(
+    pub fn init_with(
         fill: impl FnOnce(&mut [u8; 32]) -> Result<(), SecretFdError>,
     ) -> Result<Self, SecretFdError> {
         let fd = match memfd_secret() {

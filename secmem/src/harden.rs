@@ -17,14 +17,14 @@ pub struct DumpsError(io::Error);
 #[error("cannot forbid core files (RLIMIT_CORE): {0}")]
 pub struct CoresError(io::Error);
 
-/// A panic inside [`contained`]. Its message is dropped, because it could contain a secret value.
+/// A panic inside [`catch_panic`]. Its message is dropped, because it could contain a secret value.
 #[derive(Debug, thiserror::Error)]
 #[error("internal error at {location}")]
-pub struct ContainedPanic {
+pub struct CaughtPanic {
     location: String,
 }
 
-impl ContainedPanic {
+impl CaughtPanic {
     /// `FILE:LINE` of the panic.
     #[must_use]
     pub fn location(&self) -> &str {
@@ -34,7 +34,7 @@ impl ContainedPanic {
 
 /// Forbids core dumps of this process. Then unprivileged processes cannot read its memory by ptrace
 /// or /proc/PID/mem either (`PR_SET_DUMPABLE`).
-pub fn forbid_dumps() -> Result<(), DumpsError> {
+pub fn set_non_dumpable() -> Result<(), DumpsError> {
     let none: libc::c_ulong = 0;
     // SAFETY: PR_SET_DUMPABLE takes numbers only.
     match unsafe { libc::prctl(libc::PR_SET_DUMPABLE, none, none, none, none) } {
@@ -44,7 +44,7 @@ pub fn forbid_dumps() -> Result<(), DumpsError> {
 }
 
 /// Forbids core files, also for the programs that this process starts (`RLIMIT_CORE`).
-pub fn forbid_cores() -> Result<(), CoresError> {
+pub fn disable_core_dumps() -> Result<(), CoresError> {
     let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `none` is a valid limit that outlives the call.
     match unsafe { libc::setrlimit(libc::RLIMIT_CORE, &raw const none) } {
@@ -59,7 +59,7 @@ thread_local! {
 }
 
 /// After this call, a panic prints `keyhole: internal error at FILE:LINE` without its message, and
-/// aborts the process. A panic inside [`contained`] does neither.
+/// aborts the process. A panic inside [`catch_panic`] does neither.
 pub fn install_panic_hook() {
     panic::set_hook(Box::new(|info| {
         let location = format_location(info.location());
@@ -79,11 +79,11 @@ pub fn install_panic_hook() {
 /// that `work` had borrowed mutably.
 ///
 /// Call [`install_panic_hook`] first. Otherwise the standard hook still prints the panic's message.
-pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, ContainedPanic> {
+pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, CaughtPanic> {
     CATCH_DEPTH.set(CATCH_DEPTH.get() + 1);
     let outcome = panic::catch_unwind(AssertUnwindSafe(work));
     CATCH_DEPTH.set(CATCH_DEPTH.get() - 1);
-    outcome.map_err(|_message| ContainedPanic {
+    outcome.map_err(|_message| CaughtPanic {
         location: LAST_PANIC_LOCATION.take().unwrap_or_else(|| format_location(None)),
     })
 }
@@ -111,8 +111,8 @@ mod tests {
     #[test]
     fn dumps_and_cores_are_off() {
         in_child("harden::tests::dumps_and_cores_are_off", |_| {
-            forbid_dumps().unwrap();
-            forbid_cores().unwrap();
+            set_non_dumpable().unwrap();
+            disable_core_dumps().unwrap();
             // SAFETY: PR_GET_DUMPABLE takes no pointers.
             let dumpable = unsafe { libc::prctl(libc::PR_GET_DUMPABLE) };
             let limits = std::fs::read_to_string("/proc/self/limits").unwrap();
@@ -127,7 +127,7 @@ mod tests {
     fn a_panic_prints_where_but_not_what_and_aborts() {
         let name = "harden::tests::a_panic_prints_where_but_not_what_and_aborts";
         in_child(name, |_| {
-            forbid_cores().unwrap();
+            disable_core_dumps().unwrap();
             install_panic_hook();
             let canary = ["can", "ary"].concat();
             panic!("the value is {canary}");
@@ -150,14 +150,14 @@ mod tests {
         in_child(name, |_| {
             install_panic_hook();
             let canary = ["can", "ary"].concat();
-            let inner = contained(|| {
-                contained(|| panic!("deep {canary}"))
+            let inner = catch_panic(|| {
+                catch_panic(|| panic!("deep {canary}"))
                     .map_or_else(|e| e.to_string(), |()| String::new())
             });
             println!("inner: {}", inner.unwrap());
-            let error = contained(|| panic!("the value is {canary}")).unwrap_err();
+            let error = catch_panic(|| panic!("the value is {canary}")).unwrap_err();
             println!("outer: {error}");
-            assert_eq!(contained(|| 7).unwrap(), 7);
+            assert_eq!(catch_panic(|| 7).unwrap(), 7);
         })
         .in_parent(|output| {
             let printed = String::from_utf8_lossy(&output.stdout);

@@ -25,13 +25,13 @@ impl Key32 {
 
     /// Moves a key into locked memory. `source` is wiped, even if this function fails.
     pub fn from_bytes(source: &mut [u8; 32]) -> Result<Self, LockError> {
-        let result = Self::filled_by(|key| *key = *source);
+        let result = Self::init_with(|key| *key = *source);
         memzero(source);
         result
     }
 
     /// Lets `fill` write the key directly into locked memory, so that it is never anywhere else.
-    pub fn filled_by(fill: impl FnOnce(&mut [u8; 32])) -> Result<Self, LockError> {
+    pub fn init_with(fill: impl FnOnce(&mut [u8; 32])) -> Result<Self, LockError> {
         let mut key = Self::zeroed()?;
         fill(key.expose_mut());
         Ok(key)
@@ -39,7 +39,7 @@ impl Key32 {
 
     /// Copies the key into its own locked memory.
     pub fn try_clone(&self) -> Result<Self, LockError> {
-        Self::filled_by(|copy| copy.copy_from_slice(self.expose()))
+        Self::init_with(|copy| copy.copy_from_slice(self.expose()))
     }
 
     /// Copies a key out of a value. `None` if the value is not 32 bytes long.
@@ -47,12 +47,12 @@ impl Key32 {
         if value.len() != 32 {
             return Ok(None);
         }
-        Self::filled_by(|key| key.copy_from_slice(value.as_slice())).map(Some)
+        Self::init_with(|key| key.copy_from_slice(value.as_slice())).map(Some)
     }
 
     /// Copies the key into a value, so that it can be stored or sealed.
     pub fn to_secret(&self) -> Result<SecretBytes, LockError> {
-        SecretBytes::joined(&[self.expose()])
+        SecretBytes::concat(&[self.expose()])
     }
 
     /// The key itself. A caller that copies the key has to wipe the copy.

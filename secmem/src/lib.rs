@@ -25,7 +25,7 @@ mod peer;
 mod pool;
 mod wipe;
 
-pub use alloc::{ZeroingAllocator, give_back_free_memory};
+pub use alloc::{ZeroingAllocator, trim_heap};
 pub use bytes::{ReadError, SecretBytes};
 pub use fd::{MappedKey, SecretFd, SecretFdError};
 pub use key::Key32;

@@ -96,7 +96,7 @@ pub struct Slot {
 impl Slot {
     /// Limits the wipe on drop to the first `n` bytes. The caller must not have written beyond
     /// them.
-    pub fn used(&mut self, n: usize) {
+    pub fn set_used_len(&mut self, n: usize) {
         self.used = n.min(self.shared.slot_len);
     }
 }
@@ -164,7 +164,7 @@ mod tests {
         let pool = BouncePool::new(1, 1000).unwrap();
         let mut slot = pool.take();
         slot[..10].fill(0xee);
-        slot.used(10);
+        slot.set_used_len(10);
         drop(slot);
         assert!(pool.take().iter().all(|b| *b == 0));
     }

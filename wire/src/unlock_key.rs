@@ -65,7 +65,7 @@ pub fn parse_unlock_key(text: &[u8]) -> Result<Key32, UnlockKeyError> {
     if !ct_eq(&checksum(key), sum) {
         return Err(UnlockKeyError::Checksum);
     }
-    Ok(Key32::filled_by(|out| out.copy_from_slice(key))?)
+    Ok(Key32::init_with(|out| out.copy_from_slice(key))?)
 }
 
 #[cfg(test)]

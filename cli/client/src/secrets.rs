@@ -163,7 +163,7 @@ pub fn item_values(
     item: &NamedItem,
 ) -> impl Iterator<Item = Result<(String, SecretBytes), Failure>> {
     item.secrets.iter().map(|(name, value)| {
-        Ok((name.to_string(), SecretBytes::joined(&[value.as_slice()]).map_err(Failure::new)?))
+        Ok((name.to_string(), SecretBytes::concat(&[value.as_slice()]).map_err(Failure::new)?))
     })
 }
 

@@ -113,7 +113,7 @@ impl SwarmTemplate {
             TemplatePart::Value(placeholder) => value(placeholder.input).is_some(),
             TemplatePart::Text(_) => false,
         });
-        let copy = |input| SecretBytes::joined(&[value(input).map_or(&[], SecretBytes::as_slice)]);
+        let copy = |input| SecretBytes::concat(&[value(input).map_or(&[], SecretBytes::as_slice)]);
         match render_template(&template, copy) {
             Ok(_) => Ok(()),
             Err(TemplateRenderError::Value(placeholder, fault)) => Err(refused(&format!(

@@ -21,8 +21,8 @@ const GENERATED_BYTES: usize = 32;
 /// Forbids core dumps of this process. Also, other processes without privileges can no longer read
 /// its memory.
 pub fn protect_process() -> Result<(), Failure> {
-    harden::forbid_dumps().map_err(Failure::new)?;
-    harden::forbid_cores().map_err(Failure::new)
+    harden::set_non_dumpable().map_err(Failure::new)?;
+    harden::disable_core_dumps().map_err(Failure::new)
 }
 
 /// Options for reading a value from a file or a pipe.

@@ -267,7 +267,7 @@ fn read_backup(
         }
         rows.append(&mut batch);
     }
-    let ca_key = SecretBytes::joined(&[reader.ca_key().as_slice()])?;
+    let ca_key = SecretBytes::concat(&[reader.ca_key().as_slice()])?;
     let state = State::from_rows(header.index, rows);
     Ok((state, RestoreKeys { header, ca_key, epoch, value_key }))
 }

@@ -110,7 +110,7 @@ impl<R: Read> BackupReader<R> {
                 .as_ref()
                 .try_into()
                 .map_err(|_| BackupError::damaged("a key is not 32 bytes long"))?;
-            keyring.insert(epoch, Key32::filled_by(|out| *out = *key)?);
+            keyring.insert(epoch, Key32::init_with(|out| *out = *key)?);
         }
         let ca_key = SecretBytes::copy_from(&mut Zeroizing::new(keys.ca_key.to_vec()))?;
         Ok(Self { input, header, keyring, ca_key })

@@ -7,7 +7,7 @@ use super::*;
 /// The result and the number of warnings, or the fault.
 fn render_with(template: &str, value: impl AsRef<[u8]>) -> Result<(String, usize), String> {
     let template = ParsedTemplate::parse(template.as_bytes()).unwrap();
-    match render_template(&template, |_| SecretBytes::joined(&[value.as_ref()])) {
+    match render_template(&template, |_| SecretBytes::concat(&[value.as_ref()])) {
         Ok(output) => {
             Ok((String::from_utf8_lossy(output.value.as_slice()).into(), output.newlines.len()))
         }

@@ -17,7 +17,7 @@ use crate::codec::row_from_bytes;
 use crate::store::{RowLoader, Store, StoreError};
 use futures::{Stream, TryStreamExt};
 use keyhole_evidence::audit::Draft;
-use keyhole_secmem::give_back_free_memory;
+use keyhole_secmem::trim_heap;
 use keyhole_state::{CommandEffects, RowKey, State};
 use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
@@ -80,7 +80,7 @@ impl StateMachine {
             digests: RowDigests::default(),
         };
         machine.reset_to(meta);
-        give_back_free_memory();
+        trim_heap();
         Ok(machine)
     }
 

@@ -39,7 +39,7 @@ fn aad(cluster: &ClusterId, secret: SecretId, version: Version, epoch: u32) -> A
 
 fn cipher(key: &Key32, salt: &[u8; 32]) -> Result<Cipher, LockError> {
     let mut derived = Ok(());
-    let value_key = Key32::filled_by(|out| {
+    let value_key = Key32::init_with(|out| {
         derived = Hkdf::<Sha256>::new(Some(salt), key.expose()).expand(INFO, out);
     })?;
     match derived {
@@ -79,7 +79,7 @@ pub fn open_value(
     let epoch = sealed.epoch;
     let not_authentic = || ValueError::NotAuthentic { secret, version, epoch };
     let (body, tag) = sealed.ciphertext.split_last_chunk::<TAG_LEN>().ok_or_else(not_authentic)?;
-    let mut value = SecretBytes::joined(&[body])?;
+    let mut value = SecretBytes::concat(&[body])?;
     let aad = aad(cluster, secret, version, epoch);
     cipher(key, &sealed.salt)?
         .open(&[0; NONCE_LEN], aad.as_bytes(), value.as_mut_slice(), tag)

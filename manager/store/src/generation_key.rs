@@ -103,5 +103,5 @@ impl GenerationKey {
 
 /// Joins `parts` in locked memory.
 pub(super) fn locked_copy(parts: &[&[u8]]) -> Result<SecretBytes, StoreError> {
-    SecretBytes::joined(parts).map_err(|e| StoreError::keys("lock a secret in memory", e))
+    SecretBytes::concat(parts).map_err(|e| StoreError::keys("lock a secret in memory", e))
 }

@@ -154,7 +154,7 @@ impl SealedValues {
         let length = usize::try_from(sealed.extent().length).unwrap_or(usize::MAX);
         let length = length.checked_sub(HEAD_LEN).ok_or_else(not_authentic)?;
         let mut slot = self.pool.take();
-        slot.used(length);
+        slot.set_used_len(length);
         let buffer = slot.get_mut(..length).ok_or(ValuesError::TooLarge { key: *key, length })?;
         let mut nonce = [0; NONCE_LEN];
         let mut tag = [0; TAG_LEN];

@@ -167,9 +167,9 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
 /// Forbids core dumps and debuggers for this process. The supervisor has no secret in plaintext,
 /// but it holds the sealed values and their key.
 fn harden() -> Result<(), SupervisorError> {
-    harden::forbid_dumps()
+    harden::set_non_dumpable()
         .map_err(io::Error::other)
-        .and_then(|()| harden::forbid_cores().map_err(io::Error::other))
+        .and_then(|()| harden::disable_core_dumps().map_err(io::Error::other))
         .map_err(failed("harden this process"))
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn value(cgroup: u64, version: u64) -> Vec<u8> {
 /// Runs the worker in tests that pass a [`Scenario`] in the supervisor's settings.
 pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
     harden::install_panic_hook();
-    harden::forbid_dumps().unwrap();
+    harden::set_non_dumpable().unwrap();
     let scenario: Scenario = serde_json::from_value(inheritance.app["show"].clone()).unwrap();
     let root = Arc::new(CgroupRoot::find().unwrap());
     let callers = CallerResolver::new(root.clone(), scenario.identity);

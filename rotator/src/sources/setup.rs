@@ -125,7 +125,7 @@ impl Setup {
     pub fn login(&self) -> Result<SecretBytes, Failure> {
         let group = if self.dialect == Dialect::Postgres { "[admin]" } else { "[client]" };
         let parts = [group, "\nuser=", &self.rotator, "\npassword=", self.password.as_str(), "\n"];
-        SecretBytes::joined(&parts.map(str::as_bytes))
+        SecretBytes::concat(&parts.map(str::as_bytes))
             .map_err(|error| Failure::new(error.to_string()))
     }
 }

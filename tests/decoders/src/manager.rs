@@ -198,7 +198,7 @@ pub(crate) fn template(bytes: &[u8]) {
     };
     let value = parts.next().unwrap_or_default();
     if let Ok(rendered) = keyhole_manager::fill::render_template(&template, |_| {
-        keyhole_secmem::SecretBytes::joined(&[value])
+        keyhole_secmem::SecretBytes::concat(&[value])
     }) {
         assert!(rendered.value.len() <= keyhole_domain::MAX_SECRET_BYTES);
     }

@@ -24,7 +24,7 @@ pub(super) async fn read(
         ValueSource::File(path) => read_file(name, path)?,
         ValueSource::Variable(variable) => read_variable(resolver, name, variable).await?,
         ValueSource::Template { text, .. } => {
-            SecretBytes::joined(&[text.as_bytes()]).map_err(Failure::new)?
+            SecretBytes::concat(&[text.as_bytes()]).map_err(Failure::new)?
         }
         ValueSource::Generated => generate()?,
         ValueSource::External | ValueSource::Database(_) => return Ok(None),

@@ -252,5 +252,5 @@ pub(super) fn new_template<A: OperatorAction>(
 }
 
 pub(super) fn copy_to_locked_memory(bytes: &[u8]) -> Reply<SecretBytes> {
-    SecretBytes::joined(&[bytes]).map_err(|error| internal("cannot fill a template", error))
+    SecretBytes::concat(&[bytes]).map_err(|error| internal("cannot fill a template", error))
 }

@@ -122,7 +122,7 @@ pub(super) fn catch_redb_panic<T>(
     file: &str,
     work: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    harden::contained(work)
+    harden::catch_panic(work)
         .map_err(|panic| StoreError::damaged(file, format!("{panic} (while trying to open it)")))?
 }
 

@@ -82,7 +82,7 @@ impl StateSeal {
 
     fn cipher(&self, salt: &[u8; 32]) -> Result<Cipher, StateSealError> {
         let mut derived = Ok(());
-        let key = Key32::filled_by(|key| {
+        let key = Key32::init_with(|key| {
             derived = Hkdf::<Sha256>::new(Some(salt), self.key.expose()).expand(INFO, key);
         })?;
         // This never fails, because HKDF can derive far more than 32 bytes.

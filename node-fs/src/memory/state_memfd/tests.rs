@@ -362,7 +362,7 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
     let held = ShownValue { incarnation: 1, key: name(1, 1) };
     let mut snapshot = state(1);
     if std::env::var("KEYHOLE_GOLDEN").is_ok_and(|word| word == "write") {
-        let key = SecretFd::filled_by(|key| {
+        let key = SecretFd::init_with(|key| {
             *key = [7; 32];
             Ok(())
         });
@@ -385,7 +385,7 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
     let bytes = std::fs::read(GOLDEN).unwrap();
     let (old_key, rest) = bytes.split_first_chunk::<32>().unwrap();
     let (old_values, old_state) = rest.split_at(GOLDEN_VALUES_LEN);
-    let key = SecretFd::filled_by(|key| {
+    let key = SecretFd::init_with(|key| {
         *key = *old_key;
         Ok(())
     });
