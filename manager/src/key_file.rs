@@ -191,7 +191,7 @@ mod tests {
         let store = |kek: &Kek| {
             let folder = tempfile::tempdir().unwrap();
             Store::create(folder.path(), &identity(), kek).unwrap();
-            Store::sealed(folder.path()).unwrap()
+            Store::read_header(folder.path()).unwrap()
         };
         let old = store(&first);
         let new = store(&next);
@@ -228,7 +228,7 @@ mod tests {
         assert!(elsewhere.path().join("kek.next").exists());
         let store = tempfile::tempdir().unwrap();
         Store::create(store.path(), &identity(), &next).unwrap();
-        let sealed = Store::sealed(store.path()).unwrap();
+        let sealed = Store::read_header(store.path()).unwrap();
         key_file.promote_next(&sealed).unwrap();
         assert!(link.is_symlink() && sealed.opens_with(&Kek::open(&real).unwrap()));
         // While the store is locked, there is no key file. After a crash, there may be only the
@@ -279,7 +279,7 @@ mod tests {
         fs::hard_link(&key_file.file, &kept).unwrap();
         let store = tempfile::tempdir().unwrap();
         Store::create(store.path(), &identity(), &key_file.next_key().unwrap()).unwrap();
-        key_file.promote_next(&Store::sealed(store.path()).unwrap()).unwrap();
+        key_file.promote_next(&Store::read_header(store.path()).unwrap()).unwrap();
         assert!(key_file.file.exists() && zeroed());
     }
 }

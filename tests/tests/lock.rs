@@ -62,7 +62,7 @@ pub(super) fn unlock(cluster: &Cluster, key: &str) {
 
 fn opens(data: &Path, key: &str) -> bool {
     let key = parse_unlock_key(key.as_bytes()).unwrap();
-    Store::sealed(data).unwrap().opens_with(&Kek::from_key(key, "the unlock key"))
+    Store::read_header(data).unwrap().opens_with(&Kek::from_key(key, "the unlock key"))
 }
 
 #[test]

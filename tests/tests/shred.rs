@@ -100,7 +100,7 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
 
     let now = keys_of(&managers);
     for copied in before.iter().chain(&after) {
-        let sealed = Store::sealed(copied).unwrap();
+        let sealed = Store::read_header(copied).unwrap();
         assert!(then.iter().any(|kek| sealed.opens_with(kek)), "the copy is of a store");
         for kek in &now {
             let opened = decrypt_rows(copied, kek).map(drop).unwrap_err();
@@ -139,9 +139,11 @@ fn the_current_unlock_key_cannot_decrypt_older_copies() {
         let key = cluster.ok(["cluster", "unlock-key", "-q"]);
         Kek::from_key(parse_unlock_key(key.as_bytes()).unwrap(), "the unlock key")
     };
-    wait::until("its store to be locked", || match Store::sealed(&copies(&managers, "look")[0]) {
-        Ok(sealed) if sealed.is_locked() => Ok(()),
-        _ => Err("not yet".to_owned()),
+    wait::until("its store to be locked", || {
+        match Store::read_header(&copies(&managers, "look")[0]) {
+            Ok(sealed) if sealed.is_locked() => Ok(()),
+            _ => Err("not yet".to_owned()),
+        }
     });
     let then = key();
     let copied = copies(&managers, "before");
@@ -158,9 +160,9 @@ fn the_current_unlock_key_cannot_decrypt_older_copies() {
         done if done.starts_with("done") => Ok(()),
         left => Err(left),
     });
-    let sealed = Store::sealed(&copied[0]).unwrap();
+    let sealed = Store::read_header(&copied[0]).unwrap();
     assert!(sealed.opens_with(&then) && !sealed.opens_with(&now));
-    assert!(Store::sealed(&copies(&managers, "after")[0]).unwrap().opens_with(&now));
+    assert!(Store::read_header(&copies(&managers, "after")[0]).unwrap().opens_with(&now));
 }
 
 /// A manager that is offline delays the shredding, and `cluster status` lists this manager. A
@@ -332,7 +334,7 @@ fn the_new_key_file_replaces_the_old_one() {
     assert_eq!(said, "store keys 1\n");
     assert_ne!(fs::read(&file).unwrap(), old);
     let copied = copy(cluster.data(), &cluster.test_env().folder().join("copy"));
-    let sealed = Store::sealed(&copied).unwrap();
+    let sealed = Store::read_header(&copied).unwrap();
     assert!(sealed.opens_with(&place.key_for(&sealed).unwrap()));
     assert!(!file.with_extension("next").exists());
 }

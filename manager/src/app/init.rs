@@ -158,7 +158,7 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
         Err(error) => return Err(folder_error("read", folder, error)),
     }
     let key_file = KeyFile::new(file.clone());
-    let current = if Store::exists(folder) { Some(Store::sealed(folder)?) } else { None };
+    let current = if Store::exists(folder) { Some(Store::read_header(folder)?) } else { None };
     // An interrupted key rotation may have left an unused generation. Destroy its key now, because
     // opening the current generation removes the unused one.
     if let Some(current) = &current

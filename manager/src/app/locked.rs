@@ -40,7 +40,7 @@ pub(super) async fn wait_for_unlock(
     if !Store::exists(&config.data_dir) {
         return Ok(None);
     }
-    let sealed = Store::sealed(&config.data_dir)?;
+    let sealed = Store::read_header(&config.data_dir)?;
     if !sealed.is_locked() {
         return Ok(None);
     }

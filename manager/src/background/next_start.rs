@@ -58,7 +58,7 @@ impl StartCheck {
         key_file: PathBuf,
         unit: Option<Arc<dyn ServiceUnit>>,
     ) -> Self {
-        let last_read = store.check_names().ok().map(|modified| (Instant::now(), modified));
+        let last_read = store.check_files_exist().ok().map(|modified| (Instant::now(), modified));
         Self { key_file, unit, last_read }
     }
 
@@ -77,7 +77,7 @@ impl StartCheck {
     }
 
     fn check_database(&mut self, store: &Store) -> Result<(), StoreError> {
-        let modified = store.check_names()?;
+        let modified = store.check_files_exist()?;
         if self.last_read.is_some_and(|(at, then)| at.elapsed() < READ_INTERVAL && then == modified)
         {
             return Ok(());

@@ -82,7 +82,7 @@ impl RaftHandle {
                 if due { self.renew_store(None, purge_all, |_, _| ()).await } else { Ok(()) };
             let failure = match result {
                 Ok(()) => None,
-                Err(_) if self.store.running().is_err() => None,
+                Err(_) if self.store.check_running().is_err() => None,
                 Err(StoreError::Full { file }) => Some(format!(
                     "its log grows, because there is no space left to write {file}; free some"
                 )),

@@ -25,11 +25,11 @@ pub(super) async fn renew(
 ) -> Result<(), StoreError> {
     let mut scan = RowScan::begin(shared).await;
     let handle = store.clone();
-    let mut draft = store.run_blocking(move || handle.draft(keys)).await?;
+    let mut draft = store.run_blocking(move || handle.begin_generation(keys)).await?;
     let mut written = 0;
     let total = shared.tip().rows;
     loop {
-        store.running()?;
+        store.check_running()?;
         progress(written.min(total), total);
         let rows;
         (rows, draft, scan) =
@@ -64,7 +64,7 @@ pub(super) async fn replace(
 ) -> Result<Vec<Row>, StoreError> {
     let handle = store.clone();
     let written = store.run_blocking(move || {
-        let mut draft = handle.draft(None)?;
+        let mut draft = handle.begin_generation(None)?;
         for row in &rows {
             draft.put(encoded_row(row.key(), Some(row)))?;
         }
@@ -83,7 +83,9 @@ async fn finish(
     let handle = store.clone();
     let applied = encode_meta(meta);
     let at = meta.last_log_id.as_ref().map(position);
-    let next = store.run_blocking(move || handle.prepare(draft, applied, at, keep_bytes)).await?;
+    let next = store
+        .run_blocking(move || handle.prepare_generation(draft, applied, at, keep_bytes))
+        .await?;
     wait_durable(|done| store.switch_generation(next, done)).await
 }
 

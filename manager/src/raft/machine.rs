@@ -62,7 +62,7 @@ impl StateMachine {
     ) -> Result<Self, StartError> {
         let rows = Mutex::new(Vec::new());
         let store = open(&|_, value| {
-            let row = row_from_bytes(value).map_err(|error| error.of("state row"))?;
+            let row = row_from_bytes(value).map_err(|error| error.to_io_error("state row"))?;
             rows.lock().push(row);
             Ok(())
         })?;

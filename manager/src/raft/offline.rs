@@ -44,7 +44,12 @@ pub(crate) fn write_first_generation(
         draft.put(encoded_row(key, state.row(key).as_ref()))?;
     }
     let vote = encode_vote(&Vote::new(at.term, member.id));
-    Ok(draft.restored(encode_meta(&single_member_meta(at, member)?), at, vote, local_secrets)?)
+    Ok(draft.complete_restored(
+        encode_meta(&single_member_meta(at, member)?),
+        at,
+        vote,
+        local_secrets,
+    )?)
 }
 
 /// An existing store and its state, without Raft.

@@ -107,7 +107,7 @@ impl SnapshotData {
 }
 
 fn decode_state_row(record: v1::Row) -> io::Result<Row> {
-    decode_row(record).map_err(|error| error.of("state row"))
+    decode_row(record).map_err(|error| error.to_io_error("state row"))
 }
 
 /// Builds a snapshot from the chunks that another manager sends.

@@ -42,7 +42,8 @@ pub(super) fn entry_in(entry: v1::LogEntry) -> io::Result<Entry> {
         .as_ref()
         .map(log_in)
         .ok_or_else(|| invalid("a log entry has no position".to_owned()))?;
-    let entry_error = |error: DecodeError| error.of(format_args!("log entry {}", log_id.index));
+    let entry_error =
+        |error: DecodeError| error.to_io_error(format_args!("log entry {}", log_id.index));
     let payload = match entry.payload {
         Some(Payload::Blank(_)) => EntryPayload::Blank,
         Some(Payload::Command(envelope)) => {
@@ -69,7 +70,7 @@ pub(crate) fn decode_entry(at: LogPosition, bytes: bytes::Bytes) -> io::Result<E
     // Decoding a slice copies the fields. Otherwise, the state could keep a whole frame of the log.
     let entry = v1::LogEntry::decode(&*bytes).map_err(|e| entry_error(&e))?;
     if let Some(unknown) = unknown_field_error(&entry, &bytes) {
-        return Err(unknown.of(format_args!("log entry {}", at.index)));
+        return Err(unknown.to_io_error(format_args!("log entry {}", at.index)));
     }
     let found = entry.log.map(|log| position(&log_in(&log)));
     if found == Some(at) {

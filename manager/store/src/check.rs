@@ -17,7 +17,7 @@ const LOG_STEP_BYTES: u64 = 4 << 20;
 impl Store {
     /// Checks that the data directory still has the files that this store uses. Returns the snapshot's
     /// modification time, which should never change once it is written.
-    pub fn check_names(&self) -> Result<Option<SystemTime>, StoreError> {
+    pub fn check_files_exist(&self) -> Result<Option<SystemTime>, StoreError> {
         let memory = self.shared.lock();
         let disk = memory.disk()?;
         let snapshot = memory.snapshot.file.clone();

@@ -49,7 +49,7 @@ impl DecodeError {
     /// Converts this into an error about `record`. Its kind is [`io::ErrorKind::Unsupported`] if a
     /// newer version of keyhole wrote the record, and [`io::ErrorKind::InvalidData`] if the record
     /// is damaged.
-    pub fn of(&self, record: impl std::fmt::Display) -> io::Error {
+    pub fn to_io_error(&self, record: impl std::fmt::Display) -> io::Error {
         let kind = if self.newer { io::ErrorKind::Unsupported } else { io::ErrorKind::InvalidData };
         io::Error::new(kind, format!("{record}: {self}"))
     }

@@ -86,7 +86,7 @@ impl DraftGeneration {
     }
 
     /// Completes the first generation of a restored store, whose log begins after `at`.
-    pub fn restored(
+    pub fn complete_restored(
         self,
         applied: Vec<u8>,
         at: LogPosition,

@@ -164,7 +164,7 @@ impl Store {
     }
 
     /// Fails if the store has failed or was stopped.
-    pub fn running(&self) -> Result<(), StoreError> {
+    pub fn check_running(&self) -> Result<(), StoreError> {
         self.shared.lock().disk().map(drop)
     }
 
@@ -263,7 +263,10 @@ impl Store {
 
     /// Begins the next generation, under the current key unless `keys` is given. Blocks. Fails if
     /// another generation is in progress.
-    pub fn draft(&self, keys: Option<(Kek, SealedFor)>) -> Result<DraftGeneration, StoreError> {
+    pub fn begin_generation(
+        &self,
+        keys: Option<(Kek, SealedFor)>,
+    ) -> Result<DraftGeneration, StoreError> {
         let busy =
             self.shared.generation_lock.clone().try_lock_owned().map_err(|_| {
                 StoreError::keys("rewrite the store", "a rewrite is already running")
@@ -279,7 +282,7 @@ impl Store {
 
     /// Finishes the snapshot of `draft`, which covers all entries up to `at`. The new log retains only
     /// those among the last `keep_bytes` of the log. Blocks.
-    pub fn prepare(
+    pub fn prepare_generation(
         &self,
         draft: DraftGeneration,
         applied: Vec<u8>,
@@ -316,7 +319,7 @@ impl Store {
             Ok(())
         });
         if let Some((_, done)) = next {
-            done(self.running());
+            done(self.check_running());
         }
     }
 

@@ -61,7 +61,7 @@ impl Store {
     }
 
     /// Reads the header of the store in `folder`.
-    pub fn sealed(folder: &Path) -> Result<SealedStore, StoreError> {
+    pub fn read_header(folder: &Path) -> Result<SealedStore, StoreError> {
         let disk = Folder::lock(folder)?;
         match legacy::find(&*disk)? {
             Some(header) => Ok(header),
@@ -96,7 +96,7 @@ impl Store {
         on_fatal: OnFatal,
         load: RowLoader<'_>,
     ) -> Result<Self, StoreError> {
-        let (store, writer) = Self::open_by_turns(disk.clone(), kek, on_fatal, load)?;
+        let (store, writer) = Self::open_stepped(disk.clone(), kek, on_fatal, load)?;
         store.with_writer(writer, &*disk)
     }
 
@@ -125,7 +125,7 @@ impl Store {
 
     /// Like [`Self::open_on`], but the caller runs the writer step by step. The result of a
     /// simulation must not depend on how threads are scheduled.
-    pub fn open_by_turns(
+    pub fn open_stepped(
         disk: Arc<dyn Disk>,
         kek: &Kek,
         on_fatal: OnFatal,

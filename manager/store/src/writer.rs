@@ -37,7 +37,7 @@ pub struct StoreWriter {
 
 impl StoreWriter {
     pub(super) fn run(mut self) {
-        while self.turn() {
+        while self.step() {
             let limit = self
                 .mark_written_at
                 .map_or(Duration::MAX, |at| MARK_FLUSH_DELAY.saturating_sub(at.elapsed()));
@@ -49,7 +49,7 @@ impl StoreWriter {
     }
 
     /// Commits what is in the queue. Returns `false` when the store has stopped or failed.
-    pub fn turn(&mut self) -> bool {
+    pub fn step(&mut self) -> bool {
         let mut waiting = Vec::new();
         let error = match self.try_step(&mut waiting) {
             Ok(is_running) => return is_running,

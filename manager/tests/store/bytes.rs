@@ -65,11 +65,11 @@ fn a_long_log_is_read_in_bounded_batches() {
 fn a_batch_is_one_write_and_one_flush_before_any_answer() {
     let disk = new_disk();
     let (store, mut writer) =
-        Store::open_by_turns(disk.shared(), &kek(), Box::new(|_| ()), &|_, _| Ok(())).unwrap();
+        Store::open_stepped(disk.shared(), &kek(), Box::new(|_| ()), &|_, _| Ok(())).unwrap();
     take_trace(&disk);
     store.save_committed(Some(at(1, 0)));
     store.save_applied(0);
-    writer.turn();
+    writer.step();
     assert!(take_trace(&disk).is_empty(), "positions wait for the next change");
     let seen = Arc::new(Mutex::new(Vec::new()));
     for n in 1..=32 {
@@ -78,7 +78,7 @@ fn a_batch_is_one_write_and_one_flush_before_any_answer() {
         let done = Box::new(move |_| seen.lock().unwrap().push(take_trace(&disk)));
         store.append(vec![row(1, n, b"x")], done);
     }
-    writer.turn();
+    writer.step();
     let seen = seen.lock().unwrap();
     assert_eq!(seen[0], ["write log-1", "sync log-1", "write mark-1"]);
     assert_eq!((seen.len(), seen.concat().len()), (32, 3));
@@ -184,7 +184,7 @@ fn a_failed_write_is_fatal() {
         take_trace(&disk);
         assert!(append(&store, vec![row(1, 3, b"late")]).is_err(), "acknowledged after a failure");
         assert!(wait(|done| store.save_vote(vec![1], done)).is_err());
-        assert_eq!(store.running(), Err(error));
+        assert_eq!(store.check_running(), Err(error));
         assert_eq!(calls.load(Ordering::SeqCst), 1);
         drop(store);
         assert!(take_trace(&disk).is_empty(), "nothing is tried again");

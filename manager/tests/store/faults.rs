@@ -64,7 +64,9 @@ impl Model {
                 match self.step(&mut rng, &store) {
                     Ok(()) => self.acknowledged = self.tried.clone(),
                     // A generation was abandoned, and the store keeps running.
-                    Err(_) if store.running().is_ok() => self.tried = self.acknowledged.clone(),
+                    Err(_) if store.check_running().is_ok() => {
+                        self.tried = self.acknowledged.clone()
+                    }
                     Err(error) => {
                         assert_eq!(wait(|done| store.flush(done)), Err(error.clone()));
                         return Err(error);

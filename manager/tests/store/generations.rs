@@ -40,7 +40,7 @@ fn changes_until_the_switch_are_in_the_new_log() {
 fn the_last_value_of_a_row_wins() {
     let disk = new_disk();
     let store = open(&disk).unwrap();
-    let mut draft = store.draft(None).unwrap();
+    let mut draft = store.begin_generation(None).unwrap();
     for key in [b"a", b"b", b"c"] {
         draft.put(state_row(key, Some(&vec![1; 600_000]), false)).unwrap();
     }
@@ -49,7 +49,7 @@ fn the_last_value_of_a_row_wins() {
     {
         draft.put(state_row(key, value, true)).unwrap();
     }
-    let next = store.prepare(draft, Vec::new(), None, 0).unwrap();
+    let next = store.prepare_generation(draft, Vec::new(), None, 0).unwrap();
     wait(|done| store.switch_generation(next, done)).unwrap();
     let expected = [("a".into(), "3".into()), ("c".into(), vec![1; 600_000]), ("d".into(), vec![])];
     assert!(reopen(&disk.after_kill()).unwrap().rows == expected.into());
@@ -105,11 +105,11 @@ fn no_key_opens_an_abandoned_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     Store::create(folder.path(), &identity(), &kek()).unwrap();
     let store = open_folder(folder.path(), &kek()).unwrap();
-    let mut draft = store.draft(Some((new_kek(), NEW_KEYS))).unwrap();
+    let mut draft = store.begin_generation(Some((new_kek(), NEW_KEYS))).unwrap();
     assert!(draft.put(state_row(b"k", Some(&vec![1; 1 << 20]), false)).unwrap());
     let file = folder.path().join("snapshot-2.next");
     assert_eq!(std::fs::read(&file).unwrap()[..100], [0; 100], "the header has the wrapped key");
-    assert!(store.draft(None).is_err() && file.exists(), "one generation at a time");
+    assert!(store.begin_generation(None).is_err() && file.exists(), "one generation at a time");
     drop(draft);
     assert!(!file.exists());
     renew(&store, &Rows::new(), None).unwrap();

@@ -318,7 +318,7 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
 async fn shutdown_waits_for_a_generation_to_release_the_directory() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
-    let draft = raft.store().draft(None).unwrap();
+    let draft = raft.store().begin_generation(None).unwrap();
     let mut stop = std::pin::pin!(raft.shutdown());
     assert!(tokio::time::timeout(Duration::from_millis(500), &mut stop).await.is_err());
     drop(draft);

@@ -96,11 +96,11 @@ pub(crate) fn prepare(
     at: Option<LogPosition>,
     keep: u64,
 ) -> Result<PreparedGeneration, StoreError> {
-    let mut draft = store.draft(keys)?;
+    let mut draft = store.begin_generation(keys)?;
     for (key, value) in rows {
         draft.put(state_row(key, Some(value), false))?;
     }
-    store.prepare(draft, APPLIED.to_vec(), at, keep)
+    store.prepare_generation(draft, APPLIED.to_vec(), at, keep)
 }
 
 /// Writes a new generation whose log begins after `at`.

@@ -13,7 +13,7 @@
 //! to accept a write, and all have to reach the same state, each within 25 simulated seconds.
 //!
 //! Three parts of the manager make this possible: the store's writer can be stepped manually
-//! (`Store::open_by_turns`), connections come from the trait `PeerDialer`, and `raft/peer_calls.rs`
+//! (`Store::open_stepped`), connections come from the trait `PeerDialer`, and `raft/peer_calls.rs`
 //! leaves the check of the caller to `authz`.
 //!
 //! Not simulated are TLS and certificates, authorisation, the audit, keys and their rotation, the

@@ -69,7 +69,7 @@ pub(crate) async fn run(world: World, member: u64) -> turmoil::Result {
     let mut opened = None;
     let open = |on_fatal: OnFatal, load: RowLoader<'_>| {
         let kek = fixtures::kek(member);
-        let (store, writer) = Store::open_by_turns(disk.shared(), &kek, on_fatal, load)?;
+        let (store, writer) = Store::open_stepped(disk.shared(), &kek, on_fatal, load)?;
         let store = Arc::new(store);
         opened = Some(store.clone());
         tokio::spawn(run_writer(world.clone(), member, writer, writer_rng));
@@ -114,7 +114,7 @@ async fn run_writer(world: World, member: u64, mut writer: StoreWriter, mut rng:
         let slow = world.lock().slow[&member];
         let millis = if slow { rng.between(50, 400) } else { rng.between(1, 9) };
         sleep(Duration::from_millis(millis)).await;
-        if !writer.turn() {
+        if !writer.step() {
             return;
         }
     }
