@@ -18,7 +18,7 @@ fn image() -> Files {
 fn changed(files: &Files, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> MemDisk {
     let mut files = files.clone();
     change(files.get_mut(name).unwrap());
-    MemDisk::with(files)
+    MemDisk::with_files(files)
 }
 
 #[track_caller]
@@ -122,14 +122,14 @@ fn a_missing_or_foreign_file_is_reported() {
         fewer.remove(name);
         // The previous generation must not take the place of an incomplete one.
         fewer.extend(new_disk().files());
-        let error = refused(&MemDisk::with(fewer), name, "missing");
+        let error = refused(&MemDisk::with_files(fewer), name, "missing");
         assert!(matches!(error, StoreError::Missing { .. }), "{error}");
     }
     let renamed = files.into_iter().map(|(name, bytes)| (name.replace('2', "3"), bytes));
-    refused(&MemDisk::with(renamed.collect()), "snapshot-3", "renamed");
+    refused(&MemDisk::with_files(renamed.collect()), "snapshot-3", "renamed");
     let mut only_notice = new_disk().files();
     only_notice.retain(|name, _| name == "store.redb");
-    refused(&MemDisk::with(only_notice), "snapshot-N", "all missing");
+    refused(&MemDisk::with_files(only_notice), "snapshot-N", "all missing");
 }
 
 #[test]

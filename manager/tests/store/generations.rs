@@ -33,7 +33,7 @@ fn changes_until_the_switch_are_in_the_new_log() {
     let mut files = disk.after_power_loss(|| false).files();
     let log = files.get_mut("log-3").unwrap();
     log.truncate(frames(log).pop().unwrap().start);
-    assert!(matches!(open(&MemDisk::with(files)), Err(StoreError::RolledBack { .. })));
+    assert!(matches!(open(&MemDisk::with_files(files)), Err(StoreError::RolledBack { .. })));
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn an_interrupted_migration_loses_nothing() {
     let (files, kek, expected) = old_files();
     for fault in [Fault::Dead, Fault::Full, Fault::Half] {
         for after in 0.. {
-            let disk = MemDisk::with(files.clone());
+            let disk = MemDisk::with_files(files.clone());
             disk.state().fault = Some((after, fault));
             drop(open_with(&disk, &kek));
             for (crash, image) in crash_images(&disk, after) {
@@ -80,9 +80,9 @@ fn older_programs_find_only_format_2() {
 #[test]
 fn an_old_store_that_was_put_back_is_neither_ignored_nor_preferred() {
     let (files, kek, _) = old_files();
-    let disk = MemDisk::with(files.clone());
+    let disk = MemDisk::with_files(files.clone());
     drop(open_with(&disk, &kek).unwrap());
-    let both = MemDisk::with(disk.files().into_iter().chain(files).collect());
+    let both = MemDisk::with_files(disk.files().into_iter().chain(files).collect());
     assert!(matches!(open_with(&both, &kek), Err(StoreError::TwoStores { .. })));
 }
 
@@ -96,7 +96,7 @@ fn a_flipped_bit_is_harmless_or_refused() {
     for (name, at) in store.chain((0..48).map(|at| ("store.mark", at))) {
         let mut bad = files.clone();
         bad.get_mut(name).unwrap()[at] ^= 1 << (at % 8);
-        let disk = MemDisk::with(bad.clone());
+        let disk = MemDisk::with_files(bad.clone());
         match open_with(&disk, &kek) {
             Ok(store) => {
                 assert!(name == "store.redb" && content(&store).unwrap() == expected, "{name} {at}")

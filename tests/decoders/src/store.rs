@@ -41,7 +41,7 @@ static GOLDEN: LazyLock<Golden> = LazyLock::new(|| {
     let read = |name: &str| fs::read(folder.path().join(name)).expect("it is in the archive");
     let old = Files::from(["store.redb", "store.mark"].map(|name| (name.to_owned(), read(name))));
     let kek = Kek::open(&folder.path().join("kek")).expect("it is in the archive");
-    let disk = MemDisk::with(old.clone());
+    let disk = MemDisk::with_files(old.clone());
     let content = content(&disk, &kek).expect("it is whole");
     let mut new = disk.files();
     new.remove("store.redb");
@@ -66,7 +66,7 @@ pub(crate) fn store(changes: &[u8]) {
         for file in files.values_mut() {
             *file = bytes.split_off(bytes.len() - file.len());
         }
-        match content(&MemDisk::with(files), &golden.kek) {
+        match content(&MemDisk::with_files(files), &golden.kek) {
             Ok(found) => assert!(found == golden.content, "other content was served"),
             Err(error) => assert!(error.to_string().contains("/data/"), "it has no name: {error}"),
         }

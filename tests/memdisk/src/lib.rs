@@ -80,7 +80,7 @@ fn write_at(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 
 impl MemDisk {
     /// A disk on which these files are flushed.
-    pub fn with(files: Files) -> Self {
+    pub fn with_files(files: Files) -> Self {
         let inode = |live: Vec<u8>| {
             Arc::new(Mutex::new(Content { flushed: live.clone(), live, unflushed: Vec::new() }))
         };
@@ -109,7 +109,7 @@ impl MemDisk {
 
     /// A copy with everything that was written. It does not get later writes of the killed process.
     pub fn after_kill(&self) -> Self {
-        Self::with(self.files())
+        Self::with_files(self.files())
     }
 
     /// A copy after a power failure. `survives` decides for each unflushed sector and name.
@@ -138,7 +138,7 @@ impl MemDisk {
             }
             files.insert(name, image);
         }
-        Self::with(files)
+        Self::with_files(files)
     }
 
     /// Runs one operation. `work` gets the fault, if this operation has to fail.
