@@ -131,7 +131,7 @@ pub fn run(
         let socket = config.control_socket.with_extension("keeper.sock");
         let is_clean =
             keeper::run(&socket, &config.data_dir.join("lock")).map_err(NodeError::Keeper)?;
-        return if is_clean { Ok(()) } else { Err(SupervisorError::Hopeless.into()) };
+        return if is_clean { Ok(()) } else { Err(SupervisorError::WorkerFatal.into()) };
     }
     let cgroups = CgroupRoot::find()?;
     match (config.own_namespaces, &config.kubernetes) {

@@ -91,7 +91,7 @@ fn a_node_of_2a1432cf_still_knows_which_version_a_service_has_read() {
     let answers = std::fs::read_to_string(golden().join("2a1432cf.txt")).unwrap();
     let line = answers.lines().find(|line| line.split(' ').nth(1) == Some("crashed")).unwrap();
     let secret = line.split(' ').next().unwrap().parse().unwrap();
-    let reads = ServiceReads::open(&unpack("2a1432cf").path().join("n1")).of(secret);
+    let reads = ServiceReads::open(&unpack("2a1432cf").path().join("n1")).last_reads(secret);
     let versions: Vec<u64> = reads.iter().map(|(_, read)| read.version.get()).collect();
     assert_eq!(versions, [2]);
 }

@@ -214,7 +214,7 @@ impl NodeCommand {
 
 fn start(options: NodeRunArgs) -> Result<(), Failure> {
     if options.dry_run {
-        return succession::try_state().map_err(Failure::new);
+        return succession::check_inherited_state().map_err(Failure::new);
     }
     let logs = options.logs.arguments();
     let worker = move |config_fd: RawFd| {
@@ -225,7 +225,7 @@ fn start(options: NodeRunArgs) -> Result<(), Failure> {
     match keyhole_node_fs::config::run(options.config(), worker) {
         Ok(()) => Ok(()),
         // The worker has already printed the reason.
-        Err(NodeError::Supervisor(SupervisorError::Hopeless)) => std::process::exit(1),
+        Err(NodeError::Supervisor(SupervisorError::WorkerFatal)) => std::process::exit(1),
         Err(error) => Err(Failure::new(error.to_string())),
     }
 }

@@ -16,7 +16,7 @@ use keyhole_client::connection;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_domain::Target;
 use keyhole_launcher::{Environment, Variable};
-use keyhole_node_fs::serve::mounter::own_namespace;
+use keyhole_node_fs::serve::mounter::try_unshare_mounts;
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_terminal::console::Console;
@@ -79,7 +79,7 @@ impl RunArgs {
         let (mut node, task) = runtime.block_on(self.register(global, console))?;
         // If this does not work, the task uses the directory that all processes share. `keyhole task
         // ls` shows that, and the node's log says why.
-        if own_namespace(Path::new(&task.mount)).unwrap_or_default() {
+        if try_unshare_mounts(Path::new(&task.mount)).unwrap_or_default() {
             let request = v1::MountDirectoryRequest { id: task.id.clone() };
             let _ = runtime.block_on(node.mount_directory(request));
         }

@@ -22,7 +22,7 @@ use keyhole_wire::seal::SealError;
 use keyhole_wire::tls::ConnectError;
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub use assembly::{StreamError, follow};
+pub use assembly::{StreamError, decode_stream};
 use backoff::Backoff;
 use failover::{SilenceLimits, addresses};
 use task_calls::PendingTaskCalls;

@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-pub use self::persist::SavedTrials;
+pub use self::persist::SavedCrashWatches;
 use crate::evidence::exits::ExitLog;
 use crate::evidence::members::TaskMembers;
 use crate::kernel::cgroups::CgroupRoot;

@@ -126,7 +126,8 @@ impl ReaderTracker {
             for (secret, last) in readers.table().last_reads(task.id) {
                 let HeldValue::Version { incarnation, version } = last.value else { continue };
                 let service = service_of(task);
-                if self.service_reads.of(secret).iter().all(|(known, _)| *known != service) {
+                if self.service_reads.last_reads(secret).iter().all(|(known, _)| *known != service)
+                {
                     reads.push((
                         secret,
                         service,

@@ -108,7 +108,7 @@ impl ServiceReads {
     }
 
     /// The last read of a secret by each service.
-    pub fn of(&self, secret: SecretId) -> Vec<(String, ServiceRead)> {
+    pub fn last_reads(&self, secret: SecretId) -> Vec<(String, ServiceRead)> {
         let table = &self.table.lock().reads;
         let reads = table.range((secret, String::new())..).take_while(|((id, _), _)| *id == secret);
         reads.map(|((_, service), read)| (service.clone(), *read)).collect()
@@ -165,12 +165,12 @@ mod tests {
         }
         reads.save();
         let expected = [("a".to_owned(), read(2, 3)), ("b".to_owned(), read(1, 2))];
-        assert_eq!(ServiceReads::open(folder.path()).of(secret), expected);
+        assert_eq!(ServiceReads::open(folder.path()).last_reads(secret), expected);
         assert_eq!(reads.lost_at(), None);
 
         std::fs::write(folder.path().join(SavedServiceReads::NAME), b"\x01\xff\xff\xff").unwrap();
         let damaged = ServiceReads::open(folder.path());
-        assert!(damaged.of(secret).is_empty() && damaged.lost_at().is_some());
+        assert!(damaged.last_reads(secret).is_empty() && damaged.lost_at().is_some());
         assert_eq!(ServiceReads::open(folder.path()).lost_at(), damaged.lost_at());
     }
 }

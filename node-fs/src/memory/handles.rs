@@ -97,7 +97,7 @@ impl HandleCounts {
     }
 
     /// Whether the kernel still refers to the inode.
-    pub fn held(&self, ino: Ino) -> bool {
+    pub fn is_held(&self, ino: Ino) -> bool {
         self.table.lock().entries.contains_key(&ino)
     }
 
@@ -145,11 +145,11 @@ mod tests {
     fn an_inode_is_held_until_its_last_reference_goes() {
         let handles = HandleCounts::load(HandleCounts::create().unwrap()).unwrap();
         let ino = Ino(7);
-        assert!(!handles.held(ino));
+        assert!(!handles.is_held(ino));
         handles.add(ino).unwrap();
         handles.add(ino).unwrap();
-        assert!(!handles.remove(ino, 1) && handles.held(ino));
-        assert!(handles.remove(ino, 1) && !handles.held(ino));
+        assert!(!handles.remove(ino, 1) && handles.is_held(ino));
+        assert!(handles.remove(ino, 1) && !handles.is_held(ino));
         assert!(handles.remove(ino, 5), "more than there are is no harm");
     }
 
@@ -166,13 +166,13 @@ mod tests {
             first.remove(Ino(ino), 2);
         }
         let second = load();
-        assert!((1..=50).all(|ino| !second.held(Ino(ino))));
-        assert!((51..=1000).all(|ino| !second.remove(Ino(ino), 1) && second.held(Ino(ino))));
+        assert!((1..=50).all(|ino| !second.is_held(Ino(ino))));
+        assert!((51..=1000).all(|ino| !second.remove(Ino(ino), 1) && second.is_held(Ino(ino))));
         for ino in 2001..=2050 {
             second.add(Ino(ino)).unwrap();
         }
         let third = load();
-        assert!((2001..=2050).all(|ino| third.held(Ino(ino))));
+        assert!((2001..=2050).all(|ino| third.is_held(Ino(ino))));
         assert_eq!(third.table.lock().used, 1000);
     }
 }

@@ -494,7 +494,7 @@ fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
 
 /// Gives the stored tasks new ids. A node that joins again needs this, because the old ids belong
 /// to its previous identity.
-pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
+pub fn regenerate_task_ids(folder: &Path) -> Result<(), RegistryError> {
     // A task that is also in the legacy file has to stay one task.
     let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.

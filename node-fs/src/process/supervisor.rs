@@ -79,7 +79,7 @@ pub enum SupervisorError {
     #[error("cannot start a worker: {0}")]
     Start(io::Error),
     #[error("the node could not start; the reason is above")]
-    Hopeless,
+    WorkerFatal,
     #[error("cannot {doing}: {source}")]
     System { doing: &'static str, source: io::Error },
 }
@@ -332,7 +332,7 @@ impl Supervisor {
         let pid = self.worker.take().map(|worker| worker.pid());
         let code = status.code();
         if code == Some(EXIT_FATAL.into()) && !self.has_served {
-            return Err(SupervisorError::Hopeless);
+            return Err(SupervisorError::WorkerFatal);
         }
         if code == Some(EXIT_CONNECTION_LOST.into()) || self.connection.is_aborted() {
             tracing::error!("the FUSE connection was aborted: mounting again");

@@ -408,7 +408,7 @@ impl MounterProcess {
 /// All other mounts must stay shared with the host. So `/` has to be shared, as systemd makes it.
 /// Also, the node's mount has to be visible, because only what is mounted on top of it can be
 /// hidden from the host.
-pub fn own_namespace(mount: &Path) -> io::Result<bool> {
+pub fn try_unshare_mounts(mount: &Path) -> io::Result<bool> {
     let (Some(folder), Some(name)) = (mount.parent(), mount.file_name()) else { return Ok(false) };
     let mount = folder.canonicalize()?.join(name);
     let entries = mountinfo::read()?;

@@ -165,7 +165,7 @@ impl PublishedView {
             touched.insert(shown);
         }
         let view = self.view();
-        let held = |ino| self.handles.held(ino);
+        let held = |ino| self.handles.is_held(ino);
         let (next, mut changes) = match (last.as_mut(), changed) {
             (Some(assigned), Selection::Only(changed)) => {
                 touched.extend(assigned.update(Arc::clone(&assignment), changed));
@@ -205,7 +205,7 @@ impl PublishedView {
     /// changes. If nothing has changed, returns `None`.
     fn sweep_in_place(&self) -> Option<(Arc<View>, ViewChanges)> {
         let before = self.view.load_full();
-        let (next, changes) = before.sweep(|ino| self.handles.held(ino))?;
+        let (next, changes) = before.sweep(|ino| self.handles.is_held(ino))?;
         self.view.store(Arc::new(next));
         Some((before, changes))
     }
@@ -223,8 +223,10 @@ impl PublishedView {
         // Offset 0 means all pages and the attributes. A negative offset means only the attributes.
         let pages = changes.revoked.iter().map(|ino| (ino, 0));
         // The lookups of the root are not counted.
-        let directories =
-            changes.directories.iter().filter(|&&ino| ino == Ino::ROOT || self.handles.held(ino));
+        let directories = changes
+            .directories
+            .iter()
+            .filter(|&&ino| ino == Ino::ROOT || self.handles.is_held(ino));
         let attributes = changes.retired.iter().chain(directories).map(|ino| (ino, -1));
         for (ino, offset) in pages.chain(attributes) {
             if let Err(error) = kernel.notifier.inval_inode(INodeNo(ino.0), offset, 0) {
@@ -237,7 +239,7 @@ impl PublishedView {
 
     /// Whether the task has a directory of its own, mounted in a mount namespace of the task.
     pub fn has_own_directory(&self, task: TaskId) -> bool {
-        self.handles.held(self.view().task_dir_ino(task))
+        self.handles.is_held(self.view().task_dir_ino(task))
     }
 
     /// Unmounts the own directory of an ended task, so that its processes see what outsiders see.

@@ -106,7 +106,7 @@ async fn join(
     let (Some(token), false) = (&config.token_file, config.join.is_empty()) else {
         return Err(JoinError::NotJoined { identity: store.path().to_owned() }.into());
     };
-    registry::renumber(&config.data_dir)?;
+    registry::regenerate_task_ids(&config.data_dir)?;
     let membership = reporter.with_heartbeat(join_with_retries(config, token, store)).await?;
     tracing::info!(node = %membership.node, cluster = %membership.cluster, "joined");
     Ok(membership)

@@ -16,7 +16,7 @@ mod views;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use keyhole_node_fs::process::supervisor::succession::{DRY_RUN_FLAG, try_state};
+use keyhole_node_fs::process::supervisor::succession::{DRY_RUN_FLAG, check_inherited_state};
 
 type Test = (&'static str, fn());
 
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
     }
     match args.first().map(String::as_str) {
         Some("supervise") if args.last().is_some_and(|last| last == DRY_RUN_FLAG) => {
-            ExitCode::from(u8::from(try_state().is_err()))
+            ExitCode::from(u8::from(check_inherited_state().is_err()))
         }
         Some("supervise") => node::supervise(PathBuf::from(&args[1]), &args[2]),
         Some("worker") => served::run_worker(args[1].parse().unwrap()),

@@ -8,10 +8,10 @@ use std::sync::LazyLock;
 
 use keyhole_domain::ClusterId;
 use keyhole_manager::ca;
-use keyhole_node_fs::cluster::agent::follow;
+use keyhole_node_fs::cluster::agent::decode_stream;
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::evidence::audit::UnreportedReads;
-use keyhole_node_fs::evidence::crash_watcher::SavedTrials;
+use keyhole_node_fs::evidence::crash_watcher::SavedCrashWatches;
 use keyhole_node_fs::evidence::exits::SavedExits;
 use keyhole_node_fs::evidence::reader_journal::SavedReaders;
 use keyhole_node_fs::evidence::service_reads::SavedServiceReads;
@@ -43,7 +43,7 @@ pub(crate) fn assignment(bytes: &[u8]) {
     let memory = memfd_create("values", MemfdFlags::CLOEXEC).expect("there is memory");
     let values = SealedValues::open_in(&run, memory.into(), []).expect("there is memory");
     // An error is a correct result. Only a panic is a bug.
-    let _ = follow(chunks, EdgeKeyPair::from_secret(key), info, &values);
+    let _ = decode_stream(chunks, EdgeKeyPair::from_secret(key), info, &values);
 }
 
 /// Reads the input as the state that a worker saved. First the input is the decrypted content, then
@@ -65,7 +65,7 @@ pub(crate) fn node_state(bytes: &[u8]) {
     table.write_all_at(bytes, 0).expect("there is memory");
     let handles = HandleCounts::load(table.into()).expect("there is memory");
     handles.add(Ino(1)).expect("there is memory");
-    assert!(handles.held(Ino(1)));
+    assert!(handles.is_held(Ino(1)));
 }
 
 /// The key that seals the saved state. It is random, so no input can contain a valid seal.
@@ -134,7 +134,7 @@ pub(crate) fn state_file(bytes: &[u8]) {
     }
     read::<SavedReaders>(bytes);
     read::<SavedServiceReads>(bytes);
-    read::<SavedTrials>(bytes);
+    read::<SavedCrashWatches>(bytes);
     read::<SavedExits>(bytes);
     read::<UnreportedReads>(bytes);
 }

@@ -363,7 +363,7 @@ async fn join_node(
 ) -> Result<(), Failure> {
     let folder = Path::new(NODE_FOLDER);
     let store = IdentityStore::open(folder).map_err(Failure::new)?;
-    registry::renumber(folder).map_err(Failure::new)?;
+    registry::regenerate_task_ids(folder).map_err(Failure::new)?;
     let token = token_pipe(token)?;
     Membership::join(address, &fd_path(&token), &settings.hostname(), &store)
         .await

@@ -54,7 +54,7 @@ pub enum StreamError {
 /// # Errors
 ///
 /// The error of the first chunk that is not valid.
-pub fn follow(
+pub fn decode_stream(
     chunks: impl IntoIterator<Item = v1::AssignmentPart>,
     keys: EdgeKeyPair,
     info: SealInfo,

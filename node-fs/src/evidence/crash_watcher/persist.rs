@@ -25,7 +25,7 @@ type Values = BTreeMap<SecretId, Version>;
 
 /// The content of the file `trials`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SavedTrials {
+pub struct SavedCrashWatches {
     at: Timestamp,
     running: Vec<SavedWatch>,
     /// Each exit is an encoded [`v1::ProgramExit`].
@@ -34,7 +34,7 @@ pub struct SavedTrials {
     lost_at: Option<Timestamp>,
 }
 
-impl StateContent for SavedTrials {
+impl StateContent for SavedCrashWatches {
     const NAME: &str = "trials";
     const FORMAT: u32 = 2;
 
@@ -58,7 +58,7 @@ impl CrashWatcher {
     /// Continues with what the previous worker has saved.
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
         let mut table = self.table.lock();
-        let saved = match StateFile::<SavedTrials>::new(data_dir).load() {
+        let saved = match StateFile::<SavedCrashWatches>::new(data_dir).load() {
             Stored::Loaded(Some(saved)) if now().0.saturating_sub(saved.at.0) < RETENTION_NANOS => {
                 saved
             }
@@ -117,7 +117,7 @@ impl CrashWatcher {
             processes: watch.processes.clone(),
         });
         let ends = table.exits.iter().map(|(exit, values)| (exit.encode_to_vec(), values.clone()));
-        let saved = SavedTrials {
+        let saved = SavedCrashWatches {
             at: now(),
             running: running.collect(),
             ends: ends.collect(),

@@ -169,7 +169,7 @@ impl ReaderTracker {
     }
 
     fn service_reads(&self, secret: SecretId, view: &View) -> Vec<v1::ServiceRead> {
-        let mut reads = self.service_reads.of(secret);
+        let mut reads = self.service_reads.last_reads(secret);
         // Before a restore, the same version numbers meant other values.
         reads.retain(|(_, read)| read.incarnation == view.revision().incarnation);
         reads.sort_by_key(|(_, read)| std::cmp::Reverse(read.at));

@@ -245,10 +245,10 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
-    renumber(folder.path()).unwrap();
+    regenerate_task_ids(folder.path()).unwrap();
     let one = task(1, &scratch);
     TaskRegistry::empty(folder.path(), boot.clone()).add(one.clone()).unwrap();
-    renumber(folder.path()).unwrap();
+    regenerate_task_ids(folder.path()).unwrap();
     let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     let renumbered = again.iter().next().unwrap();
     assert_ne!(renumbered.id, one.id);

@@ -28,7 +28,7 @@ use crate::kernel::sys;
 use crate::memory::state_memfd;
 use crate::process::inheritance::InheritGuard;
 
-/// The last argument of a dry run. The program must then call [`try_state`], and do nothing else.
+/// The last argument of a dry run. The program must then call [`check_inherited_state`], and do nothing else.
 pub const DRY_RUN_FLAG: &str = "--trial";
 /// The name of the connection to the keeper. It also stands in place of the supervisor's process
 /// id, which the keeper cannot know before the start.
@@ -162,7 +162,7 @@ impl StartCommand {
 
 /// The dry run: checks that this program can take over from the node that started it. Changes
 /// nothing.
-pub fn try_state() -> Result<(), String> {
+pub fn check_inherited_state() -> Result<(), String> {
     super::harden().map_err(|error| error.to_string())?;
     let mut inherited = ReceivedFds::meant_for("trial");
     let (Some(state), Some(key)) = (inherited.take("state"), inherited.take("key")) else {

@@ -100,8 +100,8 @@ fn a_handle_counts_until_its_release_is_answered() {
     show(&published_view, 1);
     let first = password(&published_view);
     published_view.hold(first).unwrap();
-    published_view.close(first, || assert!(published_view.handles.held(first)));
-    assert!(!published_view.handles.held(first));
+    published_view.close(first, || assert!(published_view.handles.is_held(first)));
+    assert!(!published_view.handles.is_held(first));
 }
 
 #[test]
