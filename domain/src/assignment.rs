@@ -87,7 +87,7 @@ impl Assignment {
 
     /// Makes each unchanged task share its grant list with `earlier`, which saves memory and speeds
     /// up the next comparison.
-    pub fn sharing(mut self, earlier: &Self) -> Self {
+    pub fn share_grants_with(mut self, earlier: &Self) -> Self {
         for task in &mut self.tasks {
             if let Some(same) = earlier.find(task.id).filter(|before| *before == task) {
                 task.grants = Arc::clone(&same.grants);
@@ -97,7 +97,7 @@ impl Assignment {
     }
 
     /// The subset of `values` that no task on this node may read.
-    pub fn without_readers(&self, mut values: BTreeSet<ValueKey>) -> BTreeSet<ValueKey> {
+    pub fn unreferenced_values(&self, mut values: BTreeSet<ValueKey>) -> BTreeSet<ValueKey> {
         for grant in self.grants() {
             if values.is_empty() {
                 break;

@@ -85,7 +85,7 @@ impl AssignmentDelta {
     /// The values that are in the delta but not in `before`, which the manager must send along.
     /// `is_newer` may report that a value was created after `before`, which avoids searching all
     /// its files.
-    pub fn values(
+    pub fn missing_values(
         &self,
         before: Option<&Assignment>,
         is_newer: impl Fn(&ValueKey) -> bool,
@@ -95,7 +95,7 @@ impl AssignmentDelta {
             return referenced.collect();
         };
         let (mut missing, older): (BTreeSet<_>, _) = referenced.partition(is_newer);
-        missing.extend(before.without_readers(older));
+        missing.extend(before.unreferenced_values(older));
         missing
     }
 
@@ -220,9 +220,9 @@ mod tests {
             for before in [None, Some(&before)] {
                 let delta = AssignmentDelta::between(before, &after);
                 let had = before.map(Assignment::values).unwrap_or_default();
-                prop_assert!(delta.values(before, |_| false).is_disjoint(&had));
+                prop_assert!(delta.missing_values(before, |_| false).is_disjoint(&had));
                 let mut has = had;
-                has.extend(delta.values(before, |_| false));
+                has.extend(delta.missing_values(before, |_| false));
                 prop_assert!(after.values().is_subset(&has));
                 prop_assert_eq!(delta.is_empty(), before.is_some_and(|b| b.tasks == after.tasks));
                 prop_assert_eq!(delta.apply(before), Ok(after.clone()));
@@ -236,12 +236,12 @@ mod tests {
         ) {
             let lost: BTreeSet<ValueKey> =
                 before.values().difference(&after.values()).copied().collect();
-            prop_assert_eq!(&after.without_readers(before.values()), &lost);
+            prop_assert_eq!(&after.unreferenced_values(before.values()), &lost);
             let changed = before.changed_tasks(&after);
             let changed = changed.iter().flat_map(|task| before.entries(*task));
             let values = changed.flat_map(|task| task.grants.iter()).map(|grant| grant.value);
             prop_assert!(lost.is_subset(&values.collect()), "who lost a value has changed");
-            let shared = after.clone().sharing(&before);
+            let shared = after.clone().share_grants_with(&before);
             prop_assert_eq!(&shared, &after);
             let delta = AssignmentDelta::between(Some(&before), &shared);
             let changed = delta.tasks.len() + delta.grants.len();
@@ -260,7 +260,7 @@ mod tests {
         let delta = AssignmentDelta::between(Some(&before), &after);
         assert_eq!((delta.tasks.len(), delta.removed.len()), (0, 0));
         assert_eq!(delta.grants, [(id(1), vec![grant(2, 2)])]);
-        assert_eq!(delta.values(Some(&before), |_| false), [grant(2, 2).value].into());
+        assert_eq!(delta.missing_values(Some(&before), |_| false), [grant(2, 2).value].into());
     }
 
     #[test]
@@ -269,7 +269,7 @@ mod tests {
         let mut after = assignment(4, &[(1, vec![(1, 1)], false)]);
         after.tasks[0].on_rotate = "signal:HUP".parse().ok();
         let delta = AssignmentDelta::between(Some(&before), &after);
-        assert!(delta.values(Some(&before), |_| false).is_empty());
+        assert!(delta.missing_values(Some(&before), |_| false).is_empty());
         assert_eq!(delta.apply(Some(&before)), Ok(after));
     }
 
@@ -279,7 +279,10 @@ mod tests {
         let mut after = before.clone();
         after.revision = Revision { incarnation: 2, index: 1 };
         let delta = AssignmentDelta::between(Some(&before), &after);
-        assert_eq!((delta.applies_to, delta.values(Some(&before), |_| false).len()), (None, 1));
+        assert_eq!(
+            (delta.applies_to, delta.missing_values(Some(&before), |_| false).len()),
+            (None, 1)
+        );
     }
 
     #[test]

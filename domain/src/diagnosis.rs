@@ -28,7 +28,7 @@ impl Diagnosis {
     pub const STARTING: Self = Self("the server is starting or shutting down");
 
     /// Recognises a cause in the error output of a program or server.
-    pub fn of(output: &[u8]) -> Option<Self> {
+    pub fn from_output(output: &[u8]) -> Option<Self> {
         let output = String::from_utf8_lossy(output).to_ascii_lowercase();
         CAUSES
             .iter()
@@ -202,14 +202,14 @@ mod tests {
                 "the server does not know the command",
             ),
         ] {
-            assert_eq!(Diagnosis::of(output.as_bytes()).unwrap().to_string(), cause);
+            assert_eq!(Diagnosis::from_output(output.as_bytes()).unwrap().to_string(), cause);
         }
     }
 
     #[test]
     fn other_output_has_no_diagnosis() {
         for output in [&b""[..], b"hunter2", b"\xff\0", b"role \"a\"\ndoes not exist"] {
-            assert_eq!(Diagnosis::of(output), None);
+            assert_eq!(Diagnosis::from_output(output), None);
         }
     }
 }

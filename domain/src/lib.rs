@@ -45,7 +45,7 @@ pub use limits::{
 pub use mode::{FileMode, ModeError};
 pub use name::{
     Labels, LabelsError, NameError, OperatorName, PROJECT_LABEL, SERVICE_FILE_LABEL, SecretName,
-    ServiceName, shown_secret_name,
+    ServiceName, redact_secret_name,
 };
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
@@ -53,7 +53,7 @@ pub use reading::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError};
 pub use rollback::rollback_command;
 pub use section::{SectionName, SectionNameError, is_same_store};
 pub use selection::Selection;
-pub use taken::TakenVersions;
+pub use taken::ImportedVersions;
 pub use target::{Target, TargetError};
 pub use template::{
     MAX_RENDER_BYTES, MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT,

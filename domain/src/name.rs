@@ -50,7 +50,7 @@ fn validate(
 
 /// Redacts a secret's name or id for an error message, unless it is a valid name. Other tools
 /// accept `NAME=VALUE` in the same position, so invalid text may contain a value.
-pub fn shown_secret_name(text: &str) -> &str {
+pub fn redact_secret_name(text: &str) -> &str {
     if text.parse::<SecretName>().is_ok() { text } else { REDACTED }
 }
 

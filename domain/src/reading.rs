@@ -60,11 +60,11 @@ impl ReadPattern {
 
     /// The encoding in records and requests. It is empty for the default, the only pattern that
     /// managers below cluster level 2 support.
-    pub fn record(self) -> String {
+    pub fn to_record(self) -> String {
         if self == Self::Once { String::new() } else { self.to_string() }
     }
 
-    /// The inverse of [`Self::record`].
+    /// The inverse of [`Self::to_record`].
     pub fn from_record(text: &str) -> Result<Self, ReadPatternError> {
         if text.is_empty() { Ok(Self::Once) } else { text.parse() }
     }

@@ -14,15 +14,15 @@ const MAX_ORIGINS: usize = 16;
 /// The version last imported from each origin. An origin identifies one copy of the file, for
 /// example by the engine's host name.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct TakenVersions(BTreeMap<String, Version>);
+pub struct ImportedVersions(BTreeMap<String, Version>);
 
-impl TakenVersions {
+impl ImportedVersions {
     /// The key of the label. Its value is a list such as `3=web-1 4=web-2`.
     pub const LABEL: &str = "keyhole.taken";
 
     /// Parses the label. `None` if it is missing, or if an operator used its key for something
     /// else.
-    pub fn of(labels: &Labels) -> Option<Self> {
+    pub fn from_labels(labels: &Labels) -> Option<Self> {
         let mut versions = BTreeMap::new();
         for entry in labels.value(Self::LABEL)?.split(' ').take(MAX_ORIGINS) {
             let (version, origin) = entry.split_once('=')?;
@@ -31,12 +31,12 @@ impl TakenVersions {
         Some(Self(versions))
     }
 
-    pub fn is_origin(text: &str) -> bool {
+    pub fn is_valid_origin(text: &str) -> bool {
         (1..=255).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
     }
 
     /// The version last imported from this origin.
-    pub fn from_origin(&self, origin: &str) -> Option<Version> {
+    pub fn for_origin(&self, origin: &str) -> Option<Version> {
         self.0.get(origin).copied()
     }
 
@@ -59,7 +59,7 @@ impl TakenVersions {
     }
 }
 
-impl fmt::Display for TakenVersions {
+impl fmt::Display for ImportedVersions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let pairs = self.0.iter().map(|(origin, version)| format!("{version}={origin}"));
         f.write_str(&pairs.collect::<Vec<_>>().join(" "))
@@ -70,14 +70,14 @@ impl fmt::Display for TakenVersions {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Option<TakenVersions> {
-        let labels = Labels::new([(TakenVersions::LABEL.to_owned(), text.to_owned())].into());
-        TakenVersions::of(&labels.unwrap())
+    fn read(text: &str) -> Option<ImportedVersions> {
+        let labels = Labels::new([(ImportedVersions::LABEL.to_owned(), text.to_owned())].into());
+        ImportedVersions::from_labels(&labels.unwrap())
     }
 
     #[test]
     fn the_label_round_trips() {
-        let taken = TakenVersions::default().with("a=b", Version::FIRST);
+        let taken = ImportedVersions::default().with("a=b", Version::FIRST);
         let taken = taken.with("web-2", Version::FIRST.next());
         assert_eq!(taken.to_string(), "1=a=b 2=web-2");
         assert_eq!(read(&taken.to_string()), Some(taken));
@@ -87,12 +87,12 @@ mod tests {
     #[test]
     fn the_origin_with_the_oldest_version_is_evicted() {
         let versions = (2..=20).filter_map(Version::new);
-        let taken = versions.fold(TakenVersions::default(), |all, version| {
+        let taken = versions.fold(ImportedVersions::default(), |all, version| {
             all.with(&format!("h{version}"), version)
         });
         let taken = taken.with("late", Version::FIRST);
-        assert_eq!(taken.from_origin("late"), Some(Version::FIRST));
-        assert_eq!([taken.from_origin("h5"), taken.from_origin("h6")], [None, Version::new(6)]);
+        assert_eq!(taken.for_origin("late"), Some(Version::FIRST));
+        assert_eq!([taken.for_origin("h5"), taken.for_origin("h6")], [None, Version::new(6)]);
         assert_eq!(taken.versions().count(), MAX_ORIGINS);
     }
 }

@@ -1,7 +1,7 @@
 //! The answer to a question on which people act, such as "does anybody still use an old version?".
 //!
 //! Invariant: [`Verdict::No`] needs evidence. Anything that could not be checked is
-//! [`Verdict::NotKnown`].
+//! [`Verdict::Unknown`].
 
 /// Yes, no or unknown. When verdicts are combined, the greatest wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -9,7 +9,7 @@ pub enum Verdict {
     /// Everything was checked, and nothing was found.
     No,
     /// Nothing was found, but not everything could be checked.
-    NotKnown,
+    Unknown,
     /// Something was found.
     Yes,
 }
@@ -23,12 +23,12 @@ impl Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{self, No, NotKnown, Yes};
+    use super::Verdict::{self, No, Unknown, Yes};
 
     #[test]
     fn any_is_no_only_if_every_part_is_no() {
         assert_eq!(Verdict::any([No, No]), No);
-        assert_eq!(Verdict::any([No, NotKnown, No]), NotKnown);
-        assert_eq!(Verdict::any([NotKnown, Yes, No]), Yes);
+        assert_eq!(Verdict::any([No, Unknown, No]), Unknown);
+        assert_eq!(Verdict::any([Unknown, Yes, No]), Yes);
     }
 }

@@ -4,7 +4,7 @@ pub(crate) mod expiry;
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{Labels, TakenVersions};
+use keyhole_domain::{ImportedVersions, Labels};
 use tonic::Status;
 
 use crate::status::invalid;
@@ -20,8 +20,8 @@ pub(crate) fn to_map(labels: &Labels) -> BTreeMap<String, String> {
 /// The labels of a secret, without the internal ones.
 pub(crate) fn visible(labels: &Labels) -> BTreeMap<String, String> {
     let mut visible = expiry::without_expiry(labels);
-    if TakenVersions::of(labels).is_some() {
-        visible.remove(TakenVersions::LABEL);
+    if ImportedVersions::from_labels(labels).is_some() {
+        visible.remove(ImportedVersions::LABEL);
     }
     visible
 }

@@ -134,7 +134,7 @@ fn health_request(
     let secrets = rollout
         .secrets
         .iter()
-        .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().record()));
+        .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().to_record()));
     let restarted_by_nodes =
         rollout.ordered_restarts().filter(|replica| replica.platform != Platform::Pod);
     Some(v1::HealthQuestion {

@@ -191,7 +191,7 @@ impl Output {
             Ok(answer) if paths.is_built_in(name) => KnownValues::default().redact(&answer.error),
             Ok(answer) => paths.known.lock().redact(&answer.error),
             Err(_) if last_line.starts_with(NONE_FREE.as_bytes()) => return NONE_FREE.to_owned(),
-            Err(_) => match Diagnosis::of(errors) {
+            Err(_) => match Diagnosis::from_output(errors) {
                 Some(diagnosis) => {
                     format!("the source {name} failed ({}): {diagnosis}", self.status)
                 }

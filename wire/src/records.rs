@@ -155,7 +155,7 @@ pub fn hold_kind_from_proto(holder: &v1::Holder) -> HoldKind {
 pub fn verdict_to_proto(verdict: Verdict) -> v1::Verdict {
     match verdict {
         Verdict::No => v1::Verdict::No,
-        Verdict::NotKnown => v1::Verdict::NotKnown,
+        Verdict::Unknown => v1::Verdict::NotKnown,
         Verdict::Yes => v1::Verdict::Yes,
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use keyhole_client::manager::{ManagerClient, about, object_request};
 use keyhole_client::seal::SealPurpose;
 use keyhole_client::secrets::{self, AppliedSecret, apply, lost_rollback_warning, remove};
-use keyhole_domain::{MAX_REQUEST_BYTES, TakenVersions};
+use keyhole_domain::{ImportedVersions, MAX_REQUEST_BYTES};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
@@ -307,7 +307,7 @@ impl<'a> Reconciler<'a> {
     /// Each engine has its own copy of a project's files. A stack has one, wherever it is deployed from.
     fn origin(&self) -> &str {
         let machine = &self.facts.machine.name;
-        if TakenVersions::is_origin(machine) { machine } else { "-" }
+        if ImportedVersions::is_valid_origin(machine) { machine } else { "-" }
     }
 
     /// Docker delivers each file as it is, so a key that does not match its certificate is only a warning.
@@ -325,8 +325,8 @@ impl<'a> Reconciler<'a> {
     ) -> Result<v1::SecretChanged, Failure> {
         if self.facts.knows_origins && plan::describe_owner(&labels).is_some() {
             let taken =
-                TakenVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
-            labels.insert(TakenVersions::LABEL.to_owned(), taken.to_string());
+                ImportedVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
+            labels.insert(ImportedVersions::LABEL.to_owned(), taken.to_string());
         }
         let value =
             Some(self.manager.seal_recipient().await?.seal(SealPurpose::Create, name, value)?);

@@ -85,7 +85,7 @@ impl RunSecrets {
         let access = FileAccess { uid: grant.uid, gid: grant.gid, mode: grant.mode.bits().into() };
         self.files.push(WantedFile {
             field: grant.field,
-            reads: Some(grant.reads.record()).filter(|reads| !reads.is_empty()),
+            reads: Some(grant.reads.to_record()).filter(|reads| !reads.is_empty()),
             ..WantedFile::new(grant.source.to_string(), location.target.to_string(), access)
         });
         self.locations.push(location);

@@ -202,7 +202,7 @@ fn parse_grant(text: &str) -> Result<v1::GrantInput, Failure> {
         gid: spec.gid,
         mode: spec.mode.bits().into(),
         pinned: spec.pinned.map_or(0, |version| version.get()),
-        reads: spec.reads.record(),
+        reads: spec.reads.to_record(),
     })
 }
 

@@ -172,7 +172,7 @@ impl UnlockProgram {
             (status, output, _) if status.success() => Ok(output),
             (status, output, errors) => {
                 let message = reported_error(output.as_slice())
-                    .or_else(|| Diagnosis::of(&errors.0).map(|cause| cause.to_string()))
+                    .or_else(|| Diagnosis::from_output(&errors.0).map(|cause| cause.to_string()))
                     .unwrap_or_else(|| "run it by hand to see why".to_owned());
                 Err(UnlockError::Failed { program, verb, status, message, errors })
             }

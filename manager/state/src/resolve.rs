@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use keyhole_domain::{ID_LEN, SHORT_ID_LEN, shown_secret_name};
+use keyhole_domain::{ID_LEN, SHORT_ID_LEN, redact_secret_name};
 
 use crate::{Node, Rejection, Secret, Service, State};
 
@@ -57,7 +57,7 @@ pub(crate) fn unique_match<'a, V>(
         return Err(Rejection::NotFound { kind, name: "''".to_owned() });
     }
     let Some(found) = matches.next() else {
-        let text = if kind == "secret" { shown_secret_name(text) } else { text };
+        let text = if kind == "secret" { redact_secret_name(text) } else { text };
         return Err(Rejection::NotFound { kind, name: text.chars().take(80).collect() });
     };
     let name = text.to_owned();

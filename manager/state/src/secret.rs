@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use keyhole_domain::{
-    KEPT_VERSIONS, Labels, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version,
+    ImportedVersions, KEPT_VERSIONS, Labels, SecretId, SecretName, Timestamp, ValueKey, Version,
     check_value_len,
 };
 
@@ -506,7 +506,7 @@ impl State {
             };
             // These versions are needed to detect whether a project's file has changed.
             if self.level >= 2
-                && let Some(imported) = TakenVersions::of(&secret.labels)
+                && let Some(imported) = ImportedVersions::from_labels(&secret.labels)
             {
                 pinned.extend(imported.versions());
             }

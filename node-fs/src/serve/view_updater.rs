@@ -53,7 +53,7 @@ impl AssignmentChange {
     pub fn merge(self, newer: Self) -> Self {
         let mut values: BTreeMap<ValueKey, SealedInMemory> = self.values.into_iter().collect();
         values.extend(newer.values);
-        for key in newer.assignment.without_readers(values.keys().copied().collect()) {
+        for key in newer.assignment.unreferenced_values(values.keys().copied().collect()) {
             values.remove(&key);
         }
         let revoked = [self.revoked, newer.revoked].concat();

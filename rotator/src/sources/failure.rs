@@ -24,7 +24,7 @@ impl Failure {
     pub(super) fn diagnose(context: impl fmt::Display, output: &[u8]) -> Self {
         // The diagnosis is still useful if nobody reads the pipe.
         let _ = io::stderr().write_all(&[output, b"\n"].concat());
-        let diagnosis = Diagnosis::of(output);
+        let diagnosis = Diagnosis::from_output(output);
         let text = match diagnosis {
             Some(diagnosis) => format!("{context}: {diagnosis}"),
             None => context.to_string(),

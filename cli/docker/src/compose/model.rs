@@ -239,7 +239,7 @@ impl ComposeService {
             .collect();
         for file in files {
             if file.field.is_none() && logins.contains(&file.secret) {
-                file.reads.get_or_insert_with(|| ReadPattern::EachUse.record());
+                file.reads.get_or_insert_with(|| ReadPattern::EachUse.to_record());
             }
         }
     }
@@ -306,7 +306,7 @@ impl SecretUse {
             })?;
         Ok(WantedFile {
             field: settings.text("field")?.map(str::to_owned),
-            reads: reads.map(ReadPattern::record),
+            reads: reads.map(ReadPattern::to_record),
             secret: secret.to_owned(),
             target: location.target.to_string(),
             access,

@@ -91,7 +91,7 @@ impl DatabaseContainer<'_> {
                 if login.status.success() {
                     return Ok(());
                 }
-                if Diagnosis::of(&login.stderr) != Some(Diagnosis::STARTING) {
+                if Diagnosis::from_output(&login.stderr) != Some(Diagnosis::STARTING) {
                     return Err(self.login_failure(&login));
                 }
             }

@@ -20,7 +20,7 @@ pub(super) fn is_outdated(task: &v1::TaskDelivery) -> Verdict {
         _ if outdated(task).next().is_some() => Verdict::Yes,
         v1::Verdict::Yes => Verdict::Yes,
         v1::Verdict::No if task.connected => Verdict::No,
-        v1::Verdict::No | v1::Verdict::NotKnown => Verdict::NotKnown,
+        v1::Verdict::No | v1::Verdict::NotKnown => Verdict::Unknown,
     }
 }
 
@@ -29,7 +29,7 @@ fn uses_old(task: &v1::TaskDelivery, current: u64) -> Verdict {
     let in_files = match task.version {
         // A task that has no files, and is to get none.
         0 if task.entitled == 0 => Verdict::No,
-        0 => Verdict::NotKnown,
+        0 => Verdict::Unknown,
         version if version == current => Verdict::No,
         _ => Verdict::Yes,
     };
@@ -109,7 +109,7 @@ fn process_name(holder: &v1::Holder) -> String {
 /// The versions that the processes of a task use, as far as they are known.
 pub(super) fn used_versions(task: &v1::TaskDelivery) -> String {
     let reads = match &task.reads {
-        Some(reads) if is_outdated(task) != Verdict::NotKnown => reads,
+        Some(reads) if is_outdated(task) != Verdict::Unknown => reads,
         _ => return "?".to_owned(),
     };
     let mut versions: BTreeSet<u64> = outdated(task).map(|holder| holder.version).collect();
@@ -201,7 +201,7 @@ fn blocking_reason(file: &v1::TaskDelivery, current: u64) -> Option<String> {
             format!("whose files stay at version {version}, as with a pin")
         }
         (version @ 1.., _) if version != current => format!("whose files show version {version}"),
-        (_, Verdict::NotKnown) => format!("where it is not known: {}", unknown_reason(file)),
+        (_, Verdict::Unknown) => format!("where it is not known: {}", unknown_reason(file)),
         _ => return None,
     };
     Some(format!("{}, {reason}", task_location(file)))
@@ -309,7 +309,7 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
     let count_of =
         |verdict| tasks.iter().filter(|files| task_uses_old(secret, files) == verdict).count();
     let is_complete = nodes.is_empty() && idle_holders(secret).is_empty();
-    let used = match (count_of(Verdict::Yes), count_of(Verdict::NotKnown)) {
+    let used = match (count_of(Verdict::Yes), count_of(Verdict::Unknown)) {
         (0, 0) if is_complete => "nobody uses an old one".to_owned(),
         (0, 0) => "no known process uses an old one".to_owned(),
         (0, unknown) => {

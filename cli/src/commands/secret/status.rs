@@ -180,7 +180,7 @@ fn state(task: &v1::TaskDelivery) -> &'static str {
         v1::TaskDelivery { connected: false, .. } => "unreachable",
         v1::TaskDelivery { version: 0, is_revoked: true, .. } => match readers::is_outdated(task) {
             Verdict::Yes => "outdated",
-            Verdict::NotKnown => "unknown",
+            Verdict::Unknown => "unknown",
             Verdict::No => "revoked",
         },
         // Its template no longer has the secret as an input.
@@ -193,7 +193,7 @@ fn state(task: &v1::TaskDelivery) -> &'static str {
         v1::TaskDelivery { version, entitled, .. } if version == entitled => {
             match readers::is_outdated(task) {
                 Verdict::Yes => "outdated",
-                Verdict::NotKnown => "unknown",
+                Verdict::Unknown => "unknown",
                 Verdict::No => "current",
             }
         }
@@ -222,7 +222,7 @@ pub(in crate::commands) fn progress(task: &v1::TaskDelivery) -> TaskProgress {
         _ if task.version != task.entitled => TaskProgress::Waiting,
         _ if task.version == 0 && !task.is_revoked => TaskProgress::Waiting,
         Verdict::Yes => TaskProgress::Outdated,
-        Verdict::NotKnown => TaskProgress::Unknown,
+        Verdict::Unknown => TaskProgress::Unknown,
         Verdict::No if has_read => TaskProgress::Read,
         Verdict::No => TaskProgress::Delivered,
     }

@@ -47,8 +47,8 @@ impl AssignmentChange {
         let delta = AssignmentDelta::between(before, &assignment);
         let stored = |key: &ValueKey| state.secrets().get(&key.secret)?.versions.get(key.version);
         let sent = before.map_or(0, |before| before.revision.index);
-        let needed =
-            delta.values(before, |key| stored(key).is_some_and(|version| version.index > sent));
+        let needed = delta
+            .missing_values(before, |key| stored(key).is_some_and(|version| version.index > sent));
         let members = state.members().values();
         Self {
             values: needed

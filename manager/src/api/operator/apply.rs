@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use keyhole_domain::{Labels, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version};
+use keyhole_domain::{
+    ImportedVersions, Labels, SecretId, SecretName, Timestamp, ValueKey, Version,
+};
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
@@ -84,7 +86,7 @@ pub(super) async fn apply(
         }
     }
     let labels = labels::parse(request.labels.clone())?;
-    if !request.origin.is_empty() && !TakenVersions::is_origin(&request.origin) {
+    if !request.origin.is_empty() && !ImportedVersions::is_valid_origin(&request.origin) {
         return Err(invalid("an origin has at most 255 printable ASCII characters, and no space"));
     }
     let empty = EmptyValue::policy(manager, by, request.allow_empty);

@@ -99,7 +99,7 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
     ];
     let unknown = names.into_iter().find(|(_, name, is_known)| !name.is_empty() && !is_known).map(
         |(kind, name, _)| match kind {
-            "secret" => format!("secret {}", keyhole_domain::shown_secret_name(name)),
+            "secret" => format!("secret {}", keyhole_domain::redact_secret_name(name)),
             _ => format!("{kind} {name}"),
         },
     );

@@ -287,7 +287,7 @@ fn exit_facts(state: &State, exit: &v1::ProgramEnd) -> Option<ProgramExit> {
         has_failed: match exit.status {
             Some(0) => Verdict::No,
             Some(_) => Verdict::Yes,
-            None => Verdict::NotKnown,
+            None => Verdict::Unknown,
         },
         ran_before: exit.ran_before,
         is_restart: exit.restart,

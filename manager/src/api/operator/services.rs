@@ -240,7 +240,7 @@ fn grant_info(scoped: ScopedState<'_>, grant: &Grant) -> v1::GrantInfo {
         gid: grant.gid,
         mode: grant.mode.bits().into(),
         pinned: grant.pinned.map_or(0, Version::get),
-        reads: grant.reads.record(),
+        reads: grant.reads.to_record(),
     }
 }
 

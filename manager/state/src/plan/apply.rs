@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{Labels, Revision, SecretId, SecretName, TakenVersions, Timestamp, Version};
+use keyhole_domain::{
+    ImportedVersions, Labels, Revision, SecretId, SecretName, Timestamp, Version,
+};
 
 use super::PlanError;
 use super::labels::edit_labels;
@@ -80,7 +82,8 @@ pub fn find_existing<'a>(
             expires_at: current_expiry(secret),
             next: secret.last.next(),
             history: origin.map(|origin| OriginHistory {
-                imported: TakenVersions::of(&secret.labels).and_then(|all| all.from_origin(origin)),
+                imported: ImportedVersions::from_labels(&secret.labels)
+                    .and_then(|all| all.for_origin(origin)),
                 stored: secret.versions.numbers().rev().collect(),
             }),
         }));
@@ -147,8 +150,8 @@ pub fn labels_with_import(
     origin: &str,
     version: Version,
 ) -> Result<Labels, PlanError> {
-    let imports = TakenVersions::of(labels).unwrap_or_default().with(origin, version);
-    edit_labels(labels, &[], &[(TakenVersions::LABEL.to_owned(), imports.to_string())].into())
+    let imports = ImportedVersions::from_labels(labels).unwrap_or_default().with(origin, version);
+    edit_labels(labels, &[], &[(ImportedVersions::LABEL.to_owned(), imports.to_string())].into())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use keyhole_domain::{
     FileMode, GrantId, Labels, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, Target,
-    UpdateConfig, Version, shown_secret_name,
+    UpdateConfig, Version, redact_secret_name,
 };
 
 use super::PlanError;
@@ -159,7 +159,7 @@ impl UpdateArgs<'_> {
             if removed.is_empty() && retained.is_empty() {
                 // A target is not a valid secret name, but only `NAME=VALUE` looks like a value.
                 let shown = if text.contains('=') {
-                    shown_secret_name(text).to_owned()
+                    redact_secret_name(text).to_owned()
                 } else {
                     format!("{text:?}")
                 };

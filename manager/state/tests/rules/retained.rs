@@ -1,7 +1,7 @@
 //! The level 2 features for Docker: retained grants, empty values, `in` constraints, and keeping
 //! versions that were imported from a file.
 
-use keyhole_domain::TakenVersions;
+use keyhole_domain::ImportedVersions;
 use proptest::prelude::*;
 
 use super::*;
@@ -124,7 +124,7 @@ fn docker_features_need_level_2() {
 
         let secret = SecretId::from_entropy(id(2));
         let labels =
-            Labels::new([(TakenVersions::LABEL.to_owned(), "1=web".to_owned())].into()).unwrap();
+            Labels::new([(ImportedVersions::LABEL.to_owned(), "1=web".to_owned())].into()).unwrap();
         cluster.run(Command::SetSecretLabels { id: secret, expected: 0, labels }).unwrap();
         for version in 2..20 {
             cluster.rotate(2, version).unwrap();

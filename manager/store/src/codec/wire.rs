@@ -150,7 +150,7 @@ convert!(Option<Version> as u64,
     |number, _| Ok(Version::new(number)));
 convert!(FileMode as u32, |mode| mode.bits().into(), |bits, field| Self::new(bits)
     .map_err(|error| DecodeError::new(field, error)));
-convert!(ReadPattern as String, |reads| reads.record(), |text, field| Self::from_record(&text)
+convert!(ReadPattern as String, |reads| reads.to_record(), |text, field| Self::from_record(&text)
     .map_err(|error| DecodeError::new(field, error)));
 convert!(Labels as BTreeMap<String, String>, |labels| labels.as_map().clone(), |map, field| {
     Self::new(map).map_err(|error| DecodeError::new(field, error))

@@ -197,13 +197,13 @@ impl ChangeAssembly {
         }
         let mut missing = absent.keys().copied().collect();
         if let Some(base) = base {
-            missing = base.without_readers(missing);
+            missing = base.unreferenced_values(missing);
         }
         if let Some((key, task)) = absent.into_iter().find(|(key, _)| missing.contains(key)) {
             return Err(StreamError::Missing { task, key });
         }
         let previous = std::mem::take(&mut self.previous);
-        let assignment = Arc::new(delta.apply(base)?.sharing(&previous));
+        let assignment = Arc::new(delta.apply(base)?.share_grants_with(&previous));
         self.seen = assignment.revision;
         self.base = Some(Arc::clone(&assignment));
         let values = values.into_iter().map(|(key, (sealed, _))| (key, sealed)).collect();

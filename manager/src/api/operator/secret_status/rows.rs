@@ -203,12 +203,12 @@ impl<'a> Rows<'a> {
             .collect();
         let verdict = match (reads.holders.is_empty(), &doubt) {
             (false, _) => Verdict::Yes,
-            (true, Some(_)) => Verdict::NotKnown,
+            (true, Some(_)) => Verdict::Unknown,
             (true, None) => Verdict::No,
         };
         row.set_outdated(verdict_to_proto(verdict));
         // An older CLI knows no verdict. To it, reads without holders would mean "nobody".
-        row.reads = (verdict != Verdict::NotKnown).then_some(reads);
+        row.reads = (verdict != Verdict::Unknown).then_some(reads);
         row.doubt = doubt.unwrap_or_default();
         row
     }
