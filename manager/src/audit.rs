@@ -37,7 +37,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
-use keyhole_evidence::audit::{Event, Read, Value, Who};
+use keyhole_evidence::audit::{Event, EventActor, Read, Value};
 use keyhole_state::{Actor, Envelope, State};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -349,10 +349,10 @@ impl AuditLog {
         self.operators.lock().insert(id, name);
     }
 
-    fn who(&self, actor: &Actor) -> Who {
+    fn who(&self, actor: &Actor) -> EventActor {
         let operators = self.operators.lock();
         let name = if let Actor::Operator(id) = actor { operators.get(id) } else { None };
-        Who::new(actor, name.map(String::as_str))
+        EventActor::new(actor, name.map(String::as_str))
     }
 
     pub(crate) fn folder(&self) -> &Path {

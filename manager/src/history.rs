@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use keyhole_evidence::audit::{
-    Gap, MAX_CHANGES, READS_LEVEL, TOO_MANY_CHANGES, day_start, end_of_day, names_node,
+    Gap, MAX_CHANGES, READS_LEVEL, TOO_MANY_CHANGES, end_of_day, matches_node, start_of_day,
 };
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Pattern, Scope};
@@ -146,7 +146,7 @@ fn removed_manager_gap<A: Action>(
 ) -> Option<v1::AuditGap> {
     let removed_at = manager.view(by, |state| state.cluster()?.removed_at)?.0;
     let (since, until) = if is_about_reads(question) {
-        (day_start(question.since), end_of_day(removed_at))
+        (start_of_day(question.since), end_of_day(removed_at))
     } else {
         (question.since, removed_at)
     };
@@ -201,7 +201,7 @@ async fn silent_node_gaps<A: Action>(
     manager.view(by, |state| {
         for node in state.nodes().values() {
             if !question.node.is_empty()
-                && !names_node(&question.node, node.id.as_str(), &node.hostname)
+                && !matches_node(&question.node, node.id.as_str(), &node.hostname)
             {
                 continue;
             }

@@ -47,7 +47,11 @@ pub(crate) fn unobserved(state: &State, services: &[ServiceId]) -> Vec<ObservedR
         silent.retain(|node| state.supports_rollouts(*node));
         ObservedRollout {
             rollout: rollout.clone(),
-            observation: Observation { now: clock::now(), silent, ..Default::default() },
+            observation: Observation {
+                now: clock::now(),
+                unresponsive: silent,
+                ..Default::default()
+            },
             age: 0,
         }
     });
@@ -108,13 +112,13 @@ fn nodes_to_poll(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -
     let mut connected = BTreeSet::new();
     let mut behind = BTreeSet::new();
     for ObservedRollout { rollout, observation: seen, .. } in rollouts {
-        for node in std::mem::take(&mut seen.silent) {
+        for node in std::mem::take(&mut seen.unresponsive) {
             let session = sessions.view(node);
             if !session.connected {
                 seen.offline.insert(node);
                 continue;
             }
-            seen.silent.insert(node);
+            seen.unresponsive.insert(node);
             connected.insert(node);
             if session.revision < rollout.change.revision {
                 behind.insert(node);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use keyhole_evidence::audit::{CHANGE_START, Draft};
+use keyhole_evidence::audit::{CHANGE_START, EventDraft};
 use keyhole_manager::codec::{decode_envelope, encode_row};
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::Store;
@@ -175,7 +175,7 @@ fn below_level_3_each_command_has_the_audit_line_of_2a1432cf() {
             continue;
         };
         let envelope = decode_envelope(command).unwrap();
-        let draft = Draft::begin(&state, index, &envelope);
+        let draft = EventDraft::begin(&state, index, &envelope);
         let result = state.apply(index, &envelope);
         if let Some(draft) = draft {
             now.extend(draft.finish(&state, &envelope.command, &result).lines());

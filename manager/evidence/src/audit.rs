@@ -1,6 +1,6 @@
 //! The audit log as typed events, and the queries over them.
 //!
-//! A [`Draft`] builds the [`Event`] for a command, and [`Event::lines`] encodes it. A [`Decoder`]
+//! A [`EventDraft`] builds the [`Event`] for a command, and [`Event::lines`] encodes it. A [`Decoder`]
 //! parses the lines of every release. A [`Query`] redacts what the viewer may not see before it
 //! filters and renders events. The manager owns the files and exposes them as a [`Log`].
 
@@ -17,19 +17,19 @@ mod text;
 mod undo;
 mod value;
 
-pub use decode::{Decoded, Decoder, Entry, Needs, Read, parse_time};
+pub use decode::{Decoded, Decoder, Entry, LineKinds, Read, parse_time};
 pub use encode::{CHANGE_START, format_time};
 pub use event::{
-    Change, ChangeKind, Event, Facts, Format, Grant, MachineRef, Object, Refusal, RefusalKind,
-    Rights, Route, ServiceRef, Token, Who,
+    Change, ChangeKind, Event, EventActor, Facts, Format, Grant, MachineRef, Object, Refusal,
+    RefusalKind, Rights, Route, ServiceRef, Token,
 };
 pub use gap::{Gap, Gaps, Missing};
 pub use query::{
-    AccessKind, AccessRow, Answer, Cause, ChangeRow, ExposedRow, Exposure, Log, MAX_CHANGES,
-    Present, Query, Question, ReadRow, SecretNames, TOO_MANY_CHANGES, access_today, day_start,
-    end_of_day, is_line_visible, names_node, parse_uid,
+    AccessKind, AccessRow, Cause, ChangeRow, DeliverySnapshot, ExposedRow, Exposure, Log,
+    MAX_CHANGES, Query, QueryFilter, QueryResult, ReadRow, SecretNames, TOO_MANY_CHANGES,
+    current_access, end_of_day, is_line_visible, matches_node, parse_uid, start_of_day,
 };
-pub use record::{Draft, service_changes};
+pub use record::{EventDraft, service_changes};
 pub use undo::{GrantChange, TaskCount, Undo};
 pub use value::{SecretRef, Value};
 
@@ -37,7 +37,7 @@ pub use value::{SecretRef, Value};
 pub const READS_LEVEL: u32 = 2;
 
 /// Truncates caller-controlled text, which could otherwise be as long as a whole request.
-pub fn shortened(text: &str, max_chars: usize) -> String {
+pub fn truncate_chars(text: &str, max_chars: usize) -> String {
     let mut prefix: String = text.chars().take(max_chars).collect();
     if prefix.len() < text.len() {
         prefix.push('…');

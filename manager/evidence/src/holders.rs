@@ -6,7 +6,9 @@ use keyhole_domain::{NodeId, ReadPattern, SecretId, ServiceId, TaskId, Timestamp
 use keyhole_state::{LookupIntent, Secret, Service, State};
 
 use crate::routes::{Link, Route, contents_of, grantees, routed_tasks, routes};
-use crate::{Answer, Carrier, Doubt, HeldVersion, Holder, Process, Reason, Reports, TaskReads};
+use crate::{
+    Carrier, HeldVersion, Holder, Process, Reason, Reports, SecretReport, TaskReads, UnknownVersion,
+};
 
 type Finding = (HeldVersion, Reason);
 
@@ -119,7 +121,7 @@ fn task_findings(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) 
     for process in reads.processes.iter().filter(|process| pattern.counts(process.kind)) {
         let version = match process.version.map(|version| carrier.contents(version)) {
             Ok(None) => continue,
-            Ok(Some(held)) => held.exact().ok_or(Doubt::Pruned),
+            Ok(Some(held)) => held.exact().ok_or(UnknownVersion::Pruned),
             Err(doubt) => Err(doubt),
         };
         let held = version.map_or(HeldVersion::Any, HeldVersion::Exactly);
@@ -172,7 +174,7 @@ fn unclaimed_task_holders(
 /// they have no record, regardless of its service.
 fn proves_access(reads: &TaskReads) -> bool {
     !reads.files.is_empty()
-        || reads.processes.iter().any(|process| process.version != Err(Doubt::Unrecorded))
+        || reads.processes.iter().any(|process| process.version != Err(UnknownVersion::Unrecorded))
 }
 
 /// The holders that belong to a whole service. A copy arises when, for example, an installer writes
@@ -278,7 +280,7 @@ fn newest_before(secret: &Secret, at: Timestamp) -> Option<Version> {
     }
 }
 
-fn answers(reports: &Reports) -> impl Iterator<Item = (NodeId, SecretId, &Answer)> {
+fn answers(reports: &Reports) -> impl Iterator<Item = (NodeId, SecretId, &SecretReport)> {
     reports.iter().flat_map(|(node, report)| {
         report.answers.iter().map(|(carrier, answer)| (*node, *carrier, answer))
     })

@@ -30,7 +30,7 @@ pub enum KnownTo {
 
 /// Whether one of these versions is current, pinned or in a canary, or its source still accepts it.
 /// The number 0 stands for any version.
-pub fn is_given_out(state: &State, secret: SecretId, versions: &[u64]) -> bool {
+pub fn is_any_version_active(state: &State, secret: SecretId, versions: &[u64]) -> bool {
     active_versions(state, secret)
         .into_iter()
         .any(|version| versions.contains(&version.get()) || versions.contains(&0))

@@ -1,7 +1,7 @@
 //! Answers "who has this secret?" from the replicated state and the reports of nodes.
 //!
 //! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`Caller::effect`]
-//! says which reasons block which command. [`questions`] says which nodes to ask first. [`audit`] answers
+//! says which reasons block which command. [`nodes_to_poll`] says which nodes to ask first. [`audit`] answers
 //! the same question for the past. [`rollout`] answers "is this service healthy?".
 //!
 //! Invariant: a missing report never removes a holder. This crate does no I/O.
@@ -28,7 +28,9 @@ pub use credential_users::revocation_blockers;
 pub use delivery::{Change, awaited_nodes};
 pub use holder::{HeldVersion, Holder, Reason};
 pub use holders::{holders, is_current_read, reported_holders};
-pub use in_use::{KnownTo, StillInUse, is_given_out, known_to, still_in_use};
+pub use in_use::{KnownTo, StillInUse, is_any_version_active, known_to, still_in_use};
 pub use projects::idle_project_warnings;
-pub use reports::{Answer, Doubt, NodeReport, Process, Reports, ServiceRead, TaskReads};
-pub use routes::{questions, revoked_secrets};
+pub use reports::{
+    NodeReport, Process, Reports, SecretReport, ServiceRead, TaskReads, UnknownVersion,
+};
+pub use routes::{nodes_to_poll, revoked_secrets};

@@ -12,12 +12,12 @@ pub struct NodeReport {
     /// The revision that the node has confirmed.
     pub confirmed: Revision,
     /// The node's response for each secret. Empty if the node timed out.
-    pub answers: BTreeMap<SecretId, Answer>,
+    pub answers: BTreeMap<SecretId, SecretReport>,
 }
 
 /// A node's report about one secret.
 #[derive(Debug, Clone, Default)]
-pub struct Answer {
+pub struct SecretReport {
     /// Whether `tasks` includes every task that has the file or has read it.
     pub is_complete: bool,
     pub tasks: BTreeMap<TaskId, TaskReads>,
@@ -48,7 +48,7 @@ pub struct Process {
     /// The name of its program.
     pub program: String,
     /// The version, or why it is unknown.
-    pub version: Result<Version, Doubt>,
+    pub version: Result<Version, UnknownVersion>,
     pub kind: HoldKind,
     /// When the version was read.
     pub read_at: Timestamp,
@@ -58,7 +58,7 @@ pub struct Process {
 
 /// Why the version of a process is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
+pub enum UnknownVersion {
     /// The process is older than its node's record of reads.
     Unrecorded,
     /// The process read the file before the cluster was restored.

@@ -20,7 +20,7 @@ use keyhole_state::{
     TaskAdmission,
 };
 
-pub use observation::{Exit, ExitStatus, FailedOrder, Health, Observation, Receipt, Replica};
+pub use observation::{Exit, ExitStatus, FailedRestart, Health, Observation, Receipt, Replica};
 pub use text::Report;
 
 /// A fault within this time of getting a change counts against the change.
@@ -52,13 +52,13 @@ pub struct Assessment {
     pub progress: RolloutProgress,
     pub phase: Phase,
     /// Whether the rollout can be forgotten.
-    pub is_over: bool,
+    pub is_finished: bool,
     /// How many replicas have been healthy with the change for the monitor period.
     pub healthy: usize,
     /// How many replicas have yet to be restarted.
     pub outdated: usize,
     /// The outdated replicas that are not restarted, because nothing would start them again.
-    pub left_alone: Vec<ReplicaRef>,
+    pub unrestartable: Vec<ReplicaRef>,
 }
 
 /// The inputs of one assessment.
@@ -91,11 +91,11 @@ pub fn assess(
     };
     let left_alone = inputs.outdated().filter(|replica| !inputs.is_restartable(&replica.id));
     Assessment {
-        is_over: !matches!(phase, Phase::Held(_))
+        is_finished: !matches!(phase, Phase::Held(_))
             && !progress.needs_attention()
             && progress.restarts.is_empty()
             && progress.skipped == 0
-            && observed.silent.is_empty()
+            && observed.unresponsive.is_empty()
             && inputs.outdated().next().is_none()
             && elapsed(progress.active_at, observed.now)
                 > WATCH_PERIOD.saturating_add(inputs.monitor()),
@@ -105,7 +105,7 @@ pub fn assess(
             .filter(|replica| inputs.has_change(replica) && inputs.unproven(replica).is_none())
             .count(),
         outdated: inputs.pending_restarts().count(),
-        left_alone: left_alone.map(|replica| replica.id.clone()).collect(),
+        unrestartable: left_alone.map(|replica| replica.id.clone()).collect(),
         progress,
         phase,
     }
@@ -126,7 +126,7 @@ impl<'a> Inputs<'a> {
     }
 
     fn has_answered(self, node: NodeId) -> bool {
-        !self.observed.silent.contains(&node) && !self.observed.offline.contains(&node)
+        !self.observed.unresponsive.contains(&node) && !self.observed.offline.contains(&node)
     }
 
     fn has_change(self, replica: &Replica) -> bool {

@@ -30,7 +30,7 @@ pub(crate) enum Link {
 }
 
 /// The nodes to poll, for each carrier of `secret`.
-pub fn questions(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet<NodeId>> {
+pub fn nodes_to_poll(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet<NodeId>> {
     let mut nodes: BTreeMap<SecretId, BTreeSet<NodeId>> = BTreeMap::new();
     for route in routes(state, secret) {
         nodes.entry(route.carrier).or_default().insert(route.node);

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 
 use keyhole_domain::NodeId;
 use keyhole_evidence::audit::{
-    Decoder, Draft, Entry, Log, Missing, Needs, Present, Query, Question,
+    Decoder, DeliverySnapshot, Entry, EventDraft, LineKinds, Log, Missing, Query, QueryFilter,
 };
 use keyhole_state::*;
 use proptest::prelude::*;
@@ -60,7 +60,7 @@ impl AuditedState {
 
     fn apply(&mut self, envelope: &Envelope) {
         let index = self.state.index() + 1;
-        let draft = Draft::begin(&self.state, index, envelope);
+        let draft = EventDraft::begin(&self.state, index, envelope);
         let result = self.state.apply(index, envelope);
         if let Some(draft) = draft {
             self.lines.extend(draft.finish(&self.state, &envelope.command, &result).lines());
@@ -85,9 +85,10 @@ impl AuditedState {
     }
 
     /// Each service, secret and version in the answer, and whether it is complete.
-    fn exposed(&self, filter: Question) -> (BTreeSet<(String, String, u64)>, bool) {
+    fn exposed(&self, filter: QueryFilter) -> (BTreeSet<(String, String, u64)>, bool) {
         let query = Query::new(&self.state, filter, Scope::ALL);
-        let mut answer = query.exposed(self, Present::of(&self.state, None)).unwrap();
+        let mut answer =
+            query.exposed(self, DeliverySnapshot::from_state(&self.state, None)).unwrap();
         let mut found = BTreeSet::new();
         for row in answer.found.rows(&self.state, &query, &mut answer.gaps) {
             let service = row.service.unwrap_or_default();
@@ -104,7 +105,7 @@ impl Log for AuditedState {
     fn scan<T>(
         &self,
         _since: u64,
-        needs: Needs,
+        needs: LineKinds,
         _limit: usize,
         select: impl FnMut(Entry) -> Option<T>,
         consume: impl FnMut(T) -> ControlFlow<()>,
@@ -145,7 +146,7 @@ proptest! {
         delivered.extend(audited.deliveries());
         let mut found = BTreeSet::new();
         for node_id in (0..NODES).map(node) {
-            let (rows, is_complete) = audited.exposed(Question { node: Some(node_id.to_string()), ..Question::default() });
+            let (rows, is_complete) = audited.exposed(QueryFilter { node: Some(node_id.to_string()), ..QueryFilter::default() });
             prop_assert!(is_complete);
             found.extend(rows.into_iter().map(|(service, secret, version)| (node_id, service, secret, version)));
         }
@@ -185,7 +186,7 @@ proptest! {
                 }
             }
         }
-        let (found, is_complete) = audited.exposed(Question { actor: Some("1".into()), ..Question::default() });
+        let (found, is_complete) = audited.exposed(QueryFilter { actor: Some("1".into()), ..QueryFilter::default() });
         prop_assert!(is_complete || level < 3);
         prop_assert!(!is_complete || found.is_superset(&delivered), "{:?}", delivered.difference(&found));
     }
@@ -195,7 +196,7 @@ proptest! {
 #[test]
 fn an_audit_head_report_is_not_audited() {
     let report = envelope(Command::NoteAuditHead { member: 1, seq: 1, hash: [1; 32] });
-    assert!(Draft::begin(&State::default(), 1, &report).is_none());
+    assert!(EventDraft::begin(&State::default(), 1, &report).is_none());
 }
 
 #[test]
@@ -229,7 +230,7 @@ fn legacy_lines_are_redacted_for_scoped_viewers_and_report_gaps() {
 
     let texts = |scope| {
         let answer =
-            Query::new(&audited.state, Question::default(), scope).changes(&audited).unwrap();
+            Query::new(&audited.state, QueryFilter::default(), scope).changes(&audited).unwrap();
         let texts: Vec<String> = answer.found.into_iter().map(|row| row.text).collect();
         (texts, answer.gaps.iter().count())
     };
@@ -241,10 +242,10 @@ fn legacy_lines_are_redacted_for_scoped_viewers_and_report_gaps() {
         (hidden.map(Into::into).into(), 1)
     );
 
-    let root_filter = Question { actor: Some("root".into()), ..Question::default() };
+    let root_filter = QueryFilter { actor: Some("root".into()), ..QueryFilter::default() };
     assert!(audited.exposed(root_filter.clone()).1);
     audited.apply(&envelope(Command::ChangeCluster(ClusterChange::default())));
     assert!(!audited.exposed(root_filter.clone()).1);
-    let later = Question { since: u64::MAX / 2, ..root_filter };
+    let later = QueryFilter { since: u64::MAX / 2, ..root_filter };
     assert!(!audited.exposed(later).1, "the change still applies in a later period");
 }

@@ -296,15 +296,15 @@ impl World {
         }
     }
 
-    /// Only the nodes in [`questions`] answer.
+    /// Only the nodes in [`nodes_to_poll`] answer.
     fn holders(&self, confirmed: Revision) -> Vec<Holder> {
-        let polled = questions(&self.state, secret()).remove(&secret()).unwrap_or_default();
+        let polled = nodes_to_poll(&self.state, secret()).remove(&secret()).unwrap_or_default();
         let mut reports = Reports::new();
         for node in polled {
             let machine = &self.machines[&node];
             if !machine.is_offline {
                 let tasks = machine.tasks.iter().map(|(id, task)| (*id, task.report())).collect();
-                let answer = Answer { is_complete: true, tasks, ..Default::default() };
+                let answer = SecretReport { is_complete: true, tasks, ..Default::default() };
                 reports
                     .insert(node, NodeReport { confirmed, answers: [(secret(), answer)].into() });
             }
@@ -387,7 +387,7 @@ fn copies(
         version: Version::new(*version).unwrap(),
         at: Timestamp(*at),
     };
-    let answer = Answer {
+    let answer = SecretReport {
         is_complete: true,
         service_reads: reads.iter().map(read).collect(),
         reads_lost_at: reads_lost_at.map(Timestamp),

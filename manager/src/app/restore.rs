@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, ValueKey, Version};
-use keyhole_evidence::audit::{Draft, Event};
+use keyhole_evidence::audit::{Event, EventDraft};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
     Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration, Row, State, TokenRole,
@@ -196,7 +196,7 @@ impl PreparedRestore {
             at.index += 1;
             let envelope =
                 Envelope { at: clock::now(), actor: process_actor(), via: member.id, command };
-            let draft = Draft::begin(&state, at.index, &envelope);
+            let draft = EventDraft::begin(&state, at.index, &envelope);
             let result = state.apply(at.index, &envelope);
             result
                 .as_ref()

@@ -3,7 +3,9 @@
 use std::num::NonZero;
 
 use keyhole_domain::Timestamp;
-use keyhole_evidence::audit::{CHANGE_START, Read, Value, Who, format_time, parse_time, shortened};
+use keyhole_evidence::audit::{
+    CHANGE_START, EventActor, Read, Value, format_time, parse_time, truncate_chars,
+};
 use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -26,7 +28,7 @@ pub struct Checkpoint {
 enum Event<'a> {
     Refused {
         at: String,
-        actor: Who,
+        actor: EventActor,
         /// The manager that forwarded the request.
         #[serde(skip_serializing_if = "Option::is_none")]
         via: Option<NonZero<u64>>,
@@ -37,14 +39,14 @@ enum Event<'a> {
     },
     Unlocked {
         at: String,
-        actor: Who,
+        actor: EventActor,
         /// The program of `--unlock-with`, if no person has given the key.
         #[serde(skip_serializing_if = "Option::is_none")]
         program: Option<&'a str>,
     },
     SameValues {
         at: String,
-        actor: Who,
+        actor: EventActor,
         action: &'a str,
         /// Each secret with the version that has the value.
         objects: Vec<String>,
@@ -52,7 +54,7 @@ enum Event<'a> {
     },
     Backup {
         at: String,
-        actor: Who,
+        actor: EventActor,
         /// Empty if the backup is encrypted with a passphrase.
         recipients: &'a [String],
     },
@@ -212,27 +214,27 @@ pub(super) fn continues_change(line: &str) -> bool {
 }
 
 pub(super) fn refusal(
-    actor: Who,
+    actor: EventActor,
     via: Option<NonZero<u64>>,
     action: &str,
     reason: &str,
     suppressed: u64,
 ) -> String {
     let at = time(clock::now());
-    let reason = &shortened(reason, MAX_REASON_CHARS);
+    let reason = &truncate_chars(reason, MAX_REASON_CHARS);
     json(&Event::Refused { at, actor, via, action, why: reason, suppressed })
 }
 
-pub(super) fn unlocked(actor: Who, program: Option<&str>) -> String {
+pub(super) fn unlocked(actor: EventActor, program: Option<&str>) -> String {
     json(&Event::Unlocked { at: time(clock::now()), actor, program })
 }
 
-pub(super) fn same_values(actor: Who, action: &str, values: &[Value]) -> String {
+pub(super) fn same_values(actor: EventActor, action: &str, values: &[Value]) -> String {
     let objects = values.iter().map(ToString::to_string).collect();
     json(&Event::SameValues { at: time(clock::now()), actor, action, objects, values })
 }
 
-pub(super) fn backup(actor: Who, recipients: &[String]) -> String {
+pub(super) fn backup(actor: EventActor, recipients: &[String]) -> String {
     json(&Event::Backup { at: time(clock::now()), actor, recipients })
 }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use keyhole_evidence::audit::{Decoder, Entry, Gap, Log, Missing, Needs};
+use keyhole_evidence::audit::{Decoder, Entry, Gap, LineKinds, Log, Missing};
 use keyhole_wire::chain::ChainedLine;
 
 use super::{files, next_line, open};
@@ -20,7 +20,7 @@ impl Log for AuditFiles {
     fn scan<T>(
         &self,
         since: u64,
-        needs: Needs,
+        needs: LineKinds,
         limit: usize,
         mut pick: impl FnMut(Entry) -> Option<T>,
         mut visit: impl FnMut(T) -> ControlFlow<()>,

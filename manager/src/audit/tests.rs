@@ -12,7 +12,7 @@ use std::os::unix::net::UnixDatagram;
 const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn record(index: u64) -> Event {
-    let actor = Who::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
+    let actor = EventActor::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
     Event {
         via: 2,
         facts: Facts { objects: vec![Object::Text("db\"x".into())], ..Facts::default() },

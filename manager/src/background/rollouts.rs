@@ -123,7 +123,7 @@ async fn advance(
         let assessment = assess(state, service, rollout, seen);
         Some((assessment, service.spec.is_paced(), load_factor(state, service.id)))
     })?;
-    let Assessment { mut progress, phase, is_over, .. } = assessment;
+    let Assessment { mut progress, phase, is_finished: is_over, .. } = assessment;
     if progress.pause.is_none() {
         evict(manager, by, observed, &mut progress).await;
     }

@@ -4,10 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use keyhole_evidence::audit::{
-    AccessRow, Answer, ChangeRow, ExposedRow, Gap, Missing, Present, Query, Question, ReadRow,
-    SecretNames,
+    AccessRow, ChangeRow, DeliverySnapshot, ExposedRow, Gap, Missing, Query, QueryFilter,
+    QueryResult, ReadRow, SecretNames,
 };
-use keyhole_evidence::is_given_out;
+use keyhole_evidence::is_any_version_active;
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{Scope, State};
 use tonic::Status;
@@ -26,8 +26,8 @@ enum QueryInput {
     Changes,
     Reads(SecretNames),
     Unused(SecretNames),
-    Exposed(Present),
-    Access(Present),
+    Exposed(DeliverySnapshot),
+    Access(DeliverySnapshot),
     Tail,
 }
 
@@ -60,7 +60,8 @@ pub(crate) async fn query_local<A: Action>(
         }
         QueryInput::Exposed(present) => {
             let scan = move || query.exposed(&files, present).map(|answer| (query, answer));
-            let (query, Answer { found, mut gaps, is_known }) = spawn_scan(scan).await?;
+            let (query, QueryResult { found, mut gaps, is_subject_known: is_known }) =
+                spawn_scan(scan).await?;
             manager.view(by, |state| {
                 let mut notes = found.notes(state, scope);
                 let found = found.rows(state, &query, &mut gaps);
@@ -69,7 +70,9 @@ pub(crate) async fn query_local<A: Action>(
                     notes.clear();
                 }
                 let answer =
-                    answer_out(Answer { found, gaps, is_known }, |row| exposed_row(state, row));
+                    answer_out(QueryResult { found, gaps, is_subject_known: is_known }, |row| {
+                        exposed_row(state, row)
+                    });
                 v1::AuditAnswer { notes, ..answer }
             })
         }
@@ -88,12 +91,13 @@ pub(crate) async fn query_local<A: Action>(
 fn prepare(state: &State, question: &v1::AuditQuestion) -> Result<QueryInput, Status> {
     Ok(match question.kind() {
         AuditKind::Changes => QueryInput::Changes,
-        AuditKind::Reads => QueryInput::Reads(SecretNames::of(state)),
-        AuditKind::Unused => QueryInput::Unused(SecretNames::of(state)),
-        AuditKind::Exposed => {
-            QueryInput::Exposed(Present::of(state, non_empty(&question.service).as_deref()))
-        }
-        AuditKind::Access => QueryInput::Access(Present::of(state, None)),
+        AuditKind::Reads => QueryInput::Reads(SecretNames::from_state(state)),
+        AuditKind::Unused => QueryInput::Unused(SecretNames::from_state(state)),
+        AuditKind::Exposed => QueryInput::Exposed(DeliverySnapshot::from_state(
+            state,
+            non_empty(&question.service).as_deref(),
+        )),
+        AuditKind::Access => QueryInput::Access(DeliverySnapshot::from_state(state, None)),
         AuditKind::Tail => QueryInput::Tail,
         AuditKind::Unspecified => {
             return Err(invalid("this manager does not know the question; upgrade it"));
@@ -115,8 +119,8 @@ fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-fn question_in(question: &v1::AuditQuestion) -> Question {
-    Question {
+fn question_in(question: &v1::AuditQuestion) -> QueryFilter {
+    QueryFilter {
         since: question.since,
         until: (question.until != 0).then_some(question.until),
         secret: non_empty(&question.secret),
@@ -127,15 +131,15 @@ fn question_in(question: &v1::AuditQuestion) -> Question {
     }
 }
 
-fn answer_out<R>(answer: Answer<Vec<R>>, row: impl Fn(R) -> v1::AuditRow) -> v1::AuditAnswer {
+fn answer_out<R>(answer: QueryResult<Vec<R>>, row: impl Fn(R) -> v1::AuditRow) -> v1::AuditAnswer {
     let gaps = answer.gaps.iter().map(|found| v1::AuditGap {
         only_changes: found.missing == Missing::Changes,
-        ..gap(found.until, found.why)
+        ..gap(found.until, found.reason)
     });
     v1::AuditAnswer {
         gaps: gaps.collect(),
         rows: answer.found.into_iter().map(row).collect(),
-        is_known: answer.is_known,
+        is_known: answer.is_subject_known,
         is_from_events: true,
         ..Default::default()
     }
@@ -163,7 +167,7 @@ fn read_row(row: ReadRow) -> v1::AuditRow {
         text: row.through.unwrap_or_default(),
         secret: row.secret,
         secret_id: row.secret_id,
-        is_of_earlier_secret: row.is_of_earlier_secret,
+        is_of_earlier_secret: row.is_name_reused,
         versions: vec![row.version],
         service: row.service,
         node: row.hostname,
@@ -180,7 +184,7 @@ fn exposed_row(state: &State, row: ExposedRow) -> v1::AuditRow {
     let id = row.secret_id.as_ref().and_then(|id| id.parse().ok());
     let current_id = row.secret.parse().ok().and_then(|name| state.secret_id(&name));
     v1::AuditRow {
-        is_in_use: id.is_some_and(|id| is_given_out(state, id, &versions)),
+        is_in_use: id.is_some_and(|id| is_any_version_active(state, id, &versions)),
         is_of_earlier_secret: current_id.is_some() && current_id != id,
         secret: row.secret,
         secret_id: row.secret_id.unwrap_or_else(|| "gone".to_owned()),
@@ -193,7 +197,7 @@ fn exposed_row(state: &State, row: ExposedRow) -> v1::AuditRow {
 
 pub(crate) fn access_row(row: AccessRow) -> v1::AuditRow {
     v1::AuditRow {
-        action: row.kind.word().to_owned(),
+        action: row.kind.as_str().to_owned(),
         actor: row.name,
         text: row.how,
         ..Default::default()

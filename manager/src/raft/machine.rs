@@ -16,7 +16,7 @@ use super::types::{
 use crate::codec::row_from_bytes;
 use crate::store::{RowLoader, Store, StoreError};
 use futures::{Stream, TryStreamExt};
-use keyhole_evidence::audit::Draft;
+use keyhole_evidence::audit::EventDraft;
 use keyhole_secmem::trim_heap;
 use keyhole_state::{CommandEffects, RowKey, State};
 use openraft::alias::SnapshotOf;
@@ -95,8 +95,8 @@ impl StateMachine {
         for (entry, _) in entries {
             let index = entry.index();
             let envelope = command_in(entry).map(|command| &command.envelope);
-            let draft =
-                envelope.and_then(|envelope| Draft::begin(&self.shared.state(), index, envelope));
+            let draft = envelope
+                .and_then(|envelope| EventDraft::begin(&self.shared.state(), index, envelope));
             let response = self.shared.mutate(|state| apply_entry(state, &mut tip.meta, entry));
             if let (Some(envelope), Some(draft), Some(result)) = (envelope, draft, &response) {
                 records.push(draft.finish(&self.shared.state(), &envelope.command, result));

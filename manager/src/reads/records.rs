@@ -1,13 +1,13 @@
 //! Converts the answers of nodes for `keyhole_evidence`, and back.
 
 use keyhole_domain::{HoldKind, Timestamp, Version};
-use keyhole_evidence::{Answer, Doubt, Process, ServiceRead, TaskReads};
+use keyhole_evidence::{Process, SecretReport, ServiceRead, TaskReads, UnknownVersion};
 use keyhole_proto::v1;
 use keyhole_wire::records::{hold_kind_from_proto, hold_kind_to_proto};
 
-pub(super) fn answer_in(answer: &v1::ReadsAnswer) -> Answer {
+pub(super) fn answer_in(answer: &v1::ReadsAnswer) -> SecretReport {
     let lost_at = answer.lost.map(|lost| lost.service_reads_at).filter(|at| *at != 0);
-    Answer {
+    SecretReport {
         is_complete: answer.complete,
         tasks: answer
             .reads
@@ -35,9 +35,9 @@ pub(super) fn reads_in(reads: &v1::SecretReads) -> TaskReads {
 
 fn process_in(holder: &v1::Holder) -> Process {
     let doubt = match holder.doubt() {
-        v1::Doubt::Pruned => Doubt::Pruned,
-        v1::Doubt::Restored => Doubt::Restored,
-        v1::Doubt::Unrecorded | v1::Doubt::None => Doubt::Unrecorded,
+        v1::Doubt::Pruned => UnknownVersion::Pruned,
+        v1::Doubt::Restored => UnknownVersion::Restored,
+        v1::Doubt::Unrecorded | v1::Doubt::None => UnknownVersion::Unrecorded,
     };
     Process {
         pid: Some(holder.pid).filter(|pid| *pid != 0),

@@ -5,7 +5,7 @@
 use std::os::unix::process::ExitStatusExt;
 
 use keyhole_domain::{NodeId, Timestamp};
-use keyhole_evidence::rollout::{Exit, ExitStatus, FailedOrder, Health, Receipt, Replica};
+use keyhole_evidence::rollout::{Exit, ExitStatus, FailedRestart, Health, Receipt, Replica};
 use keyhole_proto::v1;
 use keyhole_state::{Platform, ReplicaRef, State};
 
@@ -23,7 +23,7 @@ pub(super) fn add_report(
     report: &v1::HealthReport,
 ) {
     let ObservedRollout { rollout, observation: seen, age } = observed;
-    if !seen.silent.remove(&node) {
+    if !seen.unresponsive.remove(&node) {
         return;
     }
     *age = report.asked_at.saturating_sub(report.observed_at).max(*age);
@@ -79,10 +79,10 @@ pub(super) fn add_report(
             .ordered_restarts()
             .find(|replica| replica.node == node && replica.task.as_str() == order.task)
         {
-            seen.failed_orders.push(FailedOrder {
+            seen.failed_restarts.push(FailedRestart {
                 task: own.task,
                 run: order.run.clone(),
-                why: why.as_deref().map(sanitize),
+                reason: why.as_deref().map(sanitize),
             });
         }
     }

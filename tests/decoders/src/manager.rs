@@ -8,7 +8,9 @@ use std::sync::LazyLock;
 
 use age::pq::Identity;
 use age::secrecy::ExposeSecret;
-use keyhole_evidence::audit::{Event, Present, Query, Question, SecretNames, Who};
+use keyhole_evidence::audit::{
+    DeliverySnapshot, Event, EventActor, Query, QueryFilter, SecretNames,
+};
 use keyhole_manager::audit::{
     AuditConfig, AuditFiles, AuditLog, ChainHead, MIN_FILE_BYTES, Verifier, VerifyReport, files,
     node_checkpoints, open,
@@ -149,7 +151,7 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
-    audit.applied([&Event::new(LAST_INDEX, 1, Who::Manager { member: 1 }, "x")]);
+    audit.applied([&Event::new(LAST_INDEX, 1, EventActor::Manager { member: 1 }, "x")]);
     verify(Verifier::new(None, false)).lines > reports[0].lines
 }
 
@@ -159,17 +161,17 @@ fn run_all_queries(files: &AuditFiles) {
     state.skip(LAST_INDEX);
     let named = |name: &str| Some(name.to_owned());
     let questions = [
-        Question { actor: named("0"), ..Question::default() },
-        Question { secret: named("pw"), service: named("web"), ..Question::default() },
+        QueryFilter { actor: named("0"), ..QueryFilter::default() },
+        QueryFilter { secret: named("pw"), service: named("web"), ..QueryFilter::default() },
     ];
     let limited = Scope::new(&["p*".to_owned()], &[]).expect("it is a pattern");
     for question in questions {
         for scope in [Scope::ALL, limited.clone()] {
             let query = Query::new(&state, question.clone(), scope);
             let _ = query.changes(files);
-            let _ = query.reads(files, &SecretNames::of(&state));
-            let _ = query.exposed(files, Present::of(&state, None));
-            let _ = query.lost_access(files, Present::of(&state, None));
+            let _ = query.reads(files, &SecretNames::from_state(&state));
+            let _ = query.exposed(files, DeliverySnapshot::from_state(&state, None));
+            let _ = query.lost_access(files, DeliverySnapshot::from_state(&state, None));
         }
     }
 }

@@ -6,7 +6,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::encode::{CHANGE_START, format_time};
-use super::event::{ChangeKind, Event, Facts, Format, Object, Who};
+use super::event::{ChangeKind, Event, EventActor, Facts, Format, Object};
 use super::gap::{Gap, Missing};
 use super::legacy::{self, TextFields};
 use super::parts::PartNumber;
@@ -59,7 +59,7 @@ pub struct Read {
 /// The kinds of lines that a query needs besides operator commands. They make up most of the log,
 /// so the decoder skips unneeded ones without parsing them.
 #[derive(Debug, Clone, Copy)]
-pub struct Needs {
+pub struct LineKinds {
     /// What nodes have read.
     pub reads: bool,
     /// The starts and ends of tasks.
@@ -74,7 +74,7 @@ struct EventLine {
     part: Option<PartNumber>,
     #[serde(deserialize_with = "read_time")]
     at: u64,
-    actor: Who,
+    actor: EventActor,
     #[serde(default)]
     via: u64,
     action: Option<String>,
@@ -143,7 +143,7 @@ impl Decoded {
 
 /// Decodes the lines of one file.
 pub struct Decoder {
-    needs: Needs,
+    needs: LineKinds,
     /// The parts of a large event so far.
     partial: Option<EventLine>,
 }
@@ -151,7 +151,7 @@ pub struct Decoder {
 const SUPPRESSED: &str = "has only counted some refused requests, because there were too many";
 
 impl Decoder {
-    pub fn new(needs: Needs) -> Self {
+    pub fn new(needs: LineKinds) -> Self {
         Self { needs, partial: None }
     }
 
@@ -162,7 +162,7 @@ impl Decoder {
 
     /// Decodes the next line, unless it is of a kind that is not needed.
     pub fn decode(&mut self, line: &[u8]) -> Decoded {
-        let Needs { reads, tasks } = self.needs;
+        let LineKinds { reads, tasks } = self.needs;
         if (!reads && line.starts_with(b"{\"read\":")) || (!tasks && is_task_event(line)) {
             return Decoded::default();
         }

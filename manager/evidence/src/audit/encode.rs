@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use super::event::{Event, Facts, Format, Who};
+use super::event::{Event, EventActor, Facts, Format};
 use super::parts::{MAX_LINE_BYTES, PartNumber};
 use super::undo::Undo;
 use super::value::Value;
@@ -24,7 +24,7 @@ struct ChangeLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     part: Option<PartNumber>,
     at: String,
-    actor: &'a Who,
+    actor: &'a EventActor,
     #[serde(skip_serializing_if = "Option::is_none")]
     via: Option<NonZero<u64>>,
     action: &'a str,
@@ -71,7 +71,7 @@ impl Event {
             return true;
         }
         let mut before_0_3 = Self { format: Format::ObjectsOnly, ..self.clone() };
-        if let Who::Operator { name, .. } = &mut before_0_3.actor {
+        if let EventActor::Operator { name, .. } = &mut before_0_3.actor {
             name.clear();
         }
         line == before_0_3.line(None).as_bytes()

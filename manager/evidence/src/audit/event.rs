@@ -21,7 +21,7 @@ pub struct Event {
     pub index: u64,
     /// Nanoseconds since the Unix epoch, by the receiving manager's clock.
     pub at: u64,
-    pub actor: Who,
+    pub actor: EventActor,
     /// The Raft id of the receiving manager, or 0 if unknown.
     pub via: u64,
     /// The operation, as `object.verb`.
@@ -48,7 +48,7 @@ pub enum Format {
 /// The caller of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-pub enum Who {
+pub enum EventActor {
     Local {
         uid: u32,
         gid: u32,
@@ -287,7 +287,12 @@ pub enum Route {
 
 impl Event {
     /// An event without facts.
-    pub fn new(index: u64, at: u64, actor: Who, action: impl Into<Cow<'static, str>>) -> Self {
+    pub fn new(
+        index: u64,
+        at: u64,
+        actor: EventActor,
+        action: impl Into<Cow<'static, str>>,
+    ) -> Self {
         Self {
             index,
             at,
@@ -317,7 +322,7 @@ impl Event {
     }
 }
 
-impl Who {
+impl EventActor {
     /// `name` is the operator's name, if known.
     pub fn new(actor: &Actor, name: Option<&str>) -> Self {
         match actor {
@@ -327,7 +332,7 @@ impl Who {
             }
             Actor::Node(id) => Self::Node { id: id.to_string() },
             Actor::Joiner { address } => {
-                Self::Joiner { address: super::shortened(address, MAX_ADDRESS_CHARS) }
+                Self::Joiner { address: super::truncate_chars(address, MAX_ADDRESS_CHARS) }
             }
             Actor::Manager(member) => Self::Manager { member: *member },
         }

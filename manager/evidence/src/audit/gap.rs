@@ -9,7 +9,7 @@ pub struct Gap {
     pub until: u64,
     pub missing: Missing,
     /// A phrase that follows the manager's name, such as `was restored from a backup`.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// The kinds of lines that a gap may hide.
@@ -33,7 +33,7 @@ impl Gap {
         Self::new(Self::ALWAYS, Missing::All, "has rows about services outside your scope");
 
     pub const fn new(until: u64, missing: Missing, why: &'static str) -> Self {
-        Self { until, missing, why }
+        Self { until, missing, reason: why }
     }
 
     pub(super) fn may_hide(&self, kind: Missing) -> bool {
@@ -48,7 +48,7 @@ pub struct Gaps(BTreeMap<&'static str, Gap>);
 impl Gaps {
     /// Adds a gap, unless a newer one has the same reason.
     pub fn add(&mut self, gap: Gap) {
-        let newest = self.0.entry(gap.why).or_insert(gap);
+        let newest = self.0.entry(gap.reason).or_insert(gap);
         newest.until = newest.until.max(gap.until);
     }
 

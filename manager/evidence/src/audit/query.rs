@@ -16,14 +16,14 @@ use std::ops::ControlFlow;
 use keyhole_domain::SHORT_ID_LEN;
 use keyhole_state::{LookupIntent, Scope, State};
 
-pub use access::{AccessKind, AccessRow, access_today};
+pub use access::{AccessKind, AccessRow, current_access};
 pub use changes::{ChangeRow, MAX_CHANGES, TOO_MANY_CHANGES};
 pub use exposed::{ExposedRow, Exposure};
-pub use reads::{ReadRow, SecretNames, day_start, end_of_day};
-pub use walk::{Cause, Present};
+pub use reads::{ReadRow, SecretNames, end_of_day, start_of_day};
+pub use walk::{Cause, DeliverySnapshot};
 
-use super::decode::{Decoder, Entry, Needs};
-use super::event::{Facts, MachineRef, Object, Who};
+use super::decode::{Decoder, Entry, LineKinds};
+use super::event::{EventActor, Facts, MachineRef, Object};
 use super::gap::Gaps;
 use super::value::{SecretRef, Value};
 
@@ -35,14 +35,19 @@ pub trait Log {
     fn scan<T>(
         &self,
         since: u64,
-        needs: Needs,
+        needs: LineKinds,
         limit: usize,
         select: impl FnMut(Entry) -> Option<T>,
         consume: impl FnMut(T) -> ControlFlow<()>,
     ) -> io::Result<()>;
 
     /// Visits all entries from `since` on, in no particular order.
-    fn for_each(&self, since: u64, needs: Needs, mut visit: impl FnMut(Entry)) -> io::Result<()> {
+    fn for_each(
+        &self,
+        since: u64,
+        needs: LineKinds,
+        mut visit: impl FnMut(Entry),
+    ) -> io::Result<()> {
         let select = |entry| {
             visit(entry);
             None
@@ -53,7 +58,7 @@ pub trait Log {
 
 /// The filter of a query. A field that is `None` matches everything.
 #[derive(Debug, Clone, Default)]
-pub struct Question {
+pub struct QueryFilter {
     /// The beginning of the period, in nanoseconds since 1970.
     pub since: u64,
     /// The end of the period, inclusive.
@@ -73,7 +78,7 @@ pub struct Question {
 /// A filter, combined with the viewer's scope.
 #[derive(Debug)]
 pub struct Query {
-    filter: Question,
+    filter: QueryFilter,
     scope: Scope,
     /// The current id of the filter's actor. Lines from before 0.3 identify operators only by id.
     actor_id: Option<String>,
@@ -81,15 +86,15 @@ pub struct Query {
 
 /// The result of a query on one manager.
 #[derive(Debug)]
-pub struct Answer<T> {
+pub struct QueryResult<T> {
     pub found: T,
     pub gaps: Gaps,
     /// Whether a visible event mentions the names in the filter.
-    pub is_known: bool,
+    pub is_subject_known: bool,
 }
 
 /// Whether `text` is the node's host name, its id, or a sufficiently long id prefix.
-pub fn names_node(text: &str, id: &str, hostname: &str) -> bool {
+pub fn matches_node(text: &str, id: &str, hostname: &str) -> bool {
     text == hostname || text.len() >= SHORT_ID_LEN && id.starts_with(text)
 }
 
@@ -101,7 +106,7 @@ pub fn parse_uid(text: &str) -> Option<u32> {
     }
 }
 
-impl Question {
+impl QueryFilter {
     fn covers(&self, at: u64) -> bool {
         at >= self.since && self.until.is_none_or(|until| at <= until)
     }
@@ -152,13 +157,13 @@ impl Facts {
 
 impl MachineRef {
     fn matches_name(&self, text: &str) -> bool {
-        self.hostname.as_ref().is_some_and(|hostname| names_node(text, &self.id, hostname))
+        self.hostname.as_ref().is_some_and(|hostname| matches_node(text, &self.id, hostname))
     }
 }
 
 impl Query {
     /// Resolves the actor up front, so that the state need not stay locked during the scan.
-    pub fn new(state: &State, filter: Question, scope: Scope) -> Self {
+    pub fn new(state: &State, filter: QueryFilter, scope: Scope) -> Self {
         let actor_id = filter.actor.as_deref().and_then(|actor| match state.find_operator(actor) {
             Ok(operator) => Some(operator.id),
             Err(_) => state.find_node(actor, LookupIntent::Change).ok().map(|node| node.id),
@@ -166,22 +171,22 @@ impl Query {
         Self { filter, scope, actor_id: actor_id.map(|id| id.to_string()) }
     }
 
-    fn is_actor(&self, who: &Who) -> bool {
+    fn is_actor(&self, who: &EventActor) -> bool {
         let Some(actor) = &self.filter.actor else { return false };
         let has_id = |id: &String| self.actor_id.as_ref() == Some(id);
         match who {
-            Who::Operator { id, name } => has_id(id) || names_node(actor, id, name),
-            Who::Local { uid, login_uid, .. } => {
+            EventActor::Operator { id, name } => has_id(id) || matches_node(actor, id, name),
+            EventActor::Local { uid, login_uid, .. } => {
                 parse_uid(actor).is_some_and(|wanted| wanted == *uid || Some(wanted) == *login_uid)
             }
-            Who::Node { id } => has_id(id) || names_node(actor, id, id),
-            Who::Joiner { .. } | Who::Manager { .. } => who.to_string() == *actor,
+            EventActor::Node { id } => has_id(id) || matches_node(actor, id, id),
+            EventActor::Joiner { .. } | EventActor::Manager { .. } => who.to_string() == *actor,
         }
     }
 
     /// Whether the visible part of `facts` proves that the names in the filter have existed.
     fn reveals_subject(&self, facts: Facts) -> bool {
-        let Question { secret, service, .. } = &self.filter;
+        let QueryFilter { secret, service, .. } = &self.filter;
         if !self.filter.matches_facts(&facts) {
             return false;
         }
@@ -198,7 +203,7 @@ pub fn is_line_visible(line: &[u8], scope: &Scope) -> bool {
     if !scope.is_limited() {
         return true;
     }
-    let decoded = Decoder::new(Needs { reads: true, tasks: true }).decode(line);
+    let decoded = Decoder::new(LineKinds { reads: true, tasks: true }).decode(line);
     // This includes a later part of a split event, whose names may be in another part.
     if decoded.is_damaged {
         return false;

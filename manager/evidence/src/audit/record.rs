@@ -18,7 +18,7 @@ pub(super) use deliveries::{count_tasks, granted_values};
 pub(super) use objects::operator_rights;
 
 use super::event::{
-    ChangeKind, Event, Facts, Format, Object, Refusal, RefusalKind, ServiceRef, Who,
+    ChangeKind, Event, EventActor, Facts, Format, Object, Refusal, RefusalKind, ServiceRef,
 };
 use super::value::{SecretRef, Value};
 use changes::ChangeList;
@@ -33,7 +33,7 @@ const MAX_USERS: usize = 100;
 /// The part of an event that must be captured before its command is applied, because the names of
 /// removed objects are gone afterwards.
 #[derive(Debug)]
-pub struct Draft {
+pub struct EventDraft {
     event: Event,
     secrets: BTreeSet<SecretRef>,
     changes: ChangeList,
@@ -43,7 +43,7 @@ pub struct Draft {
     policy: Option<UnconstrainedPolicy>,
 }
 
-impl Draft {
+impl EventDraft {
     /// Call this before the command is applied at the log index `index`.
     ///
     /// Returns `None` for unaudited commands, in which a machine only reports about itself.
@@ -59,7 +59,7 @@ impl Draft {
         let event = Event {
             via: *via,
             facts: Facts { objects: objects::objects(state, command), ..Facts::default() },
-            ..Event::new(index, at.0, Who::new(actor, name), action)
+            ..Event::new(index, at.0, EventActor::new(actor, name), action)
         };
         let changes = ChangeList::new(state, command);
         let named = objects::named_secrets(state, command)
@@ -67,7 +67,7 @@ impl Draft {
             .chain(changes.secrets.iter().copied());
         Some(Self {
             event,
-            secrets: named.filter_map(|id| SecretRef::of(state, id)).collect(),
+            secrets: named.filter_map(|id| SecretRef::lookup(state, id)).collect(),
             changes,
             deliveries: Deliveries::before(state, command),
             canaries: state
@@ -95,7 +95,10 @@ impl Draft {
                     self.add_ended_canaries(state);
                 }
                 self.event.undo = self.deliveries.undo(state, command);
-                if matches!(self.event.actor, Who::Operator { .. } | Who::Local { .. }) {
+                if matches!(
+                    self.event.actor,
+                    EventActor::Operator { .. } | EventActor::Local { .. }
+                ) {
                     self.event.facts.routes =
                         routes::changed_routes(state, effects, &self.event, self.policy);
                 }
@@ -134,7 +137,7 @@ impl Draft {
             if trial.is_some_and(|trial| trial.version == version) {
                 continue;
             }
-            let Some(secret) = SecretRef::of(state, id) else { continue };
+            let Some(secret) = SecretRef::lookup(state, id) else { continue };
             self.secrets.insert(secret.clone());
             self.changes.add(None, ChangeKind::CanaryEnded(Value::new(secret, version.get())));
         }
@@ -161,7 +164,7 @@ fn refusal(state: &State, rejection: &Rejection) -> Refusal {
         Rejection::IsInput { templates, .. } => templates
             .iter()
             .filter_map(|name| state.secret_id(&name.parse().ok()?))
-            .filter_map(|id| SecretRef::of(state, id))
+            .filter_map(|id| SecretRef::lookup(state, id))
             .map(Object::Secret)
             .take(MAX_USERS)
             .collect(),
@@ -172,7 +175,7 @@ fn refusal(state: &State, rejection: &Rejection) -> Refusal {
 
 impl SecretRef {
     /// `None` if there is no such secret.
-    pub fn of(state: &State, id: SecretId) -> Option<Self> {
+    pub fn lookup(state: &State, id: SecretId) -> Option<Self> {
         Some(Self {
             id: id.to_string(),
             name: state.secrets().get(&id)?.name.to_string(),
@@ -181,7 +184,7 @@ impl SecretRef {
     }
 
     fn lookup_or_id(state: &State, id: SecretId) -> Self {
-        Self::of(state, id).unwrap_or_else(|| Self::named(id, &id))
+        Self::lookup(state, id).unwrap_or_else(|| Self::named(id, &id))
     }
 
     fn named(id: SecretId, name: &impl ToString) -> Self {
@@ -204,7 +207,7 @@ impl Value {
 
     /// A version of a secret with its inputs. If the version was pruned, its inputs have version 0.
     pub fn stored(state: &State, id: SecretId, version: Version) -> Option<Self> {
-        let plain = |id, version| Some(Self::new(SecretRef::of(state, id)?, version));
+        let plain = |id, version| Some(Self::new(SecretRef::lookup(state, id)?, version));
         let inputs = match state.secrets().get(&id)?.versions.get(version) {
             Some(stored) => {
                 let inputs = stored.inputs.iter();

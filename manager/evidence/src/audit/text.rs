@@ -8,7 +8,7 @@ use std::fmt::{self, Display, Formatter};
 
 use keyhole_state::local_author;
 
-use super::event::{ChangeKind, Event, Grant, Object, Refusal, RefusalKind, Token, Who};
+use super::event::{ChangeKind, Event, EventActor, Grant, Object, Refusal, RefusalKind, Token};
 use super::value::Value;
 
 impl Event {
@@ -46,7 +46,7 @@ fn joined(items: impl IntoIterator<Item = impl Display>, separator: &str) -> Str
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
 }
 
-impl Display for Who {
+impl Display for EventActor {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Local { uid, login_uid, .. } => f.write_str(&local_author(*uid, *login_uid)),

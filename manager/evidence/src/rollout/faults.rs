@@ -235,7 +235,7 @@ impl<'a> Inputs<'a> {
                 replica.health == Health::Healthy || replica.health_since < failure.change.at
             }
         };
-        observed.silent.is_empty()
+        observed.unresponsive.is_empty()
             && self.has_answered(failure.finding.replica.node)
             && elapsed(last_crash, observed.now) >= RECOVERY_PERIOD
             && observed.replicas.iter().all(is_acceptable)

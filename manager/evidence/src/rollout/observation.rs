@@ -15,9 +15,9 @@ pub struct Observation {
     /// The main processes that have exited within ten minutes of getting a version.
     pub exits: Vec<Exit>,
     /// The restarts that have not led to a running replica.
-    pub failed_orders: Vec<FailedOrder>,
+    pub failed_restarts: Vec<FailedRestart>,
     /// Connected nodes that have not responded, or have not applied the change yet.
-    pub silent: BTreeSet<NodeId>,
+    pub unresponsive: BTreeSet<NodeId>,
     /// Nodes that have run the service, and are offline.
     pub offline: BTreeSet<NodeId>,
     /// Whether the managers may not read or evict some of its pods.
@@ -95,11 +95,11 @@ pub struct Exit {
 
 /// A restart that has not led to a running replica.
 #[derive(Debug, Clone)]
-pub struct FailedOrder {
+pub struct FailedRestart {
     /// The task of the run that was to be replaced.
     pub task: TaskId,
     /// See [`ReplicaRef::run`].
     pub run: String,
     /// The platform's error message. `None` if the unit or container was removed.
-    pub why: Option<String>,
+    pub reason: Option<String>,
 }

@@ -8,7 +8,7 @@ use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout
 use super::faults::Fault;
 use super::successors::Occupant;
 use super::{
-    ExitStatus, FailedOrder, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding,
+    ExitStatus, FailedRestart, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, elapsed, finding,
 };
 
 /// Bounds the size of a rollout's row, and of a request to the nodes.
@@ -24,7 +24,7 @@ impl<'a> Inputs<'a> {
         let has_work = !progress.restarts.is_empty() || self.pending_restarts().next().is_some();
         // The replicas of a node that is offline may still need their restart.
         let may_have_work = self.service.spec.is_paced()
-            && (progress.skipped > 0 || !self.observed.silent.is_empty());
+            && (progress.skipped > 0 || !self.observed.unresponsive.is_empty());
         if !has_work && !may_have_work {
             progress.pause = None;
         } else if has_work && progress.pause.is_none() && !self.rollout.change.is_urgent {
@@ -40,7 +40,7 @@ impl<'a> Inputs<'a> {
         match (
             progress.pause.clone().or(fatal),
             obstacle.or(stopping),
-            self.observed.silent.first(),
+            self.observed.unresponsive.first(),
         ) {
             (Some(cause), ..) => Phase::Failed(cause),
             (None, _, Some(node)) => Phase::Unanswered(*node),
@@ -110,9 +110,9 @@ impl<'a> Inputs<'a> {
         obstacles
     }
 
-    fn failed_order(self, restart: &Restart) -> Option<&'a FailedOrder> {
+    fn failed_order(self, restart: &Restart) -> Option<&'a FailedRestart> {
         let ReplicaRef { task, run, .. } = &restart.replica;
-        self.observed.failed_orders.iter().find(|order| order.task == *task && order.run == *run)
+        self.observed.failed_restarts.iter().find(|order| order.task == *task && order.run == *run)
     }
 
     /// A restart that a node may be executing cannot be cancelled, but a refused one can.
@@ -129,7 +129,7 @@ impl<'a> Inputs<'a> {
             }
             Occupant::Nobody => {
                 restart.replica.has_stable_name()
-                    && (self.failed_order(restart).is_some_and(|order| order.why.is_none())
+                    && (self.failed_order(restart).is_some_and(|order| order.reason.is_none())
                         || self.is_shut_down(restart)
                         || !self.state.nodes().contains_key(&restart.replica.node))
             }
@@ -139,7 +139,7 @@ impl<'a> Inputs<'a> {
     /// Whether somebody has stopped the successor, and no replica is left that could follow it.
     fn is_shut_down(self, restart: &Restart) -> bool {
         self.pending_restarts().next().is_none()
-            && self.observed.silent.is_empty()
+            && self.observed.unresponsive.is_empty()
             && self.last_exit(&restart.replica).is_some_and(|exit| {
                 exit.status == ExitStatus::Stopped
                     && exit.id.run != restart.replica.run
@@ -151,7 +151,7 @@ impl<'a> Inputs<'a> {
         let change = self.rollout.change.revision.index;
         // Only a new change restarts a successor. So one that stays outdated cannot cause a loop.
         if restart.change != change
-            && self.observed.silent.is_empty()
+            && self.observed.unresponsive.is_empty()
             && self.has_answered(restart.replica.node)
         {
             if let Some(replica) = occupant.replica().filter(|replica| self.needs_restart(replica))
@@ -170,7 +170,7 @@ impl<'a> Inputs<'a> {
         {
             *restart = self.new_restart(&replica.id);
         }
-        let error = self.failed_order(restart).and_then(|order| order.why.as_ref());
+        let error = self.failed_order(restart).and_then(|order| order.reason.as_ref());
         match (occupant, error) {
             (Occupant::Successor(replica), _) => {
                 let is_unread = replica.is_outdated || !replica.has_read;
@@ -292,7 +292,7 @@ impl<'a> Inputs<'a> {
             |health| pending.iter().copied().filter(move |replica| self.health(replica) == health);
         let down = with_health(Health::Unhealthy).filter(|replica| !self.may_still_serve(replica));
         let size = self.service.spec.update.batch_size();
-        let may_begin = progress.restarts.is_empty() && self.observed.silent.is_empty();
+        let may_begin = progress.restarts.is_empty() && self.observed.unresponsive.is_empty();
         let next: Vec<&Replica> = if self.rollout.change.is_urgent {
             pending.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
         } else if !may_begin || down.clone().next().is_some() {

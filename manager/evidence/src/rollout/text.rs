@@ -108,7 +108,7 @@ impl<'a> Report<'a> {
     pub fn notes(&self) -> Vec<String> {
         let Inputs { state, service, observed, .. } = self.inputs;
         let mut notes = Vec::new();
-        if let Some(replica) = self.assessment.left_alone.first() {
+        if let Some(replica) = self.assessment.unrestartable.first() {
             notes.push(self.explain_not_restarted(replica));
         }
         let offline = observed
@@ -134,7 +134,7 @@ impl<'a> Report<'a> {
     }
 
     /// Why a canary does not count as healthy. `None` if it does.
-    pub fn doubt_about(&self, canary: &Task) -> Option<(FindingKind, String)> {
+    pub fn canary_finding(&self, canary: &Task) -> Option<(FindingKind, String)> {
         let mut replicas = self.inputs.replicas_of(canary.id).peekable();
         if replicas.peek().is_none() {
             let text = format!(
@@ -151,7 +151,7 @@ impl<'a> Report<'a> {
     /// The lines for `keyhole status`.
     pub fn problems(&self) -> Vec<Problem> {
         let Inputs { service, rollout, observed, .. } = self.inputs;
-        let Assessment { progress, phase, left_alone, .. } = &self.assessment;
+        let Assessment { progress, phase, unrestartable: left_alone, .. } = &self.assessment;
         let line = |kind, text: String, command| Problem {
             at: rollout.change.at,
             ..Problem::new(kind, service.name.as_str(), text, command)

@@ -317,7 +317,7 @@ impl World {
             self.min_serving = self.min_serving.min(self.serving().len());
             let Some(assessment) = self.report(|report| report.assessment) else { continue };
             let expected = self.state.rollouts()[&service()].index;
-            let progress = (!assessment.is_over).then_some(assessment.progress);
+            let progress = (!assessment.is_finished).then_some(assessment.progress);
             self.run(Command::UpdateRollouts {
                 updates: vec![RolloutUpdate { service: service(), expected, progress }],
             });

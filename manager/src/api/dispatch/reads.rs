@@ -45,7 +45,7 @@ fn audit_event(state: &State, node: NodeId, at: u64, read: &v1::ReportedRead) ->
     let service = state.find_service(&read.service, LookupIntent::Grant);
     // Nodes before 0.4 send only the name.
     let id = read.secret_id.parse().ok().or_else(|| state.secret_id(&read.secret.parse().ok()?));
-    let secret = id.and_then(|id| SecretRef::of(state, id));
+    let secret = id.and_then(|id| SecretRef::lookup(state, id));
     let value = id.and_then(|id| Value::stored(state, id, Version::new(read.version)?));
     Read {
         at,

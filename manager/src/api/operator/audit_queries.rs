@@ -7,8 +7,8 @@ mod still_in_use;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, TaskId};
-use keyhole_evidence::audit::{Gap, access_today, names_node, parse_uid};
-use keyhole_evidence::questions;
+use keyhole_evidence::audit::{Gap, current_access, matches_node, parse_uid};
+use keyhole_evidence::nodes_to_poll;
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{LookupIntent, ScopedState};
 use tonic::Status;
@@ -81,7 +81,7 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
         .find_service(&query.service, LookupIntent::Grant)
         .map(|service| service.name.to_string());
     let is_node = |text: &str| {
-        state.nodes().values().any(|node| names_node(text, node.id.as_str(), &node.hostname))
+        state.nodes().values().any(|node| matches_node(text, node.id.as_str(), &node.hostname))
     };
     let actor = query.actor.as_str();
     let is_service = scoped.find_service(actor, LookupIntent::Grant).is_ok();
@@ -216,7 +216,7 @@ async fn access(
     let actor = std::mem::take(&mut query.actor);
     let questions = manager.read_scoped(by, |scoped| {
         let secret = scoped.find_secret(&query.secret, LookupIntent::Show);
-        secret.map(|secret| questions(scoped.state, secret.id)).unwrap_or_default()
+        secret.map(|secret| nodes_to_poll(scoped.state, secret.id)).unwrap_or_default()
     });
     let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
     let mut rows = manager.read_scoped(by, |scoped| {
@@ -230,7 +230,7 @@ async fn access(
             )));
         }
         let holders = inquiry.holders(scoped.state, secret);
-        let rows = access_today(scoped.state, by.scope(), secret.id, &holders);
+        let rows = current_access(scoped.state, by.scope(), secret.id, &holders);
         Ok::<Vec<_>, Status>(rows.into_iter().map(history::access_row).collect())
     })?;
     let mut gaps = Vec::new();

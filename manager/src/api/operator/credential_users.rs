@@ -1,7 +1,7 @@
 //! Polls the nodes for the holders of an old credential.
 
 use keyhole_domain::{SecretId, Version};
-use keyhole_evidence::{is_current_read, questions, revocation_blockers};
+use keyhole_evidence::{is_current_read, nodes_to_poll, revocation_blockers};
 use keyhole_proto::v1;
 
 use crate::authz::{Authorized, act};
@@ -15,7 +15,7 @@ pub(super) async fn usage(
     id: SecretId,
     version: Option<Version>,
 ) -> v1::RotateAtSourceReply {
-    let questions = manager.view(by, |state| questions(state, id));
+    let questions = manager.view(by, |state| nodes_to_poll(state, id));
     let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
     manager.read_scoped(by, |scoped| {
         let Some(secret) = scoped.state.secrets().get(&id) else { return Default::default() };

@@ -88,7 +88,7 @@ fn info(scoped: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollo
         .tasks_of_service(service.id)
         .filter(|task| state.is_canary(task) && state.supports_rollouts(task.node));
     let doubts = canaries.filter_map(|task| {
-        let (kind, text) = report.doubt_about(task)?;
+        let (kind, text) = report.canary_finding(task)?;
         Some((
             task.id.to_string(),
             rollout_info::Doubt { text, is_monitored: kind == FindingKind::Monitored },

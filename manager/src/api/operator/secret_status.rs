@@ -8,7 +8,7 @@ mod rows;
 use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, Version};
-use keyhole_evidence::{Caller, Effect, Holder, Reason, questions};
+use keyhole_evidence::{Caller, Effect, Holder, Reason, nodes_to_poll};
 use keyhole_proto::v1::{self, idle_holder};
 use keyhole_state::{LookupIntent, ScopedState, Secret, State, Task};
 use tonic::Status;
@@ -38,7 +38,7 @@ pub(super) async fn secret_status(
         let poll = canaries::readers_request(canaries.map(|canary| canary.task));
         Ok::<_, Status>((
             poll,
-            questions(scoped.state, secret.id),
+            nodes_to_poll(scoped.state, secret.id),
             scoped.state.rotations().contains_key(&secret.id),
         ))
     })?;

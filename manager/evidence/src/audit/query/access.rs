@@ -6,8 +6,8 @@ use std::io;
 use keyhole_domain::SecretId;
 use keyhole_state::{Ingredient, Node, Role, Scope, Secret, Service, State};
 
-use super::walk::{Present, Subject};
-use super::{Answer, Log, Query};
+use super::walk::{DeliverySnapshot, Subject};
+use super::{Log, Query, QueryResult};
 use crate::audit::event::{ChangeKind, Event, Object};
 use crate::audit::gap::{Gap, Gaps};
 use crate::{Caller, Effect, Holder, Reason};
@@ -33,7 +33,7 @@ pub enum AccessKind {
 
 impl AccessKind {
     /// The value of the KIND column.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Service => "service",
             Self::Node => "node",
@@ -49,7 +49,7 @@ impl AccessKind {
 }
 
 /// Everything in `scope` that can currently get a secret, directly or through a template.
-pub fn access_today(
+pub fn current_access(
     state: &State,
     scope: &Scope,
     secret: SecretId,
@@ -180,8 +180,8 @@ impl Query {
     pub fn lost_access(
         &self,
         log: &impl Log,
-        snapshot: Present,
-    ) -> io::Result<Answer<Vec<AccessRow>>> {
+        snapshot: DeliverySnapshot,
+    ) -> io::Result<QueryResult<Vec<AccessRow>>> {
         let subject = Subject::Secret(self.filter.clone());
         let mut gaps = Gaps::default();
         // The actor who revoked each service's grant, or `None` if the service still has it.
@@ -210,7 +210,7 @@ impl Query {
                 );
             }
         }
-        Ok(Answer { found: rows.into_iter().collect(), gaps, is_known: true })
+        Ok(QueryResult { found: rows.into_iter().collect(), gaps, is_subject_known: true })
     }
 
     fn dropped_input_row(&self, event: Event) -> Option<AccessRow> {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::ControlFlow;
 
-use super::{Answer, Log, Query};
-use crate::audit::decode::{Entry, Needs};
-use crate::audit::event::{Event, Facts, Object, Who};
+use super::{Log, Query, QueryResult};
+use crate::audit::decode::{Entry, LineKinds};
+use crate::audit::event::{Event, EventActor, Facts, Object};
 use crate::audit::gap::{Gap, Gaps, Missing};
 
 /// The maximum number of rows in one result.
@@ -37,9 +37,10 @@ pub struct ChangeRow {
 
 impl Query {
     /// The most recent changes that match the filter, newest first.
-    pub fn changes(&self, log: &impl Log) -> io::Result<Answer<Vec<ChangeRow>>> {
+    pub fn changes(&self, log: &impl Log) -> io::Result<QueryResult<Vec<ChangeRow>>> {
         let filter = &self.filter;
-        let mut result = Answer { found: Vec::new(), gaps: Gaps::default(), is_known: false };
+        let mut result =
+            QueryResult { found: Vec::new(), gaps: Gaps::default(), is_subject_known: false };
         let mut index = 0;
         let select = |entry| match entry {
             Entry::Change(event) => {
@@ -62,7 +63,8 @@ impl Query {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let mut truncation = None;
-        let needs = Needs { reads: false, tasks: filter.node.is_some() || filter.actor.is_some() };
+        let needs =
+            LineKinds { reads: false, tasks: filter.node.is_some() || filter.actor.is_some() };
         log.scan(filter.since, needs, MAX_CHANGES + 1, select, |row| {
             bytes += row.text.len();
             if rows.len() == MAX_CHANGES || bytes > MAX_RESULT_BYTES {
@@ -75,10 +77,10 @@ impl Query {
         if let Some(gap) = truncation {
             result.gaps.add(gap);
         }
-        Ok(Answer { found: rows, ..result })
+        Ok(QueryResult { found: rows, ..result })
     }
 
-    fn change_row<T>(&self, mut event: Event, result: &mut Answer<T>) -> Option<ChangeRow> {
+    fn change_row<T>(&self, mut event: Event, result: &mut QueryResult<T>) -> Option<ChangeRow> {
         let filter = &self.filter;
         if !filter.matches_facts(&event.facts)
             || filter.actor.is_some() && !self.is_actor(&event.actor)
@@ -90,9 +92,9 @@ impl Query {
         }
         event.facts =
             event.facts.restricted(&self.scope).filter(|facts| filter.matches_facts(facts))?;
-        result.is_known = true;
+        result.is_subject_known = true;
         // Task events are frequent, so they appear only when filtering by node or actor.
-        let is_routine = matches!(event.actor, Who::Node { .. })
+        let is_routine = matches!(event.actor, EventActor::Node { .. })
             && filter.node.is_none()
             && filter.actor.is_none();
         if is_routine || !filter.covers(event.at) {

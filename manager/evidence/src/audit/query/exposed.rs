@@ -7,10 +7,10 @@ use std::ops::ControlFlow;
 use keyhole_state::{Scope, State};
 
 use super::operator::OperatorHistory;
-use super::walk::{Cause, Finding, Findings, Present, Subject, Walk};
-use super::{Answer, Log, Query};
-use crate::audit::decode::{Entry, Needs};
-use crate::audit::event::{Event, Who};
+use super::walk::{Cause, DeliverySnapshot, Finding, Findings, Subject, Walk};
+use super::{Log, Query, QueryResult};
+use crate::audit::decode::{Entry, LineKinds};
+use crate::audit::event::{Event, EventActor};
 use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::undo::Undo;
 
@@ -37,14 +37,18 @@ pub struct ExposedRow {
 
 enum Step {
     /// The part of an event that the walk needs, which takes much less memory.
-    Change { index: u64, undo: Undo, actor: Option<Box<Who>> },
+    Change { index: u64, undo: Undo, actor: Option<Box<EventActor>> },
     /// Stops the walk, because changes before a gap cannot be undone.
     Gap,
 }
 
 impl Query {
     /// What the filter's node, service or actor may know, in that order of precedence.
-    pub fn exposed(&self, log: &impl Log, snapshot: Present) -> io::Result<Answer<Exposure>> {
+    pub fn exposed(
+        &self,
+        log: &impl Log,
+        snapshot: DeliverySnapshot,
+    ) -> io::Result<QueryResult<Exposure>> {
         let filter = &self.filter;
         let mut gaps = Gaps::default();
         let (subject, operator) = match (&filter.node, &filter.service) {
@@ -68,7 +72,11 @@ impl Query {
                 }
             },
         )?;
-        Ok(Answer { found: Exposure { findings: walk.findings, operator }, gaps, is_known })
+        Ok(QueryResult {
+            found: Exposure { findings: walk.findings, operator },
+            gaps,
+            is_subject_known: is_known,
+        })
     }
 
     /// Undoes all changes in the period. `on_event` receives each event, in no particular order.
@@ -77,10 +85,10 @@ impl Query {
     pub(super) fn walk_back<'a>(
         &self,
         log: &impl Log,
-        snapshot: Present,
+        snapshot: DeliverySnapshot,
         subject: &'a Subject,
         gaps: &mut Gaps,
-        mut on_step: impl FnMut(&mut Walk<'a>, Option<&Who>),
+        mut on_step: impl FnMut(&mut Walk<'a>, Option<&EventActor>),
         mut on_event: impl FnMut(Event),
     ) -> io::Result<Walk<'a>> {
         let last_index = snapshot.index;
@@ -102,7 +110,7 @@ impl Query {
             }
             _ => None,
         };
-        let needs = Needs { reads: false, tasks: true };
+        let needs = LineKinds { reads: false, tasks: true };
         let mut hit_gap = false;
         log.scan(self.filter.since, needs, usize::MAX, select, |step| {
             hit_gap = matches!(step, Step::Gap);

@@ -12,8 +12,8 @@ use std::io;
 use keyhole_state::{Secret, State};
 
 use super::walk::{Cause, Finding, Findings, Subject};
-use super::{Log, Query, names_node, parse_uid};
-use crate::audit::decode::{Entry, Needs};
+use super::{Log, Query, matches_node, parse_uid};
+use crate::audit::decode::{Entry, LineKinds};
 use crate::audit::event::{Event, Object, Rights, Route, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::value::SecretRef;
@@ -101,7 +101,7 @@ impl OperatorHistory {
         let is_active = query.actor_id.is_some() || parse_uid(&name).is_some();
         let since = query.filter.since;
         let mut history = Self { name, since, is_active, ..Self::default() };
-        let needs = Needs { reads: false, tasks: false };
+        let needs = LineKinds { reads: false, tasks: false };
         let mut snapshot_at = 0;
         log.for_each(0, needs, |entry| match entry {
             Entry::Change(event) | Entry::Request(event)
@@ -169,7 +169,7 @@ impl OperatorHistory {
         }
         match (&*event.action, event.facts.objects.first()) {
             (action, Some(Object::Operator { id, name: Some(name), rights }))
-                if names_node(&self.name, id, name) =>
+                if matches_node(&self.name, id, name) =>
             {
                 self.has_events = true;
                 if let Some(rights) = rights {
@@ -305,7 +305,7 @@ impl OperatorHistory {
             }
         };
         for secret in state.secrets().values() {
-            if let Some(secret_ref) = SecretRef::of(state, secret.id) {
+            if let Some(secret_ref) = SecretRef::lookup(state, secret.id) {
                 add(secret_ref, (1..=newest_at(secret, last)).collect());
             }
         }

@@ -5,8 +5,8 @@ use std::io;
 
 use keyhole_state::State;
 
-use super::{Answer, Log, Query, names_node};
-use crate::audit::decode::{Entry, Needs, Read};
+use super::{Log, Query, QueryResult, matches_node};
+use crate::audit::decode::{Entry, LineKinds, Read};
 use crate::audit::gap::{Gap, Gaps, Missing};
 use crate::audit::value::Value;
 
@@ -24,13 +24,13 @@ const REMOVED_BEFORE_REPORT: &str =
     "has a read of a secret that was removed before the report came, so its inputs are unknown";
 
 /// A node reports only the first read of each day, so queries for reads start at midnight UTC.
-pub fn day_start(at: u64) -> u64 {
+pub fn start_of_day(at: u64) -> u64 {
     at / DAY * DAY
 }
 
 /// A lost report also hides the later reads of its day.
 pub fn end_of_day(at: u64) -> u64 {
-    day_start(at).saturating_add(DAY - 1)
+    start_of_day(at).saturating_add(DAY - 1)
 }
 
 /// The reads of one version by one program on one node, on all days.
@@ -39,7 +39,7 @@ pub struct ReadRow {
     pub secret: String,
     pub secret_id: String,
     /// Whether another secret has the name now.
-    pub is_of_earlier_secret: bool,
+    pub is_name_reused: bool,
     pub service: String,
     pub node: String,
     pub hostname: String,
@@ -59,7 +59,7 @@ pub struct SecretNames(HashMap<String, (String, u64)>);
 
 impl SecretNames {
     /// Copies the names, so that the state is not locked while the files are read.
-    pub fn of(state: &State) -> Self {
+    pub fn from_state(state: &State) -> Self {
         let secrets = state.secrets().values();
         Self(
             secrets
@@ -92,7 +92,11 @@ struct ReadStats {
 impl Query {
     /// The reads that match the filter. Reading a template's result also counts as reading its
     /// inputs.
-    pub fn reads(&self, log: &impl Log, names: &SecretNames) -> io::Result<Answer<Vec<ReadRow>>> {
+    pub fn reads(
+        &self,
+        log: &impl Log,
+        names: &SecretNames,
+    ) -> io::Result<QueryResult<Vec<ReadRow>>> {
         self.collect_reads(log, names, |read, value, rows, gaps| {
             for secret in value.with_inputs() {
                 if !self.filter.matches_value(secret) || !secret.is_in(&self.scope) {
@@ -132,7 +136,7 @@ impl Query {
         &self,
         log: &impl Log,
         names: &SecretNames,
-    ) -> io::Result<Answer<Vec<ReadRow>>> {
+    ) -> io::Result<QueryResult<Vec<ReadRow>>> {
         let mut result = self.collect_reads(log, names, |read, value, rows, _| {
             if read.outcome == "allowed"
                 && value.is_in(&self.scope)
@@ -151,13 +155,13 @@ impl Query {
         log: &impl Log,
         names: &SecretNames,
         mut add_read: impl FnMut(&Read, &Value, &mut Rows, &mut Gaps),
-    ) -> io::Result<Answer<Vec<ReadRow>>> {
+    ) -> io::Result<QueryResult<Vec<ReadRow>>> {
         let filter = &self.filter;
-        let since = day_start(filter.since);
+        let since = start_of_day(filter.since);
         let mut rows = Rows::new();
         let mut gaps = Gaps::default();
         let mut is_known = false;
-        log.for_each(since, Needs { reads: true, tasks: false }, |entry| match entry {
+        log.for_each(since, LineKinds { reads: true, tasks: false }, |entry| match entry {
             Entry::Read(mut read) if read.first >= since && self.matches_read(&read) => {
                 let value = take_value(&mut read, names);
                 let is_hidden = read.removed && self.scope.is_limited();
@@ -184,12 +188,12 @@ impl Query {
             .into_iter()
             .map(|(row, ReadStats { first, last, count })| ReadRow { first, last, count, ..row })
             .collect();
-        Ok(Answer { found, gaps, is_known })
+        Ok(QueryResult { found, gaps, is_subject_known: is_known })
     }
 
     fn matches_read(&self, read: &Read) -> bool {
         let filter = &self.filter;
-        let is_node = |text: &String| names_node(text, &read.node, &read.hostname);
+        let is_node = |text: &String| matches_node(text, &read.node, &read.hostname);
         filter.service.as_ref().is_none_or(|service| *service == read.service)
             && filter.node.as_ref().is_none_or(is_node)
             && filter.actor.as_ref().is_none_or(|actor| {
@@ -202,7 +206,7 @@ impl Query {
 impl ReadRow {
     fn new(secret: &Value, read: &Read, names: &SecretNames) -> Self {
         Self {
-            is_of_earlier_secret: names.is_reused(secret),
+            is_name_reused: names.is_reused(secret),
             secret: secret.secret.clone(),
             secret_id: secret.id.clone(),
             service: read.service.clone(),

@@ -10,7 +10,7 @@ use std::fmt;
 
 use keyhole_state::State;
 
-use super::{Question, names_node};
+use super::{QueryFilter, matches_node};
 use crate::audit::event::Route;
 use crate::audit::record::{count_tasks, granted_values};
 use crate::audit::undo::{TaskCount, Undo};
@@ -80,7 +80,7 @@ pub(super) enum Subject {
     /// The tasks of all services that have had this name.
     Service(String),
     /// The services with this secret, whether or not they have tasks.
-    Secret(Question),
+    Secret(QueryFilter),
     /// Each route, from its own log index up to but excluding `until`.
     Routes { routes: BTreeMap<Route, (u64, Cause)>, until: u64 },
 }
@@ -96,7 +96,7 @@ impl Subject {
 
     fn includes_tasks(&self, count: &TaskCount) -> bool {
         match self {
-            Self::Node(text) => names_node(text, &count.node, &count.hostname),
+            Self::Node(text) => matches_node(text, &count.node, &count.hostname),
             Self::Service(name) => *name == count.service,
             Self::Secret(_) => false,
             Self::Routes { routes, .. } => routes.contains_key(&Route::Node(count.node.clone())),
@@ -138,15 +138,15 @@ impl Subject {
 /// The grants and tasks at one log index. It is a copy, so that the state is not locked during the
 /// walk.
 #[derive(Debug)]
-pub struct Present {
+pub struct DeliverySnapshot {
     pub(super) index: u64,
     services: Vec<(String, BTreeSet<Value>)>,
     tasks: Vec<TaskCount>,
 }
 
-impl Present {
+impl DeliverySnapshot {
     /// Copies all services, or only the one called `only_service`.
-    pub fn of(state: &State, only_service: Option<&str>) -> Self {
+    pub fn from_state(state: &State, only_service: Option<&str>) -> Self {
         let services = state
             .services()
             .values()
@@ -185,7 +185,7 @@ pub(super) struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(snapshot: Present, subject: &'a Subject) -> Self {
+    pub(super) fn new(snapshot: DeliverySnapshot, subject: &'a Subject) -> Self {
         let mut walk = Self {
             subject,
             index: None,

@@ -202,7 +202,7 @@ impl ChangeList {
         let Some(before) = state.template(new.result.id) else { return };
         for id in &before.inputs {
             if new.inputs.iter().all(|input| input.secret != *id)
-                && let Some(input) = SecretRef::of(state, *id)
+                && let Some(input) = SecretRef::lookup(state, *id)
             {
                 self.add(None, ChangeKind::InputDropped(input));
                 self.secrets.insert(*id);
@@ -288,7 +288,7 @@ fn grant(state: &State, request: &GrantRequest) -> Grant {
     let inputs = state.ingredients_of(*secret).skip(1);
     Grant {
         secret: SecretRef::lookup_or_id(state, *secret),
-        inputs: inputs.filter_map(|input| SecretRef::of(state, input.id)).collect(),
+        inputs: inputs.filter_map(|input| SecretRef::lookup(state, input.id)).collect(),
         pinned: pinned.map(|version| version.get()),
         target: target.to_string(),
         uid: *uid,

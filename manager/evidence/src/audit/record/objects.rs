@@ -242,7 +242,7 @@ fn rendered_results(
 ) -> Vec<Object> {
     let mut objects = Vec::new();
     for item in changed_results(results) {
-        let Some(secret) = SecretRef::of(state, item.id) else { continue };
+        let Some(secret) = SecretRef::lookup(state, item.id) else { continue };
         let mut inputs = state.current_inputs(item.id);
         for input in &mut inputs {
             input.version = changed.get(&input.secret).copied().unwrap_or(input.version);
@@ -255,7 +255,9 @@ fn rendered_results(
 fn result(state: &State, secret: SecretRef, version: Version, inputs: &[ValueKey]) -> Object {
     let inputs = inputs
         .iter()
-        .filter_map(|key| Some(Value::new(SecretRef::of(state, key.secret)?, key.version.get())))
+        .filter_map(|key| {
+            Some(Value::new(SecretRef::lookup(state, key.secret)?, key.version.get()))
+        })
         .collect();
     Object::Version(Value { inputs, ..Value::new(secret, version.get()) })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::stream::{self, StreamExt};
 use keyhole_domain::{SecretId, ValueKey, Version};
-use keyhole_evidence::{Holder, Reports, StillInUse, holders, questions, still_in_use};
+use keyhole_evidence::{Holder, Reports, StillInUse, holders, nodes_to_poll, still_in_use};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::Secret;
@@ -65,7 +65,7 @@ pub(super) async fn complete(
 }
 
 async fn holders_of(manager: &Manager, by: &By, id: SecretId) -> Vec<Holder> {
-    let questions = manager.view(by, |state| questions(state, id));
+    let questions = manager.view(by, |state| nodes_to_poll(state, id));
     // After a backup, most secrets are on no node.
     let mut inquiry = None;
     if !questions.is_empty() {

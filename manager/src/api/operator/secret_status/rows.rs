@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use keyhole_domain::{HoldKind, NodeId, OnRotate, SecretId, TaskId, Verdict, Version};
-use keyhole_evidence::{Caller, Carrier, Doubt, HeldVersion, Holder, Reason};
+use keyhole_evidence::{Caller, Carrier, HeldVersion, Holder, Reason, UnknownVersion};
 use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskAdmission};
 use keyhole_wire::records::verdict_to_proto;
@@ -253,12 +253,12 @@ fn doubt(holder: &Holder, reported: Option<&v1::SecretReads>) -> Option<String> 
     let text = match &holder.reason {
         Reason::Process(process) => {
             let reason = match process.version.err()? {
-                Doubt::Pruned => "has a version of its file whose inputs are not known",
-                Doubt::Restored => "has read before the restore",
-                Doubt::Unrecorded if process.kind == HoldKind::Open => {
+                UnknownVersion::Pruned => "has a version of its file whose inputs are not known",
+                UnknownVersion::Restored => "has read before the restore",
+                UnknownVersion::Unrecorded if process.kind == HoldKind::Open => {
                     "has a file open from before its node was stopped"
                 }
-                Doubt::Unrecorded => "is older than its node's record of reads",
+                UnknownVersion::Unrecorded => "is older than its node's record of reads",
             };
             return Some(match process.pid {
                 Some(pid) => format!("{}, pid {pid}, {reason}", process.program),
