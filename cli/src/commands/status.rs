@@ -117,8 +117,8 @@ pub(super) async fn fetch_problems(
     }
     let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
     let too_old = v1::Problem {
-        kind: ProblemKind::NotKnown.as_str().to_owned(),
-        heading: ProblemKind::NotKnown.heading().to_owned(),
+        kind: ProblemKind::Unknown.as_str().to_owned(),
+        heading: ProblemKind::Unknown.heading().to_owned(),
         text: "this manager is older than 0.3 and lists no problems; until its upgrade".to_owned(),
         command: "keyhole cluster status".to_owned(),
         exit_code: exit_code(&cluster).max(1).into(),
@@ -194,8 +194,9 @@ impl Report {
     /// is listed once.
     fn offline(&self) -> Vec<OfflineMachine> {
         let mut all = BTreeMap::<&str, OfflineMachine>::new();
-        for problem in self.with_kinds(&[ProblemKind::ManagerAway, ProblemKind::NodeAway]) {
-            let is_manager = has_kind(problem, &[ProblemKind::ManagerAway]);
+        for problem in self.with_kinds(&[ProblemKind::ManagerUnreachable, ProblemKind::NodeOffline])
+        {
+            let is_manager = has_kind(problem, &[ProblemKind::ManagerUnreachable]);
             let machine = all.entry(&problem.name).or_insert_with(|| OfflineMachine {
                 hostname: problem.name.clone(),
                 is_manager,
@@ -217,12 +218,12 @@ impl Report {
             self.0.problems.iter().filter(|problem| !problem.subject.is_empty()).collect();
         expiring.sort_by_key(|problem| problem.at);
         let not_used = self
-            .with_kinds(&[ProblemKind::NotUsed])
+            .with_kinds(&[ProblemKind::Unused])
             .next()
             .map_or(&[][..], |problem| &problem.names);
         let gaps = [
             ProblemKind::NotShown,
-            ProblemKind::NotKnown,
+            ProblemKind::Unknown,
             ProblemKind::NoQuorum,
             ProblemKind::Locked,
         ];
@@ -397,7 +398,7 @@ mod tests {
             text: "jobs on web-2 uses version 7 of 8, 2 h after the rotation".to_owned(),
             command: "keyhole secret status db".to_owned(),
             at,
-            exit_code: u32::from(kind != ProblemKind::NotUsed),
+            exit_code: u32::from(kind != ProblemKind::Unused),
             ..Default::default()
         }
     }
@@ -421,7 +422,7 @@ mod tests {
     fn notes_need_no_attention_and_commands_are_not_wrapped() {
         let first = "cluster ok: 3 managers, 12 nodes; last backup 6 h ago\n";
         assert_eq!(report(Vec::new()).pretty(NOW), format!("{first}Nothing needs you\n"));
-        let note = report(vec![problem(ProblemKind::NotUsed, "", 0)]).pretty(NOW);
+        let note = report(vec![problem(ProblemKind::Unused, "", 0)]).pretty(NOW);
         assert!(note.contains("NOT USED") && note.ends_with("Nothing needs you\n"), "{note}");
         assert_eq!(
             report(vec![problem(ProblemKind::StillInUse, "db", 0)]).pretty(NOW),
@@ -436,10 +437,10 @@ mod tests {
     #[test]
     fn an_offline_machine_with_a_manager_and_a_node_is_listed_once() {
         let report = report(vec![
-            problem(ProblemKind::ManagerAway, "b", NOW - 3 * DAY),
-            problem(ProblemKind::NodeAway, "b", 5),
-            problem(ProblemKind::NodeAway, "c", NOW - DAY / 24),
-            problem(ProblemKind::NodeAway, "d", NOW),
+            problem(ProblemKind::ManagerUnreachable, "b", NOW - 3 * DAY),
+            problem(ProblemKind::NodeOffline, "b", 5),
+            problem(ProblemKind::NodeOffline, "c", NOW - DAY / 24),
+            problem(ProblemKind::NodeOffline, "d", NOW),
         ]);
         let texts: Vec<_> = report.offline().iter().map(|machine| machine.text(NOW)).collect();
         assert_eq!(texts, ["b since 2026-12-21", "d since 16:02Z", "c since 15:02Z"]);
@@ -448,10 +449,10 @@ mod tests {
     #[test]
     fn many_problems_fit_on_one_screen() {
         let kinds = [
-            ProblemKind::Ended,
-            ProblemKind::NodeAway,
+            ProblemKind::Expired,
+            ProblemKind::NodeOffline,
             ProblemKind::StillInUse,
-            ProblemKind::EndsSoon,
+            ProblemKind::ExpiresSoon,
         ];
         let problems =
             kinds.into_iter().flat_map(|kind| vec![problem(kind, &"x".repeat(64), NOW); 50]);

@@ -96,7 +96,7 @@ struct ProblemCache {
 }
 
 fn unknown_problems() -> ProblemCounts {
-    [(ProblemKind::NotKnown.as_str().to_owned(), 1)].into()
+    [(ProblemKind::Unknown.as_str().to_owned(), 1)].into()
 }
 
 fn report_problems(page: &mut MetricsPage, counts: &ProblemCounts) {

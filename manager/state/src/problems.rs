@@ -104,8 +104,8 @@ impl Collector<'_> {
         command: &str,
     ) -> Problem {
         let (kind, when) = match at.0.checked_sub(self.facts.now.0) {
-            Some(left @ 1..) => (ProblemKind::EndsSoon, format!("in {}", short_duration(left))),
-            _ => (ProblemKind::Ended, format!("{} ago", short_duration(self.age(at)))),
+            Some(left @ 1..) => (ProblemKind::ExpiresSoon, format!("in {}", short_duration(left))),
+            _ => (ProblemKind::Expired, format!("{} ago", short_duration(self.age(at)))),
         };
         let text = format!("{when}, {}; {what}", format_date(at));
         Problem { subject, at, ..Problem::new(kind, name, text, command) }

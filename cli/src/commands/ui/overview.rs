@@ -105,15 +105,17 @@ fn object_path(problem: &v1::Problem) -> Option<String> {
         Kind::ALL.iter().find(|kind| kind.as_str() == problem.kind)?,
         problem.subject.as_str(),
     ) {
-        (Kind::StillInUse | Kind::Rotation | Kind::Trial | Kind::Mismatch, _) | (_, "secret") => {
+        (Kind::StillInUse | Kind::Rotation | Kind::Canary | Kind::Mismatch, _) | (_, "secret") => {
             ObjectKind::Secret
         }
-        (Kind::NoFiles | Kind::TasksEnd | Kind::Restart | Kind::Rollout | Kind::NoNode, _) => {
+        (Kind::NoFiles | Kind::TasksFailing | Kind::Restart | Kind::Rollout | Kind::NoNode, _) => {
             ObjectKind::Service
         }
-        (Kind::NotKnown, _) if !problem.hostname.is_empty() => ObjectKind::Service,
-        (Kind::NodeAway | Kind::NotKnown, _) | (_, "node") if !name.is_empty() => ObjectKind::Node,
-        (Kind::NotUsed, _) => return Some(ObjectKind::Secret.path(problem.names.first()?)),
+        (Kind::Unknown, _) if !problem.hostname.is_empty() => ObjectKind::Service,
+        (Kind::NodeOffline | Kind::Unknown, _) | (_, "node") if !name.is_empty() => {
+            ObjectKind::Node
+        }
+        (Kind::Unused, _) => return Some(ObjectKind::Secret.path(problem.names.first()?)),
         (Kind::Sync, _) => {
             return Some(Query::default().link("/secrets", "q", name.trim_end_matches('*')));
         }

@@ -215,7 +215,12 @@ impl<'a> Report<'a> {
             at: change.at,
             names,
             hostname: self.hostname(finding.replica.node),
-            ..Problem::new(ProblemKind::TasksEnd, self.inputs.service.name.as_str(), text, command)
+            ..Problem::new(
+                ProblemKind::TasksFailing,
+                self.inputs.service.name.as_str(),
+                text,
+                command,
+            )
         }
     }
 

@@ -117,7 +117,7 @@ fn an_update_of_the_service_does_not_give_a_bad_value_to_the_next_replica() {
     world.wait(10);
     world.update(|_| {});
     world.wait(60);
-    assert_eq!((world.min_serving, world.problem(ProblemKind::TasksEnd)), (2, None));
+    assert_eq!((world.min_serving, world.problem(ProblemKind::TasksFailing)), (2, None));
     assert!(world.problem(ProblemKind::Restart).is_some());
 }
 
@@ -171,10 +171,12 @@ fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minu
     world.exit_after_signal(0, ExitStatus::Code(1));
     world.roll_back(Version::FIRST);
     world.wait(3600);
-    assert!(world.problem(ProblemKind::TasksEnd).unwrap().text.starts_with("after a change of pw"));
+    assert!(
+        world.problem(ProblemKind::TasksFailing).unwrap().text.starts_with("after a change of pw")
+    );
     world.restart(0);
     world.wait(55);
-    assert!(world.problem(ProblemKind::TasksEnd).is_some());
+    assert!(world.problem(ProblemKind::TasksFailing).is_some());
     world.wait(10);
     assert_eq!(world.problems(), []);
 }
@@ -190,7 +192,7 @@ fn a_unit_that_has_failed_and_then_completed_is_not_missing() {
         world.wait(5);
         world.stop(0, status);
         world.wait(120);
-        assert_eq!(world.problem(ProblemKind::TasksEnd).is_some(), is_reported, "{status:?}");
+        assert_eq!(world.problem(ProblemKind::TasksFailing).is_some(), is_reported, "{status:?}");
     }
 }
 
@@ -213,7 +215,7 @@ fn only_a_crash_blames_the_value() {
         world.wait(500);
         world.exit_after_signal(0, status);
         assert_eq!(
-            world.problem(ProblemKind::TasksEnd).map(|problem| problem.command).as_deref(),
+            world.problem(ProblemKind::TasksFailing).map(|problem| problem.command).as_deref(),
             command,
             "{status:?}"
         );

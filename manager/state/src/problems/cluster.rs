@@ -73,7 +73,7 @@ impl Collector<'_> {
                     ("does not answer", "keyhole manager ls")
                 };
                 let problem =
-                    Problem::new(ProblemKind::ManagerAway, &manager.hostname, text, command);
+                    Problem::new(ProblemKind::ManagerUnreachable, &manager.hostname, text, command);
                 self.add(Problem { at: since, ..problem });
             }
             self.problems.extend(manager.problems.iter().cloned());

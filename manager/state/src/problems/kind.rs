@@ -42,7 +42,7 @@ kinds! {
     /// Running tasks have lost their files, or wait for them.
     NoFiles "no_files" "NO FILES";
     /// Tasks have crashed or turned unhealthy after a change.
-    TasksEnd "tasks_end" "TASKS END";
+    TasksFailing "tasks_end" "TASKS END";
     /// `--on-rotate restart` has stopped, or cannot restart a task.
     Restart "restart" "RESTART";
     /// A certificate does not match its key.
@@ -52,17 +52,17 @@ kinds! {
     /// Tasks are being restarted for a new version.
     Rollout "rollout" "ROLLOUT";
     /// A value in use or a certificate has expired.
-    Ended "ended" "ENDED";
+    Expired "ended" "ENDED";
     /// A manager does not answer.
-    ManagerAway "manager_away" "AWAY";
+    ManagerUnreachable "manager_away" "AWAY";
     /// A node is not connected.
-    NodeAway "node_away" "AWAY";
+    NodeOffline "node_away" "AWAY";
     /// Something could not be checked.
-    NotKnown "not_known" "NOT KNOWN";
+    Unknown "not_known" "NOT KNOWN";
     /// A rotation at the source fails, is late, or has no rotator.
     Rotation "rotation" "ROTATION";
     /// A canary version has no verdict yet.
-    Trial "trial" "ON TRIAL";
+    Canary "trial" "ON TRIAL";
     /// Secrets may differ from those of their external store.
     Sync "sync" "SYNC";
     /// A manager's database is not encrypted with the current keys.
@@ -78,7 +78,7 @@ kinds! {
     /// The root CA expires soon, or has expired.
     RootCa "root_ca" "ENDS SOON";
     /// A value in use or a certificate expires soon, or its CA will soon be distrusted.
-    EndsSoon "ends_soon" "ENDS SOON";
+    ExpiresSoon "ends_soon" "ENDS SOON";
     /// No login with a new credential has been seen. This is only a note, because short logins are
     /// missed.
     NoLogin "no_login" "NO LOGIN";
@@ -95,7 +95,7 @@ kinds! {
     /// No node meets the constraints of a service. This is only a note.
     NoNode "no_node" "NO NODE";
     /// Some secrets are not used by any service. This is only a note.
-    NotUsed "not_used" "NOT USED";
+    Unused "not_used" "NOT USED";
     /// The join token for managers was shown long ago. This is only a note, because scripts may
     /// need the token.
     OldToken "old_token" "OLD TOKEN";
@@ -156,7 +156,7 @@ impl Problem {
             | ProblemKind::KeyFile
             | ProblemKind::NoSandbox
             | ProblemKind::ManualStart
-            | ProblemKind::NotUsed
+            | ProblemKind::Unused
             | ProblemKind::NoNode
             | ProblemKind::NoLogin
             | ProblemKind::SyncNote

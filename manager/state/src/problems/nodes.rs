@@ -22,7 +22,7 @@ impl Collector<'_> {
         for (id, answer) in &self.facts.nodes {
             let Some(node) = state.nodes().get(id) else { continue };
             let unknown = |text: &str, command: &str| {
-                Problem::new(ProblemKind::NotKnown, &node.hostname, text, command)
+                Problem::new(ProblemKind::Unknown, &node.hostname, text, command)
             };
             let problem = match answer {
                 NodePollResult::Complete => continue,
@@ -104,5 +104,5 @@ fn offline_node_problem(node: &Node, since: Timestamp, namesake: Option<&Node>) 
         ),
         _ => ("is not connected, so its tasks get no changes", format!("keyhole node ps {id}")),
     };
-    Problem { at: since, ..Problem::new(ProblemKind::NodeAway, &node.hostname, text, command) }
+    Problem { at: since, ..Problem::new(ProblemKind::NodeOffline, &node.hostname, text, command) }
 }

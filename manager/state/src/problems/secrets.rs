@@ -70,7 +70,7 @@ impl Collector<'_> {
                 let hostname = self.hostname(*node);
                 let text = format!("may use an old version of {} on {hostname}", secret.name);
                 let problem = Problem::new(
-                    ProblemKind::NotKnown,
+                    ProblemKind::Unknown,
                     service.name.as_str(),
                     text,
                     status_command(secret),
@@ -187,7 +187,7 @@ impl Collector<'_> {
             let command = rollback_command(&[(&secret.name, secret.current)]);
             self.add(Problem {
                 at,
-                ..Problem::new(ProblemKind::Trial, secret.name.as_str(), text, command)
+                ..Problem::new(ProblemKind::Canary, secret.name.as_str(), text, command)
             });
         }
     }
@@ -204,7 +204,7 @@ impl Collector<'_> {
             more => format!("{first} and {more} more: {none} them"),
         };
         let note =
-            Problem::new(ProblemKind::NotUsed, "", text, format!("keyhole secret inspect {first}"));
+            Problem::new(ProblemKind::Unused, "", text, format!("keyhole secret inspect {first}"));
         self.add(Problem { names, ..note });
     }
 }

@@ -44,7 +44,8 @@ impl Collector<'_> {
                 Some(previous) => rollback_command(&[(name, previous)]),
                 None => format!("keyhole service ps {}", service.name),
             };
-            let problem = Problem::new(ProblemKind::TasksEnd, service.name.as_str(), text, command);
+            let problem =
+                Problem::new(ProblemKind::TasksFailing, service.name.as_str(), text, command);
             self.add(Problem { at: secret.current_since(), ..problem });
         }
     }
