@@ -40,7 +40,7 @@ fn active_versions(state: &State, id: SecretId) -> BTreeSet<Version> {
     let mut versions = state.pinned_versions(id);
     if let Some(secret) = state.secrets().get(&id) {
         versions.insert(secret.current);
-        versions.extend(secret.canary.as_ref().map(|trial| trial.version));
+        versions.extend(secret.canary.as_ref().map(|canary_version| canary_version.version));
     }
     if let Some(rotation) = state.rotations().get(&id) {
         versions.extend(rotation.unrevoked().map(|(version, _)| version));

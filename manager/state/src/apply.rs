@@ -153,10 +153,10 @@ impl State {
                 Ok(effects)
             }
             Command::BeginTrial { items, results, tasks, .. } => {
-                self.begin_trial(context, items, results, tasks)
+                self.begin_canary(context, items, results, tasks)
             }
             Command::EndTrial { id, version, has_passed, .. } => {
-                self.end_trial(context, *id, *version, *has_passed)
+                self.end_canary(context, *id, *version, *has_passed)
             }
             Command::EndTask { id, node, reason } => self.end_task(at, *id, *node, reason),
             Command::SyncTasks { node, live, seen, ca_number } => {

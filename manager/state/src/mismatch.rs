@@ -87,7 +87,10 @@ impl State {
         let is_in_effect = |value: ValueKey| {
             self.secrets.get(&value.secret).is_some_and(|secret| {
                 secret.current == value.version
-                    || secret.canary.as_ref().is_some_and(|trial| trial.version == value.version)
+                    || secret
+                        .canary
+                        .as_ref()
+                        .is_some_and(|canary_version| canary_version.version == value.version)
             })
         };
         let mut next = self.mismatches().to_vec();

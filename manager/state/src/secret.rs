@@ -383,7 +383,10 @@ impl State {
                 Err(Rejection::CredentialRevoked { name, version })
             }
             Some(version)
-                if secret.canary.as_ref().is_some_and(|trial| trial.version == version) =>
+                if secret
+                    .canary
+                    .as_ref()
+                    .is_some_and(|canary_version| canary_version.version == version) =>
             {
                 Err(Rejection::IsCanaryVersion { name, version })
             }

@@ -316,12 +316,12 @@ impl State {
                 let kept = secret.versions.numbers().collect();
                 return Err(Rejection::NoVersion { name: secret.name.to_string(), version, kept });
             }
-            if let Some(trial) = &secret.canary
-                && request.pinned == Some(trial.version)
+            if let Some(canary_version) = &secret.canary
+                && request.pinned == Some(canary_version.version)
             {
                 return Err(Rejection::IsCanaryVersion {
                     name: secret.name.to_string(),
-                    version: trial.version,
+                    version: canary_version.version,
                 });
             }
             self.check_credential(request.secret, request.pinned)?;

@@ -41,9 +41,9 @@ pub struct CanaryTask {
 
 impl Secret {
     fn canary_version_for(&self, task: TaskId) -> Option<&CanaryVersion> {
-        self.canary
-            .as_deref()
-            .filter(|trial| trial.canaries.iter().any(|canary| canary.task == task))
+        self.canary.as_deref().filter(|canary_version| {
+            canary_version.canaries.iter().any(|canary| canary.task == task)
+        })
     }
 }
 
@@ -61,7 +61,7 @@ impl State {
             return Vec::new();
         };
         self.canary_versions()
-            .filter(|(_, trial)| trial.index == own.index)
+            .filter(|(_, canary_version)| canary_version.index == own.index)
             .map(|(secret, _)| secret.id)
             .collect()
     }
@@ -79,7 +79,7 @@ impl State {
             return pinned;
         }
         match secret.canary_version_for(task.id) {
-            Some(trial) if self.is_canary(task) => trial.version,
+            Some(canary_version) if self.is_canary(task) => canary_version.version,
             _ => secret.current,
         }
     }
@@ -138,7 +138,7 @@ impl State {
         Ok(canaries)
     }
 
-    pub(crate) fn begin_trial(
+    pub(crate) fn begin_canary(
         &mut self,
         ApplyContext { at, index }: ApplyContext,
         items: &[RotateItem],
@@ -189,7 +189,7 @@ impl State {
         Ok(effects)
     }
 
-    pub(crate) fn end_trial(
+    pub(crate) fn end_canary(
         &mut self,
         context: ApplyContext,
         id: SecretId,
@@ -197,7 +197,7 @@ impl State {
         has_passed: bool,
     ) -> Result<CommandEffects, Rejection> {
         let secret = self.secret(id)?;
-        if secret.canary.as_ref().is_none_or(|trial| trial.version != version) {
+        if secret.canary.as_ref().is_none_or(|canary_version| canary_version.version != version) {
             return Err(Rejection::NotCanaryVersion {
                 name: secret.name.to_string(),
                 version,
@@ -275,11 +275,11 @@ impl State {
     ) -> Option<&mut Secret> {
         self.canary_secrets.remove(&id);
         let secret = self.secrets.get_mut(&id)?;
-        let trial = secret.canary.take()?;
+        let canary_version = secret.canary.take()?;
         self.switches.entry(id).or_default();
         mark(secret.versions.newest_mut()?);
-        effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, trial.version)]);
-        effects.nodes.extend(trial.canaries.iter().map(|canary| canary.node));
+        effects.rows.extend([RowKey::Secret(id), RowKey::Version(id, canary_version.version)]);
+        effects.nodes.extend(canary_version.canaries.iter().map(|canary| canary.node));
         Some(secret)
     }
 
@@ -295,8 +295,9 @@ impl State {
             CanaryTask { task: from, service: task.service, node: task.node, may_move: true };
         for id in &self.canary_secrets {
             if let Some(secret) = self.secrets.get_mut(id)
-                && let Some(trial) = &mut secret.canary
-                && let Some(canary) = trial.canaries.iter_mut().find(|canary| **canary == before)
+                && let Some(canary_version) = &mut secret.canary
+                && let Some(canary) =
+                    canary_version.canaries.iter_mut().find(|canary| **canary == before)
             {
                 *canary = CanaryTask { task: to, may_move: false, ..before };
                 effects.rows.insert(RowKey::Secret(*id));
@@ -306,11 +307,11 @@ impl State {
 
     pub(crate) fn verify_canary_versions(&self) -> Result<(), String> {
         for secret in self.secrets.values() {
-            let is_valid = secret.canary.as_ref().is_none_or(|trial| {
+            let is_valid = secret.canary.as_ref().is_none_or(|canary_version| {
                 let tried_with = self.canary_group(secret.id);
-                trial.version == secret.last
-                    && trial.version != secret.current
-                    && secret.versions.contains(trial.version)
+                canary_version.version == secret.last
+                    && canary_version.version != secret.current
+                    && secret.versions.contains(canary_version.version)
                     && self.templates_of(secret.id).all(|template| {
                         let may_be_unchanged =
                             self.level >= 3 && !self.canary_secrets.contains(&template.secret);

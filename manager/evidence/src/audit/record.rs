@@ -72,7 +72,7 @@ impl EventDraft {
             deliveries: Deliveries::before(state, command),
             canaries: state
                 .canary_versions()
-                .map(|(secret, trial)| (secret.id, trial.version))
+                .map(|(secret, canary_version)| (secret.id, canary_version.version))
                 .collect(),
             policy: state.cluster().map(|cluster| cluster.unconstrained),
         })
@@ -133,8 +133,8 @@ impl EventDraft {
 
     fn add_ended_canaries(&mut self, state: &State) {
         for &(id, version) in &self.canaries {
-            let trial = state.secrets().get(&id).and_then(|secret| secret.canary.as_ref());
-            if trial.is_some_and(|trial| trial.version == version) {
+            let canary_version = state.secrets().get(&id).and_then(|secret| secret.canary.as_ref());
+            if canary_version.is_some_and(|canary_version| canary_version.version == version) {
                 continue;
             }
             let Some(secret) = SecretRef::lookup(state, id) else { continue };

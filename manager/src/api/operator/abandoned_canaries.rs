@@ -23,7 +23,7 @@ pub(super) async fn with_warnings<A: OperatorAction, R: HasWarnings>(
         let inputs =
             state.canary_versions().filter(|(secret, _)| state.template(secret.id).is_none());
         inputs
-            .map(|(secret, trial)| ValueKey { secret: secret.id, version: trial.version })
+            .map(|(secret, canary)| ValueKey { secret: secret.id, version: canary.version })
             .collect()
     });
     let mut reply = change.await?;

@@ -28,7 +28,7 @@ pub(super) async fn rollback_one(
     let requested = Version::new(request.to);
     let decided = manager.view(by, |state| decided_canary(state.secrets().get(&id)?, requested));
     if let Some(version) = Version::new(request.trial).or(decided) {
-        return end_trial(manager, by, id, version, requested == Some(version), &request.reason)
+        return end_canary(manager, by, id, version, requested == Some(version), &request.reason)
             .await;
     }
     let change = async {
@@ -128,7 +128,7 @@ fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(Secr
     warnings
 }
 
-async fn end_trial(
+async fn end_canary(
     manager: &Manager,
     by: &By,
     id: SecretId,

@@ -156,7 +156,8 @@ fn has_canary_version(state: &State, id: SecretId) -> bool {
 pub fn abandoned_warning(scoped: ScopedState<'_>, canary: ValueKey) -> Option<String> {
     let ValueKey { secret: id, version } = canary;
     let secret = scoped.state.secrets().get(&id)?;
-    let is_running = secret.canary.as_ref().is_some_and(|trial| trial.version == version);
+    let is_running =
+        secret.canary.as_ref().is_some_and(|canary_version| canary_version.version == version);
     let has_failed = scoped.state.level() >= 3 && secret.versions.get(version)?.has_failed;
     if is_running || has_failed || secret.current == version {
         return None;

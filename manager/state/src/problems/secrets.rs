@@ -158,30 +158,30 @@ impl Collector<'_> {
 
     pub(super) fn check_canary_versions(&mut self) {
         let visible = self.visible;
-        for (secret, trial) in visible.state.canary_versions() {
+        for (secret, canary_version) in visible.state.canary_versions() {
             if visible.secret(secret.id).is_none() || visible.state.template(secret.id).is_some() {
                 continue;
             }
             let at = secret
                 .versions
-                .get(trial.version)
+                .get(canary_version.version)
                 .map(|stored| stored.created_at)
                 .unwrap_or_default();
-            let all_alive = trial
+            let all_alive = canary_version
                 .canaries
                 .iter()
                 .all(|canary| canary.may_move || visible.state.is_task_running(&canary.task));
             let advice = if all_alive {
                 format!(
                     "if no command judges it, pass it with --to {}, or end the trial",
-                    trial.version
+                    canary_version.version
                 )
             } else {
                 "a task that had it has ended, perhaps because of it; end the trial".to_owned()
             };
             let text = format!(
                 "version {} has had no verdict for {}; {advice}",
-                trial.version,
+                canary_version.version,
                 short_duration(self.age(at))
             );
             let command = rollback_command(&[(&secret.name, secret.current)]);

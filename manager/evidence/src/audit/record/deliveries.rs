@@ -153,7 +153,8 @@ impl Deliveries {
         let task_services = tasks.iter().filter_map(|task| state.services().get(&task.service));
         let retaining = task_services.filter(|service| !service.retained.is_empty());
         // Many commands can cancel a canary, and canaries are few, so include them all.
-        let canaries = state.canary_versions().flat_map(|(_, trial)| &trial.canaries);
+        let canaries =
+            state.canary_versions().flat_map(|(_, canary_version)| &canary_version.canaries);
         let services: BTreeSet<_> = services
             .into_iter()
             .chain(retaining.map(|service| service.id))
@@ -213,11 +214,11 @@ pub(in crate::audit) fn granted_values(state: &State, service: &Service) -> BTre
     for grant in service.live_grants() {
         values.extend(granted_value(state, grant.secret, grant.pinned));
         if grant.pinned.is_none()
-            && let Some(trial) =
+            && let Some(canary_version) =
                 state.secrets().get(&grant.secret).and_then(|secret| secret.canary.as_ref())
-            && trial.canaries.iter().any(|canary| canary.service == service.id)
+            && canary_version.canaries.iter().any(|canary| canary.service == service.id)
         {
-            values.extend(granted_value(state, grant.secret, Some(trial.version)));
+            values.extend(granted_value(state, grant.secret, Some(canary_version.version)));
         }
     }
     values

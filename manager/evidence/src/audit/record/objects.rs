@@ -133,7 +133,9 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
                 return vec![secret(id)];
             }
             let canaries = state.canary_versions().filter(|(secret, _)| all.contains(&secret.id));
-            canaries.map(|(secret, trial)| version(state, secret.id, trial.version)).collect()
+            canaries
+                .map(|(secret, canary_version)| version(state, secret.id, canary_version.version))
+                .collect()
         }
         Command::RotateSecrets { items, results, .. }
         | Command::BeginTrial { items, results, .. } => {
