@@ -54,7 +54,7 @@ LAYERS["manager"] = [
     {"api"},
     {"background"},
     {"rollouts"},
-    {"history", "manager", "other_managers", "questions", "reads", "rotators", "sessions"},
+    {"audit_query", "manager", "node_poller", "node_reports", "peer_reports", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},
     {"ca", "certificates", "seal", "fill", "key_file", "kubernetes", "labels", "status", "clock", "unlock"},

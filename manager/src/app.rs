@@ -5,8 +5,8 @@
 //! and what to do.
 
 mod config;
+mod data_dir;
 mod error;
-mod folder;
 mod force;
 mod init;
 mod join;

@@ -27,7 +27,7 @@ use tonic::{Request, Status};
 use crate::audit::AuditLog;
 use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
 use crate::kubernetes::KubernetesApi;
-use crate::questions::NodePoller;
+use crate::node_poller::NodePoller;
 use crate::raft::{
     self, FollowerProgress, Peer, PeerCalls, Peers, ProposeError, RaftHandle, RaftStatus,
     SnapshotData, Stall, StateChange, StateDigest, unavailable,

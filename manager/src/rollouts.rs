@@ -16,8 +16,8 @@ use keyhole_state::{Platform, Rollout, State};
 pub(crate) use self::records::sanitize;
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
-use crate::{clock, reads};
+use crate::peer_reports::ClusterSessions;
+use crate::{clock, node_reports};
 
 pub(crate) const SERVICES_PER_POLL: usize = 32;
 
@@ -88,7 +88,7 @@ pub(crate) async fn observe<A: Action>(
             ..Default::default()
         };
         let now = clock::now();
-        let answers = reads::poll_nodes(manager, question, &nodes).await;
+        let answers = node_reports::poll_nodes(manager, question, &nodes).await;
         for observed in chunk {
             let Some(question) = questions.get(&observed.rollout.service) else { continue };
             observed.observation.now = now;

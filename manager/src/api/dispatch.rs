@@ -27,7 +27,7 @@ use crate::ca;
 use crate::codec::{revision_in, revision_out};
 use crate::kubernetes::TokenHolder;
 use crate::manager::Manager;
-use crate::other_managers;
+use crate::peer_reports;
 use crate::seal::stream_info;
 use crate::sessions::Peer;
 use crate::status::{internal, invalid, rejected};
@@ -248,7 +248,7 @@ async fn refuse_clone(
             || run.suspected
             || manager.view(by, |state| state.has_unlisted_tasks(node, live)));
     if may_be_clone {
-        other = other_managers::find_duplicate_node(manager, run.clone()).await;
+        other = peer_reports::find_duplicate_node(manager, run.clone()).await;
     }
     if other.is_none() && run.suspected && !manager.sessions.knows_recent_disconnects() {
         return Err(Status::unavailable(

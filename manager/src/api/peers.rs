@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::audit_query;
 use crate::authz::{Action, Authorized, act};
 use crate::codec::decode_envelope;
-use crate::history;
 use crate::manager::Manager;
-use crate::other_managers;
+use crate::node_reports;
+use crate::peer_reports;
 use crate::raft::{LogCommand, Stall};
-use crate::reads;
 use crate::status::invalid;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -76,7 +76,7 @@ impl PeerApi {
 
     async fn poll_voters(self, by: Authorized<act::Raft>) {
         let mut replies =
-            other_managers::poll_peers(&self.manager, v1::SessionsRequest::default()).await;
+            peer_reports::poll_peers(&self.manager, v1::SessionsRequest::default()).await;
         let voters = self.manager.view(&by, State::voters);
         replies.retain(|(member, _)| voters.contains(member));
         let newest = replies.into_iter().map(|(_, reply)| (reply.state_index, reply.voters)).max();
@@ -191,9 +191,9 @@ impl v1::peer_server::Peer for PeerApi {
         let request = request.get_ref();
         Ok(Response::new(match &request.reads {
             Some(question) => {
-                reads::poll_for_peer(&self.manager, question, &request.shown_on).await
+                node_reports::poll_for_peer(&self.manager, question, &request.shown_on).await
             }
-            None => other_managers::sessions_reply(&self.manager, request),
+            None => peer_reports::sessions_reply(&self.manager, request),
         }))
     }
 
@@ -205,7 +205,7 @@ impl v1::peer_server::Peer for PeerApi {
         let v1::ScopedAuditQuestion { question, secrets, services } = request.into_inner();
         let scope = Scope::new(&secrets, &services).map_err(invalid)?;
         let question = question.ok_or_else(|| invalid("the request has no question"))?;
-        history::query_local(&self.manager, &by, &question, &scope).await.map(Response::new)
+        audit_query::query_local(&self.manager, &by, &question, &scope).await.map(Response::new)
     }
 
     async fn watch_sessions(
@@ -214,6 +214,6 @@ impl v1::peer_server::Peer for PeerApi {
     ) -> Reply<Self::WatchSessionsStream> {
         self.manager.authorize::<act::Forward, _>(&request)?;
         let sessions = self.manager.sessions.clone();
-        Ok(Response::new(other_managers::stream_progress(sessions, request.get_ref())))
+        Ok(Response::new(peer_reports::stream_progress(sessions, request.get_ref())))
     }
 }

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::StartError;
-use super::folder::{audit_observer, process_actor};
+use super::data_dir::{audit_observer, process_actor};
 use crate::audit::AuditLog;
 use crate::clock;
 use crate::keys::Kek;

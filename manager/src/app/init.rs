@@ -21,7 +21,7 @@ use keyhole_wire::tls::{Identity, LiveTls, Timeouts, connect_manager};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::folder::{
+use super::data_dir::{
     MEMBER_KEY, audit_observer, ensure_empty, folder_error, open_audit_log, own_hostname, random,
 };
 use super::join::{self, JoinOutcome};

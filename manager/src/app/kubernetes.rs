@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::folder::own_hostname;
+use super::data_dir::own_hostname;
 use super::join::{self, JoinOutcome};
 use super::{JoinManager, StartError};
 use crate::kubernetes::{ClusterRecord, KubernetesApi};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use keyhole_wire::metrics::{MetricsServer, StartingReport};
 
-use super::folder::open_audit_log;
+use super::data_dir::open_audit_log;
 use super::{ManagerConfig, StartError};
 use crate::api::listen::{OperatorSocket, serve_locked};
 use crate::api::metrics::LockedReport;

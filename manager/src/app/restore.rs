@@ -23,7 +23,9 @@ use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
-use super::folder::{MEMBER_KEY, ensure_empty, folder_error, own_hostname, process_actor, random};
+use super::data_dir::{
+    MEMBER_KEY, ensure_empty, folder_error, own_hostname, process_actor, random,
+};
 use super::force::CONNECT_TIMEOUT;
 use crate::audit::{AuditCloseError, AuditConfig, AuditLog, ChainHead, files};
 use crate::background::next_start::LOST_AUTOLOCK;

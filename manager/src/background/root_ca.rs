@@ -17,7 +17,7 @@ use crate::ca::expires_at;
 use crate::ca::successor::{new_ca, renewable_until, timestamp_from_secs};
 use crate::clock::{self, CLOCK_SETTLE_DELAY, DueDate};
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 
 /// How often to check for work that is due. Some work becomes due only because time has passed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

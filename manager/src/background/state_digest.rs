@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 
 /// How often the leader asks the other managers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -13,10 +13,10 @@ use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{LookupIntent, ScopedState};
 use tonic::Status;
 
+use crate::audit_query::{self, gap};
 use crate::authz::{Authorized, act};
-use crate::history::{self, gap};
 use crate::manager::Manager;
-use crate::reads::{self, HolderReports};
+use crate::node_reports::{self, HolderReports};
 use crate::status::{invalid, rejected};
 
 type By = Authorized<act::AskAudit>;
@@ -35,7 +35,7 @@ pub(super) async fn query(
     }
     let parties = [service, node, actor].iter().filter(|name| !name.is_empty()).count();
     match query.kind() {
-        AuditKind::Tail => return history::query_local(manager, by, &query, by.scope()).await,
+        AuditKind::Tail => return audit_query::query_local(manager, by, &query, by.scope()).await,
         AuditKind::Access => return access(manager, by, query).await,
         AuditKind::Exposed if parties != 1 => {
             return Err(invalid("give one of --node, --service and --operator"));
@@ -43,7 +43,7 @@ pub(super) async fn query(
         _ => {}
     }
     let unknown = manager.read_scoped(by, |scoped| resolve_names(scoped, &mut query));
-    let mut answer = history::query_cluster(manager, by, &query, by.scope()).await?;
+    let mut answer = audit_query::query_cluster(manager, by, &query, by.scope()).await?;
     // The rows for `unused_grants` are about all secrets.
     let has_rows = !answer.rows.is_empty() && query.kind() != AuditKind::Unused;
     if let Some(unknown) = unknown
@@ -133,7 +133,8 @@ async fn unused_grants(
         polls.entry(grant.secret).or_default().extend(grant.tasks.iter().map(|(_, node)| *node));
     }
     let request = v1::ReadsQuestion { with_readers: true, ..Default::default() };
-    let answers = reads::poll_per_secret(manager, &request, polls.into_iter().collect()).await;
+    let answers =
+        node_reports::poll_per_secret(manager, &request, polls.into_iter().collect()).await;
     let answers: BTreeMap<_, _> =
         answers.into_iter().map(|(id, _, answers)| (id, answers)).collect();
     let mut unanswered = 0;
@@ -231,11 +232,11 @@ async fn access(
         }
         let holders = inquiry.holders(scoped.state, secret);
         let rows = current_access(scoped.state, by.scope(), secret.id, &holders);
-        Ok::<Vec<_>, Status>(rows.into_iter().map(history::access_row).collect())
+        Ok::<Vec<_>, Status>(rows.into_iter().map(audit_query::access_row).collect())
     })?;
     let mut gaps = Vec::new();
     if query.since != 0 {
-        let lost = history::query_cluster(manager, by, &query, by.scope()).await?;
+        let lost = audit_query::query_cluster(manager, by, &query, by.scope()).await?;
         let subject = |row: &v1::AuditRow| (row.action.clone(), row.actor.clone());
         let mut listed: BTreeSet<_> = rows.iter().map(subject).collect();
         rows.extend(lost.rows.into_iter().filter(|row| listed.insert(subject(row))));

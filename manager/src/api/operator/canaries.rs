@@ -13,8 +13,8 @@ use tonic::Status;
 use super::{OperatorAction, to_status};
 use crate::authz::Authorized;
 use crate::manager::Manager;
-use crate::questions::NodeAnswers;
-use crate::reads;
+use crate::node_poller::NodeAnswers;
+use crate::node_reports;
 
 /// Turns a rotation into a canary, if the caller has asked for one.
 pub(super) async fn wrap_in_canary<A: OperatorAction>(
@@ -50,7 +50,7 @@ async fn choose_tasks<A: OperatorAction>(
     let tasks: Vec<_> = services.iter().flat_map(|service| &service.tasks).collect();
     let nodes: BTreeSet<NodeId> = tasks.iter().map(|(_, node)| *node).collect();
     let request = readers_request(tasks.iter().map(|(task, _)| *task));
-    let answers = reads::poll_per_secret(
+    let answers = node_reports::poll_per_secret(
         manager,
         &request,
         secrets.iter().map(|id| (*id, nodes.clone())).collect(),

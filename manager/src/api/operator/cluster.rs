@@ -16,7 +16,7 @@ use crate::background::root_ca::ca_rotation_blocker;
 use crate::background::value_keys::new_value_key;
 use crate::ca::{self, CaError, ImportedCa};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 use crate::seal::{InputPurpose, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
 

@@ -12,7 +12,7 @@ use crate::authz::{Action, Authorized};
 use crate::ca;
 use crate::codec::WireForm;
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 use crate::raft::RaftStatus;
 
 pub(super) async fn describe<A: Action>(

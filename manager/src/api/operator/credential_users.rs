@@ -6,7 +6,7 @@ use keyhole_proto::v1;
 
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
-use crate::reads::HolderReports;
+use crate::node_reports::HolderReports;
 
 /// `needed_by` in the reply lists the [`revocation_blockers`].
 pub(super) async fn usage(

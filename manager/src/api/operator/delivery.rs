@@ -19,7 +19,7 @@ use tonic::Status;
 use crate::authz::{Authorized, act};
 use crate::codec::revision_in;
 use crate::manager::Manager;
-use crate::other_managers::RemoteDelivery;
+use crate::peer_reports::RemoteDelivery;
 use crate::sessions;
 use crate::status::{invalid, rejected};
 

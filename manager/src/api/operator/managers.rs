@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 use crate::raft::{FollowerProgress, PeerFailure, RaftStatus, Stall, UNREACHABLE_AFTER};
 use crate::seal::seal_keys_for;
 use crate::status::{internal, rejected};

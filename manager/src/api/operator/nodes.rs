@@ -17,7 +17,7 @@ use crate::clock;
 use crate::codec::{WireForm, revision_out};
 use crate::labels;
 use crate::manager::{LIST_PAGE_SIZE, Manager};
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;

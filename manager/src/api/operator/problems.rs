@@ -20,9 +20,9 @@ use crate::clock;
 use crate::codec::problem_out;
 use crate::labels::expiry::VersionExpiries;
 use crate::manager::{LIST_PAGE_SIZE, Manager};
-use crate::other_managers::ClusterSessions;
-use crate::questions::NodeAnswers;
-use crate::reads;
+use crate::node_poller::NodeAnswers;
+use crate::node_reports;
+use crate::peer_reports::ClusterSessions;
 
 /// What the reader of a list may see.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +52,7 @@ pub(crate) async fn list<A: Action>(
     let (cluster, sessions, answers) = tokio::join!(
         cluster,
         ClusterSessions::gather_detailed(manager),
-        reads::poll_nodes(manager, question, &nodes)
+        node_reports::poll_nodes(manager, question, &nodes)
     );
     let cluster = cluster?;
     let mut facts = ProblemFacts {
@@ -255,7 +255,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             service: restart.service.clone(),
             reason: restart.why.clone(),
         }));
-        for (secret, holder) in reads::reported_holders(state, node, answer) {
+        for (secret, holder) in node_reports::reported_holders(state, node, answer) {
             if !Caller::Status.is_blocked_by(&holder.reason) {
                 continue;
             }
@@ -273,7 +273,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             }
         }
         facts.exits.extend(
-            reads::exits_on_current_versions(state, node, answer)
+            node_reports::exits_on_current_versions(state, node, answer)
                 .filter(|exit| !exit.is_in_rollout)
                 .filter_map(|exit| exit_facts(state, &exit)),
         );

@@ -14,7 +14,7 @@ use super::{nodes, secrets, services};
 use crate::authz::{Authorized, act};
 use crate::labels;
 use crate::manager::{LIST_PAGE_SIZE, Manager};
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 use crate::status::invalid;
 
 type By = Authorized<act::Search>;

@@ -17,11 +17,11 @@ use super::canaries;
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
-use crate::questions::NodeAnswers;
-use crate::reads::HolderReports;
+use crate::node_poller::NodeAnswers;
+use crate::node_reports::HolderReports;
+use crate::peer_reports::ClusterSessions;
 use crate::status::rejected;
-use crate::{clock, reads};
+use crate::{clock, node_reports};
 
 /// How long nodes remember the exits of programs.
 const EXIT_RETENTION_NANOS: u64 = 600 * 1_000_000_000;
@@ -117,7 +117,7 @@ fn add_exits(
     let state = scoped.state;
     for exit in answers
         .iter()
-        .flat_map(|(node, answer)| reads::exits_on_current_versions(state, node, answer))
+        .flat_map(|(node, answer)| node_reports::exits_on_current_versions(state, node, answer))
     {
         if scoped.find_service(&exit.service, LookupIntent::Grant).is_ok() {
             status.ends.push(v1::ProgramEnd {
@@ -161,11 +161,11 @@ pub(super) async fn old_versions(
     _: v1::ListRequest,
 ) -> Result<v1::OldVersionList, Status> {
     let nodes = manager.view(by, |state| state.nodes().keys().copied().collect());
-    let answers = reads::poll_nodes(manager, v1::ReadsQuestion::default(), &nodes).await;
+    let answers = node_reports::poll_nodes(manager, v1::ReadsQuestion::default(), &nodes).await;
     manager.read_scoped(by, |scoped| {
         let holders = answers
             .iter()
-            .flat_map(|(node, answer)| reads::reported_holders(scoped.state, node, answer));
+            .flat_map(|(node, answer)| node_reports::reported_holders(scoped.state, node, answer));
         let mut versions: Vec<_> =
             holders.filter_map(|(secret, holder)| old_version(scoped, secret, &holder)).collect();
         versions.dedup();

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 use crate::status::rejected;
 
 type Reply<T> = Result<T, Status>;

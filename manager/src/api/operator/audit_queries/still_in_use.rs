@@ -13,7 +13,7 @@ use tonic::Status;
 use super::By;
 use crate::api::operator::values::open_stored;
 use crate::manager::Manager;
-use crate::reads::HolderReports;
+use crate::node_reports::HolderReports;
 
 /// How many secrets the nodes are asked about at the same time.
 const CONCURRENT_SECRETS: usize = 8;

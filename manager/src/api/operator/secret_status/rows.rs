@@ -8,7 +8,7 @@ use keyhole_proto::v1;
 use keyhole_state::{ScopedState, Secret, Service, Task, TaskAdmission};
 use keyhole_wire::records::verdict_to_proto;
 
-use crate::reads::{HolderReports, process_out};
+use crate::node_reports::{HolderReports, process_out};
 
 /// One service on one node, with one of its tasks and the secret in the task's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

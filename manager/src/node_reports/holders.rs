@@ -10,8 +10,8 @@ use keyhole_state::{Secret, State};
 
 use super::records::{answer_in, reads_in};
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
-use crate::questions::NodeAnswers;
+use crate::node_poller::NodeAnswers;
+use crate::peer_reports::ClusterSessions;
 
 /// How many polls a node receives at a time.
 const CONCURRENT_POLLS: usize = 8;

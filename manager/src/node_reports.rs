@@ -19,8 +19,8 @@ pub(crate) use holders::{HolderReports, poll_per_secret, reported_holders};
 pub(crate) use records::process_out;
 
 use crate::manager::Manager;
-use crate::other_managers;
-use crate::questions::NodeAnswers;
+use crate::node_poller::NodeAnswers;
+use crate::peer_reports;
 
 /// The exits in a node's answer that happened since the secret's version became current.
 pub(crate) fn exits_on_current_versions(
@@ -66,7 +66,7 @@ pub(crate) async fn poll_nodes(
         ..v1::SessionsRequest::default()
     };
     let local = manager.poller.poll(question, nodes);
-    let (mut answers, remote) = tokio::join!(local, other_managers::poll_peers(manager, request));
+    let (mut answers, remote) = tokio::join!(local, peer_reports::poll_peers(manager, request));
     for node in remote.into_iter().flat_map(|(_, reply)| reply.told) {
         let v1::NodeReads {
             node,

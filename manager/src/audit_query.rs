@@ -22,7 +22,7 @@ pub(crate) use local::{access_row, query_local};
 
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
-use crate::other_managers::ClusterSessions;
+use crate::peer_reports::ClusterSessions;
 
 const OLDER_RELEASE: &str = "runs a release before 0.4, which cannot answer this question";
 
