@@ -12,17 +12,17 @@ mod delta;
 mod diagnosis;
 mod grant;
 mod id;
+mod imported;
 mod level;
 mod limits;
 mod mode;
 mod name;
 mod on_rotate;
 mod pod;
-mod reading;
+mod read_pattern;
 mod rollback;
 mod section;
 mod selection;
-mod taken;
 mod target;
 mod template;
 mod update_config;
@@ -36,6 +36,7 @@ pub use delta::{AssignmentDelta, DeltaError};
 pub use diagnosis::Diagnosis;
 pub use grant::{GrantId, GrantSpec, GrantSpecError};
 pub use id::{ClusterId, ID_LEN, IdError, NodeId, SHORT_ID_LEN, SecretId, ServiceId, TaskId};
+pub use imported::ImportedVersions;
 pub use level::NEWEST_LEVEL;
 pub use limits::{
     DEFAULT_QUOTA_BYTES, KEPT_VERSIONS, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS,
@@ -49,11 +50,10 @@ pub use name::{
 };
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
-pub use reading::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError};
+pub use read_pattern::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError};
 pub use rollback::rollback_command;
 pub use section::{SectionName, SectionNameError, is_same_store};
 pub use selection::Selection;
-pub use taken::ImportedVersions;
 pub use target::{Target, TargetError};
 pub use template::{
     MAX_RENDER_BYTES, MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT,

@@ -5,6 +5,6 @@
 pub mod batch;
 pub mod env_file;
 pub mod fetch;
-pub mod follow;
 pub mod run;
+pub mod sync;
 pub mod walk;

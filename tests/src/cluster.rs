@@ -15,11 +15,11 @@ use rustix::process::Signal;
 use crate::clock::{Clock, move_clock};
 use crate::command::{CommandOutput, command_on, plain_command, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::TestEnv;
 use crate::network::Network;
 use crate::network::free_address;
-use crate::operate::create_secrets;
+use crate::operator::create_secrets;
 use crate::relay::Relay;
+use crate::test_env::TestEnv;
 use crate::wait;
 
 /// The number in the folder name of the next manager that joins a cluster.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::ground::TestEnv;
+use crate::test_env::TestEnv;
 use crate::wait;
 
 /// How long a test waits for a line in the daemon's output.

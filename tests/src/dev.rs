@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::cgroup::cgroup_root;
 use crate::command::{CommandOutput, plain_command, run};
 use crate::daemon::Daemon;
-use crate::ground::TestEnv;
 use crate::mounts::mounts;
+use crate::test_env::TestEnv;
 use crate::wait;
 
 /// A command that runs `keyhole dev` with these arguments.

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::ground::TestEnv;
+use crate::test_env::TestEnv;
 
 pub use case::*;
 

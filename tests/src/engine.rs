@@ -14,10 +14,10 @@ use rustix::process::Signal;
 use crate::cluster::Cluster;
 use crate::command::{CommandOutput, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::TestEnv;
 use crate::machine::Machine;
 use crate::network::free_address;
 use crate::node::NodeOptions;
+use crate::test_env::TestEnv;
 use crate::wait;
 
 /// Where the engine looks for volume plugins.

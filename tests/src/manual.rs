@@ -10,8 +10,8 @@ use std::fs;
 use regex::Regex;
 
 use crate::command::CommandOutput;
-use crate::ground::TestEnv;
 use crate::systemd::Systemd;
+use crate::test_env::TestEnv;
 
 /// Shell functions for the setup scripts in `tests/manual`.
 const FUNCTIONS: &str = include_str!("../manual/functions.sh");

@@ -16,9 +16,9 @@ use crate::clock::move_clock;
 use crate::cluster::Cluster;
 use crate::command::{CommandOutput, command_on, plain_command, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::TestEnv;
 use crate::mounts;
 use crate::probe::{Probe, RunFailed};
+use crate::test_env::TestEnv;
 use crate::views::uses_task_directories;
 
 static COUNT: AtomicU32 = AtomicU32::new(0);

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use crate::binary::probe_binary;
 use crate::daemon::{die_with_parent, exit_code};
-use crate::ground::TestEnv;
 use crate::probe_protocol::{Errno, ProbeRequest, ProbeResponse};
+use crate::test_env::TestEnv;
 
 /// How long one answer may take. If a mount hangs, the test fails after this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,7 +10,7 @@ use crate::binary::keyhole_binary;
 use crate::cgroup::TestCgroup;
 use crate::command::{CommandOutput, run};
 use crate::daemon::{Daemon, die_with_parent};
-use crate::ground::{SmallDisk, TestEnv};
+use crate::test_env::{SmallDisk, TestEnv};
 use crate::wait;
 
 /// Starts systemd. `$1` is the test's folder, `$2` the keyhole binary, and `$3` a disk that

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use age::secrecy::ExposeSecret;
 use keyhole_proto::v1;
-use keyhole_tests::member::FakeNode;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::fake_node::FakeNode;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, Node, TestEnv, wait};
 use prost::Message;
 use rustix::process::Signal;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use age::secrecy::ExposeSecret;
 use keyhole_tests::disk::block_on;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, CommandOutput, TestEnv, move_clock, plain_command, run};
 use rustix::process::Signal;
 

@@ -16,7 +16,7 @@ use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::control_client::ControlClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_proto::v1::operator_client::OperatorClient;
-use keyhole_tests::member::FakeNode;
+use keyhole_tests::fake_node::FakeNode;
 use keyhole_tests::{
     Clock, Cluster, Daemon, ENOENT, Machine, NodeOptions, Probe, TestEnv, plain_command, wait,
 };

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
-use keyhole_tests::member::FakeNode;
+use keyhole_tests::fake_node::FakeNode;
 use keyhole_tests::{Clock, Cluster, Node, NodeOptions, Probe, TestEnv, free_address, wait};
 use keyhole_wire::tls::certificate::ca_params;
 use keyhole_wire::tls::{CERTIFICATE_GRACE_PERIOD, LiveTls, connect};

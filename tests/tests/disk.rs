@@ -23,7 +23,7 @@ use keyhole_tests::disk::{
     Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, faults_for_run,
     is_selected, power_failures, run_cases, sample,
 };
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{free_address, is_soak, wait};
 use tonic::Status;
 

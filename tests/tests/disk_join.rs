@@ -12,7 +12,7 @@ use keyhole_tests::disk::{
     Case, Disk, Fault, FaultKind, Secrets, Shim, Survivors, WatchedFolder, block_on, faults,
     list_secrets,
 };
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, Daemon, free_address, wait};
 
 /// A manager that no longer has the beginning of its log. So it has to send a snapshot to a new

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use keyhole_proto::v1;
 use keyhole_tests::linearizability::{Input, Operation, Output, check};
 use keyhole_tests::network::Network;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Clock, Cluster, TestEnv, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::{Code, Status};

@@ -24,7 +24,7 @@ use keyhole_tests::counters::{
     CURRENT_TASK, LAST_READ_TASK, MIN_SEQUENCES, STOP, STOP_MOVED, SharedCounters, encode_task,
 };
 use keyhole_tests::labelled::{Label, value};
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::reader::{ExpectedView, Reader, ReaderSpec, Report};
 use keyhole_tests::{Cluster, NodeOptions, is_soak, wait};
 

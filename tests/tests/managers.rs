@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use keyhole_tests::network::Network;
-use keyhole_tests::operate::create_secrets;
+use keyhole_tests::operator::create_secrets;
 use keyhole_tests::{Clock, Cluster, Relay, TestEnv, is_soak, run, wait};
 use rustix::process::Signal;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, Probe, Relay, TestEnv, is_soak, wait};
 
 /// The most grants that one service may have.

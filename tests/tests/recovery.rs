@@ -11,9 +11,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use keyhole_proto::v1;
+use keyhole_tests::fake_node::{AssignedFiles, FakeNode};
 use keyhole_tests::labelled::{Label, read, value};
-use keyhole_tests::member::{AssignedFiles, FakeNode};
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, is_soak, wait};
 use rustix::process::Signal;
 

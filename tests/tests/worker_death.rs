@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_tests::counters::{MIN_SEQUENCES, STOP, SharedCounters};
 use keyhole_tests::labelled::{Label, value};
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::reader::{ExpectedView, Reader, ReaderSpec};
 use keyhole_tests::{Clock, Cluster, Node, NodeOptions, TestEnv, is_soak, wait};
 use rustix::process::{Pid, Signal, kill_process};

@@ -13,7 +13,7 @@ use keyhole_client::connection;
 use keyhole_client::options::global::GlobalOptions;
 use keyhole_client::options::host;
 use keyhole_node_fs::config::{KubernetesPaths, NodeConfig, NodeError};
-use keyhole_node_fs::process::supervisor::{SupervisorError, succession};
+use keyhole_node_fs::process::supervisor::{SupervisorError, upgrade};
 use keyhole_node_fs::serve::caller::IdentitySource;
 use keyhole_proto::v1;
 use keyhole_terminal::console::Console;
@@ -214,7 +214,7 @@ impl NodeCommand {
 
 fn start(options: NodeRunArgs) -> Result<(), Failure> {
     if options.dry_run {
-        return succession::check_inherited_state().map_err(Failure::new);
+        return upgrade::check_inherited_state().map_err(Failure::new);
     }
     let logs = options.logs.arguments();
     let worker = move |config_fd: RawFd| {

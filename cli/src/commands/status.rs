@@ -14,7 +14,7 @@ use keyhole_terminal::console::{Console, OutputFormat};
 use keyhole_terminal::failure::Failure;
 use keyhole_terminal::render::datum::Datum;
 use keyhole_terminal::render::inspect::InspectFormat;
-use keyhole_terminal::render::moment::TemplateTime;
+use keyhole_terminal::render::timestamp::TemplateTime;
 use keyhole_terminal::text::printable;
 use tonic::Code;
 

@@ -6,6 +6,6 @@ pub mod datum;
 pub mod filter;
 pub mod inspect;
 pub mod listing;
-pub mod moment;
 mod table;
 pub mod template;
+pub mod timestamp;

@@ -13,6 +13,7 @@ mod apply;
 mod assignment;
 mod audit_head;
 mod ca;
+mod canary;
 mod cluster;
 mod command;
 #[doc(hidden)]
@@ -43,20 +44,20 @@ mod search;
 mod secret;
 mod service;
 mod service_batch;
-mod services;
+mod service_table;
 mod state;
 mod store_keys;
 mod task;
-mod tasks;
+mod task_table;
 mod template;
-mod templates;
-mod trial;
+mod template_table;
 mod versions;
 
 pub use apply::{CommandEffects, Outcome, local_author};
 pub use assignment::TaskAdmission;
 pub use audit_head::AuditHead;
 pub use ca::NewCa;
+pub use canary::{CanaryTask, CanaryVersion};
 pub use cluster::{
     Cluster, FormerCa, KeySeal, SealedKey, TokenRecord, TokenRole, UnconstrainedPolicy,
 };
@@ -94,5 +95,4 @@ pub use store_keys::{
 };
 pub use task::{Task, TaskEnd};
 pub use template::{Ingredient, NewTemplate, Template};
-pub use trial::{CanaryTask, CanaryVersion};
 pub use versions::Versions;

@@ -8,9 +8,9 @@ use keyhole_domain::{NodeId, Revision, SecretId, SecretName, ServiceId, ServiceN
 use crate::assignment::GrantCache;
 use crate::keyring::ValueStats;
 use crate::rollout::VersionSwitches;
-use crate::services::ServiceTable;
-use crate::tasks::TaskTable;
-use crate::templates::TemplateTable;
+use crate::service_table::ServiceTable;
+use crate::task_table::TaskTable;
+use crate::template_table::TemplateTable;
 use crate::{
     Cluster, Member, Node, Operator, Rollout, Rotation, Row, RowKey, Secret, Service, Task,
     Versions,

@@ -7,7 +7,7 @@
 //! wrote the record.
 
 mod command;
-mod common;
+mod nested;
 mod rollout;
 mod row;
 mod wire;

@@ -21,7 +21,7 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 use super::fd_passing::{OwnedFds, receive, send};
 use super::inheritance::{InheritGuard, NamedFds};
 use super::supervisor::listener::{ListenerError, listen};
-use super::supervisor::succession::{KEEPER, StartCommand};
+use super::supervisor::upgrade::{KEEPER, StartCommand};
 use super::supervisor::{HAND_OVER, RestartThrottle};
 use crate::kernel::sys;
 

@@ -13,9 +13,9 @@
 mod connection;
 mod inherited_fds;
 pub mod listener;
-pub mod succession;
 mod systemd;
 mod throttle;
+pub mod upgrade;
 mod watchdog;
 mod worker;
 
@@ -36,9 +36,9 @@ use crate::process::inheritance::{self, NamedFds, OutgoingManifest};
 use crate::process::report::{self, Report};
 use connection::FuseConnection;
 use inherited_fds::InheritedFds;
-use succession::{KEEPER, ReceivedFds, StartCommand};
 use systemd::StoredFdNames;
 pub(super) use throttle::RestartThrottle;
+use upgrade::{KEEPER, ReceivedFds, StartCommand};
 use worker::Worker;
 
 /// The exit code of a worker that can never serve, for example because its token was refused. The

@@ -16,7 +16,7 @@ mod views;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use keyhole_node_fs::process::supervisor::succession::{DRY_RUN_FLAG, check_inherited_state};
+use keyhole_node_fs::process::supervisor::upgrade::{DRY_RUN_FLAG, check_inherited_state};
 
 type Test = (&'static str, fn());
 

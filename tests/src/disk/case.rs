@@ -10,7 +10,7 @@ use keyhole_proto::v1;
 use tonic::Status;
 
 use super::{Fault, FaultKind, Operation, Survivors, WatchedFolder};
-use crate::operate::Operator;
+use crate::operator::Operator;
 use crate::{Daemon, TestEnv, free_address, is_soak, plain_command};
 
 /// The names of secrets, with their current versions.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use keyhole_domain::KEPT_VERSIONS;
 use keyhole_proto::v1::{self, rotate_at_source_request};
 use keyhole_tests::network::Network;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{
     Clock, Cluster, CommandOutput, Node, NodeOptions, Probe, TestEnv, is_soak, plain_command, wait,
 };

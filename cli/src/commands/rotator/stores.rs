@@ -8,8 +8,8 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::{Step, Write, WriteAll};
 use keyhole_rotator::config::StoreSection;
 use keyhole_rotator::source::SourcePaths;
-use keyhole_rotator::stores::follow;
 use keyhole_rotator::stores::run::{RunPurpose, StoreManagers, StoreRun};
+use keyhole_rotator::stores::sync;
 use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_rotator::work::ManagerError;
 use keyhole_terminal::console::Console;
@@ -92,7 +92,7 @@ pub(super) async fn sync(cluster: &RotatorClient, section: &StoreSection) {
         }
     };
     let sources = SourcePaths::default();
-    tokio::join!(follow::sync_loop(cluster, &sources, section, &report), send_reports);
+    tokio::join!(sync::sync_loop(cluster, &sources, section, &report), send_reports);
 }
 
 /// Returns whether the check found no problems.

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
-use super::moment::TemplateTime;
+use super::timestamp::TemplateTime;
 
 /// A dynamically typed value in a command's output.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use super::succession::ReceivedFds;
+use super::upgrade::ReceivedFds;
 use super::{SupervisorError, failed};
 use crate::kernel::mount::{
     AttachedMount, FuseControl, MountError, MountPoint, Superblock, is_bound,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use keyhole_secmem::SecretFd;
 
 use super::listener::{ControlListener, ListenerError};
-use super::succession::ReceivedFds;
+use super::upgrade::ReceivedFds;
 use super::{SupervisorError, failed};
 use crate::process::inheritance::{
     CONTROL, CREDENTIALS, KEY, NamedFds, OWN_CREDENTIALS, OWN_PLUGIN, PLUGIN, READERS, STATE,

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Cluster, wait};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;

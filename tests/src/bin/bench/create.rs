@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use keyhole_proto::v1;
 use keyhole_tests::Cluster;
 use keyhole_tests::engine::Docker;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use tokio::runtime::Runtime;
 
 use crate::figure::{Aim, Figure, median};

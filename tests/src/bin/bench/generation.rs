@@ -7,7 +7,7 @@ use std::fs;
 use std::time::Instant;
 
 use keyhole_tests::Cluster;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;

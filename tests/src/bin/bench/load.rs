@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use keyhole_proto::v1;
 use keyhole_tests::Cluster;
-use keyhole_tests::member::{AssignmentStream, AssignmentUpdate, FakeNode};
-use keyhole_tests::operate::Operator;
+use keyhole_tests::fake_node::{AssignmentStream, AssignmentUpdate, FakeNode};
+use keyhole_tests::operator::Operator;
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};

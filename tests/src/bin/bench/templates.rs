@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use keyhole_tests::Cluster;
 use keyhole_tests::disk::block_on;
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 
 use crate::figure::{Aim, Figure, median};
 

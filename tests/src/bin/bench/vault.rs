@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use keyhole_tests::operate::Operator;
+use keyhole_tests::operator::Operator;
 use keyhole_tests::{Daemon, Machine, TestEnv, free_address, run, wait};
 use serde_json::{Value, json};
 use tokio::io::{AsyncWriteExt, BufReader};

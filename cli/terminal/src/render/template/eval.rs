@@ -8,7 +8,7 @@ use super::{
     Branch, Command, Node, Operand, Pipeline, TemplateError, TemplateMode, fail, type_name,
 };
 use crate::render::datum::Datum;
-use crate::render::moment::{self, TemplateTime};
+use crate::render::timestamp::{self, TemplateTime};
 
 /// Formats `value` with a template's nodes.
 pub(super) fn apply(
@@ -188,7 +188,7 @@ fn time_field(moment: TemplateTime, name: &str) -> Result<Datum, TemplateError> 
         "Weekday" => moment.format("Monday").into(),
         _ => match moment.number(name) {
             Some(number) => number.into(),
-            None => return fail(format!("a time has no {name:?}; it has {}", moment::PARTS)),
+            None => return fail(format!("a time has no {name:?}; it has {}", timestamp::PARTS)),
         },
     })
 }
