@@ -60,10 +60,10 @@ impl Buffer {
 
 /// Runs one command line against `fake`.
 fn keyhole_with(fake: &FakeManager, args: &[&str]) -> CliOutput {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("manager.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("manager.sock");
     let host = format!("unix://{}", socket.display());
-    let node_socket = folder.path().join("node.sock");
+    let node_socket = dir.path().join("node.sock");
     let node = node_socket.display().to_string();
     let global_args = ["keyhole", "--host", &host, "--node-socket", &node];
     let argv = global_args.into_iter().chain(args.iter().copied());

@@ -97,11 +97,11 @@ impl Control for FakeNode {
     }
 }
 
-/// A fake node that listens, a cgroup, and a folder for files.
+/// A fake node that listens, a cgroup, and a directory for files.
 struct Setup {
     node: FakeNode,
     cgroup: Cgroup,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     _runtime: Runtime,
 }
 
@@ -109,24 +109,24 @@ impl Setup {
     fn new() -> Self {
         let cgroup = Cgroup::new();
         let node = FakeNode { cgroup: cgroup.0.clone(), ..FakeNode::default() };
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // Some tests run a command as another user. This command must be able to read files in the
-        // folder.
-        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o755)).unwrap();
+        // directory.
+        std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
         let runtime = Runtime::new().unwrap();
         let guard = runtime.enter();
-        let listener = UnixListener::bind(folder.path().join("node.sock")).unwrap();
+        let listener = UnixListener::bind(dir.path().join("node.sock")).unwrap();
         let server = tonic::transport::Server::builder()
             .add_service(ControlServer::new(node.clone()))
             .serve_with_incoming(UnixListenerStream::new(listener));
         runtime.spawn(server);
         drop(guard);
-        Self { node, cgroup, folder, _runtime: runtime }
+        Self { node, cgroup, dir, _runtime: runtime }
     }
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_keyhole"));
-        command.arg("--node-socket").arg(self.folder.path().join("node.sock"));
+        command.arg("--node-socket").arg(self.dir.path().join("node.sock"));
         command.args(args).stdin(Stdio::null());
         command
     }
@@ -136,7 +136,7 @@ impl Setup {
     }
 
     fn script(&self, contents: &str) -> PathBuf {
-        let path = self.folder.path().join("script");
+        let path = self.dir.path().join("script");
         std::fs::write(&path, contents).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
         path

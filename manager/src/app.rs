@@ -64,7 +64,7 @@ use crate::store::Store;
 use init::{OpenedStore, announce_address, ensure_not_duplicate};
 use locked::UnlockedStore;
 
-/// A removed manager leaves this file in its data folder, so that systemd does not start it again.
+/// A removed manager leaves this file in its data directory, so that systemd does not start it again.
 const REMOVED_MARKER: &str = "removed";
 /// How long each step of the shutdown may take. For example, one step waits for running calls.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -273,7 +273,7 @@ fn spawn_background_tasks(
 
     let wrapped =
         config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys::new(keys, by_program).into()));
-    let locations = KeyLocations { file: config.kek(), folder: config.data_dir.clone(), wrapped };
+    let locations = KeyLocations { file: config.kek(), dir: config.data_dir.clone(), wrapped };
     if let Some(wrapped) = locations.wrapped.clone() {
         manager.has_unlock_program.store(true, Ordering::Relaxed);
         let untested =

@@ -134,23 +134,23 @@ pub enum AuditCloseError {
 pub struct AuditLog {
     shared: Arc<AuditQueue>,
     refused: AtomicU64,
-    folder: PathBuf,
+    dir: PathBuf,
     /// The names of the operators who have called since the start.
     operators: Mutex<HashMap<NodeId, String>>,
 }
 
 impl AuditLog {
-    /// Opens the audit log in `folder`, and creates this folder if it is missing. New lines follow
+    /// Opens the audit log in `dir`, and creates this directory if it is missing. New lines follow
     /// the last line there. If the disk does not answer, this waits for it and says so in the log.
-    pub fn open(folder: &Path, config: &AuditConfig) -> io::Result<Self> {
+    pub fn open(dir: &Path, config: &AuditConfig) -> io::Result<Self> {
         let syslog = config.syslog.as_deref().map(Syslog::new).transpose()?;
-        let shared = Arc::new(AuditQueue::new(folder.display().to_string(), syslog));
+        let shared = Arc::new(AuditQueue::new(dir.display().to_string(), syslog));
         let (sender, opened) = mpsc::channel();
         let queue = shared.clone();
-        let dir = folder.to_owned();
+        let owned_dir = dir.to_owned();
         let limit = config.file_bytes;
         let retention = Retention::new(config.retention);
-        let work = move || match AuditFile::open(&dir, limit) {
+        let work = move || match AuditFile::open(&owned_dir, limit) {
             Ok(file) => {
                 queue.lock().file = file.name();
                 let _ = sender.send(Ok(()));
@@ -166,11 +166,11 @@ impl AuditLog {
                     return Ok(Self {
                         shared,
                         refused: AtomicU64::new(0),
-                        folder: folder.to_owned(),
+                        dir: dir.to_owned(),
                         operators: Mutex::default(),
                     });
                 }
-                Err(RecvTimeoutError::Timeout) => warn_disk_unresponsive(&folder.display()),
+                Err(RecvTimeoutError::Timeout) => warn_disk_unresponsive(&dir.display()),
                 Err(RecvTimeoutError::Disconnected) => {
                     return Err(io::Error::other("the thread of the audit ended unexpectedly"));
                 }
@@ -355,8 +355,8 @@ impl AuditLog {
         EventActor::new(actor, name.map(String::as_str))
     }
 
-    pub(crate) fn folder(&self) -> &Path {
-        &self.folder
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Writes a line about a backup before its first byte is sent. The audit logs of the other

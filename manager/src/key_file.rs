@@ -18,7 +18,7 @@ pub struct KeyFile {
 }
 
 impl KeyFile {
-    /// `file` is the path of the key file. The file for the next key is in the same folder.
+    /// `file` is the path of the key file. The file for the next key is in the same directory.
     #[must_use]
     pub fn new(file: PathBuf) -> Self {
         // Follow a symbolic link here. A new key has to replace the file to which the link points,
@@ -139,7 +139,7 @@ fn overwrite_with_zeros(file: &Path) -> io::Result<()> {
 }
 
 /// Fails if the file is a mount point, as in many containers. Such a file cannot be replaced,
-/// because new files in its folder are on another filesystem.
+/// because new files in its directory are on another filesystem.
 fn ensure_replaceable(file: &Path) -> io::Result<()> {
     let mount_id = |path: &Path| {
         statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MNT_ID)
@@ -159,7 +159,7 @@ fn ensure_replaceable(file: &Path) -> io::Result<()> {
 }
 
 fn parent_dir(file: &Path) -> &Path {
-    file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn sync_parent_dir(file: &Path) -> io::Result<()> {
@@ -183,15 +183,15 @@ mod tests {
     /// After a crash, either of the two keys may open the store.
     #[test]
     fn the_matching_key_is_found_and_promoted() {
-        let folder = tempfile::tempdir().unwrap();
-        let key_file = KeyFile::new(folder.path().join("kek"));
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = KeyFile::new(dir.path().join("kek"));
         let first = Kek::create(&key_file.file).unwrap();
         let next = key_file.next_key().unwrap();
         let again = key_file.next_key().unwrap();
         let store = |kek: &Kek| {
-            let folder = tempfile::tempdir().unwrap();
-            Store::create(folder.path(), &identity(), kek).unwrap();
-            Store::read_header(folder.path()).unwrap()
+            let dir = tempfile::tempdir().unwrap();
+            Store::create(dir.path(), &identity(), kek).unwrap();
+            Store::read_header(dir.path()).unwrap()
         };
         let old = store(&first);
         let new = store(&next);
@@ -218,9 +218,9 @@ mod tests {
     /// replace the file on that disk, and not the link.
     #[test]
     fn a_new_key_replaces_the_symlink_target() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
-        let [link, real] = [&folder, &elsewhere].map(|folder| folder.path().join("kek"));
+        let [link, real] = [&dir, &elsewhere].map(|dir| dir.path().join("kek"));
         Kek::create(&real).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
         let key_file = KeyFile::new(link.clone());
@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn dangling_symlinks_are_resolved_and_loops_terminate() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("usb")).unwrap();
         for (link, target) in [("kek", "usb/first"), ("usb/first", "second"), ("loop", "loop")] {
             std::os::unix::fs::symlink(target, at(link)).unwrap();
@@ -254,8 +254,8 @@ mod tests {
 
     #[test]
     fn a_next_key_that_others_can_read_is_refused_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let key_file = KeyFile::new(folder.path().join("kek"));
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = KeyFile::new(dir.path().join("kek"));
         key_file.next_key().unwrap();
         fs::set_permissions(&key_file.next, fs::Permissions::from_mode(0o644)).unwrap();
         let error = key_file.next_key().map(drop).unwrap_err().to_string();
@@ -265,10 +265,10 @@ mod tests {
     /// If a file is only removed and not overwritten, the disk still has the key.
     #[test]
     fn a_key_is_overwritten_before_its_file_is_gone() {
-        let folder = tempfile::tempdir().unwrap();
-        let key_file = KeyFile::new(folder.path().join("kek"));
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = KeyFile::new(dir.path().join("kek"));
         Kek::create(&key_file.file).unwrap();
-        let kept = folder.path().join("kept");
+        let kept = dir.path().join("kept");
         let zeroed = || fs::read(&kept).unwrap().iter().all(|byte| *byte == 0);
         fs::hard_link(&key_file.file, &kept).unwrap();
         destroy(&key_file.file).unwrap();

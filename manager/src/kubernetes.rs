@@ -28,7 +28,7 @@ const MAX_TOKEN_BYTES: usize = 16 << 10;
 pub struct KubernetesConfig {
     /// The names of the service accounts and of the ConfigMap begin with this.
     pub name: String,
-    /// The folder in which Kubernetes gives this pod its token, its CA and its namespace.
+    /// The directory in which Kubernetes gives this pod its token, its CA and its namespace.
     pub account_dir: PathBuf,
 }
 

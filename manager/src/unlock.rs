@@ -21,11 +21,11 @@ use crate::store::SealedFor;
 
 const PREFIX: &str = "wrapped-key-";
 
-/// The wrapped keys in a data folder, and the program that opens them.
+/// The wrapped keys in a data directory, and the program that opens them.
 #[derive(Debug, Clone)]
 pub(crate) struct WrappedKeys {
     pub(crate) program: UnlockProgram,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 impl WrappedKeys {
@@ -50,7 +50,7 @@ impl WrappedKeys {
             Err(timeout @ UnlockError::TimedOut { .. }) => return Err(timeout),
             Ok(_) | Err(_) => Some(self.program.wrap_key(key).await?),
         };
-        write_wrapped(file, &self.folder, new.as_deref())
+        write_wrapped(file, &self.dir, new.as_deref())
     }
 
     /// When the program and the wrapped key were last changed. `None` stands for a missing file.
@@ -62,7 +62,7 @@ impl WrappedKeys {
     }
 
     fn file(&self, number: u64) -> PathBuf {
-        file_in(&self.folder, number)
+        file_in(&self.dir, number)
     }
 }
 
@@ -87,38 +87,37 @@ impl FirstUnlockKey {
         &self.key
     }
 
-    pub(crate) fn path(folder: &Path) -> PathBuf {
-        file_in(folder, Self::NUMBER)
+    pub(crate) fn path(dir: &Path) -> PathBuf {
+        file_in(dir, Self::NUMBER)
     }
 
-    pub(crate) fn write(&self, folder: &Path) -> Result<(), UnlockError> {
-        write_wrapped(Self::path(folder), folder, Some(&self.wrapped))
+    pub(crate) fn write(&self, dir: &Path) -> Result<(), UnlockError> {
+        write_wrapped(Self::path(dir), dir, Some(&self.wrapped))
     }
 }
 
-fn file_in(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{PREFIX}{number}"))
+fn file_in(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{PREFIX}{number}"))
 }
 
 /// Without `new`, the file is only synced. A torn write is harmless, because the previous content was
 /// unusable too.
-fn write_wrapped(file: PathBuf, folder: &Path, new: Option<&[u8]>) -> Result<(), UnlockError> {
+fn write_wrapped(file: PathBuf, dir: &Path, new: Option<&[u8]>) -> Result<(), UnlockError> {
     let write = || {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(new.is_some()).mode(0o600);
         let mut handle = options.open(&file)?;
         handle.write_all(new.unwrap_or_default())?;
         handle.sync_all()?;
-        File::open(folder)?.sync_all()
+        File::open(dir)?.sync_all()
     };
     write().map_err(|source| UnlockError::File { doing: "write", file, source })
 }
 
 /// Overwrites and removes each wrapped key that does not open a store with these keys.
-pub(crate) fn destroy_stale_wrapped_keys(folder: &Path, store: SealedFor) -> Result<(), KeyError> {
-    let failed =
-        |source| KeyError::Io { doing: "find", file: folder.display().to_string(), source };
-    for entry in fs::read_dir(folder).map_err(failed)? {
+pub(crate) fn destroy_stale_wrapped_keys(dir: &Path, store: SealedFor) -> Result<(), KeyError> {
+    let failed = |source| KeyError::Io { doing: "find", file: dir.display().to_string(), source };
+    for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse::<u64>().ok());

@@ -22,7 +22,7 @@ use crate::serve::requirements::{self, RequirementError};
 /// The settings of a node. They contain no secret, because the join token is in a separate file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeConfig {
-    /// The folder for the node's identity, its tasks and its audit log.
+    /// The directory for the node's identity, its tasks and its audit log.
     pub data_dir: PathBuf,
     /// The mount point where tasks find their files.
     pub mount: PathBuf,
@@ -59,9 +59,9 @@ pub struct NodeConfig {
 /// The paths that a node shares with Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesPaths {
-    /// The folder with the files of the cluster's ConfigMap.
+    /// The directory with the files of the cluster's ConfigMap.
     pub config_map: PathBuf,
-    /// The socket of the CSI driver, in the kubelet's folder `plugins_registry`.
+    /// The socket of the CSI driver, in the kubelet's directory `plugins_registry`.
     pub csi_socket: PathBuf,
 }
 

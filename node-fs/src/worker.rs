@@ -66,7 +66,7 @@ pub enum WorkerError {
     /// The node is not a member of a cluster, and cannot join one.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The identity in the data folder cannot be used.
+    /// The identity in the data directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The cgroup hierarchy cannot be used.
@@ -127,7 +127,7 @@ pub fn run(config_fd: RawFd, mounter: MounterCommand) -> u8 {
 
 /// Whether this is the first worker since the node started. When a later worker starts, processes
 /// may already wait for answers from the mount. So a later worker serves even if it cannot reach a
-/// manager or write to the data folder.
+/// manager or write to the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StartKind {
     NodeStart,

@@ -33,7 +33,7 @@ const STDERR_TAIL_BYTES: usize = 4096;
 /// Locates source programs, and keeps the state needed to redact their messages.
 #[derive(Debug, Clone)]
 pub struct SourcePaths {
-    folder: PathBuf,
+    dir: PathBuf,
     built_in: Vec<OsString>,
     known: Arc<Mutex<KnownValues>>,
     /// The tail of the sources' standard error. `None` in a daemon, which must not log it.
@@ -48,10 +48,10 @@ impl Default for SourcePaths {
 }
 
 impl SourcePaths {
-    /// A source in `folder` replaces the built-in source of the same name. `built_in` is the program with the
+    /// A source in `dir` replaces the built-in source of the same name. `built_in` is the program with the
     /// built-in sources, and its first arguments; the source's name and the verb follow them.
-    pub fn new(folder: PathBuf, built_in: Vec<OsString>) -> Self {
-        Self { folder, built_in, known: Arc::default(), stderr_tail: None }
+    pub fn new(dir: PathBuf, built_in: Vec<OsString>) -> Self {
+        Self { dir, built_in, known: Arc::default(), stderr_tail: None }
     }
 
     /// Runs the built-in sources through the wrapper command `prefix`.
@@ -74,7 +74,7 @@ impl SourcePaths {
     }
 
     pub fn is_built_in(&self, name: &str) -> bool {
-        !self.folder.join(name).exists()
+        !self.dir.join(name).exists()
     }
 }
 
@@ -161,7 +161,7 @@ fn command_line(paths: &SourcePaths, name: &str) -> Result<Vec<OsString>, Error>
     if paths.is_built_in(name) {
         Ok(paths.built_in.iter().cloned().chain([name.into()]).collect())
     } else {
-        Ok(vec![paths.folder.join(name).into()])
+        Ok(vec![paths.dir.join(name).into()])
     }
 }
 
@@ -277,19 +277,19 @@ mod tests {
 
     /// A source that is a shell script.
     struct Script {
-        folder: TempDir,
+        dir: TempDir,
     }
 
     impl Script {
         fn new(text: &str) -> Self {
-            let folder = tempfile::tempdir().unwrap();
-            fs::write(folder.path().join("script"), text).unwrap();
-            Self { folder }
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("script"), text).unwrap();
+            Self { dir }
         }
 
         fn paths(&self) -> SourcePaths {
-            let script = self.folder.path().join("script");
-            SourcePaths::new(self.folder.path().join("none"), vec!["/bin/sh".into(), script.into()])
+            let script = self.dir.path().join("script");
+            SourcePaths::new(self.dir.path().join("none"), vec!["/bin/sh".into(), script.into()])
         }
 
         async fn make(&self) -> Result<crate::contract::NewCredential, Error> {
@@ -318,10 +318,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_in_the_folder_replaces_a_built_in_source() {
-        let folder = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("/bin/false", folder.path().join("postgres")).unwrap();
-        let paths = SourcePaths::new(folder.path().into(), vec!["/bin/true".into()]);
+    async fn a_program_in_the_directory_replaces_a_built_in_source() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/bin/false", dir.path().join("postgres")).unwrap();
+        let paths = SourcePaths::new(dir.path().into(), vec!["/bin/true".into()]);
         let error = call(&paths, "postgres", &test_request()).await.unwrap_err().to_string();
         assert!(error.contains("the source postgres failed (exit status: 1)"), "{error}");
         let error = call(&paths, "redis", &test_request()).await.unwrap_err().to_string();
@@ -366,7 +366,7 @@ mod tests {
     async fn a_source_that_hangs_is_killed_with_its_children() {
         // The reader gets EOF once the source's last process has exited.
         let script = Script::new("exec 3>\"$0.fifo\"; echo started >&3; sleep 1000 & wait");
-        let fifo = script.folder.path().join("script.fifo");
+        let fifo = script.dir.path().join("script.fifo");
         let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();
         assert!(made.success());
         let reader = tokio::task::spawn_blocking(move || fs::read_to_string(fifo).unwrap());

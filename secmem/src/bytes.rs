@@ -268,8 +268,8 @@ mod tests {
     fn empty_input_and_io_error_are_distinguished() {
         let nothing = File::open("/dev/null").unwrap();
         assert!(matches!(SecretBytes::read_from(nothing.as_fd(), 10), Err(ReadError::Empty)));
-        let folder = File::open("/").unwrap();
-        assert!(matches!(SecretBytes::read_from(folder.as_fd(), 10), Err(ReadError::Io(_))));
+        let dir = File::open("/").unwrap();
+        assert!(matches!(SecretBytes::read_from(dir.as_fd(), 10), Err(ReadError::Io(_))));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Finds the binaries that tests run. They are in the folder of the build profile with which the
+//! Finds the binaries that tests run. They are in the directory of the build profile with which the
 //! test was built.
 
 use std::path::PathBuf;
@@ -40,8 +40,8 @@ fn find_binary(name: &str, build_command: &str) -> PathBuf {
     let current_exe = std::env::current_exe().expect("this executable has a path");
     // A test executable is `target/PROFILE/deps/NAME-HASH`. The benchmark is
     // `target/PROFILE/bench`.
-    let folders = current_exe.ancestors().skip(1).take(2);
-    let found = folders.map(|folder| folder.join(name)).find(|path| path.is_file());
+    let dirs = current_exe.ancestors().skip(1).take(2);
+    let found = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
     found.unwrap_or_else(|| {
         panic!(
             "no binary {name:?} beside {}: run `{build_command}` with the same profile first",

@@ -70,12 +70,11 @@ impl Clock {
     }
 }
 
-/// The path of libfaketime. Debian names the library's folder after the machine's architecture, so
-/// this function looks into all folders.
+/// The path of libfaketime. Debian names the library's directory after the machine's architecture, so
+/// this function looks into all directories.
 fn library() -> PathBuf {
-    let folders = std::fs::read_dir("/usr/lib").expect("any Linux has it");
-    folders
-        .filter_map(|folder| Some(folder.ok()?.path().join("faketime/libfaketime.so.1")))
+    let dirs = std::fs::read_dir("/usr/lib").expect("any Linux has it");
+    dirs.filter_map(|dir| Some(dir.ok()?.path().join("faketime/libfaketime.so.1")))
         .find(|library| library.exists())
         .expect("libfaketime is installed (scripts/install-needs)")
 }

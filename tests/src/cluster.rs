@@ -1,4 +1,4 @@
-//! Managers under test, each with its own data folder, address and operator socket. Tests also run
+//! Managers under test, each with its own data directory, address and operator socket. Tests also run
 //! the CLI against them.
 
 use std::ffi::OsStr;
@@ -22,7 +22,7 @@ use crate::relay::Relay;
 use crate::test_env::TestEnv;
 use crate::wait;
 
-/// The number in the folder name of the next manager that joins a cluster.
+/// The number in the directory name of the next manager that joins a cluster.
 static NEXT_MANAGER: AtomicU32 = AtomicU32::new(2);
 
 /// One manager of a cluster, with functions that run the CLI against this manager. Each other
@@ -79,7 +79,7 @@ impl Cluster {
         Self::start_on(Arc::new(TestEnv::new()))
     }
 
-    /// As [`Cluster::start`], but shares the folder, cgroup and logs of an existing [`TestEnv`].
+    /// As [`Cluster::start`], but shares the directory, cgroup and logs of an existing [`TestEnv`].
     pub fn start_on(ground: Arc<TestEnv>) -> Self {
         Self::start_with(ground, &[])
     }
@@ -102,8 +102,8 @@ impl Cluster {
 
     fn bootstrap(ground: Arc<TestEnv>, placement: Placement, args: &[String]) -> Self {
         let Placement { address, listen, command_prefix, env } = placement;
-        let socket = ground.folder().join("m.sock");
-        let data = ground.folder().join("m");
+        let socket = ground.dir().join("m.sock");
+        let data = ground.dir().join("m");
         let mut command = manager_command(&command_prefix, &data, (listen, address), &socket);
         if !args.iter().any(|arg| arg == "--kubernetes") {
             command.arg("--init");
@@ -198,10 +198,10 @@ impl Cluster {
 
     fn join_at(&self, placement: Placement) -> Self {
         let number = NEXT_MANAGER.fetch_add(1, Ordering::Relaxed);
-        let folder = self.ground.folder();
-        let socket = folder.join(format!("m{number}.sock"));
-        let data = folder.join(format!("m{number}"));
-        let token = folder.join(format!("m{number}.token"));
+        let dir = self.ground.dir();
+        let socket = dir.join(format!("m{number}.sock"));
+        let data = dir.join(format!("m{number}"));
+        let token = dir.join(format!("m{number}.token"));
         fs::write(&token, self.ok(["cluster", "join-token", "-q", "manager"])).expect("our folder");
         let Placement { address, listen, command_prefix, env } = placement;
         let mut command = manager_command(&command_prefix, &data, (listen, address), &socket);
@@ -214,7 +214,7 @@ impl Cluster {
         Self { manager, address, listen, socket, data, args, env, command_prefix, days: 0, ground }
     }
 
-    /// The folder, cgroup and logs of this test.
+    /// The directory, cgroup and logs of this test.
     pub fn test_env(&self) -> &Arc<TestEnv> {
         &self.ground
     }
@@ -243,7 +243,7 @@ impl Cluster {
         self.manager.wait()
     }
 
-    /// Stops the manager with a signal, and starts it again with the same folder and address.
+    /// Stops the manager with a signal, and starts it again with the same directory and address.
     pub fn restart(&mut self, signal: Signal) {
         self.stop(signal);
         self.resume();

@@ -21,14 +21,14 @@ pub fn dev_command(args: &[&str]) -> Command {
     command
 }
 
-/// What one `keyhole dev` uses on this machine: folder, cgroup, mount and processes.
+/// What one `keyhole dev` uses on this machine: directory, cgroup, mount and processes.
 #[derive(Debug, Clone)]
 pub struct Resources {
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     pub cgroup: PathBuf,
     /// The mount point where the tasks of this `keyhole dev` find their secrets.
     pub mount: PathBuf,
-    /// The inodes of folder and cgroup. A later `keyhole dev` may get the same folder name, but has
+    /// The inodes of directory and cgroup. A later `keyhole dev` may get the same directory name, but has
     /// other inodes.
     inodes: [Option<u64>; 2],
     pids: Vec<i32>,
@@ -42,33 +42,32 @@ impl Resources {
     /// Finds what the `keyhole dev` with this control socket and mount uses. The processes are
     /// those that run now.
     pub fn find(node_socket: &Path, mount: &Path) -> Self {
-        let folder = node_socket.parent().expect("it is in the dev's folder").to_owned();
-        let number = folder.file_name().expect("it has a name").to_string_lossy();
+        let dir = node_socket.parent().expect("it is in the dev's folder").to_owned();
+        let number = dir.file_name().expect("it has a name").to_string_lossy();
         let cgroup = cgroup_root().join(format!("keyhole-dev-{number}"));
-        let inodes = [inode(&folder), inode(&cgroup)];
+        let inodes = [inode(&dir), inode(&cgroup)];
         let pids = processes(&cgroup);
-        Self { folder, cgroup, mount: mount.to_owned(), inodes, pids }
+        Self { dir, cgroup, mount: mount.to_owned(), inodes, pids }
     }
 
-    /// Sets the inodes that folder and cgroup had while the `keyhole dev` ran. A test needs this if
+    /// Sets the inodes that directory and cgroup had while the `keyhole dev` ran. A test needs this if
     /// the `keyhole dev` may have exited already.
-    pub fn with_inodes(mut self, folder: u64, cgroup: u64) -> Self {
-        self.inodes = [Some(folder), Some(cgroup)];
+    pub fn with_inodes(mut self, dir: u64, cgroup: u64) -> Self {
+        self.inodes = [Some(dir), Some(cgroup)];
         self
     }
 
     /// Describes everything that still exists. Empty if nothing is left.
     pub fn leftovers(&self) -> Vec<String> {
         let mut left = Vec::new();
-        for (path, known) in [&self.folder, &self.cgroup].into_iter().zip(self.inodes) {
+        for (path, known) in [&self.dir, &self.cgroup].into_iter().zip(self.inodes) {
             if inode(path).is_some_and(|now| Some(now) == known) {
                 left.push(path.display().to_string());
             }
         }
-        // If the folder is gone or was replaced, a mount below its path belongs to a later `keyhole
+        // If the directory is gone or was replaced, a mount below its path belongs to a later `keyhole
         // dev`.
-        let is_reused =
-            self.mount.starts_with(&self.folder) && inode(&self.folder) != self.inodes[0];
+        let is_reused = self.mount.starts_with(&self.dir) && inode(&self.dir) != self.inodes[0];
         if !is_reused && mounts().iter().any(|mount| mount.at == self.mount) {
             left.push(format!("a mount at {}", self.mount.display()));
         }

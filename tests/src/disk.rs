@@ -2,11 +2,11 @@
 //! program.
 //!
 //! A small library (`disk/shim.c`) is preloaded into the daemon. It counts the operations on files
-//! below one folder, and writes them to a trace. It can also let one operation fail, or make all
+//! below one directory, and writes them to a trace. It can also let one operation fail, or make all
 //! syncs slow. From the trace, a test computes what the disk would contain if the power failed
 //! after any of the operations.
 //!
-//! Invariant: synced bytes survive every power failure. A file name survives if its folder was
+//! Invariant: synced bytes survive every power failure. A file name survives if its directory was
 //! synced.
 
 mod case;
@@ -72,14 +72,14 @@ impl Survivors {
 /// The library that is preloaded into the daemon.
 #[derive(Debug)]
 pub struct Shim {
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Shim {
     /// Compiles the library.
     pub fn build() -> Self {
-        let shim = Self { folder: tempfile::tempdir().expect("a temporary folder") };
-        let source = shim.folder.path().join("shim.c");
+        let shim = Self { dir: tempfile::tempdir().expect("a temporary folder") };
+        let source = shim.dir.path().join("shim.c");
         fs::write(&source, include_str!("disk/shim.c")).expect("the folder is ours");
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", "-O1", "-o"]).args([&shim.library(), &source]);
@@ -88,28 +88,28 @@ impl Shim {
     }
 
     fn library(&self) -> PathBuf {
-        self.folder.path().join("shim.so")
+        self.dir.path().join("shim.so")
     }
 }
 
-/// A folder whose file operations are counted and traced.
+/// A directory whose file operations are counted and traced.
 #[derive(Debug)]
-pub struct WatchedFolder {
-    folder: PathBuf,
+pub struct WatchedDir {
+    dir: PathBuf,
     library: PathBuf,
     trace: PathBuf,
     count: PathBuf,
 }
 
-impl WatchedFolder {
-    /// Prepares to watch `folder`, which may be created later. The trace is stored in the folder of
+impl WatchedDir {
+    /// Prepares to watch `dir`, which may be created later. The trace is stored in the directory of
     /// `ground`.
-    pub fn new(shim: &Shim, ground: &TestEnv, folder: &Path) -> Self {
-        let trace = ground.folder().join("trace");
-        let count = ground.folder().join("count");
+    pub fn new(shim: &Shim, ground: &TestEnv, dir: &Path) -> Self {
+        let trace = ground.dir().join("trace");
+        let count = ground.dir().join("count");
         fs::write(&trace, "").expect("the ground is ours");
         fs::write(&count, [0; 24]).expect("the ground is ours");
-        Self { folder: folder.to_owned(), library: shim.library(), trace, count }
+        Self { dir: dir.to_owned(), library: shim.library(), trace, count }
     }
 
     /// The environment variables for the daemon that is to be watched.
@@ -124,7 +124,7 @@ impl WatchedFolder {
         let text = |path: &Path| path.display().to_string();
         let settings = [
             ("LD_PRELOAD", text(&self.library)),
-            ("KHDISK_FOLDER", text(&self.folder)),
+            ("KHDISK_FOLDER", text(&self.dir)),
             ("KHDISK_TRACE", text(&self.trace)),
             ("KHDISK_COUNT", text(&self.count)),
             ("KHDISK_KIND", kind.to_owned()),
@@ -235,7 +235,7 @@ struct FileState {
     unsynced: Vec<Change>,
 }
 
-/// Maps each path to a file number, or to `None` for a folder.
+/// Maps each path to a file number, or to `None` for a directory.
 type Names = BTreeMap<PathBuf, Option<usize>>;
 
 /// A change of directory entries: `removed` disappears and `added` appears.
@@ -253,9 +253,9 @@ impl NameChange {
         names.extend(self.added.clone());
     }
 
-    fn is_in(&self, folder: &Path) -> bool {
+    fn is_in(&self, dir: &Path) -> bool {
         let path = self.removed.as_ref().or(self.added.as_ref().map(|(path, _)| path));
-        path.is_some_and(|path| path.parent() == Some(folder))
+        path.is_some_and(|path| path.parent() == Some(dir))
     }
 }
 
@@ -264,7 +264,7 @@ impl NameChange {
 pub struct Disk {
     files: Vec<FileState>,
     by_inode: BTreeMap<u64, usize>,
-    folders: BTreeMap<u64, PathBuf>,
+    dirs: BTreeMap<u64, PathBuf>,
     names: Names,
     synced_names: Names,
     /// The last change of a name, if it is not synced yet.
@@ -274,7 +274,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// The disk after these operations. Before them, the watched folder does not exist.
+    /// The disk after these operations. Before them, the watched directory does not exist.
     pub fn after(operations: &[Operation]) -> Self {
         let mut disk = Self::default();
         for operation in operations {
@@ -283,11 +283,11 @@ impl Disk {
         disk
     }
 
-    /// The disk after these operations. Before them, the disk has this folder as it is now,
+    /// The disk after these operations. Before them, the disk has this directory as it is now,
     /// completely synced.
-    pub fn from_existing(folder: &Path, operations: &[Operation]) -> Self {
+    pub fn from_existing(dir: &Path, operations: &[Operation]) -> Self {
         let mut disk = Self::default();
-        disk.load(folder);
+        disk.load(dir);
         disk.synced_names = disk.names.clone();
         for operation in operations {
             disk.apply(operation);
@@ -295,10 +295,10 @@ impl Disk {
         disk
     }
 
-    fn load(&mut self, folder: &Path) {
+    fn load(&mut self, dir: &Path) {
         let inode = |path: &Path| fs::metadata(path).expect("it is there").ino();
-        self.folders.insert(inode(folder), folder.to_owned());
-        for entry in fs::read_dir(folder).expect("it is a folder") {
+        self.dirs.insert(inode(dir), dir.to_owned());
+        for entry in fs::read_dir(dir).expect("it is a folder") {
             let path = entry.expect("it can be read").path();
             if path.is_dir() {
                 self.names.insert(path.clone(), None);
@@ -326,9 +326,9 @@ impl Disk {
                 self.rename(None, Some((from, Some(file))));
             }
             'd' => {
-                // This may also be the watched folder itself. A power failure never removes the
-                // name of that folder, because the folder above it is not watched.
-                self.folders.insert(operation.inode, from.clone());
+                // This may also be the watched directory itself. A power failure never removes the
+                // name of that directory, because the directory above it is not watched.
+                self.dirs.insert(operation.inode, from.clone());
                 self.rename(None, Some((from, None)));
             }
             'r' => {
@@ -360,13 +360,13 @@ impl Disk {
     }
 
     fn sync(&mut self, operation: &Operation) {
-        if let Some(folder) = self.folders.get(&operation.inode) {
+        if let Some(dir) = self.dirs.get(&operation.inode) {
             if !operation.failed {
-                let here = |path: &&PathBuf| path.parent() == Some(folder);
+                let here = |path: &&PathBuf| path.parent() == Some(dir);
                 self.synced_names.retain(|path, _| !here(&path));
                 let names = self.names.iter().filter(|(path, _)| here(path));
                 self.synced_names.extend(names.map(|(path, file)| (path.clone(), *file)));
-                self.last_name = self.last_name.take().filter(|change| !change.is_in(folder));
+                self.last_name = self.last_name.take().filter(|change| !change.is_in(dir));
             }
             return;
         }
@@ -380,8 +380,8 @@ impl Disk {
         }
     }
 
-    /// Creates the folder `to` with everything that a power failure leaves of `folder`.
-    pub fn lose_power(&self, folder: &Path, to: &Path, survivors: Survivors) {
+    /// Creates the directory `to` with everything that a power failure leaves of `dir`.
+    pub fn lose_power(&self, dir: &Path, to: &Path, survivors: Survivors) {
         let mut names = match survivors {
             Survivors::Nothing | Survivors::TheLastName => self.synced_names.clone(),
             Survivors::Names | Survivors::AllButATornEnd => self.names.clone(),
@@ -391,9 +391,9 @@ impl Disk {
         }
         create_private_dir(to);
         for (path, file) in &names {
-            let Ok(name) = path.strip_prefix(folder) else { continue };
+            let Ok(name) = path.strip_prefix(dir) else { continue };
             let has_parents = name.ancestors().skip(1).all(|ancestor| {
-                ancestor.as_os_str().is_empty() || names.contains_key(&folder.join(ancestor))
+                ancestor.as_os_str().is_empty() || names.contains_key(&dir.join(ancestor))
             });
             if name.as_os_str().is_empty() || !has_parents {
                 continue;

@@ -42,7 +42,7 @@ pub fn reads(output: &str) -> u32 {
 #[derive(Debug)]
 pub struct Docker {
     daemon: Daemon,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Docker {
@@ -50,9 +50,9 @@ impl Docker {
     /// inside [`in_task_directories`](crate::in_task_directories), before the node starts.
     pub fn hide_others() {
         assert!(crate::uses_task_directories(), "these mounts would stay on the machine");
-        for folder in ["/run/docker", "/run/containerd", "/etc/docker"] {
-            fs::create_dir_all(folder).expect("root can do this");
-            let mounted = rustix::mount::mount("kht", folder, "tmpfs", MountFlags::empty(), None);
+        for dir in ["/run/docker", "/run/containerd", "/etc/docker"] {
+            fs::create_dir_all(dir).expect("root can do this");
+            let mounted = rustix::mount::mount("kht", dir, "tmpfs", MountFlags::empty(), None);
             mounted.expect("root can do this");
         }
         fs::create_dir(PLUGINS).expect("it is a new tmpfs");
@@ -60,11 +60,11 @@ impl Docker {
 
     /// Starts an engine, and imports the image `bb`.
     pub fn start(ground: &TestEnv) -> Self {
-        let folder = ground.folder().join("docker");
-        fs::create_dir(&folder).expect("the ground is ours");
-        fs::write(folder.join("daemon.json"), "{}").expect("the ground is ours");
-        let daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &folder));
-        let engine = Self { daemon, folder };
+        let dir = ground.dir().join("docker");
+        fs::create_dir(&dir).expect("the ground is ours");
+        fs::write(dir.join("daemon.json"), "{}").expect("the ground is ours");
+        let daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &dir));
+        let engine = Self { daemon, dir };
         engine.wait();
         engine.image("bb", &[], &[]);
         engine
@@ -83,9 +83,9 @@ impl Docker {
         self.daemon.wait();
         // containerd dies with the engine, which would mistake a stale pid file for a live process.
         for file in ["pid", "x/containerd/containerd.pid"] {
-            let _ = fs::remove_file(self.folder.join(file));
+            let _ = fs::remove_file(self.dir.join(file));
         }
-        self.daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &self.folder));
+        self.daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &self.dir));
         self.wait();
     }
 
@@ -98,12 +98,12 @@ impl Docker {
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("s")
+        self.dir.join("s")
     }
 
     /// Imports an image with busybox, some more files, and some Dockerfile instructions.
     pub fn image(&self, name: &str, files: &[&str], changes: &[&str]) {
-        let tar = busybox(&self.folder.join(name), files);
+        let tar = busybox(&self.dir.join(name), files);
         let mut args = vec!["import".to_owned()];
         args.extend(changes.iter().flat_map(|change| ["-c".to_owned(), (*change).to_owned()]));
         args.extend([tar.display().to_string(), name.to_owned()]);
@@ -181,37 +181,37 @@ impl DockerMachine {
 /// Podman with storage and settings of its own.
 #[derive(Debug)]
 pub struct Podman {
-    folder: PathBuf,
+    dir: PathBuf,
     cgroup_parent: String,
 }
 
 impl Podman {
     /// Creates empty storage with this name.
     pub fn new(ground: &TestEnv, name: &str) -> Self {
-        let folder = ground.folder().join(name);
-        fs::create_dir(&folder).expect("the ground is ours");
+        let dir = ground.dir().join(name);
+        fs::create_dir(&dir).expect("the ground is ours");
         // The limits are those that any test machine allows.
         let conf = format!(
             "[containers]\ndefault_ulimits = [\"nofile=1024:1024\", \"nproc=1024:1024\"]\n[engine]\n\
              cgroup_manager = \"cgroupfs\"\nevents_logger = \"file\"\n[engine.volume_plugins]\n\
              keyhole = \"{PLUGINS}/keyhole.sock\"\n"
         );
-        fs::write(folder.join("containers.conf"), conf).expect("the ground is ours");
-        Self { folder, cgroup_parent: cgroup_parent(ground, name) }
+        fs::write(dir.join("containers.conf"), conf).expect("the ground is ours");
+        Self { dir, cgroup_parent: cgroup_parent(ground, name) }
     }
 
     /// Imports the image `bb`.
     pub fn image(&self) {
-        let tar = busybox(&self.folder.join("image"), &[]);
+        let tar = busybox(&self.dir.join("image"), &[]);
         self.ok(&["import", &tar.display().to_string(), "bb"]);
     }
 
     /// Runs `podman` with these arguments.
     pub fn run(&self, args: &[&str]) -> CommandOutput {
         let mut command = Command::new("podman");
-        command.env("CONTAINERS_CONF", self.folder.join("containers.conf"));
-        command.env("STORAGE_DRIVER", "vfs").arg("--root").arg(self.folder.join("root"));
-        command.arg("--runroot").arg(self.folder.join("run"));
+        command.env("CONTAINERS_CONF", self.dir.join("containers.conf"));
+        command.env("STORAGE_DRIVER", "vfs").arg("--root").arg(self.dir.join("root"));
+        command.arg("--runroot").arg(self.dir.join("run"));
         command.args(["--runtime", "runc"]);
         match args {
             ["run", rest @ ..] => command.args(["run", &self.cgroup_parent]).args(rest),
@@ -235,17 +235,17 @@ fn cgroup_parent(ground: &TestEnv, engine: &str) -> String {
     format!("--cgroup-parent=/{}/{engine}", ground.cgroup().below_root().display())
 }
 
-fn dockerd_command(ground: &TestEnv, folder: &Path) -> Command {
+fn dockerd_command(ground: &TestEnv, dir: &Path) -> Command {
     // Without forwarding, each `docker run` prints a warning. A Swarm also makes a bridge.
     let network =
         r#"ip link set lo up && echo 1 > /proc/sys/net/ipv4/ip_forward && exec dockerd "$@""#;
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", network, "dockerd"]);
-    command.arg("--config-file").arg(folder.join("daemon.json"));
+    command.arg("--config-file").arg(dir.join("daemon.json"));
     command.args(["--exec-opt=native.cgroupdriver=cgroupfs", &cgroup_parent(ground, "docker")]);
-    command.arg("--data-root").arg(folder.join("data")).arg("--exec-root").arg(folder.join("x"));
-    command.arg("--pidfile").arg(folder.join("pid"));
-    command.arg("-H").arg(format!("unix://{}", folder.join("s").display()));
+    command.arg("--data-root").arg(dir.join("data")).arg("--exec-root").arg(dir.join("x"));
+    command.arg("--pidfile").arg(dir.join("pid"));
+    command.arg("-H").arg(format!("unix://{}", dir.join("s").display()));
     command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false"]);
     command
 }

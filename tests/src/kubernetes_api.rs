@@ -55,7 +55,7 @@ pub fn token(account: &str, pod: &str, machine: &str) -> String {
 }
 
 impl KubernetesApi {
-    /// Starts the server, and makes the files of a manager's service account in a new folder.
+    /// Starts the server, and makes the files of a manager's service account in a new directory.
     pub fn start(account: &Path) -> Self {
         let address = free_address();
         let own = rcgen::generate_simple_self_signed([address.ip().to_string()]).unwrap();
@@ -92,7 +92,7 @@ impl KubernetesApi {
         ]
     }
 
-    /// The folder for `--kubernetes-account`.
+    /// The directory for `--kubernetes-account`.
     pub fn account(&self) -> &Path {
         &self.account
     }

@@ -25,7 +25,7 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Runs a command in root's folder. Its standard error is a part of the standard output. If
+    /// Runs a command in root's directory. Its standard error is a part of the standard output. If
     /// there is a file `/tmp/typed`, that is what the reader types into this command.
     pub fn run(&mut self, host: &str, command: &str) -> CommandOutput {
         let scp = Regex::new(r"^scp (.*) (\S+):(\S+)$").expect("it is one");
@@ -36,13 +36,13 @@ impl Machines {
             if sent.code != 0 {
                 return sent;
             }
-            let [from, to] = [host, other].map(|name| self.machine(name).folder().join("sent"));
+            let [from, to] = [host, other].map(|name| self.machine(name).dir().join("sent"));
             fs::rename(from, to).expect("the grounds are ours");
             return self.run(other, &format!("eval {remote} < /tmp/test/sent"));
         }
         let machine = self.machine(host);
         let script = format!("{FUNCTIONS}\n{command}\n");
-        fs::write(machine.folder().join("command"), script).expect("the ground is ours");
+        fs::write(machine.dir().join("command"), script).expect("the ground is ours");
         machine.log_in("timeout 120 bash /tmp/test/command 2>&1")
     }
 
@@ -77,7 +77,7 @@ impl Machines {
         let machine = Systemd::boot(&ground, &[]);
         machine.ok(&format!("hostname {name}; mkdir /home/reader"));
         let images = include_str!("../images/databases");
-        fs::write(machine.folder().join("databases"), images).expect("the test owns the directory");
+        fs::write(machine.dir().join("databases"), images).expect("the test owns the directory");
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
         machine.attach_to_bridge(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());

@@ -43,17 +43,17 @@ fn parse(line: &str) -> Option<MountInfo> {
 }
 
 /// Detaches all mounts at or below a path, the newest first.
-pub(crate) fn detach_below(folder: &Path) {
-    for mount in mounts().iter().rev().filter(|mount| mount.at.starts_with(folder)) {
+pub(crate) fn detach_below(dir: &Path) {
+    for mount in mounts().iter().rev().filter(|mount| mount.at.starts_with(dir)) {
         let _ = rustix::mount::unmount(&mount.at, UnmountFlags::DETACH);
     }
 }
 
 /// The numbers of all FUSE connections that are mounted at or below a path.
-pub(crate) fn connections_below(folder: &Path) -> Vec<u32> {
+pub(crate) fn connections_below(dir: &Path) -> Vec<u32> {
     mounts()
         .iter()
-        .filter(|mount| mount.at.starts_with(folder) && mount.fs_type.starts_with("fuse"))
+        .filter(|mount| mount.at.starts_with(dir) && mount.fs_type.starts_with("fuse"))
         .map(|mount| mount.minor)
         .collect()
 }

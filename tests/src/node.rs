@@ -1,4 +1,4 @@
-//! One node under test, with its own data folder, mount, control socket and cgroups.
+//! One node under test, with its own data directory, mount, control socket and cgroups.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -32,7 +32,7 @@ pub struct NodeOptions {
     pub env: Vec<(String, String)>,
     /// The node's clock, in days after today.
     pub days: i32,
-    /// The data folder. `None` stands for a new folder.
+    /// The data directory. `None` stands for a new directory.
     pub data: Option<PathBuf>,
     /// The command prefix of the node's host in a private network. Empty for this machine.
     pub command_prefix: Vec<String>,
@@ -43,7 +43,7 @@ pub struct NodeOptions {
 #[derive(Debug)]
 pub struct Node {
     supervisor: Daemon,
-    folder: PathBuf,
+    dir: PathBuf,
     manager: String,
     options: NodeOptions,
     cgroups: PathBuf,
@@ -66,23 +66,23 @@ impl Node {
     fn join(cluster: &Cluster, options: NodeOptions) -> Self {
         let ground = Arc::clone(cluster.test_env());
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let folder = ground.folder().join(format!("n{number}"));
-        fs::create_dir(&folder).expect("the ground is ours");
+        let dir = ground.dir().join(format!("n{number}"));
+        fs::create_dir(&dir).expect("the ground is ours");
         if !options.args.iter().any(|arg| arg == "--token-file") {
-            write_token(&folder, cluster);
+            write_token(&dir, cluster);
         }
         let cgroups = ground.cgroup().child(&format!("n{number}"));
         let manager = cluster.address().to_string();
-        let command = command(&folder, &manager, &cgroups, &options);
+        let command = command(&dir, &manager, &cgroups, &options);
         let supervisor = Daemon::start(&ground, "node", command);
-        let mut node = Self { supervisor, folder, manager, options, cgroups, ground };
+        let mut node = Self { supervisor, dir, manager, options, cgroups, ground };
         node.supervisor.wait_for_word("ready");
         node
     }
 
     /// The mount point where the tasks of this node find their secrets.
     pub fn mount(&self) -> PathBuf {
-        self.folder.join("secrets")
+        self.dir.join("secrets")
     }
 
     /// The path of a name below the mount.
@@ -91,12 +91,12 @@ impl Node {
     }
 
     pub fn data(&self) -> PathBuf {
-        data(&self.folder, &self.options)
+        data(&self.dir, &self.options)
     }
 
     /// The path of the node's control socket.
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("n.sock")
+        self.dir.join("n.sock")
     }
 
     /// The cgroup below which `keyhole run` creates the cgroups of tasks.
@@ -104,7 +104,7 @@ impl Node {
         &self.cgroups
     }
 
-    /// The folder, cgroup and logs of this test.
+    /// The directory, cgroup and logs of this test.
     pub fn test_env(&self) -> &Arc<TestEnv> {
         &self.ground
     }
@@ -129,7 +129,7 @@ impl Node {
         self.options.days = days;
     }
 
-    /// Starts a stopped node with the same folder. The token file is removed first, because a node
+    /// Starts a stopped node with the same directory. The token file is removed first, because a node
     /// that has joined needs no token.
     pub fn resume(&mut self) {
         let command = self.start_command();
@@ -140,16 +140,16 @@ impl Node {
     /// Starts a stopped node without its identity, so that it joins as a new node.
     pub fn rejoin(&mut self, cluster: &Cluster) {
         fs::remove_file(self.data().join("identity")).expect("it has joined");
-        write_token(&self.folder, cluster);
-        let command = command(&self.folder, &self.manager, &self.cgroups, &self.options);
+        write_token(&self.dir, cluster);
+        let command = command(&self.dir, &self.manager, &self.cgroups, &self.options);
         self.supervisor = Daemon::start(&self.ground, "node", command);
         self.supervisor.wait_for_word("ready");
     }
 
     /// The command that starts a stopped node again.
     pub fn start_command(&self) -> Command {
-        let _ = fs::remove_file(self.folder.join("token"));
-        command(&self.folder, &self.manager, &self.cgroups, &self.options)
+        let _ = fs::remove_file(self.dir.join("token"));
+        command(&self.dir, &self.manager, &self.cgroups, &self.options)
     }
 
     /// A command that runs the CLI against this node.
@@ -202,29 +202,29 @@ impl Node {
     }
 }
 
-fn write_token(folder: &Path, cluster: &Cluster) {
-    let token = folder.join("token");
+fn write_token(dir: &Path, cluster: &Cluster) {
+    let token = dir.join("token");
     fs::write(&token, cluster.node_token()).expect("the folder is ours");
     fs::set_permissions(&token, PermissionsExt::from_mode(0o600)).expect("it is ours");
 }
 
-fn data(folder: &Path, options: &NodeOptions) -> PathBuf {
-    options.data.clone().unwrap_or_else(|| folder.join("data"))
+fn data(dir: &Path, options: &NodeOptions) -> PathBuf {
+    options.data.clone().unwrap_or_else(|| dir.join("data"))
 }
 
-/// `keyhole node run` for a node with this folder.
-fn command(folder: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) -> Command {
+/// `keyhole node run` for a node with this directory.
+fn command(dir: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) -> Command {
     let mut command = command_on(&options.command_prefix);
-    command.args(["node", "run", "--data-dir"]).arg(data(folder, options));
-    command.arg("--mount").arg(folder.join("secrets"));
-    command.arg("--control-socket").arg(folder.join("n.sock"));
+    command.args(["node", "run", "--data-dir"]).arg(data(dir, options));
+    command.arg("--mount").arg(dir.join("secrets"));
+    command.arg("--control-socket").arg(dir.join("n.sock"));
     // An absolute path is needed here, because a relative path would start at the root of the
     // cgroup hierarchy.
     command.arg("--cgroup-parent").arg(cgroups);
     // Some tests have namespaces of their own, and the machine that runs the tests may be a
     // container.
     command.arg("--own-namespaces");
-    let token = folder.join("token");
+    let token = dir.join("token");
     if token.exists() {
         command.args(["--join", manager, "--token-file"]).arg(token);
     }
@@ -238,18 +238,18 @@ fn command(folder: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) 
 
 impl Drop for Node {
     fn drop(&mut self) {
-        let connections = mounts::connections_below(&self.folder);
+        let connections = mounts::connections_below(&self.dir);
         let workers = self.supervisor.children();
         if self.supervisor.shut_down(Duration::from_secs(5)) {
-            mounts::detach_below(&self.folder);
+            mounts::detach_below(&self.dir);
             return;
         }
         for connection in connections {
-            mounts::abort_connection(connection, self.ground.folder());
+            mounts::abort_connection(connection, self.ground.dir());
         }
         for pid in workers.into_iter().filter_map(Pid::from_raw) {
             let _ = kill_process(pid, Signal::KILL);
         }
-        mounts::detach_below(&self.folder);
+        mounts::detach_below(&self.dir);
     }
 }

@@ -125,9 +125,9 @@ impl Probe {
         sibling
     }
 
-    /// The temporary folder of the test, which is outside the mount.
+    /// The temporary directory of the test, which is outside the mount.
     pub fn scratch(&self) -> &Path {
-        self.ground.folder()
+        self.ground.dir()
     }
 
     /// Makes one request and waits for the answer.

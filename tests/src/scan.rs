@@ -136,7 +136,7 @@ fn is_mapped(pid: i32, range: &str) -> bool {
     maps.lines().any(|line| line.starts_with(range))
 }
 
-/// The result of searching a folder.
+/// The result of searching a directory.
 #[derive(Debug, Default)]
 pub struct FileScan {
     /// Descriptions of what was found and where.
@@ -222,9 +222,9 @@ mod tests {
         let marker: Vec<u8> = (130..178).collect();
         let needles = encoded_halves("the canary", &marker);
         let hits = |text: &[u8]| {
-            let folder = tempfile::tempdir().unwrap();
-            fs::write(folder.path().join("log"), text).unwrap();
-            files(folder.path(), &needles).hits.len()
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("log"), text).unwrap();
+            files(dir.path(), &needles).hits.len()
         };
         assert_eq!(hits(b"nothing"), 0);
         assert_eq!(hits(&marker), 2);

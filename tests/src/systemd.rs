@@ -13,7 +13,7 @@ use crate::daemon::{Daemon, die_with_parent};
 use crate::test_env::{SmallDisk, TestEnv};
 use crate::wait;
 
-/// Starts systemd. `$1` is the test's folder, `$2` the keyhole binary, and `$3` a disk that
+/// Starts systemd. `$1` is the test's directory, `$2` the keyhole binary, and `$3` a disk that
 /// outlives the machine, if there is one. `$4` has the files of another distribution, without
 /// Keyhole.
 const BOOT: &str = r#"
@@ -50,7 +50,7 @@ exec /lib/systemd/systemd --system --log-target=console --unit=$unit.target
 pub struct Systemd {
     daemon: Daemon,
     init_pid: i32,
-    folder: PathBuf,
+    dir: PathBuf,
     /// Removed with all cgroups of the machine, after its processes have exited.
     cgroup: TestCgroup,
 }
@@ -79,18 +79,18 @@ impl Systemd {
         disk: Option<&Path>,
         root: Option<&Path>,
     ) -> Self {
-        let folder = ground.folder().join("systemd");
-        write_boot_files(&folder, units);
+        let dir = ground.dir().join("systemd");
+        write_boot_files(&dir, units);
         // The cgroup is entered first, so that the new cgroup namespace begins there.
         let cgroup = TestCgroup::adopt(&ground.cgroup().child("systemd"));
         let enter = format!("echo 0 > {}/cgroup.procs", cgroup.path().display());
         let unshare = "exec unshare -C -n -p -m -u -i -f --propagation private bash -c \"$0\" boot";
         let mut command = Command::new("bash");
         command.args(["-c", &format!("{enter}; {unshare} $1 $2 \"$3\" $4"), BOOT]);
-        command.arg(&folder).arg(keyhole_binary());
+        command.arg(&dir).arg(keyhole_binary());
         command.args([disk, root].map(|path| path.unwrap_or(Path::new(""))));
         let daemon = Daemon::start(ground, "systemd", command);
-        let mut systemd = Self { daemon, init_pid: 0, folder, cgroup };
+        let mut systemd = Self { daemon, init_pid: 0, dir, cgroup };
         systemd.init_pid = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
@@ -214,9 +214,9 @@ impl Systemd {
         }
     }
 
-    /// The folder that is `/tmp/test` inside.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    /// The directory that is `/tmp/test` inside.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 }
 
@@ -227,18 +227,18 @@ impl Drop for Systemd {
 }
 
 /// Writes the files that [`BOOT`] installs: those of the package, and the units of the test.
-fn write_boot_files(folder: &Path, units: &[(&str, &str)]) {
+fn write_boot_files(dir: &Path, units: &[(&str, &str)]) {
     for (from, to) in [("systemd", "units"), ("unlock", "unlock")] {
         let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging").join(from);
-        std::fs::create_dir_all(folder.join(to)).expect("the ground is ours");
+        std::fs::create_dir_all(dir.join(to)).expect("the ground is ours");
         for file in std::fs::read_dir(own).expect("the project has them").flatten() {
-            let copy = folder.join(to).join(file.file_name());
+            let copy = dir.join(to).join(file.file_name());
             std::fs::copy(file.path(), copy).expect("the ground is ours");
         }
     }
     let users = include_str!("../../packaging/sysusers.conf");
-    std::fs::write(folder.join("sysusers.conf"), users).expect("the ground is ours");
+    std::fs::write(dir.join("sysusers.conf"), users).expect("the ground is ours");
     for (name, text) in units {
-        std::fs::write(folder.join("units").join(name), text).expect("the ground is ours");
+        std::fs::write(dir.join("units").join(name), text).expect("the ground is ours");
     }
 }

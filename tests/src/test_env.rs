@@ -1,4 +1,4 @@
-//! What all processes of one test share: a temporary folder, a cgroup and the logs.
+//! What all processes of one test share: a temporary directory, a cgroup and the logs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::mounts;
 
 pub(crate) const SOCKET_DIR: &str = "x";
 
-/// A small file system in memory (tmpfs), which is mounted at one folder.
+/// A small file system in memory (tmpfs), which is mounted at one directory.
 #[derive(Debug)]
 pub struct SmallDisk {
     at: PathBuf,
@@ -40,37 +40,34 @@ impl SmallDisk {
     }
 }
 
-/// The temporary folder, cgroup and logs of one test. They are removed when the last value that
+/// The temporary directory, cgroup and logs of one test. They are removed when the last value that
 /// uses them is dropped. If the test panics, the logs are printed first.
 #[derive(Debug)]
 pub struct TestEnv {
     logs: Mutex<Vec<PathBuf>>,
     cgroup: TestCgroup,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl TestEnv {
-    /// Creates a new folder and a new cgroup. Needs root.
+    /// Creates a new directory and a new cgroup. Needs root.
     pub fn new() -> Self {
         assert!(rustix::process::geteuid().is_root(), "these tests need root");
         // The name is short, because the path of a unix socket has 107 bytes at most. Other users
-        // may enter the folder, because some tests have callers that are not root.
-        let folder = tempfile::Builder::new().prefix("kht").tempdir().expect("a temporary folder");
-        std::fs::set_permissions(
-            folder.path(),
-            std::os::unix::fs::PermissionsExt::from_mode(0o755),
-        )
-        .expect("it is ours");
-        // A folder where probes of any user can create sockets.
-        let exchange = folder.path().join(SOCKET_DIR);
+        // may enter the directory, because some tests have callers that are not root.
+        let dir = tempfile::Builder::new().prefix("kht").tempdir().expect("a temporary folder");
+        std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .expect("it is ours");
+        // A directory where probes of any user can create sockets.
+        let exchange = dir.path().join(SOCKET_DIR);
         std::fs::create_dir(&exchange).expect("it is ours");
         std::fs::set_permissions(exchange, std::os::unix::fs::PermissionsExt::from_mode(0o777))
             .expect("it is ours");
-        Self { logs: Mutex::default(), cgroup: TestCgroup::create(), folder }
+        Self { logs: Mutex::default(), cgroup: TestCgroup::create(), dir }
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// The cgroup of the test. Nodes create the cgroups of their tasks below it.
@@ -78,10 +75,10 @@ impl TestEnv {
         &self.cgroup
     }
 
-    /// Mounts a new file system of this many MiB at a new folder below the temporary folder. It is
+    /// Mounts a new file system of this many MiB at a new directory below the temporary directory. It is
     /// unmounted when the test ends.
     pub fn small_disk(&self, name: &str, mib: u32) -> SmallDisk {
-        let at = self.folder().join(name);
+        let at = self.dir().join(name);
         std::fs::create_dir(&at).expect("the folder is ours");
         let disk = SmallDisk { at };
         disk.mount(&format!("size={mib}m,mode=0700"));
@@ -91,7 +88,7 @@ impl TestEnv {
     /// Returns the path for a new log. The log is printed if the test fails.
     pub fn log(&self, name: &str) -> PathBuf {
         let mut logs = self.logs.lock().expect("no panic while it is held");
-        let path = self.folder().join(format!("{:02}-{name}.log", logs.len()));
+        let path = self.dir().join(format!("{:02}-{name}.log", logs.len()));
         logs.push(path.clone());
         path
     }
@@ -122,6 +119,6 @@ impl Drop for TestEnv {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
         }
-        mounts::detach_below(self.folder.path());
+        mounts::detach_below(self.dir.path());
     }
 }

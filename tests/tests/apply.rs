@@ -53,7 +53,7 @@ fn a_task_has_the_applied_values_when_the_command_returns() {
     let machine = Machine::start();
     let task = machine.web("one");
     let file = |name: &str, value: &str| {
-        let path: PathBuf = machine.node.test_env().folder().join(name);
+        let path: PathBuf = machine.node.test_env().dir().join(name);
         std::fs::write(&path, value).unwrap();
         format!("{name}={}", path.display())
     };
@@ -95,15 +95,15 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
 fn a_rejected_apply_changes_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "web-pw", "-"], b"old");
-    let folder = cluster.test_env().folder();
-    let [value, operator] = ["value", "ci"].map(|name| folder.join(name).display().to_string());
+    let dir = cluster.test_env().dir();
+    let [value, operator] = ["value", "ci"].map(|name| dir.join(name).display().to_string());
     std::fs::write(&value, vec![b'x'; 400_000]).unwrap();
     let items = ["web-pw", "web-a", "wbe-b"].map(|name| format!("{name}={value}"));
     let scope = ["--role", "writer", "--secrets", "web-*", "--out", &operator];
     cluster.ok(["operator", "create", "ci"].iter().chain(&scope));
     let as_ci = |args: &[&str]| {
         let mut command = keyhole_tests::plain_command();
-        command.arg("--context-dir").arg(folder.join("contexts")).args(args);
+        command.arg("--context-dir").arg(dir.join("contexts")).args(args);
         keyhole_tests::run(command, b"")
     };
     assert_eq!(as_ci(&["context", "create", "ci", "--from", &operator]).code, 0);

@@ -24,8 +24,8 @@ fn start() -> Cluster {
 }
 
 fn files(data: &Path) -> Vec<PathBuf> {
-    let folder = fs::read_dir(data.join("audit")).unwrap();
-    let mut files: Vec<PathBuf> = folder.map(|entry| entry.unwrap().path()).collect();
+    let dir = fs::read_dir(data.join("audit")).unwrap();
+    let mut files: Vec<PathBuf> = dir.map(|entry| entry.unwrap().path()).collect();
     files.retain(|file| file.is_file());
     files.sort();
     files
@@ -163,7 +163,7 @@ fn verify_locates_tampering_in_any_managers_files() {
     }
 
     let by = &managers[0];
-    let copy = by.test_env().folder().join("copy");
+    let copy = by.test_env().dir().join("copy");
     let tamper = |change: &dyn Fn(&[PathBuf]), wanted: &[&str], offline: bool| {
         let _ = fs::remove_dir_all(&copy);
         fs::create_dir_all(copy.join("audit")).unwrap();
@@ -219,11 +219,11 @@ fn verify_locates_tampering_in_any_managers_files() {
     // Put the files of another manager in place of this manager's files.
     let others = |files: &[PathBuf]| {
         files.iter().for_each(|file| fs::remove_file(file).unwrap());
-        let folder = files[0].parent().unwrap();
+        let dir = files[0].parent().unwrap();
         for file in self::files(managers[2].data()) {
-            fs::copy(&file, folder.join(file.file_name().unwrap())).unwrap();
+            fs::copy(&file, dir.join(file.file_name().unwrap())).unwrap();
         }
-        let first = folder.join("audit-000001.jsonl");
+        let first = dir.join("audit-000001.jsonl");
         let own = self::lines(managers[1].data())[0]["file"]["manager"].to_string();
         edit(&first, |l| {
             let theirs =
@@ -306,7 +306,7 @@ fn spawn_writer(cluster: &Cluster, round: usize, writer: usize) -> Child {
 #[ignore = "needs root"]
 fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
     let ground = Arc::new(TestEnv::new());
-    fs::create_dir(ground.folder().join("m")).unwrap();
+    fs::create_dir(ground.dir().join("m")).unwrap();
     let disk = ground.small_disk("m/audit", 1);
     let cluster = Cluster::start_on(Arc::clone(&ground));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -344,8 +344,8 @@ struct HangingDisk {
 
 impl HangingDisk {
     fn mount(ground: &TestEnv, name: &str) -> Self {
-        let image = ground.folder().join("disk.img");
-        let at = ground.folder().join(name);
+        let image = ground.dir().join("disk.img");
+        let at = ground.dir().join(name);
         fs::create_dir_all(&at).unwrap();
         fs::File::create(&image).unwrap().set_len(16 << 20).unwrap();
         run_ok(Command::new("mkfs.ext4").arg("-q").arg(&image));
@@ -473,7 +473,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
     let ground = Arc::new(TestEnv::new());
     let mut cluster = Cluster::start_with(ground, &["--audit-file-size", "64KiB"]);
     cluster.create_secrets((0..420).map(|n| format!("a-name-of-some-length-{n}")), b"v");
-    let folder = cluster.data().join("audit");
+    let dir = cluster.data().join("audit");
     let names = || {
         let names = files(cluster.data());
         names.iter().map(|file| file.extension().unwrap() == "gz").collect::<Vec<_>>()
@@ -491,7 +491,7 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
     let seq = |line: &str| serde_json::from_str::<Value>(line).unwrap()["seq"].as_u64().unwrap();
     let numbers: Vec<u64> = tail.lines().map(seq).collect();
     assert!(numbers.len() == 300 && numbers.is_sorted_by(|a, b| a + 1 == *b), "{numbers:?}");
-    let old = folder.join("audit-000001.jsonl.gz");
+    let old = dir.join("audit-000001.jsonl.gz");
     let named = cluster.ok(["audit", "verify", "--offline", old.to_str().unwrap()]);
     assert!(named.contains("whole: "), "{named}");
     let zcat = Command::new("zcat").arg(&old).output().unwrap();
@@ -544,7 +544,7 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
 #[ignore = "needs root"]
 fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
     let ground = Arc::new(TestEnv::new());
-    fs::create_dir(ground.folder().join("m")).unwrap();
+    fs::create_dir(ground.dir().join("m")).unwrap();
     let disk = ground.small_disk("m/audit", 1);
     let mut cluster = Cluster::start_on(Arc::clone(&ground));
     let filler = disk.mount_point().join("filler");
@@ -585,15 +585,15 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
 fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     let cluster = Cluster::start();
     let ground = cluster.test_env();
-    let data = ground.folder().join("late");
+    let data = ground.dir().join("late");
     fs::create_dir(&data).unwrap();
     let disk = ground.small_disk("late/audit", 1);
-    let token = ground.folder().join("late.token");
+    let token = ground.dir().join("late.token");
     fs::write(&token, cluster.ok(["cluster", "join-token", "-q", "manager"])).unwrap();
     let run = |token: &Path| {
         let mut command = Command::new(keyhole_binary());
         command.args(["manager", "run", "--listen", "127.0.0.1:0", "--data-dir"]).arg(&data);
-        command.arg("--socket").arg(ground.folder().join("late.sock"));
+        command.arg("--socket").arg(ground.dir().join("late.sock"));
         command.args(["--join", &cluster.address().to_string(), "--token-file"]).arg(token);
         Daemon::start(ground, "late", command)
     };
@@ -605,7 +605,7 @@ fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     disk.resize(1);
     // This start fails after the check of the audit log, because there is no token file. It must
     // not leave anything that prevents the next start.
-    let none = ground.folder().join("none");
+    let none = ground.dir().join("none");
     let mut refused = run(&none);
     assert_eq!(refused.wait().code(), Some(1));
     assert!(refused.log().contains(none.to_str().unwrap()), "{}", refused.log());
@@ -680,7 +680,7 @@ fn tail_follows_across_files_and_exits_on_a_signal() {
 #[ignore = "needs root"]
 fn syslog_gets_a_copy_of_each_line() {
     let ground = Arc::new(TestEnv::new());
-    let path = ground.folder().join("log");
+    let path = ground.dir().join("log");
     let syslog = UnixDatagram::bind(&path).unwrap();
     syslog.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
     let cluster = Cluster::start_with(ground, &["--audit-syslog", path.to_str().unwrap()]);

@@ -47,12 +47,12 @@ fn operator(
     name: &str,
     options: &str,
 ) -> impl Fn(&str) -> CommandOutput + use<> {
-    let folder = cluster.test_env().folder().join(name);
-    let file = folder.with_extension("toml").display().to_string();
+    let dir = cluster.test_env().dir().join(name);
+    let file = dir.with_extension("toml").display().to_string();
     cluster.ok(["operator", "create", name, "--out", &file].into_iter().chain(options.split(' ')));
     let call = move |args: &str| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(&folder).args(args.split(' '));
+        command.arg("--context-dir").arg(&dir).args(args.split(' '));
         run(command, b"a long value")
     };
     assert_eq!(call(&format!("context create own --from {file}")).code, 0);
@@ -134,7 +134,7 @@ fn queries_identify_the_operator_and_respect_scopes() {
     let cluster = &machine.cluster;
     machine.secret("web-db", "one");
     machine.secret("payroll", "one");
-    let template = cluster.test_env().folder().join("template");
+    let template = cluster.test_env().dir().join("template");
     fs::write(&template, "{{ secret `web-db` }} {{ secret `payroll` }}").unwrap();
     cluster.ok(["secret", "apply", "--template", "web-env", template.to_str().unwrap()]);
     machine.service("web", &["web-env"]);
@@ -210,7 +210,7 @@ fn incomplete_results_report_what_is_missing() {
     let cluster = &machine.cluster;
     machine.secret("db", "one");
     machine.secret("old", "one");
-    let template = cluster.test_env().folder().join("template");
+    let template = cluster.test_env().dir().join("template");
     for text in ["{{ secret `old` }} {{ secret `db` }}", "{{ secret `db` }}"] {
         fs::write(&template, text).unwrap();
         cluster.ok(["secret", "apply", "--template", "env", template.to_str().unwrap()]);
@@ -508,8 +508,8 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
     let _node = cluster.node_with(NodeOptions::default());
     cluster.ok(["service", "create", "web"]);
     cluster.create_secrets((0..500).map(|number| format!("s{number}")), b"v");
-    let folder = cluster.data().join("audit");
-    let first = folder.join("audit-000001.jsonl.gz");
+    let dir = cluster.data().join("audit");
+    let first = dir.join("audit-000001.jsonl.gz");
     wait::until("a compressed file", || fs::metadata(&first).map_err(|error| error.to_string()));
     let plain = first.with_extension("");
     wait::until("only that one", || {

@@ -25,7 +25,7 @@ fn text(path: &Path) -> &str {
 }
 
 fn passphrase(cluster: &Cluster) -> PathBuf {
-    let file = cluster.test_env().folder().join("passphrase");
+    let file = cluster.test_env().dir().join("passphrase");
     fs::write(&file, "correct horse battery staple\n").expect("our folder");
     file
 }
@@ -33,7 +33,7 @@ fn passphrase(cluster: &Cluster) -> PathBuf {
 /// Creates a new age identity. Returns its file, its recipient and the identity itself.
 fn identity(cluster: &Cluster, name: &str) -> (PathBuf, String, age::pq::Identity) {
     let identity = age::pq::Identity::generate();
-    let file = cluster.test_env().folder().join(name);
+    let file = cluster.test_env().dir().join(name);
     fs::write(&file, identity.to_string().expose_secret()).expect("our folder");
     (file, identity.to_public().to_string(), identity)
 }
@@ -64,7 +64,7 @@ fn nodes_reject_a_cluster_restored_from_before_a_ca_rotation() {
     let node = cluster.node();
     let task = node.task("web");
     let phrase = passphrase(&cluster);
-    let file = cluster.test_env().folder().join("backup.age");
+    let file = cluster.test_env().dir().join("backup.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let outdated =
         |manager: &Cluster| manager.ok(["cluster", "status", "-f", "{{.BackupOfFormerCA}}"]);
@@ -96,7 +96,7 @@ fn a_version_number_reused_after_a_restore_is_not_mistaken_for_the_old_version()
     let mut machine = keyhole_tests::Machine::start();
     let task = machine.web("first");
     let phrase = passphrase(&machine.cluster);
-    let file = machine.cluster.test_env().folder().join("backup.age");
+    let file = machine.cluster.test_env().dir().join("backup.age");
     machine.cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     machine.rotate("pw", "lost");
     assert_eq!(task.text(machine.secret_path("pw")).as_deref(), Ok("lost"));
@@ -133,7 +133,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// G22: all managers are lost with their disks. The cluster is restored from a backup to a new
-/// folder, at the same address. The running tasks read continuously, the node comes back by itself,
+/// directory, at the same address. The running tasks read continuously, the node comes back by itself,
 /// and a rotation reaches it.
 #[test]
 #[ignore = "needs root"]
@@ -159,7 +159,7 @@ fn nodes_reconnect_automatically_to_a_restored_cluster() {
     wait_for_nodes(first, 1);
     let old_worker = first.node_token();
     let phrase = passphrase(first);
-    let file = first.test_env().folder().join("backup.age");
+    let file = first.test_env().dir().join("backup.age");
     let said =
         managers[1].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     assert!(said.starts_with(text(&file)), "{said}");
@@ -262,7 +262,7 @@ fn cli_output_is_identical_after_a_restore() {
     cluster.ok(["service", "create", "web", "--secret", "source=pw,target=t,uid=7,version=1"]);
     let mut node = cluster.node();
     let task = node.task("web");
-    let file = cluster.test_env().folder().join("b.age");
+    let file = cluster.test_env().dir().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let before = describe_state(&cluster);
@@ -302,7 +302,7 @@ fn nodes_stop_trusting_the_former_ca_at_their_next_renewal() {
     let mut cluster = Cluster::start_with(ground, &[]);
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);
     let node = cluster.node();
-    let file = cluster.test_env().folder().join("b.age");
+    let file = cluster.test_env().dir().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let former = roots(&node);
@@ -336,7 +336,7 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
     let (ours, recipient, identity) = identity(&cluster, "identity");
     let (theirs, ..) = self::identity(&cluster, "another");
-    let file = cluster.test_env().folder().join("b.age");
+    let file = cluster.test_env().dir().join("b.age");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let refused = cluster.refused(["cluster", "backup", "--recipient", &recipient, text(&file)]);
@@ -353,9 +353,9 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     let at = cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]);
     assert!(at.starts_with("20"), "{at}");
 
-    let folder = cluster.test_env().folder().join("restored");
+    let dir = cluster.test_env().dir().join("restored");
     let restore = |unlock: &[&str]| {
-        let args = ["cluster", "restore", "--from", text(&file), "--data-dir", text(&folder)];
+        let args = ["cluster", "restore", "--from", text(&file), "--data-dir", text(&dir)];
         cluster.refused(args.iter().chain(unlock))
     };
     let phrase = passphrase(&cluster);
@@ -365,39 +365,39 @@ fn a_backup_requires_its_key_and_contains_no_plaintext() {
     assert!(refused.contains("AGE-SECRET-KEY-1"), "{refused}");
     let refused = restore(&["--passphrase-file", text(&phrase)]);
     assert!(refused.contains("give --identity-file"), "{refused}");
-    assert!(!folder.exists(), "nothing is left");
+    assert!(!dir.exists(), "nothing is left");
     let refused = cluster.refused(["cluster", "backup", "--recipient", "age1no", "/dev/null/x"]);
     assert!(refused.contains("cannot write"), "{refused}");
-    let other = cluster.test_env().folder().join("other");
+    let other = cluster.test_env().dir().join("other");
     let refused = cluster.refused(["cluster", "backup", "--recipient", "age1no", text(&other)]);
     assert!(refused.contains("recipient \"age1no\""), "{refused}");
-    let left: Vec<_> = fs::read_dir(cluster.test_env().folder()).unwrap().collect();
+    let left: Vec<_> = fs::read_dir(cluster.test_env().dir()).unwrap().collect();
     assert!(
         left.iter()
             .all(|f| !contains(f.as_ref().unwrap().file_name().as_encoded_bytes(), b".part"))
     );
 
-    // A restore refuses a folder that is not empty.
+    // A restore refuses a directory that is not empty.
     let restored =
         ["cluster", "restore", "--from", text(&file), "--identity-file", text(&ours), "--data-dir"];
     let refused = cluster.refused(restored.iter().chain(&[text(cluster.data())]));
     assert!(refused.contains("is not empty"), "{refused}");
-    // This is also true for a folder that has only an old audit log. The restore must not continue
+    // This is also true for a directory that has only an old audit log. The restore must not continue
     // that audit log.
-    let kept = cluster.test_env().folder().join("kept");
+    let kept = cluster.test_env().dir().join("kept");
     fs::create_dir_all(kept.join("audit")).unwrap();
     let lines = "audit/audit-000001.jsonl";
     fs::copy(cluster.data().join(lines), kept.join(lines)).unwrap();
     let refused = cluster.refused(restored.iter().chain(&[text(&kept)]));
     assert!(refused.contains("is not empty") && refused.contains(lines), "{refused}");
     fs::remove_dir_all(&kept).unwrap();
-    let locked = cluster.test_env().folder().join("p.age");
+    let locked = cluster.test_env().dir().join("p.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&locked)]);
-    let args = ["--data-dir", text(&folder), "--passphrase-file", "-"];
+    let args = ["--data-dir", text(&dir), "--passphrase-file", "-"];
     let args = ["cluster", "restore", "--from", text(&locked)].into_iter().chain(args);
     let refused = cluster.refused_with(args, b"wrong horse");
     assert!(refused.contains("the passphrase does not open it"), "{refused}");
-    assert!(!folder.exists(), "nothing is left");
+    assert!(!dir.exists(), "nothing is left");
 }
 
 /// G22: `--check` opens a backup as a restore does, but writes nothing. It lists the secrets that
@@ -409,12 +409,12 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     cluster.ok_with(["secret", "create", "pw", "-"], MARKER);
     cluster.ok_with(["secret", "create", "other", "-"], MARKER);
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
-    let file = cluster.test_env().folder().join("b.age");
+    let file = cluster.test_env().dir().join("b.age");
     let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let from = ["cluster", "restore", "--check", "--from", text(&file)];
     let check = [&from[..], &["--passphrase-file", text(&phrase)]].concat();
-    let files = || fs::read_dir(cluster.test_env().folder()).unwrap().count();
+    let files = || fs::read_dir(cluster.test_env().dir()).unwrap().count();
     let before = files();
     let said = cluster.ok(&check);
     let id = cluster.ok(["cluster", "status", "-f", "{{.ID}}"]);
@@ -448,7 +448,7 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
 #[ignore = "needs root"]
 fn a_restored_manager_refuses_to_start_while_the_original_cluster_runs() {
     let mut managers = Cluster::start_many(2);
-    let file = managers[0].test_env().folder().join("b.age");
+    let file = managers[0].test_env().dir().join("b.age");
     let phrase = passphrase(&managers[0]);
     managers[0].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let (first, restored) = managers.split_at_mut(1);
@@ -484,10 +484,7 @@ fn only_a_stored_backup_counts_as_the_last_backup() {
     assert_eq!(last(), "\n");
     let begun = format!("\"recipients\":[\"{recipient}\"]");
     assert!(audit(cluster.data()).contains(&begun), "the manager has sent it to somebody");
-    assert_eq!(
-        backup(fs::File::create(cluster.test_env().folder().join("b.age")).unwrap()),
-        Some(0)
-    );
+    assert_eq!(backup(fs::File::create(cluster.test_env().dir().join("b.age")).unwrap()), Some(0));
     let stored = last();
     assert!(stored.starts_with("20"), "{stored}");
     let done = "\"action\":\"cluster.backup\"";
@@ -504,17 +501,17 @@ fn only_a_stored_backup_counts_as_the_last_backup() {
 }
 
 /// G22: a restore detects every changed bit and every truncation of a backup. The error has one
-/// line, and the restore leaves no folder.
+/// line, and the restore leaves no directory.
 #[test]
 #[ignore = "needs root"]
 fn a_damaged_backup_is_refused_and_leaves_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], &[7; 200_000]);
     let (key, recipient, _) = identity(&cluster, "identity");
-    let folder = cluster.test_env().folder();
-    let file = folder.join("b.age");
-    let damaged = folder.join("d.age");
-    let data = folder.join("restored");
+    let dir = cluster.test_env().dir();
+    let file = dir.join("b.age");
+    let damaged = dir.join("d.age");
+    let data = dir.join("restored");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     let whole = fs::read(&file).unwrap();
     let args = [
@@ -567,9 +564,9 @@ fn a_backup_waits_for_its_reader() {
     let mut bytes = Vec::new();
     backup.stdout.take().unwrap().read_to_end(&mut bytes).unwrap();
     assert!(backup.wait().unwrap().success(), "{} bytes", bytes.len());
-    let folder = cluster.test_env().folder();
-    let file = folder.join("b.age");
-    let data = folder.join("restored");
+    let dir = cluster.test_env().dir();
+    let file = dir.join("b.age");
+    let data = dir.join("restored");
     fs::write(&file, bytes).unwrap();
     let from = ["cluster", "restore", "--from", text(&file), "--identity-file", text(&key)];
     cluster.ok(from.iter().chain(&["--data-dir", text(&data)]));
@@ -582,9 +579,9 @@ fn a_backup_waits_for_its_reader() {
 fn a_restore_that_cannot_be_audited_creates_nothing() {
     let cluster = Cluster::start();
     let (key, recipient, _) = identity(&cluster, "identity");
-    let folder = cluster.test_env().folder();
-    let file = folder.join("b.age");
-    let data = folder.join("restored");
+    let dir = cluster.test_env().dir();
+    let file = dir.join("b.age");
+    let data = dir.join("restored");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     fs::create_dir(&data).unwrap();
     let disk = cluster.test_env().small_disk("restored/audit", 1);
@@ -638,8 +635,8 @@ fn force_new_cluster_recovers_from_one_of_three_managers() {
     let socket = managers[2].socket().to_owned();
     let data = managers[2].data().to_owned();
     let run = ["manager", "run", "--force-new-cluster", "--listen", &address];
-    let folders = ["--socket", text(&socket), "--data-dir", text(&data)];
-    let refused = managers[2].keyhole(run.iter().chain(&folders));
+    let dirs = ["--socket", text(&socket), "--data-dir", text(&data)];
+    let refused = managers[2].keyhole(run.iter().chain(&dirs));
     assert!(refused.stderr.contains("a majority may still exist"), "{}", refused.stderr);
     managers[2].resume();
     managers[2].ok(["secret", "ls"]);

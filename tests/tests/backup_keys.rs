@@ -23,15 +23,15 @@ fn text(path: &Path) -> &str {
 }
 
 fn write_file(ground: &TestEnv, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
-    let file = ground.folder().join(name);
+    let file = ground.dir().join(name);
     fs::write(&file, content).expect("our folder");
     file
 }
 
-/// Restores a backup into a new folder. `option` is the CLI option for the kind of key, and `key`
+/// Restores a backup into a new directory. `option` is the CLI option for the kind of key, and `key`
 /// is the file with the key.
 fn restore(ground: &TestEnv, backup: &Path, option: &str, key: &Path) -> CommandOutput {
-    let data = tempfile::tempdir_in(ground.folder()).expect("our folder");
+    let data = tempfile::tempdir_in(ground.dir()).expect("our folder");
     let mut command = plain_command();
     command.args(["cluster", "restore", "--from"]).arg(backup).arg(option).arg(key);
     command.arg("--data-dir").arg(data.path());
@@ -53,7 +53,7 @@ fn passphrase_files_tolerate_editor_differences() {
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let ground = cluster.test_env();
     let typed = write_file(ground, "typed", PHRASE);
-    let backup = ground.folder().join("b.age");
+    let backup = ground.dir().join("b.age");
     let make = |file: &Path| {
         ["cluster", "backup", "--overwrite", "--passphrase-file", text(file), text(&backup)]
             .map(str::to_owned)
@@ -119,7 +119,7 @@ fn a_slow_machine_restores_what_a_fast_one_backed_up() {
     move_clock(&mut command, 1);
     command.env("FAKETIME", "+0 x2000").args(["cluster", "restore", "--from"]).arg(golden);
     command.arg("--passphrase-file").arg(write_file(&ground, "typed", PHRASE));
-    command.arg("--data-dir").arg(ground.folder().join("m"));
+    command.arg("--data-dir").arg(ground.dir().join("m"));
     let ran = run(command, b"");
     assert!(ran.stdout.contains(", 1 secrets, "), "{}{}", ran.stdout, ran.stderr);
 }
@@ -152,7 +152,7 @@ fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     let before = memory(process, "VmRSS:");
     let ground = cluster.test_env();
     let phrase = write_file(ground, "phrase", PHRASE);
-    let backup = ground.folder().join("b.age");
+    let backup = ground.dir().join("b.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&backup)]);
     let grown = memory(process, "VmHWM:") - before;
     assert!(grown < 150_000_000, "by {grown} bytes");
@@ -174,7 +174,7 @@ fn classic_and_post_quantum_identities_decrypt_backups() {
     let identity = key.to_string();
     let recipient = key.to_public().to_string();
     assert!(recipient.starts_with("age1pq"));
-    let backup = ground.folder().join("b.age");
+    let backup = ground.dir().join("b.age");
     let make = |recipients: [&str; 2]| {
         let [one, two] = recipients;
         let words = ["cluster", "backup", "--overwrite", "-r", one, "-r", two, text(&backup)];
@@ -203,13 +203,13 @@ fn the_backup_role_encrypts_only_to_its_recipients_and_cannot_read() {
     let identity = age::pq::Identity::generate();
     let named = identity.to_public().to_string();
     let other = age::pq::Identity::generate().to_public().to_string();
-    let [file, backup] = ["cron.toml", "backup"].map(|name| ground.folder().join(name));
+    let [file, backup] = ["cron.toml", "backup"].map(|name| ground.dir().join(name));
     let create = ["operator", "create", "cron", "--role", "backup", "--out", text(&file)];
     assert!(cluster.refused(create).contains("give --recipient"));
     cluster.ok(create.into_iter().chain(["--recipient", &named]));
     let as_cron = |args: &[&str]| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(ground.folder().join("contexts")).args(args);
+        command.arg("--context-dir").arg(ground.dir().join("contexts")).args(args);
         run(command, b"a long passphrase")
     };
     assert_eq!(as_cron(&["context", "create", "cron", "--from", text(&file)]).code, 0);

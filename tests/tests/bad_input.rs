@@ -323,8 +323,8 @@ fn two_nodes_cannot_share_a_data_directory() {
     let ground = machine.node.test_env();
     let mut command = plain_command();
     command.args(["node", "run", "--data-dir"]).arg(machine.node.data());
-    command.arg("--mount").arg(ground.folder().join("other"));
-    command.arg("--control-socket").arg(ground.folder().join("other.sock"));
+    command.arg("--mount").arg(ground.dir().join("other"));
+    command.arg("--control-socket").arg(ground.dir().join("other.sock"));
     let mut second = Daemon::start(ground, "second", command);
     assert_eq!(second.wait().code(), Some(1));
     let log = second.log();
@@ -341,7 +341,7 @@ fn two_nodes_cannot_share_a_data_directory() {
 #[ignore = "needs root"]
 fn running_daemons_survive_clock_jumps() {
     let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.folder().join("clock"));
+    let clock = Clock::new(ground.dir().join("clock"));
     let cluster = Cluster::start_with_vars(ground, &[], clock.environment());
     let options = NodeOptions { env: clock.environment(), ..NodeOptions::default() };
     let node = cluster.node_with(options);
@@ -429,12 +429,12 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     disk.make_read_only();
     let mut command = plain_command();
     let address = fixture.machine.cluster.address().to_string();
-    let token = ground.folder().join("token");
+    let token = ground.dir().join("token");
     let new = disk.mount_point().join("new");
     std::fs::write(&token, fixture.machine.cluster.node_token()).unwrap();
     command.args(["node", "run", "--join", &address, "--token-file"]).arg(&token);
-    command.arg("--data-dir").arg(&new).arg("--mount").arg(ground.folder().join("mount"));
-    command.arg("--control-socket").arg(ground.folder().join("other.sock"));
+    command.arg("--data-dir").arg(&new).arg("--mount").arg(ground.dir().join("mount"));
+    command.arg("--control-socket").arg(ground.dir().join("other.sock"));
     let mut second = Daemon::start(&ground, "second", command);
     assert_eq!(second.wait().code(), Some(1));
     let log = second.log();

@@ -25,7 +25,7 @@ fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
     let certificate = params.self_signed(&key).unwrap();
     [("crt", certificate.pem()), ("key", key.serialize_pem())].map(|(secret, text)| {
-        let file = cluster.test_env().folder().join(format!("{year}.{secret}"));
+        let file = cluster.test_env().dir().join(format!("{year}.{secret}"));
         std::fs::write(&file, text).unwrap();
         format!("{secret}={}", file.display())
     })

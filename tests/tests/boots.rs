@@ -1,5 +1,5 @@
 //! Power cuts of a machine with a manager, a node, Docker, Podman and units. After each boot, no application
-//! ever reads an error or an empty folder, in whatever order things start, and however late the manager is.
+//! ever reads an error or an empty directory, in whatever order things start, and however late the manager is.
 //!
 //! `KEYHOLE_SEED` repeats the random choices of a run. `KEYHOLE_SOAK` makes it 20 cuts, with a manager that is
 //! up to three minutes late.
@@ -85,7 +85,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     let ground = TestEnv::new();
     let disk = ground.small_disk("disk", 1024);
     let mut systemd = install(&ground, &disk);
-    let logs = systemd.folder().join("logs");
+    let logs = systemd.dir().join("logs");
     wait_for_all(&systemd);
     for cut in 1..=cuts {
         sleep(Duration::from_millis(choices.below(3_000) as u64));
@@ -118,7 +118,7 @@ fn no_process_notices_a_power_cut() {
         (echo ready; while :; do (:); done); :'\n";
     let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("forks.service", unit)]);
-    let log = systemd.folder().join("log");
+    let log = systemd.dir().join("log");
     systemd.ok("systemctl start forks");
     systemd.wait_until("the forks", "grep ready /tmp/test/log");
     systemd.cut_power();
@@ -139,8 +139,8 @@ fn install(ground: &TestEnv, disk: &SmallDisk) -> Systemd {
     }
     let units: Vec<_> = units.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
     let systemd = Systemd::boot_from(ground, disk, &units);
-    std::fs::create_dir(systemd.folder().join("logs")).unwrap();
-    std::fs::write(systemd.folder().join("app"), APP).unwrap();
+    std::fs::create_dir(systemd.dir().join("logs")).unwrap();
+    std::fs::write(systemd.dir().join("app"), APP).unwrap();
     // A unit with `DynamicUser=yes` has a `/tmp` of its own.
     systemd.ok("cp /tmp/test/app /usr/bin");
     systemd.start_manager("one\\n");
@@ -194,7 +194,7 @@ fn check_answers(systemd: &Systemd) {
 
 /// The manager is there, so all applications come up by themselves.
 fn wait_for_all(systemd: &Systemd) {
-    let logs = systemd.folder().join("logs");
+    let logs = systemd.dir().join("logs");
     let all = catch_unwind(AssertUnwindSafe(|| {
         wait::until_started("all applications", || {
             check_answers(systemd);

@@ -112,7 +112,7 @@ fn with_readers<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: impl F
 /// Creates a root CA with openssl, as an organisation may do. Returns the files of its certificate
 /// and its key.
 fn create_external_root(via: &Cluster, key: &str) -> [String; 2] {
-    let files = ["ca.pem", "ca.key"].map(|name| via.test_env().folder().join(name));
+    let files = ["ca.pem", "ca.key"].map(|name| via.test_env().dir().join(name));
     let [certificate, secret] = files.map(|file| file.display().to_string());
     let made = Command::new("openssl")
         .args(["req", "-x509", "-newkey", key, "-nodes", "-days", "3650"])
@@ -173,7 +173,7 @@ fn rotation_to_an_external_root_ca_does_not_disturb_reading_tasks() {
 #[ignore = "needs root"]
 fn the_leader_rotates_a_root_ca_that_expires_soon() {
     let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.folder().join("clock"));
+    let clock = Clock::new(ground.dir().join("clock"));
     let env = clock.environment_with_timers();
     let first = Cluster::start_with_vars(ground, &[], env.clone());
     let others = [first.join(), first.join()];
@@ -182,7 +182,7 @@ fn the_leader_rotates_a_root_ca_that_expires_soon() {
     let node = managers[0].node_with(NodeOptions { env, ..NodeOptions::default() });
     let task = node.task("web");
     let [certificate, key] =
-        ["ca.pem", "ca.key"].map(|name| managers[0].test_env().folder().join(name));
+        ["ca.pem", "ca.key"].map(|name| managers[0].test_env().dir().join(name));
     // The CA expires soon, but just late enough for the managers to accept it.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
     let until = now + CERTIFICATE_GRACE_PERIOD.as_secs() + 10 + 6;
@@ -255,7 +255,7 @@ fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
 #[ignore = "needs root"]
 fn a_brief_clock_jump_locks_nobody_out() {
     let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.folder().join("clock"));
+    let clock = Clock::new(ground.dir().join("clock"));
     let mut manager = Cluster::start_with_vars(ground, &[], clock.environment());
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
     manager.ok(["service", "create", "web", "--secret", "pw"]);

@@ -129,7 +129,7 @@ fn a_held_canary_has_its_rendered_templates_and_reaches_no_other_task() {
     machine.cluster.ok_with(["secret", "apply", "--template", "url", "-"], template);
     machine.service("web", &["url"]);
     let [canary, other] = [(); 2].map(|()| machine.task("web"));
-    let file = machine.node.test_env().folder().join("value");
+    let file = machine.node.test_env().dir().join("value");
     fs::write(&file, "b").unwrap();
     let url = machine.secret_path("url");
     let hold = |machine: &Machine| {
@@ -194,7 +194,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     let _job = start_job(&nodes[0]);
     let canary = nodes[0].ok(["task", "ls", "-q"]).trim().to_owned();
     let _bystander = start_job(&nodes[1]);
-    let file = nodes[1].test_env().folder().join("value");
+    let file = nodes[1].test_env().dir().join("value");
     fs::write(&file, "new\n").unwrap();
     let begin = |cluster: &Cluster, check: &str| {
         let words = [
@@ -257,14 +257,14 @@ fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     let token = one.ok("keyhole cluster join-token -q worker");
     two.ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
     for machine in &machines {
-        fs::write(machine.folder().join("app"), APP).unwrap();
+        fs::write(machine.dir().join("app"), APP).unwrap();
         start_engine(machine);
         machine.ok("docker volume create -d keyhole web");
         for _ in 0..5 {
             machine.ok("docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app");
         }
     }
-    let logs = machines.each_ref().map(|machine| machine.folder().join("log"));
+    let logs = machines.each_ref().map(|machine| machine.dir().join("log"));
     // Any of the two nodes may have the canary.
     let logs_become = |lines: [&str; 2]| {
         wait::until_within(Duration::from_secs(60), "the logs", || {
@@ -306,7 +306,7 @@ fn only_the_restarted_unit_inherits_the_canary() {
     systemd.ok("keyhole service create idle --secret pw && systemctl start slow");
     let becomes = |name: &str, lines: &str| {
         wait::until(name, || {
-            let log = fs::read_to_string(systemd.folder().join(name)).unwrap_or_default();
+            let log = fs::read_to_string(systemd.dir().join(name)).unwrap_or_default();
             if log == lines { Ok(()) } else { Err(log) }
         });
     };
@@ -332,17 +332,14 @@ fn only_the_restarted_unit_inherits_the_canary() {
 #[ignore = "needs root"]
 fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     let machine = Machine::start();
-    let folder = machine.node.test_env().folder();
+    let dir = machine.node.test_env().dir();
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate = |name: &str, year| {
         let mut params = rcgen::CertificateParams::new(["site".to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
-        fs::write(
-            folder.join(name),
-            params.self_signed(&key).unwrap().pem() + &key.serialize_pem(),
-        )
-        .unwrap();
-        folder.join(name).display().to_string()
+        fs::write(dir.join(name), params.self_signed(&key).unwrap().pem() + &key.serialize_pem())
+            .unwrap();
+        dir.join(name).display().to_string()
     };
     let valid = certificate("valid.pem", 2999);
     let expired = certificate("expired.pem", 2001);
@@ -359,14 +356,14 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     let curl = |number| {
         format!(
             "curl -s --unix-socket {}/{number}.sock --cacert {valid} https://site",
-            folder.display()
+            dir.display()
         )
     };
     let serves = |number| {
         std::process::Command::new("sh").args(["-c", &curl(number)]).status().unwrap().success()
     };
     let _servers = [0, 1].map(|number| {
-        let start = folder.join(number.to_string()).display().to_string();
+        let start = dir.join(number.to_string()).display().to_string();
         let pem = machine.secret_path("site.pem");
         let settings = format!(
             "daemon off; pid {start}.pid; events {{}} http {{ access_log off; server {{ listen unix:{start}.sock ssl; \

@@ -115,8 +115,8 @@ fn invalid_values_are_rejected() {
 fn errors_never_echo_a_secret_passed_as_an_argument() {
     let cluster = cluster();
     let before = state(&cluster);
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("b.age").display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("b.age").display().to_string();
     let secret = "hunter2-S3cret";
     let item = format!("pw={secret}");
     for words in [
@@ -170,8 +170,8 @@ fn label_limits_are_enforced() {
     words.extend(many.iter().map(String::as_str));
     assert_fails(&cluster, &words, b"v", REFUSED, &["10000 labels given", "the limit is"]);
     // On Linux, an argument cannot be 1 MiB long, but a value in a configuration file can.
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("keyhole.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("keyhole.toml");
     let label = "x".repeat(1 << 20);
     std::fs::write(&file, format!("[secret.update]\nlabel-add = [\"big={label}\"]\n")).unwrap();
     let words = ["--config", file.to_str().unwrap(), "secret", "update", "pw"];
@@ -241,8 +241,8 @@ fn invalid_grants_are_rejected() {
         assert_fails(&cluster, &words, b"", REFUSED, &["constraint"]);
     }
     // An argument cannot contain a NUL character, but a value in a configuration file can.
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("keyhole.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("keyhole.toml");
     for (spec, part) in
         [("source=pw,target=a\\u0000b", "control character"), ("source=p\\u0000w", "secret name")]
     {
@@ -323,7 +323,7 @@ fn missing_objects_and_files_are_reported() {
     ] {
         assert_fails(&cluster, words, b"", REFUSED, &[name, "not found"]);
     }
-    // A folder where a file is expected: the error names the option for folders.
+    // A directory where a file is expected: the error names the option for directories.
     assert_fails(
         &cluster,
         &["audit", "verify", "--offline", "/tmp"],
@@ -392,7 +392,7 @@ fn marker_encodings() -> Vec<String> {
 #[ignore = "needs root"]
 fn a_non_operator_certificate_is_reported() {
     let cluster = cluster();
-    let path = |name: &str| cluster.test_env().folder().join(name).display().to_string();
+    let path = |name: &str| cluster.test_env().dir().join(name).display().to_string();
     let bundle = path("ann.toml");
     let ca = path("ca.pem");
     let key = path("key.pem");
@@ -411,8 +411,8 @@ fn a_non_operator_certificate_is_reported() {
 #[ignore = "needs root"]
 fn errors_and_logs_never_quote_a_damaged_key() {
     let cluster = cluster();
-    let folder = cluster.test_env().folder();
-    let path = |name: &str| folder.join(name).display().to_string();
+    let dir = cluster.test_env().dir();
+    let path = |name: &str| dir.join(name).display().to_string();
     let bundle = path("ann.toml");
     let key = path("damaged");
     let toml = path("damaged.toml");
@@ -486,7 +486,7 @@ fn write_private(path: &str, content: &[u8]) {
 #[ignore = "needs root"]
 fn pem_files_may_have_a_bom_and_crlf() {
     let cluster = cluster();
-    let path = |name: &str| cluster.test_env().folder().join(name).display().to_string();
+    let path = |name: &str| cluster.test_env().dir().join(name).display().to_string();
     let bundle = path("ann.toml");
     cluster.ok(["operator", "create", "--role", "admin", "--out", &bundle, "ann"]);
     let bundle: toml::Table = std::fs::read_to_string(&bundle).unwrap().parse().unwrap();

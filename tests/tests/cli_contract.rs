@@ -73,9 +73,9 @@ fn rotating_several_secrets_is_atomic() {
     machine.secret("b", "b1");
     machine.service("web", &["a", "b"]);
     let task = machine.task("web");
-    let folder = task.scratch();
+    let dir = task.scratch();
     let file = |name: &str, value: &str| {
-        let path = folder.join(value);
+        let path = dir.join(value);
         std::fs::write(&path, value).unwrap();
         format!("{name}={}", path.display())
     };
@@ -86,7 +86,7 @@ fn rotating_several_secrets_is_atomic() {
     assert!(refused.contains("none not found"), "{refused}");
     let refused = cluster.refused(["secret", "rotate", &a, &file("a", "a3")]);
     assert!(refused.contains("a is named twice"), "{refused}");
-    let nothing = folder.join("nothing");
+    let nothing = dir.join("nothing");
     std::fs::write(&nothing, "").unwrap();
     let empty = format!("b={}", nothing.display());
     let refused = cluster.refused(["secret", "rotate", &a, &empty]);
@@ -174,8 +174,8 @@ fn json_errors_are_one_object_per_failure() {
 #[test]
 #[ignore = "needs root"]
 fn flags_override_the_environment_which_overrides_the_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("keyhole.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("keyhole.toml");
     std::fs::write(&file, "host = \"unix:///by-file\"\n[secret.ls]\nfilter = [\"colour=red\"]\n")
         .unwrap();
     let told = |typed: &[&str], variable: Option<&str>, config: bool| {
@@ -223,7 +223,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 #[ignore = "needs root"]
 fn an_empty_variable_never_lifts_a_limit() {
     let cluster = Cluster::start();
-    let out = cluster.test_env().folder().join("ci.toml").display().to_string();
+    let out = cluster.test_env().dir().join("ci.toml").display().to_string();
     let create = ["operator", "create", "ci", "--role", "writer", "--out", &out];
     for (words, variable) in [
         (&create[..], "KEYHOLE_OPERATOR_CREATE_SECRETS"),
@@ -300,12 +300,12 @@ fn options_about_starting_containers_change_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn a_single_value_is_read_before_the_command_connects() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("manager.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("manager.sock");
     for verb in ["create", "rotate"] {
         let mut command = plain_command();
         command.args(["--host", &format!("unix://{}", socket.display()), "secret", verb, "pw"]);
-        command.arg(folder.path().join("missing"));
+        command.arg(dir.path().join("missing"));
         let said = run(command, b"").stderr;
         assert!(said.contains("cannot open the file with its value"), "{verb}: {said}");
     }

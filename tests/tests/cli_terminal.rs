@@ -55,7 +55,7 @@ fn answer_prompt(shell: &str, environment: &[(&str, &str)], prompt: &str, answer
     shown
 }
 
-fn folder_of_binary() -> String {
+fn dir_of_binary() -> String {
     keyhole_binary().parent().unwrap().display().to_string()
 }
 
@@ -77,7 +77,7 @@ fn bash_completions(cluster: &Cluster, line: &str) -> Vec<String> {
     "#;
     let mut command = Command::new("bash");
     command.args(["--norc", "-c", script, "bash", line]);
-    let path = format!("{}:{}", folder_of_binary(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", dir_of_binary(), std::env::var("PATH").unwrap());
     command.env("PATH", path).env_remove("KEYHOLE_CONFIG");
     command.env("KEYHOLE_HOST", format!("unix://{}", cluster.socket().display()));
     let ran = run(command, b"");
@@ -118,7 +118,7 @@ fn bash_completes_commands_and_live_names() {
     let found = all(&format!("keyhole --host {host} secret rm "));
     assert_eq!(found[0], "elsewhere");
     assert!(found[1..].iter().all(|word| word.starts_with('-')), "{found:?}");
-    let file = machine.node.test_env().folder().join("new_value");
+    let file = machine.node.test_env().dir().join("new_value");
     std::fs::write(&file, "v").unwrap();
     let file = file.display().to_string();
     let beginning = file.trim_end_matches("_value");
@@ -132,7 +132,7 @@ fn bash_completes_commands_and_live_names() {
 #[ignore = "needs root"]
 fn backup_prompts_for_the_passphrase() {
     let cluster = Cluster::start();
-    let file = cluster.test_env().folder().join("b.age");
+    let file = cluster.test_env().dir().join("b.age");
     let host = format!("unix://{}", cluster.socket().display());
     let keyhole = keyhole_binary();
     let backup = format!("{} cluster backup {}", keyhole.display(), file.display());
@@ -156,7 +156,7 @@ fn backup_prompts_for_the_passphrase() {
 #[ignore = "needs root"]
 fn ctrl_c_at_a_prompt_exits_and_restores_the_terminal() {
     let cluster = Cluster::start();
-    let file = cluster.test_env().folder().join("b.age");
+    let file = cluster.test_env().dir().join("b.age");
     let host = format!("unix://{}", cluster.socket().display());
     let backup = format!("{} cluster backup {}", keyhole_binary().display(), file.display());
     let environment = [("KEYHOLE_HOST", host.as_str())];
@@ -251,17 +251,17 @@ fn a_typed_value_is_read_completely_without_echo_or_trailing_newline() {
 fn assert_tab_completes(shell: &str, rc: &str, start: &str) {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password_of_the_shop", "-"], b"v");
-    let folder = cluster.test_env().folder();
-    std::fs::write(folder.join(rc), start).unwrap();
-    let path = format!("{}:{}", folder_of_binary(), std::env::var("PATH").unwrap());
+    let dir = cluster.test_env().dir();
+    std::fs::write(dir.join(rc), start).unwrap();
+    let path = format!("{}:{}", dir_of_binary(), std::env::var("PATH").unwrap());
     let host = format!("unix://{}", cluster.socket().display());
-    let folder = folder.display().to_string();
+    let dir = dir.display().to_string();
     let environment = [
         ("PATH", path.as_str()),
         ("KEYHOLE_HOST", &host),
         ("HISTFILE", ""),
-        ("HOME", &folder),
-        ("ZDOTDIR", &folder),
+        ("HOME", &dir),
+        ("ZDOTDIR", &dir),
     ];
     let keys = "keyhole sec\tinsp\t--format 'found {{.Spec.Name}}' db_\t\nexit\n";
     let ran = at_terminal(shell, &environment, keys);
@@ -288,7 +288,7 @@ fn fish_completes_commands_and_live_names() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password", "-"], b"v");
     let script = "keyhole completion fish | source; complete -C \"$argv[1]\"";
-    let path = format!("{}:{}", folder_of_binary(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", dir_of_binary(), std::env::var("PATH").unwrap());
     let host = format!("unix://{}", cluster.socket().display());
     for (line, wanted) in [
         ("keyhole secret rm db", "db_password\tsecret, version 1\n"),
@@ -297,7 +297,7 @@ fn fish_completes_commands_and_live_names() {
         let mut command = Command::new("fish");
         command.args(["--no-config", "-c", script, line]);
         command.env("PATH", &path).env("KEYHOLE_HOST", &host).env_remove("KEYHOLE_CONFIG");
-        command.env("HOME", cluster.test_env().folder());
+        command.env("HOME", cluster.test_env().dir());
         let ran = run(command, b"");
         assert_eq!((ran.stdout.as_str(), ran.stderr.as_str(), ran.code), (wanted, "", 0), "{line}");
     }
@@ -393,7 +393,7 @@ fn revoking_files_from_running_tasks_needs_confirmation() {
     let node = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
     let drain = format!("node update --availability drain {}", node.trim());
     machine.update("web", &["--label-add", "keyhole.file=shop"]);
-    let file = cluster.test_env().folder().join("services.toml");
+    let file = cluster.test_env().dir().join("services.toml");
     std::fs::write(&file, "name = 'shop'\n[services.other]").unwrap();
     let prune = format!("service apply --prune -f {}", file.display());
     assert!(
@@ -511,8 +511,8 @@ fn forgetting_a_ca_that_is_still_in_use_needs_confirmation() {
 #[test]
 #[ignore = "needs root"]
 fn man_pages_render_without_warnings() {
-    let folder = tempfile::tempdir().unwrap();
-    let pages = folder.path().join("man1");
+    let dir = tempfile::tempdir().unwrap();
+    let pages = dir.path().join("man1");
     let mut command = plain_command();
     command.arg("man").arg(&pages);
     let ran = run(command, b"");
@@ -529,12 +529,12 @@ fn man_pages_render_without_warnings() {
     command.args(["-man", "-Tascii", "-P-cbou"]).arg(&rotate);
     let text = run(command, b"").stdout;
     assert!(text.contains("keyhole secret rotate db_password ./new_password\n"), "{text}");
-    let file = folder.path().join("file");
+    let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
     refused(&file);
 }
 
-/// The error names a folder that cannot be created.
+/// The error names a directory that cannot be created.
 fn refused(file: &Path) {
     let mut command = plain_command();
     command.arg("man").arg(file.join("sub"));

@@ -41,20 +41,20 @@ volumes:
   web:
 "#;
 
-/// A project in a folder of its own.
+/// A project in a directory of its own.
 pub(super) struct ComposeProject {
     pub(super) docker: Docker,
     pub(super) machine: Machine,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
 }
 
 impl ComposeProject {
-    /// An empty folder `shop`, on a new machine of this cluster.
+    /// An empty directory `shop`, on a new machine of this cluster.
     pub(super) fn new(cluster: Cluster) -> Self {
         let DockerMachine { docker, machine } = DockerMachine::start(cluster);
-        let folder = machine.node.test_env().folder().join("shop");
-        std::fs::create_dir_all(folder.join("data")).unwrap();
-        Self { docker, machine, folder }
+        let dir = machine.node.test_env().dir().join("shop");
+        std::fs::create_dir_all(dir.join("data")).unwrap();
+        Self { docker, machine, dir }
     }
 
     fn start() -> Self {
@@ -69,15 +69,15 @@ impl ComposeProject {
 
     /// Writes a file of root with mode 0644.
     pub(super) fn write(&self, file: &str, text: &str) {
-        std::fs::write(self.folder.join(file), text).unwrap();
-        std::fs::set_permissions(self.folder.join(file), Permissions::from_mode(0o644)).unwrap();
+        std::fs::write(self.dir.join(file), text).unwrap();
+        std::fs::set_permissions(self.dir.join(file), Permissions::from_mode(0o644)).unwrap();
     }
 
-    /// `keyhole docker` with these arguments, in the project's folder.
+    /// `keyhole docker` with these arguments, in the project's directory.
     pub(super) fn command(&self, args: &str) -> Command {
         let mut command =
             self.machine.cluster.command(["docker"].into_iter().chain(args.split_whitespace()));
-        command.current_dir(&self.folder);
+        command.current_dir(&self.dir);
         command.env("DOCKER_HOST", format!("unix://{}", self.docker.socket().display()));
         command
     }

@@ -106,7 +106,7 @@ impl Project {
             ("request", server.request),
             ("databases", include_str!("../images/databases")),
         ] {
-            fs::write(systemd.folder().join("shop").join(name), text).unwrap();
+            fs::write(systemd.dir().join("shop").join(name), text).unwrap();
         }
         systemd.ok("keyhole cluster init --advertise 127.0.0.1:7070");
         start_engine(&systemd);

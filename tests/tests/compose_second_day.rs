@@ -157,14 +157,14 @@ fn project_files_are_found_and_imported_unchanged() {
         );
         shop.write("pw", "");
         let mut below = shop.command("compose up -d --no-build");
-        below.current_dir(shop.folder.join("data"));
+        below.current_dir(shop.dir.join("data"));
         let ran = run(below, b"");
         assert_eq!(ran.code, 0, "{ran:?}");
         assert_eq!(shop.sh("ulimit -c; cat /run/secrets/pw /etc/k"), "0\nmade\nkey");
         let listed = shop.ok("ls");
         assert!(listed.trim_end().ends_with("shop/compose.override.yaml"), "{listed}");
 
-        // A file outside the folder keeps its version, and Keyhole says so.
+        // A file outside the directory keeps its version, and Keyhole says so.
         shop.machine.rotate("shop_key", "new");
         assert_eq!(shop.sh("cat /etc/k"), "key");
         let status = shop.machine.cluster.keyhole(["secret", "status", "shop_key"]);

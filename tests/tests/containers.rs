@@ -99,14 +99,14 @@ fn rotation_during_a_copy() {
     start("app", &["--cap-add=SYS_ADMIN", "-v", WEB], &sandbox);
     let pid = docker.ok(["inspect", "-f", "{{.State.Pid}}", "app"]);
     let signalled = std::path::PathBuf::from(format!("/proc/{}/root/told", pid.trim()));
-    let host = format!("{}:/host:ro", machine.node.test_env().folder().display());
+    let host = format!("{}:/host:ro", machine.node.test_env().dir().display());
     let mut copy = docker.command(["cp", "app:/bin", "-"]);
     let mut copy = copy.stdout(std::process::Stdio::piped()).spawn().unwrap();
     std::io::Read::read_exact(copy.stdout.as_mut().unwrap(), &mut [0]).unwrap();
     start("monitor", &["-v", &host], &serve("monitor"));
     let volumes = machine.node.socket().with_file_name("volumes");
     let volume = std::fs::read_dir(&volumes).unwrap().next().unwrap().unwrap().path();
-    let file = volume.strip_prefix(machine.node.test_env().folder()).unwrap().join("pw");
+    let file = volume.strip_prefix(machine.node.test_env().dir()).unwrap().join("pw");
     let peek = docker.run(["exec", "monitor", "cat", &format!("/host/{}", file.display())]);
     assert!(peek.stderr.contains("Permission denied"), "{peek:?}");
     machine.cluster.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"two");
@@ -175,9 +175,9 @@ const PROGRAMS: [&str; 11] = [
 
 /// Creates a key and a certificate with this name, and returns their files.
 fn certificate(machine: &Machine, name: &str) -> [String; 2] {
-    let folder = machine.node.test_env().folder();
+    let dir = machine.node.test_env().dir();
     let [crt, key] =
-        ["crt", "key"].map(|kind| folder.join(name).with_extension(kind).display().to_string());
+        ["crt", "key"].map(|kind| dir.join(name).with_extension(kind).display().to_string());
     let subject = format!("/CN={name}");
     let mut openssl = Command::new("openssl");
     openssl.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"]);

@@ -26,7 +26,7 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
     let connected = || node.ok(["node", "status", "--format", "{{.Manager}}"]).trim().to_owned();
     let before = connected();
 
-    let data = managers[0].test_env().folder().join("copy");
+    let data = managers[0].test_env().dir().join("copy");
     assert!(Command::new("cp").arg("-a").arg(node.data()).arg(&data).status().unwrap().success());
     // Another machine does not have the cgroups of these tasks.
     std::fs::remove_dir_all(data.join("tasks")).unwrap();
@@ -70,7 +70,7 @@ fn a_cloned_node_does_not_disturb_the_originals_tasks() {
 fn a_stale_clone_of_a_node_cannot_reconnect() {
     let cluster = Cluster::start_with(Arc::new(TestEnv::new()), &["--cert-expiry", "10s"]);
     let mut node = cluster.node();
-    let data = cluster.test_env().folder().join("copy");
+    let data = cluster.test_env().dir().join("copy");
     assert!(Command::new("cp").arg("-a").arg(node.data()).arg(&data).status().unwrap().success());
     wait::until("the use of a new key", || {
         match cluster.ok(["audit", "tail", "--data-dir", &cluster.data().display().to_string()]) {
@@ -90,7 +90,7 @@ fn a_stale_clone_of_a_node_cannot_reconnect() {
     node.ok(["node", "status", "--wait"]);
 }
 
-/// Stops a manager, and leaves its folder as `rsync` copies it during a change: the log is older than the mark.
+/// Stops a manager, and leaves its directory as `rsync` copies it during a change: the log is older than the mark.
 fn leave_a_torn_copy(cluster: &mut Cluster) {
     cluster.ok_with(["secret", "create", "pw", "-"], b"old");
     let log = cluster.data().join("log-1");

@@ -11,13 +11,13 @@ use keyhole_tests::{CommandOutput, Daemon, TestCgroup, TestEnv, cgroup_root, run
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Shell code for a command under `keyhole dev`. It prints the paths of the control socket and the
-/// mount, and the inodes of the folder and the cgroup.
+/// mount, and the inodes of the directory and the cgroup.
 fn print_resources_script() -> String {
     let cgroup = cgroup_root().join("keyhole-dev-");
-    let folder = "${KEYHOLE_NODE_SOCKET%/*}";
+    let dir = "${KEYHOLE_NODE_SOCKET%/*}";
     let cgroup = cgroup.display();
     format!(
-        "echo started $KEYHOLE_NODE_SOCKET $KEYHOLE_SECRETS $(stat -c %i {folder} {cgroup}$(basename {folder}))"
+        "echo started $KEYHOLE_NODE_SOCKET $KEYHOLE_SECRETS $(stat -c %i {dir} {cgroup}$(basename {dir}))"
     )
 }
 
@@ -56,7 +56,7 @@ fn interrupt(daemon: &Daemon) {
 #[ignore = "needs root"]
 fn the_command_gets_its_secrets_and_its_exit_code_is_propagated() {
     let ground = TestEnv::new();
-    let file = ground.folder().join("pw");
+    let file = ground.dir().join("pw");
     std::fs::write(&file, "hunter2").unwrap();
     let secret = format!("db_password={}", file.display());
     let script = format!("{}; cat $KEYHOLE_SECRETS/db_password; exit 7", print_resources_script());
@@ -95,8 +95,8 @@ fn the_printed_instructions_work_from_another_terminal() {
     assert_eq!(dev.ok(&words, b""), "correct horse");
     assert!(std::fs::read(&file).is_err(), "an outsider, root");
     assert_eq!(std::fs::read_dir(dev.mount()).unwrap().count(), 0);
-    // The folder contains no key, so a copy of it cannot be opened.
-    let private = dev.resources().folder.join("private");
+    // The directory contains no key, so a copy of it cannot be opened.
+    let private = dev.resources().dir.join("private");
     let names = std::fs::read_dir(&private).unwrap().map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
     names.sort();
@@ -152,7 +152,7 @@ fn ctrl_c_leaves_nothing() {
     assert_eq!(with_command.wait().code(), Some(130), "as the command was ended");
     assert_eq!(its.leftovers(), [""; 0]);
 
-    let mount = ground.folder().join("made/here/secrets");
+    let mount = ground.dir().join("made/here/secrets");
     let mut command = dev_command(&["--mount", mount.to_str().unwrap()]);
     command.process_group(0);
     let mut serving = Dev::start_with_command(&ground, command);
@@ -168,7 +168,7 @@ fn ctrl_c_leaves_nothing() {
     interrupt(&serving.daemon);
     assert_eq!(serving.daemon.wait().code(), Some(0));
     assert_eq!(later.leftovers(), [""; 0]);
-    assert!(!ground.folder().join("made").exists(), "folders that it made for the mount");
+    assert!(!ground.dir().join("made").exists(), "folders that it made for the mount");
 }
 
 #[test]
@@ -181,17 +181,17 @@ fn ctrl_c_during_startup_leaves_nothing() {
         let mut daemon = Daemon::start(&ground, "dev", command);
         // `keyhole dev` creates the daemon's log file just before it starts the daemon. So the test
         // waits for this file.
-        let folder = wait::until("a part to be started", || {
+        let dir = wait::until("a part to be started", || {
             let child = *daemon.children().first().ok_or("no child yet")?;
             let line = std::fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default();
             let line = String::from_utf8_lossy(&line).into_owned();
             let words: Vec<&str> = line.split('\0').collect();
             let at = words.iter().position(|word| *word == "--socket").ok_or("no socket yet")?;
-            let folder = Path::new(words[at + 1]).parent().unwrap().to_owned();
-            let log = folder.join(format!("private/{part}.log"));
-            if log.exists() { Ok(folder) } else { Err(format!("no {}", log.display())) }
+            let dir = Path::new(words[at + 1]).parent().unwrap().to_owned();
+            let log = dir.join(format!("private/{part}.log"));
+            if log.exists() { Ok(dir) } else { Err(format!("no {}", log.display())) }
         });
-        let its = Resources::find(&folder.join("node.sock"), &folder.join("secrets"));
+        let its = Resources::find(&dir.join("node.sock"), &dir.join("secrets"));
         interrupt(&daemon);
         assert_eq!(daemon.wait().code(), Some(130));
         assert_eq!(its.leftovers(), [""; 0]);
@@ -215,7 +215,7 @@ fn termination_signals_are_forwarded_to_the_command() {
 fn killing_dev_kills_its_daemons() {
     let ground = TestEnv::new();
     // This `keyhole dev` gets a private `/run` and `/dev/shm`. Otherwise the `keyhole dev` of
-    // another test would find its folder and clean up.
+    // another test would find its directory and clean up.
     let mut command = Command::new("unshare");
     let alone = "mount -t tmpfs kht /run && mount -t tmpfs kht /dev/shm && exec \"$@\"";
     command.args(["-m", "sh", "-c", alone, "sh"]).arg(keyhole_tests::keyhole_binary());
@@ -247,21 +247,21 @@ fn killing_dev_kills_its_daemons() {
 #[ignore = "needs root"]
 fn the_next_run_cleans_up_after_a_killed_run() {
     let ground = TestEnv::new();
-    let mount = ground.folder().join("made/secrets");
+    let mount = ground.dir().join("made/secrets");
     let args = ["--mount", mount.to_str().unwrap()];
     let then = "setsid sleep 1000 >/dev/null 2>&1 </dev/null & echo; exec sleep 1000";
     let (mut daemon, its) = start_dev(&ground, &args, then);
     daemon.kill();
     assert_eq!(dev(&["--", "true"]).code, 0);
     assert_eq!(its.leftovers(), [""; 0]);
-    assert!(!ground.folder().join("made").exists(), "folders that it made for the mount");
+    assert!(!ground.dir().join("made").exists(), "folders that it made for the mount");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_next_run_cleans_up_after_all_processes_were_killed() {
     let ground = TestEnv::new();
-    let mount = ground.folder().join("made/secrets");
+    let mount = ground.dir().join("made/secrets");
     for args in [&["--mount", mount.to_str().unwrap()][..], &[]] {
         let mut serving = Dev::start(&ground, args);
         let its = serving.resources();
@@ -272,7 +272,7 @@ fn the_next_run_cleans_up_after_all_processes_were_killed() {
         assert_eq!(dev(&["--", "true"]).code, 0);
         assert_eq!(its.leftovers(), [""; 0]);
     }
-    assert!(!ground.folder().join("made").exists(), "folders that it made for the mount");
+    assert!(!ground.dir().join("made").exists(), "folders that it made for the mount");
 }
 
 #[test]
@@ -335,11 +335,11 @@ fn concurrent_instances_are_isolated() {
 fn startup_errors_are_one_line_and_leave_nothing() {
     let ground = TestEnv::new();
     let serving = Dev::start(&ground, &[]);
-    let full = ground.folder().join("full");
+    let full = ground.dir().join("full");
     std::fs::create_dir(&full).unwrap();
     std::fs::write(full.join("file"), "x").unwrap();
     let file = full.join("file");
-    let new = ground.folder().join("new/secrets").display().to_string();
+    let new = ground.dir().join("new/secrets").display().to_string();
     let cases: [(Vec<String>, Vec<&str>); 5] = [
         (vec!["--mount".into(), full.display().to_string()], vec!["not empty", "--mount"]),
         (vec!["--mount".into(), file.display().to_string()], vec!["not a directory"]),
@@ -360,13 +360,13 @@ fn startup_errors_are_one_line_and_leave_nothing() {
             assert!(ran.stderr.contains(part), "{part:?} in {}", ran.stderr);
         }
     }
-    assert!(!ground.folder().join("new").exists() && file.exists());
+    assert!(!ground.dir().join("new").exists() && file.exists());
     assert_eq!(dev(&["--secret", "pw", "--", "true"]).code, 125, "no file is given");
     let mut other = dev_command(&["--", "true"]);
     other.uid(1000).gid(1000);
     let ran = run(other, b"");
     assert!(ran.stderr.contains("root") && ran.code == 125, "{}", ran.stderr);
-    let folder: PathBuf = serving.resources().folder;
-    assert!(folder.exists(), "the other dev goes on");
+    let dir: PathBuf = serving.resources().dir;
+    assert!(dir.exists(), "the other dev goes on");
     serving.ok(&["secret", "ls"], b"");
 }

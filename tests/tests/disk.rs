@@ -20,15 +20,15 @@ use std::time::{Duration, Instant};
 use keyhole_manager::audit::{Verifier, files};
 use keyhole_proto::v1;
 use keyhole_tests::disk::{
-    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, faults_for_run,
-    is_selected, power_failures, run_cases, sample,
+    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedDir, block_on, faults_for_run, is_selected,
+    power_failures, run_cases, sample,
 };
 use keyhole_tests::operator::Operator;
 use keyhole_tests::{free_address, is_soak, wait};
 use tonic::Status;
 
 /// Every start has the option `--init`, also the starts after a fault. The option must not create a
-/// second cluster in the same folder. The small file size makes the audit log use more than one
+/// second cluster in the same directory. The small file size makes the audit log use more than one
 /// file.
 const ARGS: [&str; 3] = ["--init", "--audit-file-size", "4KiB"];
 
@@ -74,7 +74,7 @@ fn states() -> Vec<Secrets> {
 }
 
 /// Makes the changes until one fails. Then it tries one more change.
-async fn script(socket: &Path, watched: &WatchedFolder) -> ScriptResult {
+async fn script(socket: &Path, watched: &WatchedDir) -> ScriptResult {
     let mut ran = ScriptResult::default();
     let Ok(operator) = Operator::connect(socket).await else { return ran };
     for (change, name, size) in CHANGES {
@@ -129,9 +129,9 @@ async fn rotate_store_keys(operator: &Operator) -> Result<(), Status> {
 }
 
 /// Runs the script without a fault, and records its operations.
-fn record_run(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedFolder, ScriptResult) {
+fn record_run(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedDir, ScriptResult) {
     let case = case(free_address(), "no fault");
-    let watched = WatchedFolder::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.ground, &case.data);
     let (mut manager, ready) =
         case.start(watched.environment(kind.map(|kind| Fault { kind, at: u64::MAX })));
     ready.expect("it starts on a disk that is well");
@@ -146,7 +146,7 @@ fn record_run(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedFolder, Scr
 fn run_with_fault(shim: &Shim, fault: Fault, address: SocketAddr) {
     let case = case(address, &format!("{:?} {}", fault.kind, fault.at));
     let what = &case.what;
-    let watched = WatchedFolder::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.ground, &case.data);
     let (mut manager, ready) = case.start(watched.environment(Some(fault)));
     let ran = match ready {
         Ok(()) => block_on(script(&case.socket(), &watched)),
@@ -182,9 +182,9 @@ fn run_with_fault(shim: &Shim, fault: Fault, address: SocketAddr) {
 
 /// The audit log must be complete, or must itself record which lines are missing.
 fn verify_audit_log(case: &Case) {
-    let folder = case.data.join("audit");
+    let dir = case.data.join("audit");
     let mut verifier = Verifier::new(None, true);
-    for (_, file) in files(&folder).expect("the folder is there") {
+    for (_, file) in files(&dir).expect("the folder is there") {
         let bytes = fs::read(&file).expect("it is ours");
         verifier
             .verify_file(&file.display().to_string(), bytes.as_slice())
@@ -245,7 +245,7 @@ fn a_power_failure_loses_nothing_acknowledged() {
     });
 }
 
-/// Copies the folder of a stopped manager, and flips one bit of one file.
+/// Copies the directory of a stopped manager, and flips one bit of one file.
 fn copy_with_bit_flip(from: &Path, to: &Path, file: &str, bit: usize) {
     fs::create_dir(to).expect("the ground is ours");
     fs::create_dir(to.join("audit")).expect("the folder is ours");

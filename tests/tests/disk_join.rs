@@ -1,7 +1,7 @@
 //! A new manager joins a cluster, but its disk fails (GUARANTEES G7). The new manager receives a
 //! snapshot and later log entries. In each run, a different disk operation fails, or the power
 //! fails just before an operation. The cluster keeps working. In the end the new manager joins: it
-//! continues where it stopped, or begins again with an empty folder.
+//! continues where it stopped, or begins again with an empty directory.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use keyhole_proto::v1;
 use keyhole_tests::disk::{
-    Case, Disk, Fault, FaultKind, Secrets, Shim, Survivors, WatchedFolder, block_on, faults,
+    Case, Disk, Fault, FaultKind, Secrets, Shim, Survivors, WatchedDir, block_on, faults,
     list_secrets,
 };
 use keyhole_tests::operator::Operator;
@@ -46,11 +46,11 @@ impl Leader {
             }
         });
         let secrets = block_on(list_secrets(cluster.socket())).expect("it serves");
-        let token = cluster.test_env().folder().join("token");
+        let token = cluster.test_env().dir().join("token");
         Self { cluster, token, secrets }
     }
 
-    /// Creates a new folder for a manager, and gives this manager a valid join token.
+    /// Creates a new directory for a manager, and gives this manager a valid join token.
     fn case(&self, address: SocketAddr, what: &str) -> Case {
         self.write_join_token();
         let to = self.cluster.address().to_string();
@@ -103,7 +103,7 @@ impl Leader {
 /// Joins without a fault, and returns the number of disk operations.
 fn record_run(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
     let case = leader.case(free_address(), "no fault");
-    let watched = WatchedFolder::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.ground, &case.data);
     let (joiner, ready) = case.start(watched.environment(Some(Fault { kind, at: u64::MAX })));
     ready.expect("it joins on a disk that is well");
     wait::until("all secrets there", || leader.check_caught_up(&case));
@@ -117,7 +117,7 @@ fn record_run(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
 fn run_with_fault(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     let case = leader.case(address, &format!("{:?} {}", fault.kind, fault.at));
     let what = &case.what;
-    let watched = WatchedFolder::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.ground, &case.data);
     let (mut joiner, ready) = case.start(watched.environment(Some(fault)));
     wait::until("the fault", || {
         if watched.has_failed(fault) || joiner.exit_status().is_some() {
@@ -147,7 +147,7 @@ fn run_with_fault(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAdd
             assert!(!joiner.log().contains("keyhole: internal error"), "{what}: {}", joiner.log());
             println!("{what}: {line}");
             // The manager cannot use the files of the failed attempt. An operator has to be able to
-            // remove the manager without its help. Then it can join again with an empty folder.
+            // remove the manager without its help. Then it can join again with an empty directory.
             leader.remove_others();
             fs::remove_dir_all(&case.data).expect("the ground is ours");
             leader.write_join_token();

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
 use keyhole_node_fs::memory::registry::TaskRegistry;
-use keyhole_tests::disk::{Disk, Fault, FaultKind, Shim, Survivors, WatchedFolder};
+use keyhole_tests::disk::{Disk, Fault, FaultKind, Shim, Survivors, WatchedDir};
 use keyhole_tests::{TestEnv, node_files_binary};
 
 /// The managers that the identity names, and the number of tasks.
@@ -39,17 +39,17 @@ fn load_state(data: &Path) -> Result<NodeState, String> {
     Ok((stored.map(|stored| stored.managers.concat()), tasks.iter().count()))
 }
 
-/// Creates the input folder of the program `node_files`, with an identity and the path of a cgroup.
+/// Creates the input directory of the program `node_files`, with an identity and the path of a cgroup.
 fn create_input(ground: &TestEnv) -> std::path::PathBuf {
-    let folder = ground.folder().join("given");
+    let dir = ground.dir().join("given");
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/node.identity");
-    fs::create_dir(&folder).expect("the ground is ours");
-    fs::copy(golden, folder.join("identity")).expect("the folder is ours");
+    fs::create_dir(&dir).expect("the ground is ours");
+    fs::copy(golden, dir.join("identity")).expect("the folder is ours");
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    fs::set_permissions(folder.join("identity"), private).expect("it is ours");
+    fs::set_permissions(dir.join("identity"), private).expect("it is ours");
     let cgroup = ground.cgroup().path().display().to_string();
-    fs::write(folder.join("cgroup"), cgroup).expect("the folder is ours");
-    folder
+    fs::write(dir.join("cgroup"), cgroup).expect("the folder is ours");
+    dir
 }
 
 /// The result of the program `node_files`.
@@ -61,12 +61,7 @@ struct ScriptResult {
     error: String,
 }
 
-fn script(
-    watched: &WatchedFolder,
-    data: &Path,
-    given: &Path,
-    fault: Option<Fault>,
-) -> ScriptResult {
+fn script(watched: &WatchedDir, data: &Path, given: &Path, fault: Option<Fault>) -> ScriptResult {
     let mut script = Command::new(node_files_binary());
     // A backtrace would contain the word "panic", which the test looks for.
     script.arg(data).arg(given).envs(watched.environment(fault)).env("RUST_BACKTRACE", "0");
@@ -92,8 +87,8 @@ fn node_files_survive_an_error_at_any_operation() {
         loop {
             let fault = Fault { kind, at: count };
             let ground = TestEnv::new();
-            let data = ground.folder().join("n");
-            let watched = WatchedFolder::new(&shim, &ground, &data);
+            let data = ground.dir().join("n");
+            let watched = WatchedDir::new(&shim, &ground, &data);
             let ran = script(&watched, &data, &create_input(&ground), Some(fault));
             if !watched.has_failed(fault) {
                 assert!(ran.succeeded, "without a fault: {ran:?}");
@@ -120,15 +115,15 @@ fn node_files_survive_an_error_at_any_operation() {
 fn node_files_survive_a_power_failure_at_any_point() {
     let shim = Shim::build();
     let ground = TestEnv::new();
-    let data = ground.folder().join("n");
-    let watched = WatchedFolder::new(&shim, &ground, &data);
+    let data = ground.dir().join("n");
+    let watched = WatchedDir::new(&shim, &ground, &data);
     let ran = script(&watched, &data, &create_input(&ground), None);
     assert_eq!(ran.acknowledged.len(), 5, "{ran:?}");
     let trace = watched.trace();
     for moment in 0..=trace.len() {
         let acknowledged = ran.acknowledged.partition_point(|done| *done <= moment);
         for left in Survivors::ALL {
-            let image = ground.folder().join(format!("image-{moment}-{left:?}"));
+            let image = ground.dir().join(format!("image-{moment}-{left:?}"));
             Disk::after(&trace[..moment]).lose_power(&data, &image, left);
             let found = load_state(&image).unwrap_or_else(|e| panic!("{left:?} {moment}: {e}"));
             let last = states().len().min(acknowledged + 2);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use age::secrecy::ExposeSecret;
 use keyhole_tests::disk::{
-    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, block_on, faults_for_run,
+    Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedDir, block_on, faults_for_run,
     list_secrets, power_failures, run_cases,
 };
 use keyhole_tests::{Cluster, CommandOutput, TestEnv, free_address, plain_command, run};
@@ -32,8 +32,8 @@ impl Source {
         }
         cluster.ok_with(["secret", "rotate", "b", "-"], &vec![b'y'; 100_000]);
         let key = age::pq::Identity::generate();
-        let identity = ground.folder().join("key");
-        let backup = ground.folder().join("backup.age");
+        let identity = ground.dir().join("key");
+        let backup = ground.dir().join("backup.age");
         fs::write(&identity, key.to_string().expose_secret()).expect("the ground is ours");
         let recipient = key.to_public().to_string();
         let file = backup.to_str().expect("our paths are UTF-8");
@@ -53,7 +53,7 @@ impl Source {
     /// Checks that the manager has all data, or else that the restore can be repeated. `done` says
     /// that the restore has reported success, so the manager has to start. With `by_hand`, the
     /// second restore may fail because of files of the first restore. Its error has to name the
-    /// folder. The test then deletes the folder and restores once more.
+    /// directory. The test then deletes the directory and restores once more.
     fn assert_complete_or_retry(&self, case: &Case, done: bool, by_hand: bool) {
         let what = &case.what;
         let reason = match case.reopen() {
@@ -77,9 +77,9 @@ fn case(address: SocketAddr, what: &str) -> Case {
 }
 
 /// Restores without a fault, and records the disk operations.
-fn record_run(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, WatchedFolder) {
+fn record_run(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, WatchedDir) {
     let case = case(free_address(), "no fault");
-    let watched = WatchedFolder::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.ground, &case.data);
     let fault = kind.map(|kind| Fault { kind, at: u64::MAX });
     let ran = source.restore(&case, watched.environment(fault));
     assert_eq!(ran.code, 0, "{}", ran.stderr);
@@ -95,7 +95,7 @@ fn a_restore_can_be_retried_after_a_disk_error() {
         let (_case, watched) = record_run(&shim, &source, Some(kind));
         run_cases(faults_for_run(kind, &watched, sample_size), |fault, address| {
             let case = case(address, &format!("{kind:?} {}", fault.at));
-            let watched = WatchedFolder::new(&shim, &case.ground, &case.data);
+            let watched = WatchedDir::new(&shim, &case.ground, &case.data);
             let ran = source.restore(&case, watched.environment(Some(fault)));
             if ran.code != 0 {
                 case.assert_error_names_file(&ran.stderr);

@@ -113,18 +113,18 @@ fn what_docker_refuses_changes_nothing(swarm: &Swarm) {
 
 fn a_removed_service_has_its_files_until_it_has_stopped(swarm: &Swarm) {
     // It reads its secret once more when it has been told to stop.
-    let folder = swarm.machine.node.test_env().folder().join("last");
-    std::fs::create_dir(&folder).unwrap();
+    let dir = swarm.machine.node.test_env().dir().join("last");
+    std::fs::create_dir(&dir).unwrap();
     let script =
         "trap 'sleep 1; cp /run/secrets/db_v2 /last/words; exit' TERM; while :; do sleep 0.1; done";
-    let mount = format!("type=bind,src={},dst=/last", folder.display());
+    let mount = format!("type=bind,src={},dst=/last", dir.display());
     let mut words =
         swarm.split_args("service create -d --name slow --network host --secret db_v2 --mount");
     words.extend([mount, "bb".into(), "sh".into(), "-c".into(), script.into()]);
     swarm.machine.cluster.ok(words);
     swarm.wait_for_output("slow", &["cat", "/run/secrets/db_v2"], "three");
     swarm.ok("service rm slow app");
-    assert_eq!(std::fs::read_to_string(folder.join("words")).unwrap(), "three");
+    assert_eq!(std::fs::read_to_string(dir.join("words")).unwrap(), "three");
     assert_eq!(swarm.machine.cluster.ok(["service", "ls", "-q"]), "");
     // A service with an old name gets the secrets of its own.
     swarm.machine.secret("new", "four");
@@ -171,15 +171,15 @@ secrets: {db_password: {external: true}}
 fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
     let typed = blocks(include_str!("../../docs/CONTAINERS.md")).swap_remove(0).text;
 
-    let folder = swarm.machine.node.test_env().folder().join("typed");
-    std::fs::create_dir(&folder).unwrap();
-    std::os::unix::fs::symlink(keyhole_binary(), folder.join("keyhole")).unwrap();
-    std::fs::write(folder.join("stack.yaml"), STACK).unwrap();
-    std::fs::write(folder.join("compose.yaml"), COMPOSE).unwrap();
+    let dir = swarm.machine.node.test_env().dir().join("typed");
+    std::fs::create_dir(&dir).unwrap();
+    std::os::unix::fs::symlink(keyhole_binary(), dir.join("keyhole")).unwrap();
+    std::fs::write(dir.join("stack.yaml"), STACK).unwrap();
+    std::fs::write(dir.join("compose.yaml"), COMPOSE).unwrap();
     let shell = |script: &str| {
         let mut bash = Command::new("bash");
-        let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
-        bash.env("PATH", path).current_dir(&folder).args(["-O", "expand_aliases", "-ec", script]);
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap());
+        bash.env("PATH", path).current_dir(&dir).args(["-O", "expand_aliases", "-ec", script]);
         bash.env("DOCKER_HOST", format!("unix://{}", swarm.docker.socket().display()));
         bash.env("KEYHOLE_HOST", format!("unix://{}", swarm.machine.cluster.socket().display()));
         let ran = run(bash, b"");
@@ -214,7 +214,7 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         let Machine { cluster, node } = &swarm.machine;
-        let folder = node.test_env().folder();
+        let dir = node.test_env().dir();
         swarm.machine.secret("pw", "of another team");
         swarm.machine.secret("shared", "!");
         let template = "file: ./conf, template_driver: golang";
@@ -223,11 +223,11 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
             "",
         );
         let deploy = |pw: &str, conf: &str| {
-            std::fs::write(folder.join("pw"), pw).unwrap();
-            std::fs::write(folder.join("conf"), conf).unwrap();
+            std::fs::write(dir.join("pw"), pw).unwrap();
+            std::fs::write(dir.join("conf"), conf).unwrap();
             let mut command =
                 cluster.command(swarm.split_args("stack deploy --resolve-image never -c - shop"));
-            command.current_dir(folder);
+            command.current_dir(dir);
             run(command, stack.as_bytes())
         };
         let reads = || {
@@ -252,9 +252,9 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
         // The Swarm would take `shared` for this target, and not the other team's `pw`.
         let by_target = "services: {web: {image: bb, secrets: [a, {source: shared, target: pw}]}}\n\
                          secrets: {a: {file: ./conf, template_driver: golang}, shared: {external: true}}";
-        std::fs::write(folder.join("conf"), "{{ secret `pw` }}").unwrap();
+        std::fs::write(dir.join("conf"), "{{ secret `pw` }}").unwrap();
         let mut command = cluster.command(swarm.split_args("stack deploy -c - blog"));
-        command.current_dir(folder);
+        command.current_dir(dir);
         let ran = run(command, by_target.as_bytes());
         assert!(ran.stderr.contains(r#"write {{ secret "shared" }}"#), "{}", ran.stderr);
         assert_eq!(reads(), "two!two!");
@@ -269,13 +269,13 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
     in_task_directories(|| {
         let swarm = Swarm::start();
         let cluster = &swarm.machine.cluster;
-        let folder = swarm.machine.node.test_env().folder();
-        let write = |name: &str, text: &str| std::fs::write(folder.join(name), text).unwrap();
+        let dir = swarm.machine.node.test_env().dir();
+        let write = |name: &str, text: &str| std::fs::write(dir.join(name), text).unwrap();
         let deploy = |stack: &str, file: &str| {
             let mut command = cluster.command(
                 swarm.split_args(&format!("stack deploy --resolve-image never -c - {stack}")),
             );
-            command.current_dir(folder);
+            command.current_dir(dir);
             run(command, file.as_bytes())
         };
         let versions = || {
@@ -323,7 +323,7 @@ fn a_stack_changes_only_its_own_objects_and_nothing_when_rejected() {
         );
         let mut shell = Command::new("bash");
         shell.args(["-c", r#""$@" <(cat stack.yaml) shop"#, "bash"]).arg(keyhole_binary());
-        shell.args(swarm.split_args("stack deploy -c")).current_dir(folder);
+        shell.args(swarm.split_args("stack deploy -c")).current_dir(dir);
         shell.env("KEYHOLE_HOST", format!("unix://{}", cluster.socket().display()));
         assert!(run(shell, b"").stderr.contains("nothing was deployed: secret payroll"));
         swarm.machine.update("shop_web", &["--constraint-add", "node.hostname==web-1"]);
@@ -439,18 +439,18 @@ fn other_commands_pass_through_to_docker() {
 
 /// Scripts do not see an alias. So people put a script before the real command.
 fn a_wrapper_script_can_replace_docker(machine: &Machine, host: &str) {
-    let folder = machine.node.test_env().folder().join("before");
-    std::fs::create_dir(&folder).unwrap();
+    let dir = machine.node.test_env().dir().join("before");
+    std::fs::create_dir(&dir).unwrap();
     let script = format!("#!/bin/sh\nexec {} docker \"$@\"\n", keyhole_binary().display());
-    std::fs::write(folder.join("docker"), script).unwrap();
-    std::fs::set_permissions(folder.join("docker"), PermissionsExt::from_mode(0o755)).unwrap();
+    std::fs::write(dir.join("docker"), script).unwrap();
+    std::fs::set_permissions(dir.join("docker"), PermissionsExt::from_mode(0o755)).unwrap();
     machine.secret("pw", "hunter2");
     let mut shell = Command::new("sh");
     shell.args([
         "-c",
         "docker secret ls --format '{{.Name}}' && docker ps -q && docker context show",
     ]);
-    shell.env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH").unwrap()));
+    shell.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap()));
     shell.env("DOCKER_HOST", host);
     shell.env("KEYHOLE_HOST", format!("unix://{}", machine.cluster.socket().display()));
     let ran = run(shell, b"");
@@ -462,7 +462,7 @@ fn a_wrapper_script_can_replace_docker(machine: &Machine, host: &str) {
 #[ignore = "needs root"]
 fn the_proxy_socket_is_private_and_removed_on_exit() {
     let machine = Machine::start();
-    let socket = machine.node.test_env().folder().join("docker.sock");
+    let socket = machine.node.test_env().dir().join("docker.sock");
     let path = socket.display().to_string();
     let command = machine.cluster.command(["docker", "serve", "--socket", &path]);
     let mut server = keyhole_tests::Daemon::start(machine.node.test_env(), "docker serve", command);

@@ -16,7 +16,7 @@ use keyhole_tests::{Cluster, CommandOutput, TestEnv, is_soak, run};
 
 use crate::history::Rng;
 
-/// Targets in the folder, below it and outside.
+/// Targets in the directory, below it and outside.
 const TARGETS: [&str; 5] = ["pw", "tls/key", "/run/secrets/token", "/etc/app/tls.key", "other"];
 /// Prints a line for each file. Hidden names are left out, because Keyhole has `.elsewhere`.
 const LIST: &str = r#"for file in /run/secrets/* /run/secrets/tls/* /etc/app/*; do
@@ -36,7 +36,7 @@ type ContainerFiles = BTreeMap<String, FileFacts>;
 struct Engines {
     plain: Docker,
     keyhole: DockerMachine,
-    /// Has the folders of the projects, which both engines share.
+    /// Has the directories of the projects, which both engines share.
     ground: TestEnv,
     rng: Rng,
     /// What has happened, for failure messages.
@@ -59,18 +59,18 @@ impl Engines {
         self.rng.below(count) == 0
     }
 
-    fn folder(&self, name: &str) -> PathBuf {
-        let folder = self.ground.folder().join(name);
-        std::fs::create_dir_all(&folder).unwrap();
-        folder
+    fn dir(&self, name: &str) -> PathBuf {
+        let dir = self.ground.dir().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        dir
     }
 
     /// The same line for plain Docker and for `keyhole docker`.
-    fn commands(&mut self, folder: &Path, line: &str) -> [Command; 2] {
-        self.transcript.push(format!("{}$ docker {line}", folder.file_name().unwrap().display()));
+    fn commands(&mut self, dir: &Path, line: &str) -> [Command; 2] {
+        self.transcript.push(format!("{}$ docker {line}", dir.file_name().unwrap().display()));
         let mut both = [self.plain.command(line.split(' ')), self.keyhole.command(line.split(' '))];
         for command in &mut both {
-            command.current_dir(folder);
+            command.current_dir(dir);
         }
         both
     }

@@ -152,7 +152,7 @@ pages! {
 fn documents() -> Vec<(PathBuf, String)> {
     let files = ["", "docs", "docs/adr"]
         .into_iter()
-        .flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
+        .flat_map(|dir| fs::read_dir(root().join(dir)).unwrap());
     let pages = files
         .map(|file| file.unwrap().path())
         .filter(|path| path.extension() == Some("md".as_ref()));

@@ -83,7 +83,7 @@ fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
         FIRST_LINE.to_owned() + &accepted.iter().map(|(line, _)| line.as_str()).collect::<String>();
     let mut differences = Vec::new();
     for reader in [PYTHON, COMPOSE] {
-        let read = read_with(reader, ground.folder(), &text);
+        let read = read_with(reader, ground.dir(), &text);
         for (number, (line, value)) in accepted.iter().enumerate() {
             let theirs = &read[format!("V{number}")];
             if theirs != value {

@@ -1,7 +1,7 @@
-//! Files and messages of earlier builds stay valid. The test opens a stored data folder, and
+//! Files and messages of earlier builds stay valid. The test opens a stored data directory, and
 //! compares messages with stored messages.
 //!
-//! `golden/manager.tar.gz` is the data folder of a manager with one service and one secret. The
+//! `golden/manager.tar.gz` is the data directory of a manager with one service and one secret. The
 //! secret has two versions, and was rolled back to the first. `KEYHOLE_GOLDEN=write` makes the
 //! messages again. Use it only for a new format, and keep the files of the old
 //! format too.
@@ -26,9 +26,9 @@ fn is_writing() -> bool {
 }
 
 #[track_caller]
-fn tar(args: &[&str], archive: &std::path::Path, folder: &std::path::Path) {
+fn tar(args: &[&str], archive: &std::path::Path, dir: &std::path::Path) {
     let mut tar = Command::new("tar");
-    tar.arg(args[0]).arg(archive).arg("-C").arg(folder).args(&args[1..]);
+    tar.arg(args[0]).arg(archive).arg("-C").arg(dir).args(&args[1..]);
     assert!(tar.status().expect("tar is there").success(), "{tar:?}");
 }
 
@@ -36,7 +36,7 @@ fn tar(args: &[&str], archive: &std::path::Path, folder: &std::path::Path) {
 #[ignore = "needs root"]
 fn a_format_1_data_directory_opens_completely() {
     let ground = Arc::new(TestEnv::new());
-    let data = ground.folder().join("m");
+    let data = ground.dir().join("m");
     std::fs::create_dir(&data).unwrap();
     tar(&["-xzf"], &golden("manager.tar.gz"), &data);
     let cluster = Cluster::start_on(ground);
@@ -52,21 +52,21 @@ fn a_format_1_data_directory_opens_completely() {
     assert_eq!(task.text(node.path("db/pw")), Ok("second".to_owned()));
 }
 
-/// `golden/rewrites.tar.gz` has three data folders of format 1. Each manager was killed during
-/// `cluster rotate-store-keys`, just before it renamed the file after which its folder is named.
+/// `golden/rewrites.tar.gz` has three data directories of format 1. Each manager was killed during
+/// `cluster rotate-store-keys`, just before it renamed the file after which its directory is named.
 #[test]
 #[ignore = "needs root"]
 fn a_format_1_data_directory_opens_after_an_interrupted_rewrite() {
-    for folder in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
+    for dir in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
         let ground = Arc::new(TestEnv::new());
-        tar(&["-xzf", folder], &golden("rewrites.tar.gz"), ground.folder());
-        std::fs::rename(ground.folder().join(folder), ground.folder().join("m")).unwrap();
+        tar(&["-xzf", dir], &golden("rewrites.tar.gz"), ground.dir());
+        std::fs::rename(ground.dir().join(dir), ground.dir().join("m")).unwrap();
         let cluster = Cluster::start_on(ground);
         let node = cluster.node();
-        assert_eq!(node.task("web").text(node.path("pw")), Ok("first".to_owned()), "{folder}");
+        assert_eq!(node.task("web").text(node.path("pw")), Ok("first".to_owned()), "{dir}");
         assert_eq!(cluster.ok(["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
         // The audit log, the key file, one generation, and the notice for older programs.
-        assert_eq!(std::fs::read_dir(cluster.data()).unwrap().count(), 6, "{folder}");
+        assert_eq!(std::fs::read_dir(cluster.data()).unwrap().count(), 6, "{dir}");
     }
 }
 
@@ -79,7 +79,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
         std::fs::copy(Cluster::start().node().data().join("identity"), &file).unwrap();
     }
     let ground = TestEnv::new();
-    let store = IdentityStore::open(&ground.folder().join("n")).unwrap();
+    let store = IdentityStore::open(&ground.dir().join("n")).unwrap();
     let put = |bytes: &[u8]| {
         std::fs::write(store.path(), bytes).unwrap();
         std::fs::set_permissions(store.path(), Permissions::from_mode(0o600)).unwrap();
@@ -115,7 +115,7 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
 #[ignore = "needs root"]
 fn a_bit_flip_in_a_node_identity_is_detected() {
     let ground = TestEnv::new();
-    let store = IdentityStore::open(&ground.folder().join("n")).unwrap();
+    let store = IdentityStore::open(&ground.dir().join("n")).unwrap();
     std::fs::copy(golden("node.identity"), store.path()).unwrap();
     std::fs::set_permissions(store.path(), Permissions::from_mode(0o600)).unwrap();
     let first = store.load().unwrap().unwrap();

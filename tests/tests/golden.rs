@@ -104,8 +104,8 @@ fn a_node_of_2a1432cf_still_knows_which_version_a_service_has_read() {
 #[test]
 fn format_1_logs_replay_to_the_same_rows_as_in_their_release() {
     for release in &RELEASES[..FIRST_OF_FORMAT_2] {
-        let folder = unpack(release);
-        let key = std::fs::read(folder.path().join("unlock-key")).unwrap();
+        let dir = unpack(release);
+        let key = std::fs::read(dir.path().join("unlock-key")).unwrap();
         for manager in ["m1", "m2", "m3"] {
             let key = parse_unlock_key(key.trim_ascii_end()).unwrap();
             let kek = Kek::from_key(key, "the unlock key");
@@ -116,7 +116,7 @@ fn format_1_logs_replay_to_the_same_rows_as_in_their_release() {
                 rows.lock().unwrap().insert(key.to_vec(), row);
                 Ok(())
             };
-            let data = folder.path().join(manager);
+            let data = dir.path().join(manager);
             let store = Store::open(&data, &kek, Box::new(|_| ()), &keep).unwrap();
             let applied = v1::SnapshotHeader::decode(store.snapshot().applied().unwrap()).unwrap();
             let now = replay(&store, applied.last.unwrap().index);
@@ -132,8 +132,8 @@ fn format_1_logs_replay_to_the_same_rows_as_in_their_release() {
 #[test]
 fn format_2_logs_replay_to_the_same_rows_as_in_their_release() {
     for release in &RELEASES[FIRST_OF_FORMAT_2..] {
-        let folder = unpack(release);
-        let data = folder.path().join("early");
+        let dir = unpack(release);
+        let data = dir.path().join("early");
         let kek = Kek::open(&data.join("kek")).unwrap();
         let store = Store::open(&data, &kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
         let now = replay(&store, store.committed().unwrap().index);
@@ -186,11 +186,11 @@ fn below_level_3_each_command_has_the_audit_line_of_2a1432cf() {
 }
 
 fn unpack(release: &str) -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let archive = golden().join(format!("{release}.tar.gz"));
     let mut tar = Command::new("tar");
-    assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path()).status().unwrap().success());
-    folder
+    assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().unwrap().success());
+    dir
 }
 
 /// The encoded rows after all entries of the log up to `last`.

@@ -22,7 +22,7 @@ fn setup() -> (Arc<TestEnv>, Probe) {
 #[ignore = "needs root"]
 fn calls_that_the_mount_rejects_work_outside_it() {
     let (ground, probe) = setup();
-    let at = |name: &str| ground.folder().join(name);
+    let at = |name: &str| ground.dir().join(name);
     fs::write(at("file"), "hunter2").unwrap();
     for ask in [
         ProbeRequest::Mkdir(at("dir")),
@@ -54,7 +54,7 @@ fn calls_that_the_mount_rejects_work_outside_it() {
     let second = probe.open(at("second"), libc::O_RDWR | libc::O_CREAT).unwrap();
     probe.number(ProbeRequest::Seek(fd.0, 0, libc::SEEK_SET)).unwrap();
     assert_eq!(probe.number(ProbeRequest::CopyRange(fd.0, second.0)), Ok(10));
-    assert!(probe.open(ground.folder(), libc::O_TMPFILE | libc::O_RDWR).is_ok());
+    assert!(probe.open(ground.dir(), libc::O_TMPFILE | libc::O_RDWR).is_ok());
     assert!(probe.number(ProbeRequest::GetFlags(fd.0)).is_ok());
     let stat = probe.stat(at("file")).unwrap();
     let statx = probe.statx(at("file")).unwrap();
@@ -70,7 +70,7 @@ fn calls_that_the_mount_rejects_work_outside_it() {
 #[ignore = "needs root"]
 fn the_probe_maps_forks_and_becomes_another_user() {
     let (ground, probe) = setup();
-    let file = ground.folder().join("file");
+    let file = ground.dir().join("file");
     fs::write(&file, vec![7; 5000]).unwrap();
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
     let fd = probe.open(&file, libc::O_RDWR).unwrap();
@@ -85,7 +85,7 @@ fn the_probe_maps_forks_and_becomes_another_user() {
     let other = Probe::outsider(&ground);
     let passed = probe.send_fd(fd, &other);
     assert_eq!(other.pread(passed, 2, 0), Ok(vec![7, 9]));
-    let watcher = probe.watch(ground.folder(), libc::IN_OPEN).unwrap();
+    let watcher = probe.watch(ground.dir(), libc::IN_OPEN).unwrap();
     other.slurp(&file).unwrap();
     assert!(probe.events(watcher, 5000).contains(&(libc::IN_OPEN, "file".to_owned())));
     assert_eq!(probe.events(watcher, 0), []);
@@ -121,18 +121,18 @@ fn a_test_leaves_nothing_behind_when_it_panics() {
         let cgroup = ground.cgroup().child("busy");
         fs::create_dir(cgroup.join("below")).unwrap();
         let probe = Probe::in_cgroup(&ground, &cgroup.join("below"));
-        let target = ground.folder().join("mounted");
+        let target = ground.dir().join("mounted");
         fs::create_dir(&target).unwrap();
         let none = rustix::mount::MountFlags::empty();
         rustix::mount::mount("none", &target, "tmpfs", none, None).unwrap();
-        let facts = (ground.folder().to_owned(), ground.cgroup().path().to_owned(), probe.pid());
+        let facts = (ground.dir().to_owned(), ground.cgroup().path().to_owned(), probe.pid());
         *left.lock().unwrap() = Some(facts);
         panic!("as a failing test does");
     });
     assert!(panic.is_err());
-    let (folder, cgroup, pid) = left.lock().unwrap().take().expect("it got that far");
-    assert!(!folder.exists() && !cgroup.exists());
-    assert!(mounts().iter().all(|mount| !mount.at.starts_with(&folder)));
+    let (dir, cgroup, pid) = left.lock().unwrap().take().expect("it got that far");
+    assert!(!dir.exists() && !cgroup.exists());
+    assert!(mounts().iter().all(|mount| !mount.at.starts_with(&dir)));
     assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists());
 }
 

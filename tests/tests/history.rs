@@ -294,7 +294,7 @@ fn run(hosts: usize) {
     let network = Network::new(hosts);
     let ground = Arc::new(TestEnv::new());
     let clocks: Vec<Clock> =
-        (0..hosts).map(|at| Clock::new(ground.folder().join(format!("clock{at}")))).collect();
+        (0..hosts).map(|at| Clock::new(ground.dir().join(format!("clock{at}")))).collect();
     let mut managers = Cluster::start_on_network(&ground, &network, &clocks);
     let shared = Arc::new(Shared {
         sockets: managers.iter().map(|manager| manager.socket().to_owned()).collect(),

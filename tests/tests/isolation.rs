@@ -124,7 +124,7 @@ fn stress(options: NodeOptions, scale: &Scale) {
     // Every process and thread that this thread starts later inherits this nice value.
     rustix::process::nice(READER_NICE).expect("anyone may be nice");
     let node = cluster.node_with(options);
-    let counters = Arc::new(SharedCounters::create(&cluster.test_env().folder().join("board"), 16));
+    let counters = Arc::new(SharedCounters::create(&cluster.test_env().dir().join("board"), 16));
     for (number, name) in (0..).zip(SECRETS) {
         let first = value(Label { secret: number, sequence: 1 });
         cluster.ok_with(["secret", "create", name, "-"], &first);

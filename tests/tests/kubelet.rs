@@ -28,7 +28,7 @@ struct Kubelet {
 impl Kubelet {
     fn start() -> Self {
         let ground = Arc::new(TestEnv::new());
-        let api = KubernetesApi::start(&ground.folder().join("account"));
+        let api = KubernetesApi::start(&ground.dir().join("account"));
         api.objects().machines.insert("one".to_owned());
         let account = api.account().display().to_string();
         let nobody = free_address().to_string();
@@ -43,18 +43,18 @@ impl Kubelet {
             "unused",
         ];
         let cluster = Cluster::start_with_vars(ground, &args, api.environment());
-        let folder = cluster.test_env().folder();
+        let dir = cluster.test_env().dir();
         let data = wait::until("the root CA in the ConfigMap", || {
             let data = api.objects().config_map.clone().unwrap_or_default()["data"].take();
             if data["ca.crt"].is_string() { Ok(data) } else { Err(data.to_string()) }
         });
         for key in ["ca.crt", "cluster"] {
-            fs::write(folder.join(key), data[key].as_str().unwrap()).unwrap();
+            fs::write(dir.join(key), data[key].as_str().unwrap()).unwrap();
         }
-        fs::write(folder.join("token"), token("keyhole/keyhole-node", "0", "one")).unwrap();
-        let at = |name| folder.join(name).display().to_string();
+        fs::write(dir.join("token"), token("keyhole/keyhole-node", "0", "one")).unwrap();
+        let at = |name| dir.join(name).display().to_string();
         let args = [
-            format!("--kubernetes={}", folder.display()),
+            format!("--kubernetes={}", dir.display()),
             format!("--csi-socket={}", at("csi.sock")),
             format!("--join={}", cluster.address()),
             "--hostname=another".to_owned(),
@@ -70,8 +70,8 @@ impl Kubelet {
         Self { machine, api }
     }
 
-    fn folder(&self) -> &Path {
-        self.machine.cluster.test_env().folder()
+    fn dir(&self) -> &Path {
+        self.machine.cluster.test_env().dir()
     }
 
     fn call<T>(
@@ -80,7 +80,7 @@ impl Kubelet {
     ) -> Result<T, Status> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let socket =
-            Endpoint::from_shared(format!("unix://{}/csi.sock", self.folder().display())).unwrap();
+            Endpoint::from_shared(format!("unix://{}/csi.sock", self.dir().display())).unwrap();
         let connect = || runtime.block_on(socket.connect()).map_err(|error| error.to_string());
         runtime
             .block_on(call(wait::until("the driver's socket", connect)))
@@ -88,7 +88,7 @@ impl Kubelet {
     }
 
     fn target(&self, pod: &str) -> PathBuf {
-        self.folder().join(format!("pods/{}/mount", pod_uid(pod)))
+        self.dir().join(format!("pods/{}/mount", pod_uid(pod)))
     }
 
     /// The kubelet's request for the volume of a pod with this token.
@@ -131,7 +131,7 @@ impl Kubelet {
     /// A container of `pod` that has the volume of `owner`, and the path of `pw` in it.
     fn container(&self, pod: &str, owner: &str) -> (Probe, PathBuf) {
         let ground = self.machine.cluster.test_env();
-        let at = self.folder().join(format!("in-{pod}"));
+        let at = self.dir().join(format!("in-{pod}"));
         fs::create_dir_all(&at).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", "sh", "-c"]);
@@ -163,7 +163,7 @@ impl Kubelet {
 impl Drop for Kubelet {
     fn drop(&mut self) {
         for mount in mountinfo::read().unwrap() {
-            if mount.mount_point.starts_with(self.folder().join("pods")) {
+            if mount.mount_point.starts_with(self.dir().join("pods")) {
                 let _gone =
                     rustix::mount::unmount(&mount.mount_point, rustix::mount::UnmountFlags::DETACH);
             }
@@ -388,7 +388,7 @@ fn a_node_joins_only_with_its_own_account_and_goes_with_its_machine() {
     let mut kubelet = Kubelet::start();
     let first = kubelet.nodes();
     assert!(first.starts_with("one "), "its name comes from its token: {first}");
-    let file = kubelet.folder().join("token");
+    let file = kubelet.dir().join("token");
     fs::write(&file, token("keyhole/keyhole-manager", "0", "two")).unwrap();
     kubelet.api.objects().machines = ["two".to_owned()].into();
     // A new leader looks at once.
@@ -466,7 +466,7 @@ fn one_volume_gives_each_namespace_its_own_service() {
 fn a_pod_logs_in_as_the_operator_of_its_service_account() {
     let kubelet = Kubelet::start();
     let cluster = &kubelet.machine.cluster;
-    let directory = cluster.test_env().folder();
+    let directory = cluster.test_env().dir();
     let record = kubelet.api.objects().config_map.clone().unwrap();
     fs::write(directory.join("pod.crt"), record["data"]["ca.crt"].as_str().unwrap()).unwrap();
     let as_pod = |token: &str, words: &str| {

@@ -35,8 +35,8 @@ fn start(docker: &Docker, name: &str, script: &str) {
 }
 
 fn volumes(machine: &Machine) -> Vec<PathBuf> {
-    let folder = machine.node.socket().with_file_name("volumes");
-    std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
+    let dir = machine.node.socket().with_file_name("volumes");
+    std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_unit_waits_for_its_files_and_systemd_does_not() {
     let ground = TestEnv::new();
     let units = [("bound.service", BOUND), ("plain.service", PLAIN)];
     let systemd = Systemd::boot(&ground, &units);
-    let written = |name: &str| std::fs::read_to_string(systemd.folder().join(name));
+    let written = |name: &str| std::fs::read_to_string(systemd.dir().join(name));
     systemd.start_manager("one");
     let until_written = |name: &str, text: &str| {
         wait::until(name, || match written(name) {
@@ -155,7 +155,7 @@ fn a_unit_that_restarts_while_the_node_is_busy_has_its_files() {
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node plain");
     let cgroup = "stat -c %i /sys/fs/cgroup/system.slice/plain.service";
-    let seen = || std::fs::read_to_string(systemd.folder().join("plain"));
+    let seen = || std::fs::read_to_string(systemd.dir().join("plain"));
     for turn in 1..=10 {
         wait::until("the secret", || match seen() {
             Ok(text) if text == "one".repeat(turn) => Ok(()),

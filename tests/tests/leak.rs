@@ -122,9 +122,9 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     assert_not_in_memory("supervisor", supervisor, &plain);
 
     let told_wrong: Vec<String> = {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        std::fs::write(folder.path().join("answers"), told).expect("it is ours");
-        scan::files(folder.path(), &printed).hits
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        std::fs::write(dir.path().join("answers"), told).expect("it is ours");
+        scan::files(dir.path(), &printed).hits
     };
     assert!(told_wrong.is_empty(), "the CLI said it: {told_wrong:#?}");
 
@@ -149,7 +149,7 @@ fn check_success(ran: &CommandOutput) -> Result<(), String> {
 fn run_lifecycle(machine: &Machine, markers: &[Vec<u8>; 4]) -> String {
     let [from_file, from_stdin, rotated, last] = markers;
     let cluster = &machine.cluster;
-    // The operator's own files are outside the folders that are searched.
+    // The operator's own files are outside the directories that are searched.
     let own = tempfile::tempdir().expect("a temporary folder");
     let write = |name: &str, bytes: &[u8]| {
         let path = own.path().join(name);
@@ -206,26 +206,26 @@ fn assert_no_core(machine: &mut Machine, worker: i32) {
         println!("{who}: {ended}");
         assert!(ended.signal().is_some() && !ended.core_dumped(), "{who}: {ended}");
     }
-    for folder in [Path::new("."), Path::new("/")] {
-        let entries = std::fs::read_dir(folder).expect("readable").flatten();
+    for dir in [Path::new("."), Path::new("/")] {
+        let entries = std::fs::read_dir(dir).expect("readable").flatten();
         let cores = entries.filter(|entry| {
             let name = entry.file_name().to_string_lossy().into_owned();
             let written = entry.metadata().and_then(|facts| facts.modified());
             name.starts_with("core") && written.is_ok_and(|written| written >= start)
         });
-        assert_eq!(cores.count(), 0, "a core file in {}", folder.display());
+        assert_eq!(cores.count(), 0, "a core file in {}", dir.display());
     }
 }
 
-/// Searches the folders of the daemons, the working folder and the system's temporary folders.
+/// Searches the directories of the daemons, the working directory and the system's temporary directories.
 #[track_caller]
 fn assert_not_in_files(ground: &TestEnv, needles: &[Needle]) {
-    let scan = scan::files(ground.folder(), needles);
-    println!("{} files searched in {}", scan.files, ground.folder().display());
+    let scan = scan::files(ground.dir(), needles);
+    println!("{} files searched in {}", scan.files, ground.dir().display());
     assert!(scan.hits.is_empty(), "{:#?}", scan.hits);
     assert!(scan.files > 5, "the folders of the daemons are elsewhere");
-    for folder in [".", "/tmp", "/var/tmp", "/dev/shm", "/run/keyhole"] {
-        let Ok(entries) = std::fs::read_dir(folder) else { continue };
+    for dir in [".", "/tmp", "/var/tmp", "/dev/shm", "/run/keyhole"] {
+        let Ok(entries) = std::fs::read_dir(dir) else { continue };
         let plain = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|t| t.is_file()));
         for entry in plain {
             let small = entry.metadata().is_ok_and(|facts| facts.len() < 64 << 20);
@@ -360,5 +360,5 @@ fn a_value_passed_as_a_name_is_not_echoed() {
         }
     }
     let needles = scan::halves("the value", QUOTED.as_bytes());
-    assert_eq!(scan::files(cluster.test_env().folder(), &needles).hits, [""; 0]);
+    assert_eq!(scan::files(cluster.test_env().dir(), &needles).hits, [""; 0]);
 }

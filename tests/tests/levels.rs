@@ -11,7 +11,7 @@ use rustix::process::Signal;
 /// on the node `golden`.
 pub(super) fn upgraded() -> Cluster {
     let ground = Arc::new(TestEnv::new());
-    let data = ground.folder().join("m");
+    let data = ground.dir().join("m");
     std::fs::create_dir(&data).unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/manager.tar.gz");
     assert!(

@@ -212,10 +212,10 @@ fn the_unlock_key_is_written_nowhere() {
     let key = lock(&cluster);
     wait_for_new_keys(&cluster);
     let raw = parse_unlock_key(key.as_bytes()).unwrap().expose().to_vec();
-    let folder = cluster.test_env().folder().to_owned();
+    let dir = cluster.test_env().dir().to_owned();
     let needles =
         [scan::halves("the key", &raw), scan::halves("its text", key.as_bytes())].concat();
-    let found = scan::files(&folder, &needles);
+    let found = scan::files(&dir, &needles);
     assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
     let log = cluster.manager().log();
     assert!(!log.contains(&key), "{log}");

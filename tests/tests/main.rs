@@ -97,9 +97,9 @@ mod worker_death;
 /// A test file without a `mod` line above would not even be compiled.
 #[test]
 fn every_file_is_a_module() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
-    let main = std::fs::read_to_string(folder.join("main.rs")).unwrap();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let main = std::fs::read_to_string(dir.join("main.rs")).unwrap();
+    for entry in std::fs::read_dir(dir).unwrap() {
         let file = entry.unwrap().file_name().into_string().unwrap();
         let module = format!("mod {};", file.trim_end_matches(".rs"));
         assert!(file == "main.rs" || main.lines().any(|line| line == module), "{file} is not run");

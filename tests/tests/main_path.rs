@@ -15,12 +15,12 @@ fn is_id(text: &str) -> bool {
 #[ignore = "needs root"]
 fn secrets_are_created_from_files_and_stdin_and_read_back_exactly() {
     let machine = Machine::start();
-    let folder = machine.node.test_env().folder().to_owned();
+    let dir = machine.node.test_env().dir().to_owned();
     let large: Vec<u8> = (0..512_000usize).map(|at| (at * 7 + at / 256) as u8).collect();
     let values: [(&str, &[u8]); 4] =
         [("one", b"\0"), ("line", b"a\r\nb\n"), ("all", &large[..256]), ("large", &large)];
     for (name, value) in values {
-        let file = folder.join(name);
+        let file = dir.join(name);
         std::fs::write(&file, value).unwrap();
         let by_file = format!("{name}-file");
         let id = machine.cluster.ok(["secret", "create", &by_file, file.to_str().unwrap()]);
@@ -374,7 +374,7 @@ fn only_root_reaches_the_node_and_the_manager() {
     let machine = Machine::start();
     machine.web("hunter2");
     let keyhole = keyhole_tests::keyhole_binary();
-    let readable = machine.node.test_env().folder().join("keyhole");
+    let readable = machine.node.test_env().dir().join("keyhole");
     std::fs::copy(keyhole, &readable).unwrap();
     let user = machine.node.outsider();
     user.become_user(1000, 1000, &[]);
@@ -414,9 +414,9 @@ fn operations_are_audited_without_values() {
     let text = std::fs::read_to_string(&opens).unwrap();
     assert!(text.contains("\"pw\"") && text.contains("\"web\""), "{text}");
     assert!(!text.contains("kanarienvogel"));
-    let folder = std::fs::read_dir(machine.cluster.data().join("audit")).unwrap();
+    let dir = std::fs::read_dir(machine.cluster.data().join("audit")).unwrap();
     let audit: String =
-        folder.flatten().map(|entry| std::fs::read_to_string(entry.path()).unwrap()).collect();
+        dir.flatten().map(|entry| std::fs::read_to_string(entry.path()).unwrap()).collect();
     for part in ["pw", "web"] {
         assert!(audit.contains(part), "{part}: {audit}");
     }

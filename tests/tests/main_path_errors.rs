@@ -36,7 +36,7 @@ fn assert_mentions(line: &str, parts: &[&str]) {
 fn manager(data: &Path, listen: &str, ground: &TestEnv) -> Command {
     let mut command = plain_command();
     command.args(["manager", "run", "--init", "--listen", listen, "--data-dir"]).arg(data);
-    command.arg("--socket").arg(ground.folder().join("x.sock"));
+    command.arg("--socket").arg(ground.dir().join("x.sock"));
     command
 }
 
@@ -44,16 +44,16 @@ fn manager(data: &Path, listen: &str, ground: &TestEnv) -> Command {
 fn join_command(ground: &TestEnv, address: &str, token: &str) -> Command {
     let mut command = plain_command();
     node_arguments(&mut command, ground, address, token);
-    command.arg("--mount").arg(ground.folder().join("secrets"));
+    command.arg("--mount").arg(ground.dir().join("secrets"));
     command
 }
 
 fn node_arguments(command: &mut Command, ground: &TestEnv, address: &str, token: &str) {
-    let file = ground.folder().join("token");
+    let file = ground.dir().join("token");
     std::fs::write(&file, token).unwrap();
     command.args(["node", "run", "--join", address, "--token-file"]).arg(file);
-    command.arg("--data-dir").arg(ground.folder().join("data"));
-    command.arg("--control-socket").arg(ground.folder().join("new.sock"));
+    command.arg("--data-dir").arg(ground.dir().join("data"));
+    command.arg("--control-socket").arg(ground.dir().join("new.sock"));
 }
 
 /// `keyhole node run`, started by the command `before`, for example `unshare`. That command changes
@@ -68,7 +68,7 @@ fn node(ground: &TestEnv, before: &[&str]) -> Command {
         command.args(words).arg(keyhole_binary());
     }
     node_arguments(&mut command, ground, "127.0.0.1:1", "KH-1-x-y");
-    command.arg("--mount").arg(ground.folder().join("secrets"));
+    command.arg("--mount").arg(ground.dir().join("secrets"));
     command
 }
 
@@ -79,7 +79,7 @@ fn reports_a_port_in_use() {
     let address = free_address();
     let _taken = TcpListener::bind(address).unwrap();
     let line =
-        startup_error(&ground, manager(&ground.folder().join("m"), &address.to_string(), &ground));
+        startup_error(&ground, manager(&ground.dir().join("m"), &address.to_string(), &ground));
     assert_mentions(&line, &[&address.to_string(), "in use", "--listen"]);
 }
 
@@ -88,11 +88,11 @@ fn reports_a_port_in_use() {
 fn reports_an_unusable_data_directory() {
     let ground = TestEnv::new();
     let listen = free_address().to_string();
-    let file = ground.folder().join("file");
+    let file = ground.dir().join("file");
     std::fs::write(&file, "x").unwrap();
     let line = startup_error(&ground, manager(&file, &listen, &ground));
     assert_mentions(&line, &[file.to_str().unwrap(), "not a directory", "--data-dir"]);
-    let closed = ground.folder().join("closed");
+    let closed = ground.dir().join("closed");
     std::fs::create_dir(&closed).unwrap();
     std::fs::set_permissions(&closed, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let mut command = manager(&closed.join("data"), &listen, &ground);
@@ -204,9 +204,9 @@ fn a_full_database_disk_loses_nothing_acknowledged() {
 fn an_empty_data_directory_requires_init() {
     let ground = TestEnv::new();
     let mut command = plain_command();
-    let data = ground.folder().join("m");
+    let data = ground.dir().join("m");
     command.args(["manager", "run", "--listen", &free_address().to_string(), "--data-dir"]);
-    command.arg(&data).arg("--socket").arg(ground.folder().join("x.sock"));
+    command.arg(&data).arg("--socket").arg(ground.dir().join("x.sock"));
     assert_mentions(&startup_error(&ground, command), &[data.to_str().unwrap(), "--init"]);
 }
 
@@ -365,7 +365,7 @@ fn reports_an_unreachable_manager_at_the_first_join() {
 fn reports_an_occupied_mount_point() {
     let machine = Machine::start();
     let ground = machine.node.test_env();
-    let full = ground.folder().join("full");
+    let full = ground.dir().join("full");
     std::fs::create_dir(&full).unwrap();
     std::fs::write(full.join("file"), "x").unwrap();
     let file = full.join("file");
@@ -384,7 +384,7 @@ fn reports_an_occupied_mount_point() {
 #[ignore = "needs root"]
 fn reports_that_no_daemon_is_listening() {
     let ground = TestEnv::new();
-    let nothing = ground.folder().join("nothing.sock");
+    let nothing = ground.dir().join("nothing.sock");
     for words in [["--host", "secret", "ls"], ["--node-socket", "task", "ls"]] {
         let mut command = plain_command();
         let place = match words[0] {

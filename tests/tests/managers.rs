@@ -734,7 +734,7 @@ fn a_stopping_leader_transfers_leadership() {
 fn a_leader_whose_large_packets_are_dropped_is_replaced() {
     let ground = Arc::new(TestEnv::new());
     let network = Network::new(3);
-    let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
+    let clocks = [0, 1, 2].map(|host| Clock::new(ground.dir().join(format!("clock{host}"))));
     let managers = Cluster::start_on_network(&ground, &network, &clocks);
     let leader = Cluster::leader(&managers);
     network.drop_large_packets(leader);

@@ -5,7 +5,7 @@ use std::fs;
 use keyhole_tests::{Cluster, CommandOutput};
 
 fn write(cluster: &Cluster, name: &str, content: impl AsRef<[u8]>) -> String {
-    let file = cluster.test_env().folder().join(name);
+    let file = cluster.test_env().dir().join(name);
     fs::write(&file, content).unwrap();
     file.display().to_string()
 }

@@ -81,7 +81,7 @@ fn a_short_id_prefix_cannot_change_remove_or_grant() {
 fn an_oversized_rotation_reports_how_many_secrets_fit() {
     let cluster = Cluster::start();
     let value = vec![b'x'; 512_000];
-    let file = cluster.test_env().folder().join("value");
+    let file = cluster.test_env().dir().join("value");
     std::fs::write(&file, &value).unwrap();
     let names: Vec<String> = (0..17).map(|number| format!("s{number}")).collect();
     for name in &names {

@@ -19,13 +19,13 @@ fn a_rotated_token_is_rejected_and_joined_nodes_remain() {
     assert!(new != old && said.contains(&new));
 
     let ground = cluster.test_env();
-    let token = ground.folder().join("token");
+    let token = ground.dir().join("token");
     std::fs::write(&token, &old).unwrap();
     let mut command = keyhole_tests::plain_command();
     command.args(["node", "run", "--join", &cluster.address().to_string(), "--token-file"]);
-    command.arg(&token).arg("--data-dir").arg(ground.folder().join("late"));
-    command.arg("--mount").arg(ground.folder().join("late-secrets"));
-    command.arg("--control-socket").arg(ground.folder().join("late.sock"));
+    command.arg(&token).arg("--data-dir").arg(ground.dir().join("late"));
+    command.arg("--mount").arg(ground.dir().join("late-secrets"));
+    command.arg("--control-socket").arg(ground.dir().join("late.sock"));
     let mut late = Daemon::start(ground, "late", command);
     assert_eq!(late.wait().code(), Some(1));
     let log = late.log();

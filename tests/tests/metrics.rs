@@ -102,7 +102,7 @@ fn node(cluster: &Cluster, address: SocketAddr) -> Node {
 }
 
 /// Returns the dashboard, after Prometheus has accepted each of its queries as a rule.
-fn checked_dashboard(folder: &Path) -> String {
+fn checked_dashboard(dir: &Path) -> String {
     let text = include_str!("../../packaging/grafana/keyhole.json");
     let dashboard: serde_json::Value =
         serde_json::from_str(&text.replace("$__rate_interval", "5m")).unwrap();
@@ -114,7 +114,7 @@ fn checked_dashboard(folder: &Path) -> String {
     let rule = |(number, target): (usize, &serde_json::Value)| serde_json::json!({"record": format!("query{number}"), "expr": target["expr"]});
     let rules: Vec<_> = targets.enumerate().map(rule).collect();
     assert!(rules.len() >= 10);
-    let file = folder.join("dashboard.yml");
+    let file = dir.join("dashboard.yml");
     std::fs::write(
         &file,
         serde_json::json!({"groups": [{"name": "dashboard", "rules": rules}]}).to_string(),
@@ -156,7 +156,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
         reported.extend(samples.filter_map(|line| Some(line.split(['{', ' ']).next()?.to_owned())));
     }
     let rules = std::fs::read_to_string(RULES).unwrap();
-    let all = rules.clone() + &checked_dashboard(node.test_env().folder());
+    let all = rules.clone() + &checked_dashboard(node.test_env().dir());
     let used: BTreeSet<_> =
         Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|found| found.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();

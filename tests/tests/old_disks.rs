@@ -58,13 +58,13 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
     assert_eq!(managers[0].ok(["secret", "ls", "-q"]).lines().count(), 31);
 }
 
-/// The folder of a manager is on a disk that is new after each start, as in a container without a volume.
+/// The directory of a manager is on a disk that is new after each start, as in a container without a volume.
 /// If each start added a voter, the second one would cost the healthy managers their quorum.
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_rejoins_with_an_empty_disk_replaces_its_old_membership() {
     let mut managers = Cluster::start_many(3);
-    let token = managers[0].test_env().folder().join("token");
+    let token = managers[0].test_env().dir().join("token");
     let seed = managers[0].address().to_string();
     for _ in 0..2 {
         std::fs::write(&token, managers[0].ok(["cluster", "join-token", "-q", "manager"])).unwrap();

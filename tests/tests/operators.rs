@@ -25,7 +25,7 @@ impl RemoteOperator {
     /// Asks the manager `via` to create an operator with these options, and makes a context from the
     /// operator's file. With `at`, the context knows only that manager, otherwise all managers.
     pub(super) fn new(via: &Cluster, name: &str, args: &[&str], at: Option<&Cluster>) -> Self {
-        let home = via.test_env().folder().join(format!("home of {name} {}", args.join(" ")));
+        let home = via.test_env().dir().join(format!("home of {name} {}", args.join(" ")));
         fs::create_dir(&home).unwrap();
         let file = home.join("file.toml");
         let out = file.to_str().unwrap();
@@ -92,8 +92,8 @@ fn follower(managers: &[Cluster]) -> &Cluster {
 }
 
 fn audit(manager: &Cluster) -> Vec<Value> {
-    let folder = fs::read_dir(manager.data().join("audit")).unwrap();
-    let files = folder.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap());
+    let dir = fs::read_dir(manager.data().join("audit")).unwrap();
+    let files = dir.map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap());
     let text: String = files.collect();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -195,7 +195,7 @@ fn removing_an_operator_cancels_their_waits_and_a_reused_name_is_a_new_identity(
     let worker = rustix::process::Pid::from_raw(node.worker().unwrap()).unwrap();
     node.supervisor().signal(Signal::STOP);
     rustix::process::kill_process(worker, Signal::STOP).unwrap();
-    let file = root.test_env().folder().join("two");
+    let file = root.test_env().dir().join("two");
     fs::write(&file, "two").unwrap();
     let mut rotate = gone.command(&["secret", "rotate", "--wait", "pw", file.to_str().unwrap()]);
     let waiting = rotate.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -319,12 +319,12 @@ fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
     });
     // The learned addresses are only a hint. Without them, the context uses those of the operator's
     // file.
-    let folder = ann.home.join("contexts/shop");
-    assert_eq!(fs::metadata(folder.join("operator.toml")).unwrap().mode() & 0o777, 0o600);
+    let dir = ann.home.join("contexts/shop");
+    assert_eq!(fs::metadata(dir.join("operator.toml")).unwrap().mode() & 0o777, 0o600);
     let left: Vec<_> =
-        fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(left.len(), 2, "{left:?}");
-    fs::remove_file(folder.join("managers")).unwrap();
+    fs::remove_file(dir.join("managers")).unwrap();
     assert_eq!(known(&ann), one);
 }
 
@@ -336,7 +336,7 @@ fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
     let ground = Arc::new(TestEnv::new());
     // The fourth host is the operator's machine.
     let network = Network::new(4);
-    let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
+    let clocks = [0, 1, 2].map(|host| Clock::new(ground.dir().join(format!("clock{host}"))));
     let managers = Cluster::start_on_network(&ground, &network, &clocks);
     let ann = RemoteOperator::new(&managers[0], "ann", &["--role", "admin"], None)
         .on_host(network.command_prefix(3));
@@ -429,7 +429,7 @@ fn a_context_certificate_expires_unless_renewed() {
             Ok(())
         }
     });
-    let file = machine.test_env().folder().join("never");
+    let file = machine.test_env().dir().join("never");
     let never = file.to_str().unwrap();
     let words =
         ["operator", "create", "eve", "--role", "admin", "--expiry", "2years", "--out", never];

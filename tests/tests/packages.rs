@@ -1,5 +1,5 @@
 //! The packages, in new installations of Debian with a real systemd and Docker. `scripts/soak package`
-//! makes them, and names in `KEYHOLE_PACKAGES` a folder with the package, the sources and programs of
+//! makes them, and names in `KEYHOLE_PACKAGES` a directory with the package, the sources and programs of
 //! the releases, and the files of each distribution.
 
 use std::path::{Path, PathBuf};
@@ -17,12 +17,12 @@ const DAEMON: &str = r#"{"bridge": "none", "iptables": false, "ip6tables": false
 const NEXT: &str = "9.9.9";
 const FIND_ID: &str = "keyhole cluster status --wait --format '{{.ID}}'";
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     std::env::var_os("KEYHOLE_PACKAGES").expect("scripts/soak package sets it").into()
 }
 
 fn package() -> PathBuf {
-    let mut files = std::fs::read_dir(folder()).expect("it is there").flatten();
+    let mut files = std::fs::read_dir(dir()).expect("it is there").flatten();
     files
         .find_map(|file| {
             Some(file.path()).filter(|path| path.extension().is_some_and(|end| end == "deb"))
@@ -44,7 +44,7 @@ fn next_package(to: &Path) {
 
 /// Boots a distribution. The machine has one network, and other machines would be there.
 fn boot(ground: &TestEnv, disk: &SmallDisk, distribution: &str) -> Systemd {
-    let machine = Systemd::boot_distribution(ground, disk, &folder().join(distribution));
+    let machine = Systemd::boot_distribution(ground, disk, &dir().join(distribution));
     machine.ok("ip link add eth0 type veth peer name other && ip link set other up && ip addr add 10.0.0.1/24 dev eth0");
     machine.ok("ip link set eth0 up && ip route add default dev eth0");
     // The node runs in the same namespaces as all its tasks.
@@ -54,9 +54,9 @@ fn boot(ground: &TestEnv, disk: &SmallDisk, distribution: &str) -> Systemd {
 }
 
 fn prepare_docker(machine: &Systemd) {
-    busybox(&machine.folder().join("image"), &[]);
-    std::fs::write(machine.folder().join("daemon.json"), DAEMON).unwrap();
-    std::fs::write(machine.folder().join("reader"), READER).unwrap();
+    busybox(&machine.dir().join("image"), &[]);
+    std::fs::write(machine.dir().join("daemon.json"), DAEMON).unwrap();
+    std::fs::write(machine.dir().join("reader"), READER).unwrap();
     machine.ok("mkdir -p /etc/docker && cp /tmp/test/daemon.json /etc/docker");
 }
 
@@ -83,8 +83,8 @@ fn first_use(distribution: &str) {
     let machine = boot(&ground, &disk, distribution);
     machine.ok("! test -e /usr/sbin/dockerd");
     prepare_docker(&machine);
-    std::fs::copy(package(), machine.folder().join(package().file_name().unwrap())).unwrap();
-    next_package(machine.folder());
+    std::fs::copy(package(), machine.dir().join(package().file_name().unwrap())).unwrap();
+    next_package(machine.dir());
 
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
     let readme = std::fs::read_to_string(readme).unwrap();
@@ -158,12 +158,11 @@ fn the_package_adopts_a_manual_installation() {
     machine.ok("apt install -y docker.io");
     provide_image(&machine);
     let copy = |from: &str| {
-        let copied =
-            Command::new("cp").arg("-r").arg(folder().join(from)).arg(machine.folder()).status();
+        let copied = Command::new("cp").arg("-r").arg(dir().join(from)).arg(machine.dir()).status();
         assert!(copied.unwrap().success());
     };
     copy("aeb4bae");
-    std::fs::copy(package(), machine.folder().join("keyhole.deb")).unwrap();
+    std::fs::copy(package(), machine.dir().join("keyhole.deb")).unwrap();
 
     // As the page INSTALL of that version says.
     machine.ok("cp /tmp/test/aeb4bae/keyhole /usr/bin && cp /tmp/test/aeb4bae/packaging/systemd/* /etc/systemd/system && systemctl daemon-reload");
@@ -212,7 +211,7 @@ fn released_package(to: &Path) {
         dpkg-deb -f \"$1\" | sed 's/^Version: .*/Version: 0.2.0/' > old/DEBIAN/control\n\
         dpkg-deb -Znone -b old old.deb";
     let mut command = Command::new("sh");
-    command.args(["-c", script]).arg(folder().join("1c621bf")).arg(package()).current_dir(to);
+    command.args(["-c", script]).arg(dir().join("1c621bf")).arg(package()).current_dir(to);
     assert!(command.status().expect("sh is there").success());
 }
 
@@ -223,8 +222,8 @@ fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, "bookworm");
     prepare_docker(&machine);
-    released_package(machine.folder());
-    std::fs::copy(package(), machine.folder().join("keyhole.deb")).unwrap();
+    released_package(machine.dir());
+    std::fs::copy(package(), machine.dir().join("keyhole.deb")).unwrap();
     machine.ok("cd /tmp/test && apt install -y docker.io ./old.deb");
     provide_image(&machine);
     machine.ok("mkdir -m 700 /mnt/key && echo KEYHOLE_MANAGER_RUN_KEK_FILE=/mnt/key/kek >> /etc/default/keyhole");

@@ -33,11 +33,10 @@ impl Fixture {
     }
 
     fn back_up(&self) {
-        let folder = self.machine.node.test_env().folder();
-        std::fs::write(folder.join("phrase"), "a long passphrase for the test").unwrap();
-        let _ = std::fs::remove_file(folder.join("backup"));
-        let [phrase, file] =
-            ["phrase", "backup"].map(|name| folder.join(name).display().to_string());
+        let dir = self.machine.node.test_env().dir();
+        std::fs::write(dir.join("phrase"), "a long passphrase for the test").unwrap();
+        let _ = std::fs::remove_file(dir.join("backup"));
+        let [phrase, file] = ["phrase", "backup"].map(|name| dir.join(name).display().to_string());
         self.machine.cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &file]);
     }
 
@@ -180,7 +179,7 @@ fn reports_quota_backup_and_unused_secrets() {
     fixture.run_remedy(&fixture.wait_for_problem("quota", "QUOTA 97% of it is used"));
     wait_for_problem(cluster, fixture.metrics, "not_used", "NOT USED large", 0);
 
-    let file = fixture.machine.node.test_env().folder().join("ci").display().to_string();
+    let file = fixture.machine.node.test_env().dir().join("ci").display().to_string();
     cluster.ok(["operator", "create", "ci", "--role", "writer", "--out", &file]);
     cluster.ok(["cluster", "ca", "--rotate"]);
     fixture.run_remedy(
@@ -195,8 +194,7 @@ fn reports_quota_backup_and_unused_secrets() {
 fn reports_a_failing_rotator() {
     let fixture = Fixture::start();
     let Machine { node, cluster } = &fixture.machine;
-    let [settings, admin] =
-        ["rotator.toml", "admin"].map(|name| node.test_env().folder().join(name));
+    let [settings, admin] = ["rotator.toml", "admin"].map(|name| node.test_env().dir().join(name));
     let port = free_address().port();
     let login = format!("[admin]\nhost=127.0.0.1\nport={port}\nuser=admin\npassword=x\n");
     std::fs::write(&admin, login).unwrap();
@@ -230,7 +228,7 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
     let metrics = free_address();
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
     let mut command = std::process::Command::new("unshare");
-    command.args(["--mount", "sh", "-c", ROTATOR]).arg(manager.test_env().folder());
+    command.args(["--mount", "sh", "-c", ROTATOR]).arg(manager.test_env().dir());
     command.arg(keyhole_binary()).arg(format!("--host=unix://{}", manager.socket().display()));
     let mut rotator = Daemon::start(manager.test_env(), "rotator", command);
     rotator.wait_for_word("delivered");

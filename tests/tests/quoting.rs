@@ -75,13 +75,13 @@ fn passwords_round_trip_through_config_and_env_formats() {
     let machine = Machine::start();
     let passwords = passwords();
     prepare(&machine, &passwords);
-    let folder = machine.node.test_env().folder();
-    fs::write(folder.join("compose.yaml"), "services: {a: {image: a, env_file: file}}").unwrap();
+    let dir = machine.node.test_env().dir();
+    fs::write(dir.join("compose.yaml"), "services: {a: {image: a, env_file: file}}").unwrap();
     let check = |numbers: &[usize], text: String, readers: &[&str]| {
-        fs::write(folder.join("file"), text).unwrap();
+        fs::write(dir.join("file"), text).unwrap();
         for reader in readers {
             let mut command = Command::new("dash");
-            command.args(["-c", reader]).current_dir(folder);
+            command.args(["-c", reader]).current_dir(dir);
             let ran = run(command, b"");
             let read: Value =
                 serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{reader}: {ran:?}"));
@@ -120,7 +120,7 @@ fn passwords_round_trip_through_config_and_env_formats() {
     );
     let shells = ["set -a; . ./file; jq -n env", &by_keyhole];
     check(&all, render(&machine, &all, "P#=@@\n", "sh"), &shells);
-    fs::write(folder.join("Read.java"), PROPERTIES_AS_JSON).unwrap();
+    fs::write(dir.join("Read.java"), PROPERTIES_AS_JSON).unwrap();
     check(&all, render(&machine, &all, "P#=@@\n", "properties"), &["java Read.java"]);
     let object: Value =
         all.iter().map(|number| (format!("P{number}"), &*passwords[*number])).collect();

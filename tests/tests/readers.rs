@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use crate::operators::RemoteOperator;
 
-/// Starts a shell script as a task of the service `jobs`, in the folder of its secrets, and waits until it
+/// Starts a shell script as a task of the service `jobs`, in the directory of its secrets, and waits until it
 /// says `ready`.
 pub(super) fn job(machine: &Machine, script: &str) -> Daemon {
     let script = format!("cd {}; {script}", machine.node.mount().display());
@@ -93,7 +93,7 @@ fn a_rotation_waits_for_the_last_reader() {
 
     let mut waits =
         machine.cluster.command(["secret", "rotate", "--wait=read", "pw", "/dev/stdin"]);
-    let value = machine.node.test_env().folder().join("three");
+    let value = machine.node.test_env().dir().join("three");
     std::fs::write(&value, "three").unwrap();
     let mut waits = waits.stdin(std::fs::File::open(value).unwrap()).spawn().unwrap();
     wait_for_state(&machine, "outdated", "version 1");
@@ -258,7 +258,7 @@ fn a_program_with_a_truncated_name_is_notified_and_reported() {
 #[ignore = "needs root"]
 fn a_mount_of_one_file_holds_its_version_without_a_read() {
     let machine = machine();
-    let place = machine.node.test_env().folder().join("mounted");
+    let place = machine.node.test_env().dir().join("mounted");
     std::fs::write(&place, "").unwrap();
     let script = "exec unshare -m sh -c 'mount --bind pw \"$0\" && echo ready && exec sleep 100'";
     let mut child = job(&machine, &format!("{script} {}", place.display()));

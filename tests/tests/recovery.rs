@@ -277,7 +277,7 @@ impl Drop for Trace {
 fn writes_are_synced_before_they_are_acknowledged() {
     const ACKS: usize = 100;
     let mut cluster = Cluster::start();
-    let output = cluster.test_env().folder().join("strace");
+    let output = cluster.test_env().dir().join("strace");
     let trace = Trace::attach(cluster.manager().pid(), output);
     let (before, after) = block_on(async {
         let operator = Operator::connect(cluster.socket()).await.expect("it serves");

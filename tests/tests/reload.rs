@@ -40,10 +40,10 @@ fn a_program_is_notified_once_per_version_across_restarts() {
     let mut lines = vec!["start a1b1"];
     wait_for_lines(&app, &lines);
 
-    let folder = machine.node.test_env().folder();
+    let dir = machine.node.test_env().dir();
     let [a2, b2] = ["a2", "b2"].map(|value| {
-        std::fs::write(folder.join(value), value).unwrap();
-        folder.join(value).display().to_string()
+        std::fs::write(dir.join(value), value).unwrap();
+        dir.join(value).display().to_string()
     });
     machine.cluster.ok(["secret", "rotate", &format!("pw={a2}"), &format!("other={b2}")]);
     lines.push("HUP a2b2");
@@ -90,7 +90,7 @@ fn the_programs_of_a_service_are_notified_one_at_a_time() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
     machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
-    let log = machine.node.test_env().folder().join("log");
+    let log = machine.node.test_env().dir().join("log");
     let start = |name: &str| {
         let mut command = machine.node.command(["run", "--service", "web", "--", "sh", "-c", SLOW]);
         command.arg(machine.node.path("pw")).arg(&log);
@@ -180,8 +180,8 @@ print('done after', count, 'requests')
 "#;
 
 /// Creates a certificate with this name and its key, in one file.
-fn certificate(folder: &Path, name: &str) -> PathBuf {
-    let file = folder.join(name).with_extension("pem");
+fn certificate(dir: &Path, name: &str) -> PathBuf {
+    let file = dir.join(name).with_extension("pem");
     let mut openssl = Command::new("openssl");
     openssl.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"]);
     openssl.args(["-nodes", "-subj", &format!("/CN={name}"), "-out"]).arg(&file).arg("-keyout");
@@ -207,7 +207,7 @@ fn certificate(folder: &Path, name: &str) -> PathBuf {
 #[ignore = "needs root"]
 fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() {
     let machine = Machine::start();
-    let folder = machine.node.test_env().folder();
+    let dir = machine.node.test_env().dir();
     let id = run(
         {
             let mut id = Command::new("id");
@@ -218,11 +218,11 @@ fn postgresql_under_keyhole_run_reloads_its_certificate_without_failed_logins() 
     )
     .stdout;
     let grant = format!("source=pem,target=tls.pem,uid={},mode=0400,reads=ignore-forks", id.trim());
-    let pem = |name: &str| certificate(folder, name).display().to_string();
+    let pem = |name: &str| certificate(dir, name).display().to_string();
     machine.cluster.ok(["secret", "create", "pem", &pem("first")]);
     machine.cluster.ok(["service", "create", "db", "--secret", &grant, "--on-rotate=signal:HUP"]);
     let port = free_address().port();
-    let data = folder.join("x/db");
+    let data = dir.join("x/db");
     let script = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /; initdb --no-sync -A trust -U postgres -D "$0" >/dev/null
         exec postgres -D "$0" -k "$0" -p $1 -c fsync=off -c ssl=on -c ssl_cert_file="$2" -c ssl_key_file="$2""#;
     let mut command = machine.node.command(["run", "--service", "db", "--uid", id.trim(), "--"]);
@@ -268,13 +268,13 @@ frontend site
 fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
     let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("proxy.service", HAPROXY)]);
-    let folder = systemd.folder();
+    let dir = systemd.dir();
     for name in ["first", "second", "last"] {
-        certificate(folder, name);
+        certificate(dir, name);
     }
-    std::fs::write(folder.join("haproxy.cfg"), HAPROXY_CONFIG).unwrap();
-    std::fs::write(folder.join("client"), CLIENT).unwrap();
-    std::fs::set_permissions(folder, PermissionsExt::from_mode(0o755)).unwrap();
+    std::fs::write(dir.join("haproxy.cfg"), HAPROXY_CONFIG).unwrap();
+    std::fs::write(dir.join("client"), CLIENT).unwrap();
+    std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
     systemd.start_manager("unused");
     systemd.ok("keyhole secret create pem /tmp/test/first.pem");
     systemd.ok("keyhole service create proxy --secret pem --on-rotate reload");
@@ -303,7 +303,7 @@ serve helper & sleep 0.1; serve main & echo $! >/run/app.pid"#;
 fn in_a_unit_the_signal_goes_to_the_main_process() {
     let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("app.service", FORKING)]);
-    std::fs::write(systemd.folder().join("start"), START).unwrap();
+    std::fs::write(systemd.dir().join("start"), START).unwrap();
     systemd.start_manager("unused");
     systemd.ok("echo one | keyhole secret create token -");
     systemd.ok("keyhole service create app --secret token --on-rotate signal:HUP");

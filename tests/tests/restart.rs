@@ -25,7 +25,7 @@ ExecStart=/bin/sh -c 'keyhole run --service web -- sh /tmp/test/app /tmp/test/ty
 
 fn boot(ground: &TestEnv, units: &[(&str, &str)]) -> Systemd {
     let systemd = Systemd::boot(ground, units);
-    std::fs::write(systemd.folder().join("app"), APP).unwrap();
+    std::fs::write(systemd.dir().join("app"), APP).unwrap();
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart --update-monitor 1s");
     systemd
@@ -33,7 +33,7 @@ fn boot(ground: &TestEnv, units: &[(&str, &str)]) -> Systemd {
 
 fn wait_for_log(systemd: &Systemd, name: &str, lines: &str) {
     wait::until_within(Duration::from_secs(40), "the log", || {
-        let log = std::fs::read_to_string(systemd.folder().join(name))
+        let log = std::fs::read_to_string(systemd.dir().join(name))
             .unwrap_or_default()
             .replace('\n', " ");
         if log.trim() == lines { Ok(()) } else { Err(log) }
@@ -117,7 +117,7 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
     let job = WITH_CREDENTIAL.replace("/log", "/job") + "Type=oneshot\n";
     let systemd = boot(&ground, &[("picky.service", picky), ("job.service", &job)]);
     let script = "read -r value </run/secrets/pw; echo $value >>/tmp/test/log; [ $value != bad ] && exec sleep 999";
-    std::fs::write(systemd.folder().join("picky"), script).unwrap();
+    std::fs::write(systemd.dir().join("picky"), script).unwrap();
     systemd.ok("systemctl start picky");
     wait_for_log(&systemd, "log", "one");
     let ran = systemd.run("echo bad | keyhole secret rotate --canary pw -");
@@ -148,8 +148,7 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
     );
     let systemd = boot(&ground, &[("dockerd.service", DOCKER), ("wrapped.service", &unit)]);
     // Many programs exit with an error when they are stopped.
-    std::fs::write(systemd.folder().join("app"), APP.replace("exit' TERM", "exit 1' TERM"))
-        .unwrap();
+    std::fs::write(systemd.dir().join("app"), APP.replace("exit' TERM", "exit 1' TERM")).unwrap();
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web && systemctl start wrapped");
     systemd.ok(&format!("docker run -d --name plain {options} /t/plain && docker run -d --rm --name once {options} /t/once"));
@@ -173,7 +172,7 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
 fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
     let ground = TestEnv::new();
     let systemd = boot(&ground, &[]);
-    keyhole_tests::engine::busybox(&systemd.folder().join("image"), &[]);
+    keyhole_tests::engine::busybox(&systemd.dir().join("image"), &[]);
     systemd.ok(crate::boots::PODMAN);
     let run = "podman run -d --restart always --network none -v three:/run/secrets:ro -v /tmp/test:/t bb sh /t/app /t/log";
     let started = systemd.log_in(&format!("{run} && {run}"));

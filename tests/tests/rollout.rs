@@ -42,7 +42,7 @@ impl Site {
         for (machine, number) in machines.iter().zip(1..) {
             machine.ok(&format!("hostname host{number}"));
             machine.attach_to_bridge(&machines[2], &number.to_string());
-            fs::write(machine.folder().join("app"), include_str!("../rollout/app.sh")).unwrap();
+            fs::write(machine.dir().join("app"), include_str!("../rollout/app.sh")).unwrap();
         }
         let token = machines[0]
             .ok("keyhole cluster init >&2 && keyhole cluster join-token -q --expiry 1h manager");
@@ -81,8 +81,8 @@ impl Site {
 
     fn start_client(&self) {
         let client = &self.machines[2];
-        fs::write(client.folder().join("client.py"), include_str!("../rollout/client.py")).unwrap();
-        fs::write(client.folder().join("addresses"), addresses()).unwrap();
+        fs::write(client.dir().join("client.py"), include_str!("../rollout/client.py")).unwrap();
+        fs::write(client.dir().join("addresses"), addresses()).unwrap();
         client.ok("systemd-run -p StandardOutput=file:/tmp/test/served /usr/bin/python3 /tmp/test/client.py /tmp/test/addresses");
         client.wait_until("the client", "grep good /tmp/test/served");
     }
@@ -194,7 +194,7 @@ impl Site {
             "a clean status",
             "keyhole service update --force web && keyhole status --check",
         );
-        let served = fs::read_to_string(operator.folder().join("served")).unwrap();
+        let served = fs::read_to_string(operator.dir().join("served")).unwrap();
         assert!(served.lines().all(|line| line.split(' ').count() >= 2), "seed {seed}:\n{served}");
     }
 

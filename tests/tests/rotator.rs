@@ -34,16 +34,16 @@ const CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
 pub(super) struct PostgresFixture {
     pub(super) machine: Machine,
     _server: Daemon,
-    folder: PathBuf,
+    dir: PathBuf,
     pub(super) address: SocketAddr,
 }
 
 impl PostgresFixture {
     pub(super) fn open() -> Self {
         let machine = Machine::start();
-        let folder = machine.node.test_env().folder().join("x");
-        fs::create_dir_all(&folder).unwrap();
-        fs::set_permissions(&folder, PermissionsExt::from_mode(0o777)).unwrap();
+        let dir = machine.node.test_env().dir().join("x");
+        fs::create_dir_all(&dir).unwrap();
+        fs::set_permissions(&dir, PermissionsExt::from_mode(0o777)).unwrap();
         let address = free_address();
         let mut command = Command::new("setpriv");
         command.args([
@@ -54,9 +54,9 @@ impl PostgresFixture {
             "-c",
             SERVER,
         ]);
-        command.arg(folder.join("data")).arg(address.port().to_string());
+        command.arg(dir.join("data")).arg(address.port().to_string());
         let server = Daemon::start(machine.node.test_env(), "postgres", command);
-        let shop = Self { machine, _server: server, folder, address };
+        let shop = Self { machine, _server: server, dir, address };
         let admin = shop.service("admin", "admin", "adminpw");
         wait::until_started("PostgreSQL", || shop.query(&admin, "admin", "SELECT 1"));
         shop.query(&admin, "admin", ROLES).unwrap();
@@ -72,17 +72,17 @@ impl PostgresFixture {
             address.port(),
             shop.machine.secret_path("pg-admin"),
         );
-        fs::write(shop.folder.join("rotator.toml"), settings).unwrap();
+        fs::write(shop.dir.join("rotator.toml"), settings).unwrap();
         shop
     }
 
     pub(super) fn at(&self, name: &str) -> String {
-        self.folder.join(name).display().to_string()
+        self.dir.join(name).display().to_string()
     }
 
     /// Writes a service file of libpq.
     fn service(&self, name: &str, user: &str, password: &str) -> PathBuf {
-        let path = self.folder.join(format!("{name}.conf"));
+        let path = self.dir.join(format!("{name}.conf"));
         let port = self.address.port();
         let text = format!(
             "[{name}]\nhost=127.0.0.1\nport={port}\ndbname=postgres\nuser={user}\npassword={password}\n"
@@ -101,7 +101,7 @@ impl PostgresFixture {
     }
 
     pub(super) fn as_admin(&self, sql: &str) -> String {
-        self.query(&self.folder.join("admin.conf"), "admin", sql).unwrap()
+        self.query(&self.dir.join("admin.conf"), "admin", sql).unwrap()
     }
 
     /// Lets a task of the service copy `db` into a new file.
@@ -114,8 +114,7 @@ impl PostgresFixture {
             "cat",
             &self.machine.secret_path("db"),
         ]);
-        let file =
-            self.folder.join(format!("copy-{}", fs::read_dir(&self.folder).unwrap().count()));
+        let file = self.dir.join(format!("copy-{}", fs::read_dir(&self.dir).unwrap().count()));
         fs::write(&file, value).unwrap();
         file
     }
@@ -154,17 +153,17 @@ impl PostgresFixture {
         });
         self.machine.service("web", &["db"]);
         let mut command = self.machine.node.command(["run", "--service", "web", "--"]);
-        command.args(["bash", "-c", CLIENTS]).arg(self.machine.secret_path("db")).arg(&self.folder);
+        command.args(["bash", "-c", CLIENTS]).arg(self.machine.secret_path("db")).arg(&self.dir);
         command.arg(count.to_string());
         Daemon::start(self.machine.node.test_env(), "clients", command)
     }
 
     /// Stops the clients. Returns how many logins worked.
     fn close(&self, mut clients: Daemon) -> usize {
-        fs::write(self.folder.join("stop"), "").unwrap();
+        fs::write(self.dir.join("stop"), "").unwrap();
         assert!(clients.wait().success());
-        assert_eq!(fs::read_to_string(self.folder.join("failed")).unwrap(), "", "a login failed");
-        fs::read(self.folder.join("done")).unwrap().len()
+        assert_eq!(fs::read_to_string(self.dir.join("failed")).unwrap(), "", "a login failed");
+        fs::read(self.dir.join("done")).unwrap().len()
     }
 }
 
@@ -185,7 +184,7 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
     let _rotator = shop.rotator();
     let clients = shop.clients(client_count);
     for rotation in 2..2 + rotations {
-        let old = shop.folder.join("old.conf");
+        let old = shop.dir.join("old.conf");
         // A task that lived on would keep the old password.
         let read = ["run", "--service", "web", "--", "cat", &shop.machine.secret_path("db")];
         fs::write(&old, shop.machine.node.ok(read)).unwrap();
@@ -235,7 +234,7 @@ fn template_clients_never_fail_to_log_in_and_keep_their_old_password_while_they_
     shop.machine.service("web", &["url", "source=db,field=user", "source=db,field=password"]);
     let mut command =
         node.command(["run", "--service", "web", "--", "bash", "-c", TEMPLATE_CLIENTS]);
-    command.arg(node.mount()).arg(&shop.folder).arg(shop.address.port().to_string());
+    command.arg(node.mount()).arg(&shop.dir).arg(shop.address.port().to_string());
     let clients = Daemon::start(node.test_env(), "clients", command);
     for _ in 0..2 {
         assert!(cluster.ok(["secret", "rotate", "db"]).contains("ended after"));
@@ -295,14 +294,14 @@ fn crashing_and_concurrent_rotators_are_safe() {
 #[ignore = "needs root"]
 fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     let mut shop = PostgresFixture::open();
-    let admin = shop.folder.join("admin.conf");
+    let admin = shop.dir.join("admin.conf");
     let roles = ROLES.replace("CREATE ROLE shop;", "").replace("shop_", "api_");
     shop.query(&admin, "admin", &roles).unwrap();
-    let file = shop.folder.join("rotator.toml");
+    let file = shop.dir.join("rotator.toml");
     let settings = fs::read_to_string(&file).unwrap();
     let other = settings.replace("[db]", "[api]").replace("shop_", "api_") + "every = \"4s\"\n";
     fs::write(&file, settings + &other).unwrap();
-    fs::remove_file(shop.folder.join("rotator.operator")).unwrap();
+    fs::remove_file(shop.dir.join("rotator.operator")).unwrap();
     shop.machine.cluster.ok(["operator", "rm", "rotator"]);
     let operator = shop.at("rotator.operator");
     let create = ["operator", "create", "rotator", "--role", "rotator", "--secrets", "db"];
@@ -319,7 +318,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     });
     shop.machine.service("web", &["db", "api"]);
     let works = |shop: &PostgresFixture, name: &str| {
-        let file = shop.folder.join("now.conf");
+        let file = shop.dir.join("now.conf");
         let read = ["run", "--service", "web", "--", "cat", &shop.machine.secret_path(name)];
         let ran = shop.machine.node.keyhole(read);
         fs::write(&file, ran.stdout).unwrap();
@@ -399,7 +398,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
 #[ignore = "needs root"]
 fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
     let shop = PostgresFixture::open();
-    let file = shop.folder.join("rotator.toml");
+    let file = shop.dir.join("rotator.toml");
     // The rotator's own logins at each comparison must not count.
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
     let _rotator = shop.rotator();
@@ -438,7 +437,7 @@ fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
 #[ignore = "needs root"]
 fn a_rolled_back_database_is_repaired() {
     let shop = PostgresFixture::open();
-    let file = shop.folder.join("rotator.toml");
+    let file = shop.dir.join("rotator.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
     let _rotator = shop.rotator();
     shop.machine.wait_until("the first credential", || shop.list("{{.Version}}") == "1\n");
@@ -551,7 +550,7 @@ fn the_unit_runs_a_custom_source_with_a_secret() {
     let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[]);
     systemd.start_manager("admin");
-    fs::write(systemd.folder().join("mine"), SOURCE).unwrap();
+    fs::write(systemd.dir().join("mine"), SOURCE).unwrap();
     systemd
         .ok("mkdir -p /etc/keyhole/sources && install -m 755 /tmp/test/mine /etc/keyhole/sources");
     systemd.ok("printf '[db]\nsource = \"mine\"\n' > /etc/keyhole/rotator.toml");

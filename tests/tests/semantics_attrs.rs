@@ -222,9 +222,9 @@ fn s38() {
     for other in ["user.keyhole", "user.x", "security.capability", "trusted.x"] {
         assert_eq!(task.xattr(&pw, other), Err(ENODATA), "{other}");
     }
-    for folder in [machine.secret_path("tls"), machine.secret_path("")] {
-        assert_eq!(task.xattrs(&folder), Ok(vec![]), "{folder}");
-        assert_eq!(task.xattr(&folder, secret), Err(ENODATA), "{folder}");
+    for dir in [machine.secret_path("tls"), machine.secret_path("")] {
+        assert_eq!(task.xattrs(&dir), Ok(vec![]), "{dir}");
+        assert_eq!(task.xattr(&dir, secret), Err(ENODATA), "{dir}");
     }
     machine.rotate("db.password", "two");
     assert_eq!(task.xattr(&pw, version), Ok("2".into()));

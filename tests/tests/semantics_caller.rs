@@ -250,10 +250,10 @@ fn s10() {
     assert_eq!(task.text(machine.secret_path("pw")), Ok("hunter2".into()));
     let of = |pid: i32, link: &str| format!("/proc/{pid}/{link}");
     let root = format!("{}{}", of(task.pid(), "root"), machine.node.mount().display());
-    for folder in [root, of(task.pid(), "cwd")] {
-        assert_eq!(outsider.names(&folder), Ok(vec![]), "{folder}");
-        assert_eq!(outsider.slurp(format!("{folder}/pw")), Err(refused), "{folder}");
-        assert_eq!(task.text(format!("{folder}/pw")), Ok("hunter2".into()), "{folder}");
+    for dir in [root, of(task.pid(), "cwd")] {
+        assert_eq!(outsider.names(&dir), Ok(vec![]), "{dir}");
+        assert_eq!(outsider.slurp(format!("{dir}/pw")), Err(refused), "{dir}");
+        assert_eq!(task.text(format!("{dir}/pw")), Ok("hunter2".into()), "{dir}");
     }
     let through = format!("{}{}", of(outsider.pid(), "root"), machine.secret_path("pw"));
     assert_eq!(task.text(through), Ok("hunter2".into()), "the outsider's way, the task's right");

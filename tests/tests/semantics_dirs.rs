@@ -37,13 +37,13 @@ fn s28() {
     let web = machine.task("web");
     let deep = machine.task("deep");
     assert_eq!(web.names(machine.node.mount()), Ok(vec!["pw".into()]));
-    for (folder, want) in [("", ["pw", "tls"]), ("tls", ["key", "old"])] {
-        let entries = deep.entries(machine.secret_path(folder)).unwrap();
+    for (dir, want) in [("", ["pw", "tls"]), ("tls", ["key", "old"])] {
+        let entries = deep.entries(machine.secret_path(dir)).unwrap();
         let listed: BTreeSet<&str> = names(&entries).into_iter().collect();
         assert_eq!(listed, BTreeSet::from([".", "..", want[0], want[1]]));
         assert_eq!(entries.len(), 4, "each once");
         for entry in entries.iter().filter(|entry| entry.name != "." && entry.name != "..") {
-            let stat = deep.stat(machine.node.path(folder).join(&entry.name)).unwrap();
+            let stat = deep.stat(machine.node.path(dir).join(&entry.name)).unwrap();
             assert_eq!(entry.ino, stat.ino, "{}", entry.name);
             assert_eq!(entry.is_dir, stat.mode & libc::S_IFMT == libc::S_IFDIR, "{}", entry.name);
         }
@@ -109,27 +109,27 @@ fn s30() {
     let web = machine.task("web");
     let flags = libc::O_RDONLY | libc::O_DIRECTORY;
     for other in [machine.node.outsider(), machine.task("api")] {
-        for (folder, name) in [("", "pw"), ("tls", "key")] {
-            let dir = web.open(machine.secret_path(folder), flags).unwrap();
+        for (dir_name, name) in [("", "pw"), ("tls", "key")] {
+            let dir = web.open(machine.secret_path(dir_name), flags).unwrap();
             let passed = web.send_fd(dir, &other);
             // At MOUNT itself, another task sees its own files through the descriptor, so its
             // listing is not empty.
-            let foreign = folder == "tls"
+            let foreign = dir_name == "tls"
                 || uses_task_directories()
                 || other.names(machine.node.mount()) == Ok(vec![]);
             if foreign {
                 assert_eq!(
                     names(&remaining_entries(&other, passed, 4096)),
                     [".", ".."],
-                    "{folder:?}"
+                    "{dir_name:?}"
                 );
             }
             assert!(web.openat(dir, name, libc::O_RDONLY).is_ok());
             // In a task directory, the kernel remembers the names that the task has used.
             let refused = if uses_task_directories() { EACCES } else { ENOENT };
-            assert_eq!(other.openat(passed, name, libc::O_RDONLY), Err(refused), "{folder:?}");
+            assert_eq!(other.openat(passed, name, libc::O_RDONLY), Err(refused), "{dir_name:?}");
             let again = other.reopen(passed, flags);
-            match folder {
+            match dir_name {
                 "" => assert!(again.is_ok(), "MOUNT is everyone's"),
                 _ => assert_eq!(again, Err(EACCES)),
             }

@@ -12,9 +12,9 @@ fn clauses(document: &str) -> Vec<u32> {
 }
 
 /// The numbers of all tests, with their files. Each test is found by `fn s12_...` after `#[test]`.
-fn tests(folder: &Path) -> BTreeMap<u32, Vec<String>> {
+fn tests(dir: &Path) -> BTreeMap<u32, Vec<String>> {
     let mut found: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let file = path.file_name().unwrap().to_string_lossy().into_owned();
         if !file.starts_with("semantics_") {
@@ -34,9 +34,9 @@ fn tests(folder: &Path) -> BTreeMap<u32, Vec<String>> {
 
 #[test]
 fn every_clause_has_its_test_and_every_test_its_clause() {
-    let crate_folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let document = fs::read_to_string(crate_folder.join("../docs/SEMANTICS.md")).unwrap();
-    let tests = tests(&crate_folder.join("tests"));
+    let crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let document = fs::read_to_string(crate_dir.join("../docs/SEMANTICS.md")).unwrap();
+    let tests = tests(&crate_dir.join("tests"));
     let numbers = clauses(&document);
     let unique: BTreeSet<u32> = numbers.iter().copied().collect();
     assert_eq!(unique.len(), numbers.len(), "a number is used twice: {numbers:?}");

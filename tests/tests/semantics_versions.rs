@@ -156,7 +156,7 @@ fn stat_is_never_older_than_the_last_read() {
         let machine = Machine::start();
         let task = machine.web("x");
         let pw = machine.secret_path("pw");
-        let file = machine.node.test_env().folder().join("value");
+        let file = machine.node.test_env().dir().join("value");
         for version in 2..60 {
             // The size of each version is its number.
             std::fs::write(&file, "x".repeat(version)).unwrap();
@@ -394,26 +394,26 @@ fn s70() {
     elsewhere.call(ProbeRequest::MountsPrivate).unwrap();
     let pw = machine.secret_path("pw");
     if uses_task_directories() {
-        let folder = task.watch(machine.node.mount(), IN_MOVED_TO).unwrap();
+        let dir = task.watch(machine.node.mount(), IN_MOVED_TO).unwrap();
         machine.rotate("pw", "not even looked at");
-        assert_eq!(task.events(folder, 5000), [(IN_MOVED_TO, "pw".into())]);
+        assert_eq!(task.events(dir, 5000), [(IN_MOVED_TO, "pw".into())]);
     }
     for (probe, value) in [(&task, "two"), (&elsewhere, "three")] {
-        let folder = probe.watch(machine.node.mount(), IN_ALL_EVENTS).unwrap();
+        let dir = probe.watch(machine.node.mount(), IN_ALL_EVENTS).unwrap();
         let file = probe.watch(&pw, IN_ALL_EVENTS).unwrap();
         machine.rotate("pw", value);
         // Opening the new file certainly causes an event, so the test has something to wait for. Any
         // event of the rotation comes before it.
         assert_eq!(probe.text(&pw), Ok(value.into()));
-        let in_folder = probe.events(folder, 5000);
+        let in_dir = probe.events(dir, 5000);
         if uses_task_directories() {
-            assert!(in_folder.contains(&(IN_MOVED_TO, "pw".into())), "{in_folder:?}");
+            assert!(in_dir.contains(&(IN_MOVED_TO, "pw".into())), "{in_dir:?}");
             let of_file = probe.events(file, 5000);
             assert!(of_file.contains(&(IN_DELETE_SELF, String::new())), "{of_file:?}");
         } else {
             let changes = IN_MODIFY | IN_CREATE | IN_MOVE | IN_CLOSE_WRITE | IN_DELETE;
-            assert!(!in_folder.is_empty());
-            assert!(in_folder.iter().all(|(mask, _)| mask & changes == 0), "{in_folder:?}");
+            assert!(!in_dir.is_empty());
+            assert!(in_dir.iter().all(|(mask, _)| mask & changes == 0), "{in_dir:?}");
         }
     }
 }

@@ -16,7 +16,7 @@ labels = { "com.example.tier" = "front" }
 "#;
 
 fn apply(cluster: &Cluster, name: &str, text: &str, options: &[&str]) -> CommandOutput {
-    let file = cluster.test_env().folder().join(name);
+    let file = cluster.test_env().dir().join(name);
     let named = text.replacen("#name", &format!("name = {name:?}"), 1);
     fs::write(&file, named).unwrap();
     cluster.keyhole(["service", "apply", "-f", file.to_str().unwrap()].iter().chain(options))

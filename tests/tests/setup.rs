@@ -93,9 +93,9 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
     assert_eq!(machine.ok(id), cluster);
     assert_eq!(machine.ok(READ), "correct horse");
 
-    std::fs::write(machine.folder().join("prerm"), PRERM).unwrap();
+    std::fs::write(machine.dir().join("prerm"), PRERM).unwrap();
     machine.ok("sh /tmp/test/prerm remove && ! pgrep -x keyhole");
-    std::fs::write(machine.folder().join("postrm"), POSTRM).unwrap();
+    std::fs::write(machine.dir().join("postrm"), POSTRM).unwrap();
     machine.ok("sh /tmp/test/postrm purge && grep KEK_FILE=/key/kek /etc/default/keyhole");
     machine.ok(
         "rm -r /var/lib/keyhole/manager && sh /tmp/test/postrm purge && ! ls /etc/default/keyhole",
@@ -221,7 +221,7 @@ fn the_hint_for_a_missing_manager_depends_on_the_machine() {
 
     // A timer sets no HOME.
     one.ok("keyhole operator create ci --role writer --out /tmp/test/ci.toml");
-    std::fs::copy(one.folder().join("ci.toml"), two.folder().join("ci.toml")).unwrap();
+    std::fs::copy(one.dir().join("ci.toml"), two.dir().join("ci.toml")).unwrap();
     let use_context =
         "keyhole context create ci --from /tmp/test/ci.toml && keyhole context use ci";
     for machine in [&one, &two] {

@@ -1,5 +1,5 @@
 //! After `keyhole cluster shred`, no existing key opens data that was deleted before the command
-//! (GUARANTEES G24). This also holds for older copies of the managers' folders.
+//! (GUARANTEES G24). This also holds for older copies of the managers' directories.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,14 +15,14 @@ use keyhole_tests::{Cluster, TestEnv, wait};
 use keyhole_wire::unlock_key::parse_unlock_key;
 use rustix::process::Signal;
 
-fn copy(folder: &Path, to: &Path) -> PathBuf {
+fn copy(dir: &Path, to: &Path) -> PathBuf {
     fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_dir() {
             drop(copy(&entry.path(), &to.join(entry.file_name())))
         } else {
             match fs::copy(entry.path(), to.join(entry.file_name())) {
-                // The running manager has removed or renamed this file since the folder was listed.
+                // The running manager has removed or renamed this file since the directory was listed.
                 Err(gone) if gone.kind() == ErrorKind::NotFound => {}
                 copied => drop(copied.unwrap()),
             }
@@ -31,10 +31,10 @@ fn copy(folder: &Path, to: &Path) -> PathBuf {
     to.to_owned()
 }
 
-/// Copies the managers' folders without the key files. An attacker who copies a disk is assumed to
+/// Copies the managers' directories without the key files. An attacker who copies a disk is assumed to
 /// have no key file.
 fn copies(managers: &[Cluster], when: &str) -> Vec<PathBuf> {
-    let into = managers[0].test_env().folder().join(when);
+    let into = managers[0].test_env().dir().join(when);
     let copied = managers.iter().enumerate().map(|(at, manager)| {
         let copied = copy(manager.data(), &into.join(at.to_string()));
         let _ = fs::remove_file(copied.join("kek"));
@@ -43,13 +43,13 @@ fn copies(managers: &[Cluster], when: &str) -> Vec<PathBuf> {
     copied.collect()
 }
 
-fn decrypt_rows(folder: &Path, kek: &Kek) -> Result<Vec<Vec<u8>>, StoreError> {
+fn decrypt_rows(dir: &Path, kek: &Kek) -> Result<Vec<Vec<u8>>, StoreError> {
     let rows = std::sync::Mutex::new(Vec::new());
     let load = |key: &[u8], value: &[u8]| {
         rows.lock().unwrap().push([key, value].concat());
         Ok(())
     };
-    let store = Store::open(folder, kek, Box::new(|_| ()), &load)?;
+    let store = Store::open(dir, kek, Box::new(|_| ()), &load)?;
     let log = store.read_log(0..u64::MAX, u64::MAX)?;
     drop(store);
     let mut all = rows.into_inner().unwrap();
@@ -58,8 +58,8 @@ fn decrypt_rows(folder: &Path, kek: &Kek) -> Result<Vec<Vec<u8>>, StoreError> {
 }
 
 /// The encrypted bytes of a secret's version. They are the same in the rows of every manager.
-fn sealed_value(folder: &Path, kek: &Kek, id: &str) -> Vec<u8> {
-    let rows = decrypt_rows(folder, kek).unwrap();
+fn sealed_value(dir: &Path, kek: &Kek, id: &str) -> Vec<u8> {
+    let rows = decrypt_rows(dir, kek).unwrap();
     let row = rows.iter().find(|row| row.len() > 300 && contains(row, id.as_bytes()));
     let row = row.expect("the secret's version has a row");
     // The ciphertext is the longest part of the row, and stands at its end.
@@ -85,11 +85,11 @@ fn current_keys_cannot_decrypt_copies_from_before_a_shred() {
     // Check first that the search works: the old key opens the copy, and the copy contains the
     // value.
     let then = keys_of(&managers);
-    let probe = copy(&before[0], &managers[0].test_env().folder().join("probe"));
+    let probe = copy(&before[0], &managers[0].test_env().dir().join("probe"));
     let needle = sealed_value(&probe, &then[0], id);
     managers[0].ok(["secret", "rm", "gone"]);
     let after = copies(&managers, "after");
-    let probe = copy(&after[0], &managers[0].test_env().folder().join("probe-after"));
+    let probe = copy(&after[0], &managers[0].test_env().dir().join("probe-after"));
     let logged = decrypt_rows(&probe, &then[0]).unwrap();
     assert!(logged.iter().any(|row| contains(row, &needle)), "the log had it after the deletion");
 
@@ -306,7 +306,7 @@ fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
 #[ignore = "needs root"]
 fn a_bind_mounted_key_file_is_left_unchanged() {
     let ground = Arc::new(TestEnv::new());
-    let [real, place] = ["real", "kek"].map(|name| ground.folder().join(name));
+    let [real, place] = ["real", "kek"].map(|name| ground.dir().join(name));
     drop(Kek::create(&real).unwrap());
     fs::write(&place, "").unwrap();
     let mut mount = Command::new("mount");
@@ -333,7 +333,7 @@ fn the_new_key_file_replaces_the_old_one() {
     let said = cluster.ok(["cluster", "rotate-store-keys", "--wait"]);
     assert_eq!(said, "store keys 1\n");
     assert_ne!(fs::read(&file).unwrap(), old);
-    let copied = copy(cluster.data(), &cluster.test_env().folder().join("copy"));
+    let copied = copy(cluster.data(), &cluster.test_env().dir().join("copy"));
     let sealed = Store::read_header(&copied).unwrap();
     assert!(sealed.opens_with(&place.key_for(&sealed).unwrap()));
     assert!(!file.with_extension("next").exists());

@@ -142,9 +142,9 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
     for name in ["web-tls", "db"] {
         cluster.ok_with(["secret", "create", name, "-"], b"x");
     }
-    let folder = cluster.test_env().folder();
-    let file = folder.join("ci.toml");
-    let contexts = folder.join("contexts");
+    let dir = cluster.test_env().dir();
+    let file = dir.join("ci.toml");
+    let contexts = dir.join("contexts");
     let file = file.to_str().unwrap();
     cluster.ok([
         "operator",

@@ -12,10 +12,7 @@ use crate::stores::SyncFixture;
 
 fn command(shop: &SyncFixture, script: &str) -> Command {
     let mut command = Command::new("bash");
-    command
-        .args(["-euo", "pipefail", "-c", script])
-        .envs(shop.env.clone())
-        .current_dir(&shop.folder);
+    command.args(["-euo", "pipefail", "-c", script]).envs(shop.env.clone()).current_dir(&shop.dir);
     command
 }
 
@@ -44,7 +41,7 @@ fn import(shop: &SyncFixture, args: &str) -> CommandOutput {
         .machine
         .cluster
         .command("secret import --prefix once. --from".split(' ').chain(args.split(' ')));
-    command.envs(shop.env.clone()).current_dir(&shop.folder);
+    command.envs(shop.env.clone()).current_dir(&shop.dir);
     run(command, b"")
 }
 
@@ -56,7 +53,7 @@ fn assert_output(ran: &CommandOutput, code: i32, text: &str) {
     );
 }
 
-/// A Vault with TLS, whose folder `secret/shop` the section syncs from with an AppRole.
+/// A Vault with TLS, whose directory `secret/shop` the section syncs from with an AppRole.
 fn vault() -> (SyncFixture, Daemon) {
     let mut shop = SyncFixture::new();
     let address = free_address();

@@ -23,20 +23,20 @@ while [ -e "$GATE" ]; do touch waiting; sleep 0.05; done; echo "$answer""#;
 /// A cluster, and the files of a rotator with the section `shop.*`.
 pub(super) struct SyncFixture {
     pub(super) machine: Machine,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     pub(super) env: Vec<(&'static str, String)>,
 }
 
 impl SyncFixture {
     pub(super) fn new() -> Self {
         let machine = Machine::start();
-        let folder = machine.node.test_env().folder().join("rotator");
-        let source = folder.join("etc/keyhole/sources/own");
+        let dir = machine.node.test_env().dir().join("rotator");
+        let source = dir.join("etc/keyhole/sources/own");
         fs::create_dir_all(source.parent().unwrap()).unwrap();
         fs::write(&source, SOURCE).unwrap();
         fs::set_permissions(source, PermissionsExt::from_mode(0o755)).unwrap();
-        let env = ["FOLDER", "HOME"].map(|name| (name, folder.display().to_string())).to_vec();
-        let follower = Self { machine, folder, env };
+        let env = ["FOLDER", "HOME"].map(|name| (name, dir.display().to_string())).to_vec();
+        let follower = Self { machine, dir, env };
         let create = "operator create rotator --role rotator --secrets shop.* --out".split(' ');
         follower.machine.cluster.ok(create.chain([follower.path("operator").as_str()]));
         follower.configure("source = 'own'");
@@ -44,7 +44,7 @@ impl SyncFixture {
     }
 
     pub(super) fn path(&self, name: &str) -> String {
-        self.folder.join(name).display().to_string()
+        self.dir.join(name).display().to_string()
     }
 
     pub(super) fn write(&self, name: &str, text: &str) {
@@ -267,7 +267,7 @@ fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
     shop.env.push(("GATE", shop.path("gate")));
     let _slow = shop.start();
     shop.env.pop();
-    shop.machine.wait_until("the sleeper", || shop.folder.join("waiting").exists());
+    shop.machine.wait_until("the sleeper", || shop.dir.join("waiting").exists());
     let mut fast = shop.start();
     shop.wait_for_value("shop.pw", "second");
     shop.offer(&[item("pw", "A", &[("", "first")])]);

@@ -54,7 +54,7 @@ KillMode=process
 
 /// Starts Docker, and makes the image `bb`.
 pub(super) fn start_engine(systemd: &Systemd) {
-    busybox(&systemd.folder().join("image"), &[]);
+    busybox(&systemd.dir().join("image"), &[]);
     systemd.ok("systemctl start dockerd");
     systemd.wait_until("the engine", "docker import /tmp/test/image.tar bb");
 }
@@ -120,7 +120,7 @@ fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
         systemd.ok("keyhole service rm web; keyhole service create web --secret pw");
         systemd.ok("docker volume create -d keyhole web");
         systemd.ok("systemctl kill -s STOP keyhole-manager");
-        let log = systemd.folder().join("run");
+        let log = systemd.dir().join("run");
         systemd.ok(&format!("({DOCKER_RUN}) > /tmp/test/run 2>&1 &"));
         systemd.wait_until("the engine's request", "keyhole task ls -q | grep .");
         systemd.ok(&format!("({how}) > /dev/null 2>&1 &"));
@@ -155,14 +155,14 @@ fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
     systemd.ok("systemctl start keyhole-node last");
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web");
-    std::fs::write(systemd.folder().join("script"), CONTAINER).unwrap();
+    std::fs::write(systemd.dir().join("script"), CONTAINER).unwrap();
     systemd.ok(
         "docker run -d --network none -v web:/run/secrets:ro -v /tmp/test:/test bb sh /test/script",
     );
     systemd.wait_until("the container", "test -s /tmp/test/container");
-    let folder = systemd.folder().to_owned();
+    let dir = systemd.dir().to_owned();
     systemd.power_off();
-    let written = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap();
+    let written = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
     assert_eq!(written("last"), "one\none\n");
     assert_eq!(written("container"), "ready\none\none\n");
 }
@@ -197,14 +197,14 @@ fn a_node_that_cannot_start_blocks_no_other_unit() {
 fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
     let ground = TestEnv::new();
     let systemd = Systemd::boot(&ground, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
-    std::fs::write(systemd.folder().join("reader"), READER).unwrap();
-    std::fs::copy(keyhole_binary(), systemd.folder().join("new")).unwrap();
+    std::fs::write(systemd.dir().join("reader"), READER).unwrap();
+    std::fs::copy(keyhole_binary(), systemd.dir().join("new")).unwrap();
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node && systemctl start task");
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web");
     systemd.ok("docker run -d --name app --network none -v web:/run/secrets:ro -v /tmp/test/reader:/reader bb sh /reader");
-    let task = || std::fs::read_to_string(systemd.folder().join("task")).unwrap_or_default();
+    let task = || std::fs::read_to_string(systemd.dir().join("task")).unwrap_or_default();
     let container = || systemd.run("docker logs app 2>&1").stdout;
 
     let wakeups = || {
@@ -247,7 +247,7 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
         ("run.service", RUN),
     ];
     let systemd = Systemd::boot(&ground, &units);
-    let written = |name: &str| std::fs::read_to_string(systemd.folder().join(name));
+    let written = |name: &str| std::fs::read_to_string(systemd.dir().join(name));
     systemd.start_manager("one");
     for turn in 1..=if is_soak() { 200 } else { 5 } {
         systemd.ok(&format!("systemctl start web@{turn}"));

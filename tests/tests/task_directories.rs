@@ -56,8 +56,8 @@ fn all_other_mounts_are_shared_with_the_host() {
         let task = machine.web("hunter2");
         let ours = task.scratch().join("ours");
         let theirs = task.scratch().join("theirs");
-        for folder in [&ours, &theirs] {
-            std::fs::create_dir(folder).unwrap();
+        for dir in [&ours, &theirs] {
+            std::fs::create_dir(dir).unwrap();
         }
         let mounted = task.run("/bin/mount", &["-t", "tmpfs", "kht", theirs.to_str().unwrap()]);
         assert_eq!(mounted.unwrap().0, 0);

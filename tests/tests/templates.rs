@@ -93,7 +93,7 @@ fn a_template_is_rendered_again_whenever_an_input_changes() {
 fn a_refused_command_changes_nothing() {
     let machine = shop();
     let cluster = &machine.cluster;
-    let file = machine.node.test_env().folder().join("good");
+    let file = machine.node.test_env().dir().join("good");
     fs::write(&file, "{{ secret `key` }}").unwrap();
     let good = format!("good={}", file.display());
     let good_key = format!("key={}", file.display());
@@ -265,9 +265,9 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
 #[ignore = "needs root"]
 fn a_template_survives_key_rotation_and_a_restore() {
     let mut machine = shop();
-    let folder = machine.node.test_env().folder().display().to_string();
-    let phrase = format!("{folder}/phrase");
-    let backup = format!("{folder}/backup");
+    let dir = machine.node.test_env().dir().display().to_string();
+    let phrase = format!("{dir}/phrase");
+    let backup = format!("{dir}/backup");
     fs::write(&phrase, "correct horse battery staple").unwrap();
     let cluster = &mut machine.cluster;
     cluster.ok(["cluster", "shred", "--wait"]);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_tests::disk::{Shim, WatchedFolder};
+use keyhole_tests::disk::{Shim, WatchedDir};
 use keyhole_tests::{Cluster, TestEnv, wait};
 use rustix::process::Signal;
 
@@ -116,7 +116,7 @@ fn clock_skew_is_reported() {
 fn a_slow_disk_is_reported() {
     let shim = Shim::build();
     let ground = Arc::new(TestEnv::new());
-    let disk = WatchedFolder::new(&shim, &ground, &ground.folder().join("m"));
+    let disk = WatchedDir::new(&shim, &ground, &ground.dir().join("m"));
     let first = Cluster::start_with_vars(ground, &[], disk.environment(None));
     let others = [first.join(), first.join()];
     wait_for_health(&first, "ok");

@@ -48,7 +48,7 @@ impl Run {
         let machine = Machine::start();
         machine.secret("pw", "1");
         machine.service("app", &["pw"]);
-        let socket = machine.node.test_env().folder().join("holders.sock");
+        let socket = machine.node.test_env().dir().join("holders.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         listener.set_nonblocking(true).unwrap();
         let mut command = machine.node.command(["run", "--service", "app", "--"]);

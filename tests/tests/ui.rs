@@ -102,8 +102,8 @@ fn search_respects_the_scope_and_html_is_escaped() {
     for name in ["web-59", "payroll"] {
         cluster.ok(["secret", "update", "--label-add", LABEL, name]);
     }
-    let folder = cluster.test_env().folder();
-    let file = folder.join("ann.toml").display().to_string();
+    let dir = cluster.test_env().dir();
+    let file = dir.join("ann.toml").display().to_string();
     cluster.ok([
         "operator",
         "create",
@@ -117,7 +117,7 @@ fn search_respects_the_scope_and_html_is_escaped() {
     ]);
     let as_ann = |args: &[&str]| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(folder.join("contexts")).args(args);
+        command.arg("--context-dir").arg(dir.join("contexts")).args(args);
         command
     };
     assert_eq!(run(as_ann(&["context", "create", "ann", "--from", &file]), b"").code, 0);
@@ -213,7 +213,7 @@ fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
 #[test]
 #[ignore = "needs root"]
 fn each_page_fits_a_narrow_screen_empty_and_full() {
-    let folder = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
+    let dir = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
     let cluster = Cluster::start();
     let ui = Ui::for_cluster(&cluster);
     let mut browser = Browser::start(cluster.test_env());
@@ -227,9 +227,9 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
                 true,
                 "{path} at {width}"
             );
-            if let Some(folder) = &folder {
+            if let Some(dir) = &dir {
                 browser.screenshot(
-                    &folder.join(format!(
+                    &dir.join(format!(
                         "{name}-{width}-{}.png",
                         if is_dark { "dark" } else { "light" }
                     )),
@@ -284,8 +284,8 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
         b"battery staple",
     );
     look(&mut browser, "secret", "/secrets/db_password", "11 read");
-    if let Some(folder) = &folder {
-        browser.screenshot(&folder.join("readme.png"), false);
+    if let Some(dir) = &dir {
+        browser.screenshot(&dir.join("readme.png"), false);
     }
     for (name, path, text) in [
         ("secrets", "/secrets", "old_token"),

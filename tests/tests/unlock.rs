@@ -27,18 +27,18 @@ fn shell(script: &str) -> String {
 
 /// A program that runs `script`, which the test may replace.
 fn write_program(ground: &TestEnv, script: &str) -> String {
-    let file = ground.folder().join("program");
+    let file = ground.dir().join("program");
     // Another thread's child could still have the file open for writing, so this process must not write it.
-    let draft = ground.folder().join("draft");
+    let draft = ground.dir().join("draft");
     fs::write(&draft, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&draft, fs::Permissions::from_mode(0o755)).unwrap();
     shell(&format!("cp {0} {0}.new && mv {0}.new {1}", draft.display(), file.display()));
     file.display().to_string()
 }
 
-/// Starts the TPM whose memory is in the folder `chip`, as that of the manager with the data folder `data`.
+/// Starts the TPM whose memory is in the directory `chip`, as that of the manager with the data directory `data`.
 fn start_tpm(ground: &TestEnv, data: &Path, chip: &str) -> Daemon {
-    let state = ground.folder().join(chip);
+    let state = ground.dir().join(chip);
     fs::create_dir_all(&state).unwrap();
     let socket = data.with_extension("tpm").display().to_string();
     let mut command = Command::new("swtpm");
@@ -53,7 +53,7 @@ fn start_tpm(ground: &TestEnv, data: &Path, chip: &str) -> Daemon {
     daemon
 }
 
-/// The package's script, with the TPM that belongs to the calling manager's data folder.
+/// The package's script, with the TPM that belongs to the calling manager's data directory.
 fn tpm_program(ground: &TestEnv) -> String {
     let data = r"$(tr '\0' '\n' </proc/$PPID/cmdline | grep -A1 -x -e --data-dir | tail -1)";
     write_program(
@@ -70,13 +70,13 @@ struct TangServer {
 impl TangServer {
     /// Also returns the program that uses this server.
     fn new(ground: &TestEnv) -> (Self, String) {
-        let keys = ground.folder().join("tang");
+        let keys = ground.dir().join("tang");
         let address = free_address();
         let thumbprint = shell(&format!(
             "mkdir {0}; /usr/libexec/tangd-keygen {0}; jose jwk thp -i $(grep -l '\"sign\"' {0}/*)",
             keys.display()
         ));
-        let settings = ground.folder().join("tang.json");
+        let settings = ground.dir().join("tang.json");
         let json =
             serde_json::json!({"url": format!("http://{address}"), "thp": thumbprint.trim()});
         fs::write(&settings, json.to_string()).unwrap();
@@ -148,8 +148,7 @@ fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power:
     }
     assert_eq!(Vec::from_iter(managers.iter().map(wrapped_keys)), [1, 1, 0]);
     assert!(!managers[0].data().join("kek").exists());
-    let found =
-        scan::files(managers[0].test_env().folder(), &scan::halves("the key", key.as_bytes()));
+    let found = scan::files(managers[0].test_env().dir(), &scan::halves("the key", key.as_bytes()));
     assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
     let audit = fs::read_to_string(managers[0].data().join("audit/audit-000001.jsonl")).unwrap();
     let by_program =
@@ -162,9 +161,9 @@ fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power:
 fn three_managers_auto_unlock_with_tpms() {
     let ground = Arc::new(TestEnv::new());
     let mut managers = three_managers(&ground, &tpm_program(&ground));
-    let folders = Vec::from_iter(managers.iter().map(|manager| manager.data().to_owned()));
+    let dirs = Vec::from_iter(managers.iter().map(|manager| manager.data().to_owned()));
     let start = || {
-        let chips = folders.iter().zip(["a", "b", "c"]);
+        let chips = dirs.iter().zip(["a", "b", "c"]);
         Vec::from_iter(chips.map(|(data, chip)| start_tpm(&ground, data, chip)))
     };
     let mut tpms = start();
@@ -198,7 +197,7 @@ fn single_manager(ground: &Arc<TestEnv>, program: &str) -> (Cluster, String) {
 #[ignore = "needs root"]
 fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
     let ground = Arc::new(TestEnv::new());
-    let data = ground.folder().join("m");
+    let data = ground.dir().join("m");
     let mut tpm = start_tpm(&ground, &data, "first");
     let (mut cluster, key) = single_manager(&ground, &tpm_program(&ground));
     cluster.stop(Signal::KILL);
@@ -222,7 +221,7 @@ fn a_manager_waits_for_an_unresponsive_or_late_server() {
     let ground = Arc::new(TestEnv::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
-    let clock = Clock::new(ground.folder().join("clock"));
+    let clock = Clock::new(ground.dir().join("clock"));
     let args = ["--unlock-with", &program];
     let mut cluster =
         Cluster::start_with_vars(ground.clone(), &args, clock.environment_with_timers());
@@ -263,7 +262,7 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
         "{variables}; until vault secrets enable transit; do sleep 0.2; done; vault write -f transit/keys/keyhole"
     ));
     let blocks = keyhole_tests::transcript::blocks(include_str!("../../docs/UNLOCK.md"));
-    let script = ground.folder().join("vault");
+    let script = ground.dir().join("vault");
     fs::write(
         &script,
         &blocks.iter().find(|block| block.language.ends_with("/vault")).unwrap().text,
@@ -364,7 +363,7 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
     let (mut cluster, _) = single_manager(&ground, &program);
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let [phrase, backup] =
-        ["phrase", "backup"].map(|name| ground.folder().join(name).display().to_string());
+        ["phrase", "backup"].map(|name| ground.dir().join(name).display().to_string());
     fs::write(&phrase, "a long passphrase for the test").unwrap();
     cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
     let data = cluster.data().display().to_string();

@@ -189,7 +189,7 @@ fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
 fn a_project_can_drop_its_secret_files_and_leaving_keyhole_is_detected() {
     in_task_directories(|| {
         let shop = ComposeProject::new(Cluster::start());
-        let file = shop.folder.join("compose.yaml").display().to_string();
+        let file = shop.dir.join("compose.yaml").display().to_string();
         let plain_up = || shop.docker.run(["compose", "-f", &file, "up", "-d"]).code;
         shop.write("pw", "one");
         write_project(&shop, json!({"secrets": ["pw"]}), json!({"pw": {"file": "pw"}}));
@@ -201,7 +201,7 @@ fn a_project_can_drop_its_secret_files_and_leaving_keyhole_is_detected() {
             1
         );
 
-        std::fs::remove_file(shop.folder.join("pw")).unwrap();
+        std::fs::remove_file(shop.dir.join("pw")).unwrap();
         write_project(
             &shop,
             json!({"secrets": ["pw"]}),

@@ -56,7 +56,7 @@ impl Volumes {
     fn container(&self, id: &str) -> (Probe, PathBuf) {
         let volume = self.mount(id);
         let ground = self.machine.node.test_env();
-        let at = ground.folder().join(id);
+        let at = ground.dir().join(id);
         std::fs::create_dir(&at).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", "sh", "-c"]);
@@ -73,11 +73,11 @@ impl Volumes {
 }
 
 /// The mounts of this test's nodes that a process sees: the path, and the number of the connection.
-fn mounts(process: &str, folder: &Path) -> Vec<(PathBuf, u32)> {
+fn mounts(process: &str, dir: &Path) -> Vec<(PathBuf, u32)> {
     let table = std::fs::read(format!("/proc/{process}/mountinfo")).unwrap();
     let all = mountinfo::parse(&table).into_iter();
-    let ours = all
-        .filter(|mount| mount.fs_type == "fuse.keyhole" && mount.mount_point.starts_with(folder));
+    let ours =
+        all.filter(|mount| mount.fs_type == "fuse.keyhole" && mount.mount_point.starts_with(dir));
     ours.map(|mount| (mount.mount_point, mount.minor)).collect()
 }
 
@@ -88,11 +88,11 @@ fn node_restarts_leave_no_dead_mount() {
         let mut volumes = Volumes::start();
         let containers: Vec<_> = ["one", "two", "three"].map(|id| volumes.container(id)).into();
         let task = volumes.machine.task("web");
-        let folder = volumes.machine.node.test_env().folder().to_owned();
+        let dir = volumes.machine.node.test_env().dir().to_owned();
         let mut processes = vec!["thread-self".to_owned(), task.pid().to_string()];
         processes.extend(containers.iter().map(|(probe, _)| probe.pid().to_string()));
         let paths = |process: &String| -> BTreeSet<PathBuf> {
-            mounts(process, &folder).into_iter().map(|(at, _)| at).collect()
+            mounts(process, &dir).into_iter().map(|(at, _)| at).collect()
         };
         let before: Vec<_> = processes.iter().map(paths).collect();
         for signal in [Signal::TERM, Signal::KILL, Signal::TERM] {
@@ -108,7 +108,7 @@ fn node_restarts_leave_no_dead_mount() {
                         .is_ok_and(|text| text == "hunter2")
             });
             volumes.machine.wait_until("one filesystem to be left", || {
-                let all = processes.iter().flat_map(|process| mounts(process, &folder));
+                let all = processes.iter().flat_map(|process| mounts(process, &dir));
                 all.map(|(_, connection)| connection).collect::<BTreeSet<_>>().len() == 1
             });
             assert_eq!(processes.iter().map(paths).collect::<Vec<_>>(), before);
@@ -116,7 +116,7 @@ fn node_restarts_leave_no_dead_mount() {
         // A container has one mount. Only the task has its own directory on top of the node's.
         let most = |process: &String| {
             let mut count = BTreeMap::new();
-            for (at, _) in mounts(process, &folder) {
+            for (at, _) in mounts(process, &dir) {
                 *count.entry(at).or_insert(0) += 1;
             }
             count.into_values().max().unwrap()
@@ -176,12 +176,12 @@ fn the_mount_table_is_not_read_again_for_each_volume() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();
         let places: Vec<PathBuf> = (0..30).map(|id| volumes.mount(&id.to_string())).collect();
-        let folder = volumes.machine.node.test_env().folder().to_owned();
+        let dir = volumes.machine.node.test_env().dir().to_owned();
         volumes.machine.node.stop(Signal::KILL);
-        let before = mounts("thread-self", &folder);
+        let before = mounts("thread-self", &dir);
         volumes.machine.node.resume();
         volumes.machine.wait_until("all volumes", || {
-            let now = mounts("thread-self", &folder);
+            let now = mounts("thread-self", &dir);
             places
                 .iter()
                 .all(|place| now.iter().any(|mount| mount.0 == *place && !before.contains(mount)))
@@ -198,11 +198,11 @@ fn the_mount_table_is_not_read_again_for_each_volume() {
 
 /// How many inodes of the node the kernel knows, as the supervisor's table says.
 fn inodes(machine: &mut Machine) -> usize {
-    let folder = format!("/proc/{}/fd", machine.node.supervisor().pid());
+    let dir = format!("/proc/{}/fd", machine.node.supervisor().pid());
     let is_table = |path: &PathBuf| {
         std::fs::read_link(path).is_ok_and(|to| to.starts_with("/memfd:keyhole-handles (deleted)"))
     };
-    let mut files = std::fs::read_dir(folder).unwrap().flatten().map(|file| file.path());
+    let mut files = std::fs::read_dir(dir).unwrap().flatten().map(|file| file.path());
     let table = std::fs::read(files.find(is_table).unwrap()).unwrap();
     // Each entry is the number of an inode and its count.
     table.chunks_exact(16).filter(|entry| entry[8..].iter().any(|byte| *byte != 0)).count()

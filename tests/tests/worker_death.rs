@@ -49,7 +49,7 @@ fn a_hundred_readers_notice_no_worker_crash() {
     let kills = if is_soak() { 500 } else { 20 };
     let mut cluster = Cluster::start();
     let node = cluster.node();
-    let counters = SharedCounters::create(&cluster.test_env().folder().join("board"), 16);
+    let counters = SharedCounters::create(&cluster.test_env().dir().join("board"), 16);
     let name = |n: u32| format!("s{n}");
     for secret in 0..FILES {
         let bytes = value(Label { secret, sequence: 1 });
@@ -106,12 +106,12 @@ fn a_hundred_readers_notice_no_worker_crash() {
 }
 
 /// GUARANTEES G9 in the worst case. The node's certificate expired too long ago to be renewed. No
-/// manager answers, and nothing can be written to the data folder.
+/// manager answers, and nothing can be written to the data directory.
 #[test]
 #[ignore = "needs root"]
 fn a_worker_is_replaced_long_after_certificate_expiry_and_tasks_keep_reading() {
     let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.folder().join("clock"));
+    let clock = Clock::new(ground.dir().join("clock"));
     let mut cluster = Cluster::start_on(ground);
     let env = clock.environment();
     let node = cluster.node_with(NodeOptions { env, ..NodeOptions::default() });

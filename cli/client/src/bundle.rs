@@ -139,7 +139,7 @@ impl CredentialBundle {
 
     /// Replaces the file at `path` atomically. A symbolic link at `path` is preserved.
     pub fn replace(&self, path: &Path) -> Result<(), Failure> {
-        // Only one link is followed, because another user may own the folder to which it leads.
+        // Only one link is followed, because another user may own the directory to which it leads.
         let target = fs::read_link(path).map(|target| path.with_file_name(target));
         let path = target.as_deref().unwrap_or(path);
         let new = path.with_extension("new");
@@ -245,8 +245,8 @@ mod tests {
 
     #[test]
     fn a_bundle_round_trips() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ann.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ann.toml");
         let original = bundle("ann", 4_000_000_000);
         let mut file = NewCredentialsFile::create(&path).unwrap();
         file.write(&original).unwrap();
@@ -259,8 +259,8 @@ mod tests {
         read.tls().unwrap();
         let taken = NewCredentialsFile::create(&path).err().unwrap().to_string();
         assert!(taken.contains("not overwritten"), "{taken}");
-        drop(NewCredentialsFile::create(&folder.path().join("dropped")).unwrap());
-        assert!(!folder.path().join("dropped").exists());
+        drop(NewCredentialsFile::create(&dir.path().join("dropped")).unwrap());
+        assert!(!dir.path().join("dropped").exists());
     }
 
     #[test]
@@ -279,8 +279,8 @@ mod tests {
 
     #[test]
     fn exposed_or_invalid_files_are_refused_without_leaking_content() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x");
         fs::write(&path, "format = 1\nkey = \"canary").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         let open = CredentialBundle::read(&path).err().unwrap().to_string();
@@ -298,8 +298,8 @@ mod tests {
     /// Truncates the file and flips bits, as a fuzzer would.
     #[test]
     fn a_corrupt_bundle_never_leaks_its_key() {
-        let folder = tempfile::tempdir_in("/dev/shm").unwrap();
-        let path = folder.path().join("ann.toml");
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let path = dir.path().join("ann.toml");
         let original = bundle("ann", 4_000_000_000);
         original.replace(&path).unwrap();
         let text = fs::read(&path).unwrap();

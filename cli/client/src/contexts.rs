@@ -1,7 +1,7 @@
-//! Keeps the contexts in `~/.keyhole/contexts`. Each context has its own folder there. One more
+//! Keeps the contexts in `~/.keyhole/contexts`. Each context has its own directory there. One more
 //! file has the name of the current context.
 //!
-//! Invariant: a context's name is a plain file name, and the context `default` has no folder. New
+//! Invariant: a context's name is a plain file name, and the context `default` has no directory. New
 //! addresses of managers are written to a separate file. So they do not change the file with the
 //! private key.
 
@@ -23,9 +23,9 @@ use crate::options::host::has_manager;
 
 /// The context that always exists. It uses the manager's socket on this machine.
 pub const DEFAULT: &str = "default";
-/// The operator's credentials, in a context's folder.
+/// The operator's credentials, in a context's directory.
 const CREDENTIALS_FILE: &str = "operator.toml";
-/// The managers' current addresses, one on each line. This file is created in the context's folder
+/// The managers' current addresses, one on each line. This file is created in the context's directory
 /// when the addresses first differ from those in the credentials file.
 const MANAGERS_FILE: &str = "managers";
 /// The file with the name of the current context.
@@ -33,26 +33,26 @@ const CURRENT_FILE: &str = ".current";
 
 /// The stored contexts, and the one that this command selects.
 pub struct ContextStore {
-    folder: PathBuf,
+    dir: PathBuf,
     /// The context from `--context` or `--host`. `None` selects the current context.
     requested: Option<String>,
 }
 
 impl ContextStore {
-    /// Finds the folder of contexts: `--context-dir`, or `.keyhole/contexts` in the home folder.
+    /// Finds the directory of contexts: `--context-dir`, or `.keyhole/contexts` in the home directory.
     pub fn open(global: &GlobalOptions) -> Result<Self, Failure> {
         let requested = match &global.host {
             Some(_) => Some(DEFAULT.to_owned()),
             None => global.context.clone(),
         };
-        if let Some(folder) = &global.context_dir {
-            return Ok(Self { folder: folder.clone(), requested });
+        if let Some(dir) = &global.context_dir {
+            return Ok(Self { dir: dir.clone(), requested });
         }
         // Without HOME, as under a systemd timer, this asks the user database.
         let home = std::env::home_dir().filter(|home| home.is_absolute()).ok_or_else(|| {
             Failure::new("the directory of contexts is unknown: set HOME or KEYHOLE_CONTEXT_DIR")
         })?;
-        Ok(Self { folder: home.join(".keyhole/contexts"), requested })
+        Ok(Self { dir: home.join(".keyhole/contexts"), requested })
     }
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
@@ -94,7 +94,7 @@ impl ContextStore {
 
     /// The name of the current context, which `context use` has set.
     pub fn current(&self) -> Result<String, Failure> {
-        match fs::read_to_string(self.folder.join(CURRENT_FILE)) {
+        match fs::read_to_string(self.dir.join(CURRENT_FILE)) {
             Ok(name) => Ok(name.trim().to_owned()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DEFAULT.to_owned()),
             Err(error) => Err(self.io_failure("read", CURRENT_FILE, &error)),
@@ -103,7 +103,7 @@ impl ContextStore {
 
     /// Makes a context the current one.
     pub fn set_current(&self, name: &str) -> Result<(), Failure> {
-        let file = self.folder.join(CURRENT_FILE);
+        let file = self.dir.join(CURRENT_FILE);
         if name == DEFAULT {
             return match fs::remove_file(file) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -113,14 +113,14 @@ impl ContextStore {
             };
         }
         self.read(name)?;
-        let new = self.folder.join(".current.new");
+        let new = self.dir.join(".current.new");
         let written = fs::write(&new, format!("{name}\n")).and_then(|()| fs::rename(&new, file));
         written.map_err(|error| self.io_failure("write", CURRENT_FILE, &error))
     }
 
     /// The names of all contexts except `default`, sorted.
     pub fn names(&self) -> Result<Vec<String>, Failure> {
-        let entries = match fs::read_dir(&self.folder) {
+        let entries = match fs::read_dir(&self.dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(self.io_failure("list", "", &error)),
@@ -137,8 +137,8 @@ impl ContextStore {
     /// context with this name.
     pub fn read(&self, name: &str) -> Result<Context, Failure> {
         validate_name(name)?;
-        let folder = self.folder.join(name);
-        let path = folder.join(CREDENTIALS_FILE);
+        let dir = self.dir.join(name);
+        let path = dir.join(CREDENTIALS_FILE);
         if !path.exists() {
             let failure = Failure::new(format!(
                 "context {name} not found; make it with 'keyhole context create {name} --from FILE'"
@@ -148,47 +148,47 @@ impl ContextStore {
         let mut bundle = CredentialBundle::read(&path)?;
         // If the file `managers` cannot be read, use the addresses in the credentials file. The
         // next connection writes `managers` again if necessary.
-        let learned = fs::read_to_string(folder.join(MANAGERS_FILE)).unwrap_or_default();
+        let learned = fs::read_to_string(dir.join(MANAGERS_FILE)).unwrap_or_default();
         if !bundle.managers_given && !learned.is_empty() {
             bundle.managers = learned.lines().map(str::to_owned).collect();
         }
-        Ok(Context { name: name.to_owned(), folder, bundle })
+        Ok(Context { name: name.to_owned(), dir, bundle })
     }
 
     /// Stores a new context. Returns an error if the name is taken or not allowed.
     pub fn create(&self, name: &str, bundle: &CredentialBundle) -> Result<(), Failure> {
         validate_name(name)?;
-        let folder = self.folder.join(name);
+        let dir = self.dir.join(name);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&self.folder)
+            .create(&self.dir)
             .map_err(|error| self.io_failure("make", "", &error))?;
-        DirBuilder::new().mode(0o700).create(&folder).map_err(|error| match error.kind() {
+        DirBuilder::new().mode(0o700).create(&dir).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
                 Failure::new(format!("context {name} already exists")).about(name)
             }
             _ => self.io_failure("make", name, &error),
         })?;
-        write_new_bundle(&folder.join(CREDENTIALS_FILE), bundle).inspect_err(|_| {
-            let _ = fs::remove_dir(&folder);
+        write_new_bundle(&dir.join(CREDENTIALS_FILE), bundle).inspect_err(|_| {
+            let _ = fs::remove_dir(&dir);
         })
     }
 
     /// Replaces the credentials file of a context.
     pub fn replace(&self, context: &Context) -> Result<(), Failure> {
-        context.bundle.replace(&self.folder.join(&context.name).join(CREDENTIALS_FILE))
+        context.bundle.replace(&self.dir.join(&context.name).join(CREDENTIALS_FILE))
     }
 
     /// Deletes a context with its credentials. Returns an error if there is no context with this
     /// name.
     pub fn remove(&self, name: &str) -> Result<(), Failure> {
         validate_name(name)?;
-        // Do not delete a folder that is not a context.
-        if !self.folder.join(name).join(CREDENTIALS_FILE).exists() {
+        // Do not delete a directory that is not a context.
+        if !self.dir.join(name).join(CREDENTIALS_FILE).exists() {
             return Err(Failure::new(format!("context {name} not found")).about(name));
         }
-        fs::remove_dir_all(self.folder.join(name)).map_err(|error| match error.kind() {
+        fs::remove_dir_all(self.dir.join(name)).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 Failure::new(format!("context {name} not found")).about(name)
             }
@@ -197,7 +197,7 @@ impl ContextStore {
     }
 
     fn io_failure(&self, action: &str, entry: &str, error: &io::Error) -> Failure {
-        Failure::new(format!("cannot {action} {}: {error}", self.folder.join(entry).display()))
+        Failure::new(format!("cannot {action} {}: {error}", self.dir.join(entry).display()))
     }
 }
 
@@ -229,8 +229,8 @@ fn validate_name(name: &str) -> Result<(), Failure> {
 pub struct Context {
     /// The context's name on this machine.
     pub name: String,
-    /// The folder that has the context's files.
-    pub folder: PathBuf,
+    /// The directory that has the context's files.
+    pub dir: PathBuf,
     pub bundle: CredentialBundle,
 }
 
@@ -285,9 +285,9 @@ impl Context {
         if is_unchanged || managers.is_empty() || self.bundle.managers_given {
             return;
         }
-        let new = self.folder.join(format!("{MANAGERS_FILE}.{}", std::process::id()));
+        let new = self.dir.join(format!("{MANAGERS_FILE}.{}", std::process::id()));
         let written = fs::write(&new, managers.join("\n") + "\n")
-            .and_then(|()| fs::rename(&new, self.folder.join(MANAGERS_FILE)));
+            .and_then(|()| fs::rename(&new, self.dir.join(MANAGERS_FILE)));
         // Ignore an error. This command can run without the file, and the next command tries to
         // write the file again.
         if written.is_err() {

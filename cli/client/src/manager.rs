@@ -128,7 +128,7 @@ pub async fn renew_certificate(context: &Context) -> Result<(Context, u64), Fail
     let renewed = manager.api.renew_operator(request).await?.into_inner();
     let mut bundle = CredentialBundle::new(&renewed, &key);
     bundle.inherit_settings(&context.bundle);
-    let context = Context { name: context.name.clone(), folder: context.folder.clone(), bundle };
+    let context = Context { name: context.name.clone(), dir: context.dir.clone(), bundle };
     Ok((context, renewed.operator.unwrap_or_default().expires_at))
 }
 

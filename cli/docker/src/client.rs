@@ -210,7 +210,7 @@ async fn wait_for_cleanups(session: &DockerSession, signals: &mut HandledSignals
 
 /// A socket in a directory that only this user can enter. Both are removed on drop.
 struct PrivateSocket {
-    folder: TempDir,
+    dir: TempDir,
     server: JoinHandle<()>,
 }
 
@@ -223,18 +223,18 @@ impl PrivateSocket {
         let parent = runtime_dir.unwrap_or_else(std::env::temp_dir);
         let mut builder = tempfile::Builder::new();
         builder.prefix("keyhole-docker-").permissions(Permissions::from_mode(0o700));
-        let folder = builder.tempdir_in(&parent).map_err(|error| {
+        let dir = builder.tempdir_in(&parent).map_err(|error| {
             Failure::new(format!(
                 "cannot make a folder for a socket in {}: {error}",
                 parent.display()
             ))
         })?;
-        Ok(Self { server: proxy.listen(&folder.path().join(Self::NAME))?, folder })
+        Ok(Self { server: proxy.listen(&dir.path().join(Self::NAME))?, dir })
     }
 
     fn address(&self) -> OsString {
         let mut address = OsString::from("unix://");
-        address.push(self.folder.path().join(Self::NAME));
+        address.push(self.dir.path().join(Self::NAME));
         address
     }
 }

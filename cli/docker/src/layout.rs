@@ -7,11 +7,11 @@ use keyhole_domain::{Target, TargetError};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// The folder in which containers find their secrets.
-const FOLDER: &str = "/run/secrets";
+/// The directory in which containers find their secrets.
+const DIR: &str = "/run/secrets";
 /// In most images, `/var/run` is a link to `/run`.
-const LINKED_FOLDER: &str = "/var/run/secrets";
-/// The folder of a task with the files that a container has outside [`FOLDER`].
+const LINKED_DIR: &str = "/var/run/secrets";
+/// The directory of a task with the files that a container has outside [`DIR`].
 const OUTSIDE_DIR: &str = ".elsewhere";
 /// The directory of a task with the files that only variables need.
 const VARIABLES_DIR: &str = ".variables";
@@ -62,7 +62,7 @@ impl FileTarget {
     /// Parses Docker's `target`, which is absolute or relative to `/run/secrets`.
     pub(crate) fn parse(text: &str) -> Result<Self, TargetError> {
         match text.parse::<Target>() {
-            Ok(target) => Ok(Self { path: format!("{FOLDER}/{target}"), target }),
+            Ok(target) => Ok(Self { path: format!("{DIR}/{target}"), target }),
             Err(TargetError::Outside { .. }) if !normalize(text).is_empty() => {
                 Ok(Self { target: format!("{OUTSIDE_DIR}{text}").parse()?, path: normalize(text) })
             }
@@ -80,8 +80,8 @@ fn normalize(path: &str) -> String {
     path.split('/').filter(|part| !["", "."].contains(part)).flat_map(|part| ["/", part]).collect()
 }
 
-fn is_within(folder: &str, path: &str) -> bool {
-    path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+fn is_within(dir: &str, path: &str) -> bool {
+    path.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// A volume of Keyhole in a container.
@@ -121,25 +121,24 @@ impl VolumeMount {
     }
 }
 
-/// The volumes of a container with these files. `volume` is the name for the whole folder, and `other_mounts`
+/// The volumes of a container with these files. `volume` is the name for the whole directory, and `other_mounts`
 /// are the paths of the container's own mounts.
 ///
-/// Only the folder follows a rotation. But the engine cannot mount anything into it, because it is
-/// read-only. In that case each file gets a volume of its own, as a file outside the folder always does.
+/// Only the directory follows a rotation. But the engine cannot mount anything into it, because it is
+/// read-only. In that case each file gets a volume of its own, as a file outside the directory always does.
 pub(crate) fn volumes(
     volume: &str,
     files: &[&FileTarget],
     other_mounts: &[&str],
 ) -> Vec<VolumeMount> {
     let mut other_mounts = other_mounts.iter().map(|path| normalize(path));
-    let is_shared = other_mounts
-        .any(|path| is_within(FOLDER, &path) || is_within(LINKED_FOLDER, &path))
-        || files.iter().any(|file| is_within(LINKED_FOLDER, &file.path));
-    let (in_folder, single): (Vec<&FileTarget>, Vec<&FileTarget>) =
-        files.iter().partition(|file| !is_shared && is_within(FOLDER, &file.path));
+    let is_shared = other_mounts.any(|path| is_within(DIR, &path) || is_within(LINKED_DIR, &path))
+        || files.iter().any(|file| is_within(LINKED_DIR, &file.path));
+    let (in_dir, single): (Vec<&FileTarget>, Vec<&FileTarget>) =
+        files.iter().partition(|file| !is_shared && is_within(DIR, &file.path));
     let mut mounts = Vec::new();
-    if !in_folder.is_empty() {
-        mounts.push(VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None });
+    if !in_dir.is_empty() {
+        mounts.push(VolumeMount { name: volume.to_owned(), path: DIR.to_owned(), file: None });
     }
     for file in single {
         mounts.push(VolumeMount {
@@ -170,9 +169,9 @@ mod tests {
     }
 
     #[test]
-    fn only_files_that_cannot_be_in_the_folder_get_volumes_of_their_own() {
-        assert_eq!(mounted(&["a", "/run/secrets/b/c"], &["/run", "/run/secrets2"]), [FOLDER]);
-        assert_eq!(mounted(&["a", "/etc//k"], &[]), [FOLDER, ".elsewhere/etc/k at /etc/k"]);
+    fn only_files_that_cannot_be_in_the_directory_get_volumes_of_their_own() {
+        assert_eq!(mounted(&["a", "/run/secrets/b/c"], &["/run", "/run/secrets2"]), [DIR]);
+        assert_eq!(mounted(&["a", "/etc//k"], &[]), [DIR, ".elsewhere/etc/k at /etc/k"]);
         assert_eq!(mounted(&["/k"], &[]), [".elsewhere/k at /k"]);
         for other in ["/run/secrets/", "/run/secrets/ca.pem", "/var/run/secrets/x"] {
             assert_eq!(mounted(&["a"], &[other]), ["a at /run/secrets/a"], "{other}");

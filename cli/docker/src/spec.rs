@@ -199,9 +199,9 @@ mod tests {
             insert_volumes(&mut spec, "web", &taken).unwrap();
             let stored = &spec["TaskTemplate"]["ContainerSpec"];
             assert_eq!(stored["Secrets"], Value::Null);
-            let [.., folder, file] = items(&stored["Mounts"]) else { panic!("{stored}") };
+            let [.., dir, file] = items(&stored["Mounts"]) else { panic!("{stored}") };
             let driver = |options| json!({"Name": "keyhole", "Options": options});
-            assert_eq!(folder["VolumeOptions"]["DriverConfig"], driver(json!({"service": "web"})));
+            assert_eq!(dir["VolumeOptions"]["DriverConfig"], driver(json!({"service": "web"})));
             let options = json!({"service": "web", "file": ".elsewhere/etc/key"});
             assert_eq!(file["VolumeOptions"]["DriverConfig"], driver(options));
             assert_eq!(take_secrets(&mut spec.clone()), taken);

@@ -89,12 +89,12 @@ impl AuditCommand {
 impl AuditSource {
     /// The audit log files and their numbers, oldest first. Returns an error if there are no files.
     fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
-        let folder = self.data_dir.join("audit");
-        let files = files(&folder).map_err(|error| read_failure(&folder, &error))?;
+        let dir = self.data_dir.join("audit");
+        let files = files(&dir).map_err(|error| read_failure(&dir, &error))?;
         if files.is_empty() {
             return Err(Failure::new(format!(
                 "there are no audit files in {}; give the manager's data folder with --data-dir",
-                folder.display()
+                dir.display()
             )));
         }
         Ok(files)

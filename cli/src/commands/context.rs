@@ -369,7 +369,7 @@ mod tests {
         }
     }
 
-    /// A home folder with `ann.toml`, the credentials file of an operator. The operator's
+    /// A home directory with `ann.toml`, the credentials file of an operator. The operator's
     /// certificate expires one day after the time on the clock of these tests.
     fn home() -> TempDir {
         let home = tempfile::tempdir().unwrap();
@@ -380,8 +380,8 @@ mod tests {
     }
 
     fn keyhole(home: &TempDir, args: &[&str]) -> Result<String, String> {
-        let folder = home.path().join("contexts").display().to_string();
-        let argv = ["keyhole", "--context-dir", &folder].into_iter().chain(args.iter().copied());
+        let dir = home.path().join("contexts").display().to_string();
+        let argv = ["keyhole", "--context-dir", &dir].into_iter().chain(args.iter().copied());
         let matches = Cli::command().try_get_matches_from(argv).unwrap();
         let mut cli = Cli::from_arg_matches(&matches).unwrap();
         cli.global.choose_manager(&matches).map_err(|failure| failure.to_string())?;

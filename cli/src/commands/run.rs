@@ -193,8 +193,8 @@ fn find_program(program: &Path) -> Result<PathBuf, Failure> {
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     let mut refused = None;
-    for folder in std::env::split_paths(&path) {
-        let file = folder.join(program);
+    for dir in std::env::split_paths(&path) {
+        let file = dir.join(program);
         match check_executable(&file) {
             Ok(()) => return Ok(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -99,8 +99,8 @@ pub(crate) fn print_candidates(shell: &OsStr, argv: &[OsString], command: fn() -
     let line = PartialCommandLine { typed: words.clone().into(), command };
     let mut command = with_completers(command(), "", &line);
     let mut candidates = Vec::new();
-    let folder = std::env::current_dir().ok();
-    shell.write_complete(&mut command, words, folder.as_deref(), &mut candidates).is_ok()
+    let dir = std::env::current_dir().ok();
+    shell.write_complete(&mut command, words, dir.as_deref(), &mut candidates).is_ok()
         && std::io::stdout().write_all(&candidates).is_ok()
 }
 
@@ -344,9 +344,9 @@ mod tests {
 
     #[test]
     fn rotate_completes_names_and_then_files() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("value"), "x").unwrap();
-        let prefix = format!("{}/va", folder.path().display());
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("value"), "x").unwrap();
+        let prefix = format!("{}/va", dir.path().display());
         let complete = |typed: &[&str], current: &str| {
             // Nothing listens on this socket, so there are no names to complete.
             let host = ["keyhole", "--host", "unix:///nonexistent", "secret", "rotate"].iter();
@@ -359,7 +359,7 @@ mod tests {
             let text = |c: &CompletionCandidate| c.get_value().to_string_lossy().into_owned();
             found.iter().map(text).collect::<Vec<_>>()
         };
-        let whole = format!("{}/value", folder.path().display());
+        let whole = format!("{}/value", dir.path().display());
         assert_eq!(complete(&["db"], &prefix), [whole.as_str()]);
         assert_eq!(complete(&["--wait", "db"], &prefix), [whole.as_str()]);
         assert_eq!(complete(&[], &format!("db={prefix}")), [format!("db={whole}")]);

@@ -17,19 +17,19 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 pub(crate) struct ManArgs {
     /// Folder to write them to
     #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl ManArgs {
     /// Writes the pages of all commands and prints the paths of the files.
     pub(crate) fn run(self, command: Command, console: &mut Console) -> Result<(), Failure> {
-        let Self { folder } = self;
+        let Self { dir } = self;
         let write_error = |path: &Path, error: std::io::Error| {
             Failure::new(format!("cannot write manual pages to {}: {error}", path.display()))
         };
-        std::fs::create_dir_all(&folder).map_err(|error| write_error(&folder, error))?;
+        std::fs::create_dir_all(&dir).map_err(|error| write_error(&dir, error))?;
         for page in pages(command) {
-            let file = folder.join(&page.file);
+            let file = dir.join(&page.file);
             std::fs::write(&file, &page.text).map_err(|error| write_error(&file, error))?;
             console.line(&file.display().to_string())?;
         }

@@ -416,13 +416,13 @@ fn changes_print_the_name() {
 
 #[test]
 fn a_backup_file_is_written_atomically() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("b.age");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("b.age");
     let path = file.to_str().unwrap();
     let fake = FakeManager::new();
     let ran = keyhole_with(&fake, &["cluster", "backup", "--recipient", "age1broken", path]);
     assert!(ran.err.contains("cannot make the backup"), "{}", ran.err);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     let ran = keyhole_with(&fake, &["cluster", "backup", "-r", "age1a", "-r", "age1b", path]);
     assert_eq!(ran.out, format!("{path}: cluster {} at revision 1.60\n", "c".repeat(25)));
     assert_eq!(std::fs::read(&file).unwrap(), b"one two");
@@ -469,8 +469,8 @@ fn operators_are_listed_shown_and_removed() {
 
 #[test]
 fn a_new_operators_file_is_written_once_and_not_left_behind() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ann.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ann.toml");
     let file = path.to_str().unwrap();
     let fake = FakeManager::new();
     let create = |name| {

@@ -196,7 +196,7 @@ fn is_host_and_port(address: &str) -> bool {
         && !address.contains(|c: char| c.is_whitespace() || c.is_control())
 }
 
-/// If a manager comes back with an empty data folder, it joins as a new manager, and its former
+/// If a manager comes back with an empty data directory, it joins as a new manager, and its former
 /// identity never answers again. This removes the former identity. Otherwise, its vote would still
 /// count, and after a second time, the cluster would have no quorum.
 ///

@@ -25,7 +25,7 @@ pub struct JoinManager {
 /// The options of `keyhole manager run`.
 #[derive(Debug, Clone)]
 pub struct ManagerConfig {
-    /// The folder for the store, the audit log and, by default, the key file.
+    /// The directory for the store, the audit log and, by default, the key file.
     pub data_dir: PathBuf,
     /// The address and port where the manager listens, `host:port`. For port 0, the kernel chooses
     /// a free port.
@@ -35,7 +35,7 @@ pub struct ManagerConfig {
     pub advertise: Option<String>,
     /// The path of the operator socket.
     pub socket: PathBuf,
-    /// Whether to create a new cluster if the data folder is empty.
+    /// Whether to create a new cluster if the data directory is empty.
     pub init: bool,
     /// If set, this manager joins an existing cluster instead of creating one.
     pub join: Option<JoinManager>,
@@ -46,7 +46,7 @@ pub struct ManagerConfig {
     /// managers are lost for good.
     pub force_new_cluster: bool,
     /// The key file, whose key encrypts the store's key. By default, this is `kek` in the data
-    /// folder.
+    /// directory.
     pub kek_file: Option<PathBuf>,
     /// The program that unlocks this manager, with autolock.
     pub unlock_with: Option<UnlockProgram>,
@@ -93,8 +93,8 @@ impl ManagerConfig {
     }
 
     pub(super) fn wrapped_keys(&self) -> Option<WrappedKeys> {
-        let folder = self.data_dir.clone();
-        self.unlock_with.clone().map(|program| WrappedKeys { program, folder })
+        let dir = self.data_dir.clone();
+        self.unlock_with.clone().map(|program| WrappedKeys { program, dir })
     }
 
     /// The path of the key file.

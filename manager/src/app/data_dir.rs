@@ -18,13 +18,13 @@ use crate::store::Store;
 /// The name of this manager's HPKE key in the manager's store.
 pub(super) const MEMBER_KEY: &str = "member hpke key";
 
-/// Fails if the data folder is not empty. Only the key file, `lost+found` and the remains of an
+/// Fails if the data directory is not empty. Only the key file, `lost+found` and the remains of an
 /// interrupted initialisation are allowed in it.
-pub(super) fn ensure_empty(folder: &Path, kek: &Path) -> Result<(), StartError> {
+pub(super) fn ensure_empty(dir: &Path, kek: &Path) -> Result<(), StartError> {
     const ALLOWED: [&str; 3] = ["audit", "kek.new", "lost+found"];
-    let has_store = Store::exists(folder);
-    let read_error = |e| folder_error("read", folder, e);
-    for entry in fs::read_dir(folder).map_err(read_error)? {
+    let has_store = Store::exists(dir);
+    let read_error = |e| dir_error("read", dir, e);
+    for entry in fs::read_dir(dir).map_err(read_error)? {
         let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
         let is_allowed = ALLOWED.iter().any(|known| name == *known)
@@ -41,13 +41,13 @@ pub(super) fn ensure_empty(folder: &Path, kek: &Path) -> Result<(), StartError> 
             None => Path::new(&name).to_owned(),
         };
         return Err(StartError::NotEmpty {
-            folder: folder.display().to_string(),
+            dir: dir.display().to_string(),
             found: found.display().to_string(),
         });
     }
-    let mode = fs::metadata(folder).map_err(read_error)?.mode() & 0o777;
+    let mode = fs::metadata(dir).map_err(read_error)?.mode() & 0o777;
     if mode & 0o077 != 0 {
-        tracing::warn!(folder = %folder.display(), "the data folder is open to others (mode {mode:04o}); chmod 700 it");
+        tracing::warn!(folder = %dir.display(), "the data folder is open to others (mode {mode:04o}); chmod 700 it");
     }
     Ok(())
 }
@@ -70,15 +70,15 @@ fn first_nonempty_file(audit: &Path) -> io::Result<Option<OsString>> {
     Ok(None)
 }
 
-pub(super) fn folder_error(doing: &'static str, folder: &Path, source: io::Error) -> StartError {
-    StartError::Folder { doing, folder: folder.display().to_string(), source }
+pub(super) fn dir_error(doing: &'static str, dir: &Path, source: io::Error) -> StartError {
+    StartError::Dir { doing, dir: dir.display().to_string(), source }
 }
 
 pub(super) fn open_audit_log(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartError> {
-    let folder = config.data_dir.join("audit");
-    AuditLog::open(&folder, &config.audit)
+    let dir = config.data_dir.join("audit");
+    AuditLog::open(&dir, &config.audit)
         .map(Arc::new)
-        .map_err(|e| folder_error("keep the audit in", &folder, e))
+        .map_err(|e| dir_error("keep the audit in", &dir, e))
 }
 
 /// A Raft observer that writes each applied change to the audit log.

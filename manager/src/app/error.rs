@@ -19,20 +19,20 @@ pub enum StartError {
     /// The cluster admitted this manager, but the manager stopped before it had stored its keys and
     /// its certificate.
     #[error(
-        "the data folder {folder} is incomplete, because a join was interrupted; empty it, remove manager {manager} \
+        "the data folder {dir} is incomplete, because a join was interrupted; empty it, remove manager {manager} \
          with 'keyhole manager rm', and join again"
     )]
-    HalfJoined { folder: String, manager: String },
+    HalfJoined { dir: String, manager: String },
     #[error(
         "this manager ({manager}) was removed from the cluster: {why}; to join again, empty the data folder and start it \
          with --join, or in Kubernetes, delete its volume's claim and its pod"
     )]
     Removed { manager: String, why: String },
     #[error(
-        "--force-new-cluster: nothing was changed in {folder}: {reason}; use this option on one manager, and only when \
+        "--force-new-cluster: nothing was changed in {dir}: {reason}; use this option on one manager, and only when \
          most of the others are lost for good"
     )]
-    NotForced { folder: String, reason: String },
+    NotForced { dir: String, reason: String },
     #[error(
         "a manager of the same cluster runs at {address}, so this restored manager does not start: nodes would leave that \
          cluster; stop the other managers for good first, or, if you want both clusters, start this one once with \
@@ -45,12 +45,12 @@ pub enum StartError {
     Port(#[from] PortError),
     #[error(transparent)]
     Socket(#[from] SocketError),
-    #[error("cannot {doing} the data folder {folder}: {source}; check --data-dir and its owner")]
-    Folder { doing: &'static str, folder: String, source: io::Error },
-    #[error("--init: the data folder {folder} is not empty (it has {found}); give an empty one")]
-    NotEmpty { folder: String, found: String },
-    #[error("the data folder {folder} is only partly initialised; start again with --init")]
-    HalfInitialised { folder: String },
+    #[error("cannot {doing} the data folder {dir}: {source}; check --data-dir and its owner")]
+    Dir { doing: &'static str, dir: String, source: io::Error },
+    #[error("--init: the data folder {dir} is not empty (it has {found}); give an empty one")]
+    NotEmpty { dir: String, found: String },
+    #[error("the data folder {dir} is only partly initialised; start again with --init")]
+    HalfInitialised { dir: String },
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]

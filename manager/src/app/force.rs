@@ -24,21 +24,20 @@ use crate::store::{Store, StoreError};
 /// How long another manager may take to accept a connection.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Changes the store in `folder`, so that the cluster has only this manager. Every entry in this
+/// Changes the store in `dir`, so that the cluster has only this manager. Every entry in this
 /// manager's log counts as committed. Fails if a majority of the managers may still exist.
 pub(super) async fn force_new_cluster(
-    folder: &Path,
+    dir: &Path,
     kek: &Kek,
     audit: Arc<AuditLog>,
 ) -> Result<(), StartError> {
-    if !Store::exists(folder) {
-        let folder = folder.display().to_string();
-        return Err(StoreError::NotInitialised { folder }.into());
+    if !Store::exists(dir) {
+        let dir = dir.display().to_string();
+        return Err(StoreError::NotInitialised { dir }.into());
     }
-    let offline = OfflineStore::open(folder, kek, audit_observer(audit.clone()))?;
+    let offline = OfflineStore::open(dir, kek, audit_observer(audit.clone()))?;
     let id = offline.member();
-    let refused =
-        |reason: String| StartError::NotForced { folder: folder.display().to_string(), reason };
+    let refused = |reason: String| StartError::NotForced { dir: dir.display().to_string(), reason };
     let (member, others) = offline.read(|state| {
         let others: Vec<_> = state
             .members()

@@ -1,7 +1,7 @@
-//! Opens a manager's data folder. With `--init` or `--join`, an empty folder first gets a new
+//! Opens a manager's data directory. With `--init` or `--join`, an empty directory first gets a new
 //! store.
 //!
-//! Invariant: a folder with other files in it is never initialised. No cluster is created twice.
+//! Invariant: a directory with other files in it is never initialised. No cluster is created twice.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::data_dir::{
-    MEMBER_KEY, audit_observer, ensure_empty, folder_error, open_audit_log, own_hostname, random,
+    MEMBER_KEY, audit_observer, dir_error, ensure_empty, open_audit_log, own_hostname, random,
 };
 use super::join::{self, JoinOutcome};
 use super::restore::ensure_previous_cluster_stopped;
@@ -58,7 +58,7 @@ pub(super) struct OpenedStore {
     pub(super) failed: watch::Receiver<Option<String>>,
 }
 
-/// Opens the data folder. If the folder has no store yet, a cluster is created or joined first.
+/// Opens the data directory. If the directory has no store yet, a cluster is created or joined first.
 pub(super) async fn open(
     config: &ManagerConfig,
     bound: SocketAddr,
@@ -74,10 +74,7 @@ pub(super) async fn open(
     if kubernetes.is_some() && config.force_new_cluster && !Store::exists(&config.data_dir) {
         let reason =
             "this manager has no data, so name another one in manager.recoverFrom".to_owned();
-        return Err(StartError::NotForced {
-            folder: config.data_dir.display().to_string(),
-            reason,
-        });
+        return Err(StartError::NotForced { dir: config.data_dir.display().to_string(), reason });
     }
     let (kek, audit) = unlocked.unzip();
     let kek = load_or_create_kek(config, kek)?;
@@ -137,32 +134,32 @@ pub(super) async fn open(
     }
 }
 
-/// Returns the key that opens the store. For a new store, this first creates the data folder and the
+/// Returns the key that opens the store. For a new store, this first creates the data directory and the
 /// key file.
 fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartError> {
-    let folder = &config.data_dir;
+    let dir = &config.data_dir;
     let file = config.kek();
     // If the path exists but is not a directory, the check below returns a clearer error.
     if (config.init || config.join.is_some())
-        && let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(folder)
+        && let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(dir)
         && error.kind() != io::ErrorKind::AlreadyExists
     {
-        return Err(folder_error("make", folder, error));
+        return Err(dir_error("make", dir, error));
     }
-    match fs::read_dir(folder) {
+    match fs::read_dir(dir) {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let folder = folder.display().to_string();
-            return Err(StoreError::NotInitialised { folder }.into());
+            let dir = dir.display().to_string();
+            return Err(StoreError::NotInitialised { dir }.into());
         }
-        Err(error) => return Err(folder_error("read", folder, error)),
+        Err(error) => return Err(dir_error("read", dir, error)),
     }
     let key_file = KeyFile::new(file.clone());
-    let current = if Store::exists(folder) { Some(Store::read_header(folder)?) } else { None };
+    let current = if Store::exists(dir) { Some(Store::read_header(dir)?) } else { None };
     // An interrupted key rotation may have left an unused generation. Destroy its key now, because
     // opening the current generation removes the unused one.
     if let Some(current) = &current
-        && let Some(abandoned) = Store::read_abandoned_header(folder, current)
+        && let Some(abandoned) = Store::read_abandoned_header(dir, current)
         && let Err(error) = key_file.discard_abandoned(&abandoned, current)
     {
         tracing::warn!(%error, "the next key file was used for an abandoned store and cannot be erased; replace it");
@@ -170,7 +167,7 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
     if let Some(kek) = unlocked {
         return Ok(kek);
     }
-    if file.parent() == Some(folder.as_path()) {
+    if file.parent() == Some(dir.as_path()) {
         tracing::warn!(file = %file.display(), "the key file lies beside the store: whoever copies both reads \
             everything; keep it elsewhere with --kek-file");
     }
@@ -178,10 +175,10 @@ fn load_or_create_kek(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<K
         return Ok(key_file.key_for(current)?);
     }
     if !config.init && config.join.is_none() {
-        let folder = folder.display().to_string();
-        return Err(StoreError::NotInitialised { folder }.into());
+        let dir = dir.display().to_string();
+        return Err(StoreError::NotInitialised { dir }.into());
     }
-    ensure_empty(folder, &file)?;
+    ensure_empty(dir, &file)?;
     Ok(Kek::open_or_create(&file)?)
 }
 
@@ -196,7 +193,7 @@ async fn create_store(
     address: &str,
     kek: &Kek,
 ) -> Result<Option<JoinOutcome>, StartError> {
-    let folder = &config.data_dir;
+    let dir = &config.data_dir;
     let joined = match (&config.join, kubernetes) {
         (Some(join_config), Some(api)) => {
             super::kubernetes::join_or_create(api, join_config, address).await
@@ -205,7 +202,7 @@ async fn create_store(
         (None, _) => None,
     };
     if let Some(joined) = joined {
-        Store::create(folder, &joined.identity, kek)?;
+        Store::create(dir, &joined.identity, kek)?;
         return Ok(Some(joined));
     }
     let identity = StoreIdentity {
@@ -213,7 +210,7 @@ async fn create_store(
         manager: NodeId::from_entropy(random()?).to_string(),
         member: FIRST_MEMBER,
     };
-    Store::create(folder, &identity, kek)?;
+    Store::create(dir, &identity, kek)?;
     Ok(None)
 }
 
@@ -258,8 +255,8 @@ async fn establish_identity(
         .map_err(|e| StartError::system("lead the cluster", e))?;
     let is_member = replica.read(|state| state.members().contains_key(&own.member));
     if own.member != FIRST_MEMBER && credentials.is_none() && !is_member {
-        let folder = config.data_dir.display().to_string();
-        return Err(StartError::HalfJoined { folder, manager: own.manager.to_string() });
+        let dir = config.data_dir.display().to_string();
+        return Err(StartError::HalfJoined { dir, manager: own.manager.to_string() });
     }
     if !is_initialized && credentials.is_none() && !config.may_create() {
         return Err(half_initialised(config));
@@ -275,17 +272,17 @@ async fn establish_identity(
     Ok((own, keyring, tls))
 }
 
-/// `--join` does nothing if the data folder already belongs to a manager. This function warns if
+/// `--join` does nothing if the data directory already belongs to a manager. This function warns if
 /// that manager does not know the root CA of the join token. Then the operator may have meant
 /// another cluster, or the same cluster after a restore.
-fn warn_if_token_is_foreign(cluster: Option<&Cluster>, join_config: &JoinManager, folder: &Path) {
+fn warn_if_token_is_foreign(cluster: Option<&Cluster>, join_config: &JoinManager, dir: &Path) {
     let (Some(cluster), Ok(token)) = (cluster, join::read_token(&join_config.token_file)) else {
         return;
     };
     let known = cluster.roots(clock::now()).into_iter().chain(cluster.forgotten_roots());
     if !known.into_iter().any(|root| token.pins(&root)) {
         tracing::warn!(
-            folder = %folder.display(),
+            folder = %dir.display(),
             "--join is ignored: this folder already belongs to a manager, which does not know the root CA of the \
              token. To join another cluster, or a restored one, stop this manager and empty the folder first"
         );
@@ -357,7 +354,7 @@ async fn load_tls(
 }
 
 fn half_initialised(config: &ManagerConfig) -> StartError {
-    StartError::HalfInitialised { folder: config.data_dir.display().to_string() }
+    StartError::HalfInitialised { dir: config.data_dir.display().to_string() }
 }
 
 fn unavailable(error: ProposeError) -> StartError {
@@ -444,7 +441,7 @@ fn init_command(
 }
 
 /// Fails if this manager has a new address, but still answers at its previous one. Then this process
-/// runs on a copy of its data folder. If it told the cluster the new address, nobody would reach the
+/// runs on a copy of its data directory. If it told the cluster the new address, nobody would reach the
 /// real manager any more.
 pub(super) async fn ensure_not_duplicate(opened: &OpenedStore) -> Result<(), StartError> {
     let own = &opened.own;

@@ -1,8 +1,8 @@
 //! `keyhole cluster restore`: creates a store from a backup, for a cluster with only one manager. No
-//! manager may run on the data folder at the same time. With `--check`, the backup is only read.
+//! manager may run on the data directory at the same time. With `--check`, the backup is only read.
 //!
-//! Invariant: the store is put into the data folder last. Before that, the whole backup was
-//! checked, and the audit log has a line about the restore. If anything fails, the folder is left
+//! Invariant: the store is put into the data directory last. Before that, the whole backup was
+//! checked, and the audit log has a line about the restore. If anything fails, the directory is left
 //! as it was. A value is in plaintext only in locked memory, and only until it is sealed again.
 
 use std::collections::BTreeMap;
@@ -23,9 +23,7 @@ use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
-use super::data_dir::{
-    MEMBER_KEY, ensure_empty, folder_error, own_hostname, process_actor, random,
-};
+use super::data_dir::{MEMBER_KEY, dir_error, ensure_empty, own_hostname, process_actor, random};
 use super::force::CONNECT_TIMEOUT;
 use crate::audit::{AuditCloseError, AuditConfig, AuditLog, ChainHead, files};
 use crate::background::next_start::LOST_AUTOLOCK;
@@ -34,7 +32,7 @@ use crate::backup::{BackupError, BackupKey, BackupReader};
 use crate::keys::Kek;
 use crate::raft::{RaftHandle, write_first_generation};
 use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
-use crate::store::{self, Folder, LogPosition, SealedFor, Store, StoreIdentity};
+use crate::store::{self, Dir, LogPosition, SealedFor, Store, StoreIdentity};
 use crate::unlock::FirstUnlockKey;
 use crate::{ca, clock};
 
@@ -44,13 +42,13 @@ const PREVIOUS_MANAGERS: &str = "previous managers";
 
 /// The options of `keyhole cluster restore`.
 pub struct RestoreOptions<'a> {
-    /// The folder for the new store. It has to be empty or missing.
+    /// The directory for the new store. It has to be empty or missing.
     pub data_dir: PathBuf,
     pub from: PathBuf,
     /// The passphrase or the age identities (private keys) that open the backup.
     pub unlock: BackupKey,
     /// The key file, whose key encrypts the store's key. By default, this is `kek` in the data
-    /// folder.
+    /// directory.
     pub kek_file: Option<PathBuf>,
     /// Turns autolock on with this key. Then no key file is ever written.
     pub autolock: Option<&'a FirstUnlockKey>,
@@ -82,36 +80,36 @@ pub enum RestoreError {
     #[error("backup {file}: {source}")]
     Backup { file: String, source: BackupError },
     #[error(
-        "the data folder {folder} is not empty (it has {found}); give an empty folder, or one that does not exist yet"
+        "the data folder {dir} is not empty (it has {found}); give an empty folder, or one that does not exist yet"
     )]
-    NotEmpty { folder: String, found: String },
-    /// The folder, the keys or the store could not be created.
+    NotEmpty { dir: String, found: String },
+    /// The directory, the keys or the store could not be created.
     #[error(transparent)]
     Start(#[from] StartError),
     #[error("nothing was restored: {0}")]
     Audit(#[from] AuditCloseError),
 }
 
-/// Creates a store in the data folder from a backup. No manager may run on that folder.
+/// Creates a store in the data directory from a backup. No manager may run on that directory.
 pub fn restore(options: RestoreOptions<'_>) -> Result<RestoreSummary, RestoreError> {
-    let folder = &options.data_dir;
-    let is_new = !folder.exists();
+    let dir = &options.data_dir;
+    let is_new = !dir.exists();
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(folder)
-        .map_err(|e| folder_error("make", folder, e))?;
-    let kek = options.kek_file.clone().unwrap_or_else(|| folder.join("kek"));
+        .create(dir)
+        .map_err(|e| dir_error("make", dir, e))?;
+    let kek = options.kek_file.clone().unwrap_or_else(|| dir.join("kek"));
     let had_kek = kek.exists();
     let restored = restore_in(&options, &kek);
     if restored.is_err() {
         // Errors do not matter here. If something is left, the next attempt removes it, or fails
         // and reports it.
-        if !had_kek && !Store::exists(folder) {
+        if !had_kek && !Store::exists(dir) {
             let _ = fs::remove_file(&kek);
         }
         if is_new {
-            let _ = fs::remove_dir(folder);
+            let _ = fs::remove_dir(dir);
         }
     }
     restored
@@ -121,8 +119,8 @@ fn restore_in(
     options: &RestoreOptions<'_>,
     kek_file: &Path,
 ) -> Result<RestoreSummary, RestoreError> {
-    let folder = &options.data_dir;
-    check_empty(folder, kek_file)?;
+    let dir = &options.data_dir;
+    check_empty(dir, kek_file)?;
     let prepared = PreparedRestore::load(&options.from, &options.unlock, options.autolock)?;
     let identity = StoreIdentity {
         cluster: prepared.restored.cluster.to_string(),
@@ -130,16 +128,16 @@ fn restore_in(
         member: prepared.member.id,
     };
     let store = write_store(options, kek_file, &identity, &prepared)?;
-    let audit_dir = folder.join("audit");
+    let audit_dir = dir.join("audit");
     let had_audit_dir = audit_dir.exists();
     let installed = start_audit_log(&audit_dir, identity, &prepared.records).and_then(|()| {
         if let Some(key) = options.autolock {
-            key.write(folder).map_err(|error| StartError::system("lock the store", error))?;
+            key.write(dir).map_err(|error| StartError::system("lock the store", error))?;
         }
         Ok(store.install_first().map_err(StartError::Store)?)
     });
-    if installed.is_err() && !Store::exists(folder) {
-        let _ = fs::remove_file(FirstUnlockKey::path(folder));
+    if installed.is_err() && !Store::exists(dir) {
+        let _ = fs::remove_file(FirstUnlockKey::path(dir));
         // The directory had no audit events before this restore.
         for (_, file) in files(&audit_dir).unwrap_or_default() {
             let _ = fs::remove_file(file);
@@ -237,9 +235,9 @@ fn autolock_commands(
     Ok([Command::RenewStoreKeys(Box::new(keys)), Command::NoteUnlockKey { number }])
 }
 
-fn check_empty(folder: &Path, kek: &Path) -> Result<(), RestoreError> {
-    ensure_empty(folder, kek).map_err(|error| match error {
-        StartError::NotEmpty { folder, found } => RestoreError::NotEmpty { folder, found },
+fn check_empty(dir: &Path, kek: &Path) -> Result<(), RestoreError> {
+    ensure_empty(dir, kek).map_err(|error| match error {
+        StartError::NotEmpty { dir, found } => RestoreError::NotEmpty { dir, found },
         other => other.into(),
     })
 }
@@ -340,7 +338,7 @@ fn restoration(
     Ok((member, restoration))
 }
 
-/// Writes the files of the new store. The folder does not count as having a store yet.
+/// Writes the files of the new store. The directory does not count as having a store yet.
 fn write_store(
     options: &RestoreOptions<'_>,
     kek_file: &Path,
@@ -360,7 +358,7 @@ fn write_store(
             )
         }
     };
-    let draft = Store::first_draft(Folder::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
+    let draft = Store::first_draft(Dir::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
     let key = pair.secret().to_secret().map_err(StartError::key_generation)?;
     let previous = SecretBytes::copy_from(&mut previous.clone().into_bytes());
     let mut own =
@@ -374,12 +372,12 @@ fn write_store(
 
 /// Starts a new audit log with a line about the restore, and syncs the line to the disk.
 fn start_audit_log(
-    folder: &Path,
+    dir: &Path,
     identity: StoreIdentity,
     records: &[Event],
 ) -> Result<(), RestoreError> {
-    let audit = AuditLog::open(folder, &AuditConfig::default())
-        .map_err(|e| folder_error("keep the audit in", folder, e))?;
+    let audit = AuditLog::open(dir, &AuditConfig::default())
+        .map_err(|e| dir_error("keep the audit in", dir, e))?;
     audit.begin(identity, ChainHead::default());
     audit.applied(records);
     Ok(audit.close()?)

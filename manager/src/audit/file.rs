@@ -20,8 +20,8 @@ use crate::store::{StoreIdentity, leave_room};
 
 #[derive(Debug)]
 pub(super) struct AuditFile {
-    folder: PathBuf,
-    /// Whether the folder is on the same disk as its parent folder, where the store is.
+    dir: PathBuf,
+    /// Whether the directory is on the same disk as its parent directory, where the store is.
     shares_store_disk: bool,
     number: u32,
     file: Arc<File>,
@@ -37,9 +37,9 @@ pub(super) struct AuditFile {
 
 impl AuditFile {
     /// Opens the newest file, or creates the first one.
-    pub(super) fn open(folder: &Path, limit: u64) -> io::Result<Self> {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        let files = files(folder)?;
+    pub(super) fn open(dir: &Path, limit: u64) -> io::Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let files = files(dir)?;
         let mut newest = None;
         let mut head = None;
         for (_, path) in files.iter().rev() {
@@ -59,16 +59,16 @@ impl AuditFile {
             (_, true) => (number.saturating_add(1), 0),
             (chained_len, false) => (number, chained_len),
         };
-        let file = append_to(folder, number)?;
-        let parent = match folder.parent() {
+        let file = append_to(dir, number)?;
+        let parent = match dir.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
-        for dir in [folder, parent] {
+        for dir in [dir, parent] {
             File::open(dir)?.sync_all()?;
         }
         Ok(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             shares_store_disk: file.metadata()?.dev() == parent.metadata()?.dev(),
             number,
             torn: file.metadata()?.len() > chained_len,
@@ -79,8 +79,8 @@ impl AuditFile {
         })
     }
 
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// The number of the file that is written now.
@@ -90,7 +90,7 @@ impl AuditFile {
 
     /// The path of the file that is written now.
     pub(super) fn path(&self) -> PathBuf {
-        path(&self.folder, self.number)
+        path(&self.dir, self.number)
     }
 
     /// As [`Self::path`], for messages.
@@ -115,7 +115,7 @@ impl AuditFile {
 
     /// Looks for line number `seq` in the files. `None` if they do not have it.
     pub(super) fn find_line(&self, seq: u64) -> io::Result<Option<ChainHead>> {
-        for (_, path) in files(&self.folder)?.iter().rev() {
+        for (_, path) in files(&self.dir)?.iter().rev() {
             let mut first = None;
             let mut found = None;
             for_each_line(path, |ChainedLine { head, .. }, _| {
@@ -135,7 +135,7 @@ impl AuditFile {
     /// are more than `limit`, returns only the first `limit` of them.
     pub(super) fn changes_after(&self, index: u64, limit: usize) -> io::Result<VecDeque<Vec<u8>>> {
         let mut changes = VecDeque::new();
-        for (_, path) in files(&self.folder)?.iter().rev() {
+        for (_, path) in files(&self.dir)?.iter().rev() {
             let mut after = VecDeque::new();
             let mut reached = false;
             for_each_line(path, |line, _| match line::index(line.body) {
@@ -251,10 +251,10 @@ impl AuditFile {
 
     fn next_file(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
-        let file = append_to(&self.folder, self.number + 1)?;
-        File::open(&self.folder)?.sync_all()?;
+        let file = append_to(&self.dir, self.number + 1)?;
+        File::open(&self.dir)?.sync_all()?;
         self.number += 1;
-        // The new file may exist already, if an earlier write to it failed or the folder could not
+        // The new file may exist already, if an earlier write to it failed or the directory could not
         // be synced. Then it may have a torn line.
         self.torn = file.metadata()?.len() > 0;
         self.file = Arc::new(file);
@@ -263,14 +263,14 @@ impl AuditFile {
     }
 }
 
-/// The audit log's files in a folder, with their numbers, oldest first. Some may be compressed. If
+/// The audit log's files in a directory, with their numbers, oldest first. Some may be compressed. If
 /// a crash has left both forms of a file, this returns only the original.
 ///
 /// # Errors
-/// The folder cannot be read.
-pub fn files(folder: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
+/// The directory cannot be read.
+pub fn files(dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if let Some(number) = entry.file_name().to_str().and_then(file_number) {
             files.push((number, entry.path()));
@@ -290,12 +290,12 @@ pub(super) fn file_name(number: u32) -> String {
     format!("audit-{number:06}.jsonl")
 }
 
-fn path(folder: &Path, number: u32) -> PathBuf {
-    folder.join(file_name(number))
+fn path(dir: &Path, number: u32) -> PathBuf {
+    dir.join(file_name(number))
 }
 
-fn append_to(folder: &Path, number: u32) -> io::Result<File> {
-    let path = path(folder, number);
+fn append_to(dir: &Path, number: u32) -> io::Result<File> {
+    let path = path(dir, number);
     OpenOptions::new().create(true).append(true).read(true).mode(0o600).open(path)
 }
 

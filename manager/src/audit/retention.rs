@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Retention {
     /// How long a file is kept after its last line. `None`: forever.
     keep: Option<Duration>,
-    /// When the folder was last read, and the number of the current file at that time.
+    /// When the directory was last read, and the number of the current file at that time.
     last_sweep: Option<(Instant, u32)>,
     /// Whether there are files that are too old.
     expired: DueDate,
@@ -98,7 +98,7 @@ impl Retention {
         if current.is_empty() {
             return Ok(None);
         }
-        let mut files = files(current.folder())?;
+        let mut files = files(current.dir())?;
         files.retain(|(number, _)| *number < current.number());
         let mut expired = 0;
         if let Some(keep) = self.keep {
@@ -191,5 +191,5 @@ impl Drop for TempFile {
 }
 
 fn sync_parent_dir(file: &Path) -> io::Result<()> {
-    file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    file.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

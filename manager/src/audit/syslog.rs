@@ -53,8 +53,8 @@ mod tests {
 
     #[test]
     fn a_line_is_a_datagram_and_a_missing_or_full_syslog_only_counts() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let mut syslog = Syslog::new(&path).unwrap();
         syslog.send("{}");
         assert_eq!(syslog.dropped, 1, "nobody is there");

@@ -25,13 +25,13 @@ fn unauthenticated() -> Actor {
     Actor::Joiner { address: "unknown".into() }
 }
 
-/// Opens the audit log of manager "m" in a folder.
-fn opened(folder: &Path) -> AuditLog {
-    opened_with(folder, &small())
+/// Opens the audit log of manager "m" in a directory.
+fn opened(dir: &Path) -> AuditLog {
+    opened_with(dir, &small())
 }
 
-fn opened_with(folder: &Path, config: &AuditConfig) -> AuditLog {
-    let audit = AuditLog::open(folder, config).unwrap();
+fn opened_with(dir: &Path, config: &AuditConfig) -> AuditLog {
+    let audit = AuditLog::open(dir, config).unwrap();
     begin(&audit, ChainHead::default());
     audit
 }
@@ -46,8 +46,8 @@ fn begin(audit: &AuditLog, checkpoint: ChainHead) {
 }
 
 /// All lines except those about the files themselves.
-fn lines(folder: &Path) -> Vec<serde_json::Value> {
-    let files = files(folder).unwrap();
+fn lines(dir: &Path) -> Vec<serde_json::Value> {
+    let files = files(dir).unwrap();
     let text = files.iter().map(|(_, file)| io::read_to_string(open(file).unwrap()).unwrap());
     let text: String = text.collect();
     let lines = text.lines().filter_map(|l| serde_json::from_str(l).ok());
@@ -55,18 +55,18 @@ fn lines(folder: &Path) -> Vec<serde_json::Value> {
 }
 
 /// Verifies the files. Returns the problems and the notes, each as `file:line: what`.
-fn verified(folder: &Path, checkpoints: &[Checkpoint]) -> (Vec<String>, Vec<String>) {
-    verified_with(folder, checkpoints, |_| {})
+fn verified(dir: &Path, checkpoints: &[Checkpoint]) -> (Vec<String>, Vec<String>) {
+    verified_with(dir, checkpoints, |_| {})
 }
 
 fn verified_with(
-    folder: &Path,
+    dir: &Path,
     checkpoints: &[Checkpoint],
     set: fn(&mut Verifier),
 ) -> (Vec<String>, Vec<String>) {
     let mut verifier = Verifier::new(Some([("m".to_owned(), checkpoints.to_vec())].into()), true);
     set(&mut verifier);
-    for (_, path) in files(folder).unwrap() {
+    for (_, path) in files(dir).unwrap() {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         verifier.verify_file(&name, open(&path).unwrap()).unwrap();
     }
@@ -86,8 +86,8 @@ fn checkpoint(audit: &AuditLog) -> Checkpoint {
 
 #[test]
 fn a_replayed_change_has_one_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("audit");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("audit");
     let audit = opened(&path);
     audit.applied([&record(5)]);
     audit.applied([&record(5)]);
@@ -116,11 +116,11 @@ fn a_replayed_change_has_one_line() {
 /// that was moved.
 #[test]
 fn logging_continues_in_a_new_file_after_a_move() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(5)]);
     let [first, second, moved] =
-        ["audit-000001.jsonl", "audit-000002.jsonl", "old"].map(|name| folder.path().join(name));
+        ["audit-000001.jsonl", "audit-000002.jsonl", "old"].map(|name| dir.path().join(name));
     fs::rename(first, &moved).unwrap();
     audit.flush();
     audit.applied([&record(6)]);
@@ -128,7 +128,7 @@ fn logging_continues_in_a_new_file_after_a_move() {
     assert_eq!(fs::read_to_string(&second).unwrap().lines().count(), 3);
     fs::remove_file(&second).unwrap();
     audit.applied([&record(8)]);
-    let (problems, _) = verified(folder.path(), &[checkpoint(&audit)]);
+    let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
     assert!(problems.len() == 1 && problems[0].contains("audit-000002.jsonl are not there"));
 }
 
@@ -136,10 +136,10 @@ fn logging_continues_in_a_new_file_after_a_move() {
 /// check must still tell them if lines are missing at the end.
 #[test]
 fn selected_files_that_end_before_a_checkpoint_get_a_note() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(5)]);
-    let file = folder.path().join(file::file_name(1));
+    let file = dir.path().join(file::file_name(1));
     let before = fs::read(&file).unwrap();
     audit.applied([&record(6)]);
     let checkpoint = checkpoint(&audit);
@@ -156,31 +156,31 @@ fn selected_files_that_end_before_a_checkpoint_get_a_note() {
 /// A newer version of keyhole wrote the file, and then the operator went back to this version.
 #[test]
 fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(5)]);
     drop(audit);
-    let first = folder.path().join(file::file_name(1));
+    let first = dir.path().join(file::file_name(1));
     let text = fs::read_to_string(&first).unwrap();
     assert!(text.starts_with("{\"file\":{\"number\":1,\"format\":1,"), "{text}");
     let before = text.replacen(",\"format\":1", "", 1);
     fs::write(&first, &before).unwrap();
-    let (problems, _) = verified(folder.path(), &[]);
+    let (problems, _) = verified(dir.path(), &[]);
     assert!(
         problems.iter().all(|problem| !problem.contains("format")),
         "none is the first: {problems:?}"
     );
     let newer = text.replacen("\"format\":1", "\"format\":2", 1) + "what only it can read\n";
     fs::write(&first, &newer).unwrap();
-    let audit = opened(folder.path());
+    let audit = opened(dir.path());
     audit.resume_after(4);
     audit.applied([&record(5)]);
     audit.applied([&record(6)]);
     drop(audit);
     assert_eq!(fs::read_to_string(&first).unwrap(), newer, "nothing is put to it");
-    let second = fs::read_to_string(folder.path().join(file::file_name(2))).unwrap();
+    let second = fs::read_to_string(dir.path().join(file::file_name(2))).unwrap();
     assert_eq!(second.lines().count(), 2, "the file's and one change's: {second}");
-    let (problems, notes) = verified(folder.path(), &[]);
+    let (problems, notes) = verified(dir.path(), &[]);
     assert_eq!((problems.len(), notes.len()), (1, 0), "{problems:?}");
     let message = "audit-000001.jsonl:1: it is of format 2, and this keyhole";
     assert!(problems[0].starts_with(message) && problems[0].contains("formats up to 1"));
@@ -188,21 +188,21 @@ fn a_file_of_a_newer_format_is_neither_verified_nor_appended_to() {
 
 #[test]
 fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(5)]);
     // The store lost the changes 4 and 5 in a crash, so the snapshot has them again. The audit log
     // has already handled both, so its new line begins with change 6.
     audit.skipped(4, 9);
     audit.skipped(4, 5);
     audit.applied([&record(12)]);
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert_eq!(
         (&lines[1]["snapshot"]["from"], &lines[1]["snapshot"]["to"]),
         (&6.into(), &9.into())
     );
-    let (problems, notes) = verified(folder.path(), &[checkpoint(&audit)]);
+    let (problems, notes) = verified(dir.path(), &[checkpoint(&audit)]);
     assert!(problems.is_empty(), "{problems:?}");
     assert_eq!(notes.len(), 1, "{notes:?}");
     assert!(notes[0].contains("jsonl:3: the changes of index 6 to 9 came in a snap"), "{notes:?}");
@@ -210,41 +210,41 @@ fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
 
 #[test]
 fn a_torn_last_line_does_not_swallow_the_next() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(5)]);
     drop(audit);
-    let file = fs::read_dir(folder.path()).unwrap().next().unwrap().unwrap().path();
+    let file = fs::read_dir(dir.path()).unwrap().next().unwrap().unwrap().path();
     let mut text = fs::read_to_string(&file).unwrap();
     text.push_str("{\"index\":6,\"at\":\"20");
     fs::write(&file, text).unwrap();
-    let audit = opened(folder.path());
+    let audit = opened(dir.path());
     audit.applied([&record(6)]);
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(text.lines().count(), 5, "file, 5, piece, about the piece, 6: {text}");
     let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     assert_eq!((&last["index"], &last["seq"]), (&6.into(), &4.into()));
-    let (problems, notes) = verified(folder.path(), &[checkpoint(&audit)]);
+    let (problems, notes) = verified(dir.path(), &[checkpoint(&audit)]);
     assert!(problems.is_empty(), "{problems:?}");
     assert!(notes.len() == 1 && notes[0].contains("jsonl:3: a piece of a line"), "{notes:?}");
     // The next line has the hash of the piece, so a change of the piece is found.
     fs::write(&file, text.replace("{\"index\":6,\"at\":\"20\n", "{\"index\":7,\"at\":\"20\n"))
         .unwrap();
-    let (problems, _) = verified(folder.path(), &[]);
+    let (problems, _) = verified(dir.path(), &[]);
     assert!(problems.len() == 2 && problems[0].contains("jsonl:3: not a line"), "{problems:?}");
 }
 
 #[test]
 fn floods_of_refusals_are_counted_not_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     // The rate limit must not allow more lines during the test, however slow this machine is.
     audit.lock().unauthenticated.refilled_at = Instant::now() + Duration::from_secs(3600);
     for _ in 0..1000 {
         audit.refused(&unauthenticated(), "secret.rm", "no");
     }
     assert_eq!(audit.refusals(), 1000);
-    let written = lines(folder.path()).len();
+    let written = lines(dir.path()).len();
     assert_eq!(written, BURST as usize);
     let total = |lines: &[serde_json::Value]| -> u64 {
         let count = |line: &serde_json::Value| {
@@ -253,26 +253,26 @@ fn floods_of_refusals_are_counted_not_written() {
         };
         lines.iter().map(count).sum()
     };
-    assert_eq!(total(&lines(folder.path())), u64::from(BURST));
+    assert_eq!(total(&lines(dir.path())), u64::from(BURST));
     audit.flush();
     audit.flush();
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     assert_eq!((lines.len(), total(&lines)), (written + 1, 1000), "each is told of once");
     assert!(lines[written]["suppressed"].is_u64(), "{}", lines[written]);
-    assert_eq!(verified(folder.path(), &[checkpoint(&audit)]), INTACT);
+    assert_eq!(verified(dir.path(), &[checkpoint(&audit)]), INTACT);
 }
 
 /// The rate limit counts lines, not bytes. So each text has a limit too. Otherwise a caller could
 /// fill the disk with lines of 8 MB, for example with the name of a label.
 #[test]
 fn caller_controlled_text_is_truncated() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     let long = "ä\0".repeat(1 << 20);
     let unauthenticated = Actor::Joiner { address: long.clone() };
     audit.refused(&unauthenticated, "secret.update", &long);
     audit.refused(&unauthenticated, "secret.update", &long[..750]);
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     let reason = |line: usize| lines[line]["refused"]["why"].as_str().unwrap();
     assert_eq!((reason(0).chars().count(), reason(1).chars().count()), (501, 500));
     assert!(lines[0].to_string().len() < 8 << 10 && reason(0).ends_with('…'));
@@ -280,8 +280,8 @@ fn caller_controlled_text_is_truncated() {
 
 #[test]
 fn an_unauthenticated_flood_does_not_hide_other_refusals() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.lock().unauthenticated.refilled_at = Instant::now() + Duration::from_secs(3600);
     let unauthenticated = Actor::Joiner { address: "10.0.0.9:4000".into() };
     for _ in 0..1000 {
@@ -289,18 +289,18 @@ fn an_unauthenticated_flood_does_not_hide_other_refusals() {
     }
     let local = Actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
     audit.refused(&local, "secret.rm", "no");
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     assert_eq!(lines.len(), BURST as usize + 1);
     assert_eq!(lines[BURST as usize]["refused"]["actor"]["pid"], 7, "{lines:?}");
 }
 
 #[test]
 fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("log");
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("log");
     let reader = UnixDatagram::bind(&socket).unwrap();
     reader.set_nonblocking(true).unwrap();
-    let audit = opened_with(folder.path(), &AuditConfig { syslog: Some(socket), ..small() });
+    let audit = opened_with(dir.path(), &AuditConfig { syslog: Some(socket), ..small() });
     let sent = || -> Vec<(u64, bool)> {
         let mut bytes = [0; 2048];
         let mut lines = Vec::new();
@@ -321,7 +321,7 @@ fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
     *audit.shared.refusing() = false;
     audit.applied([&record(4)]);
     assert_eq!(sent(), [(4, true)]);
-    assert_eq!(lines(folder.path()).len(), 4);
+    assert_eq!(lines(dir.path()).len(), 4);
 }
 
 #[test]
@@ -336,15 +336,15 @@ fn the_first_refusal_after_a_flood_has_a_line_that_counts_the_others() {
 
 #[test]
 fn failed_writes_do_not_block_and_are_retried() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     *audit.shared.refusing() = true;
     audit.applied([&record(1)]);
     audit.applied([&record(2)]);
-    assert_eq!(lines(folder.path()).len(), 0);
+    assert_eq!(lines(dir.path()).len(), 0);
     *audit.shared.refusing() = false;
     audit.flush();
-    assert_eq!(lines(folder.path()).len(), 2);
+    assert_eq!(lines(dir.path()).len(), 2);
 }
 
 /// Waits for something that the audit log's thread does when nobody waits for it.
@@ -359,8 +359,8 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 #[test]
 fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(1)]);
     audit.lock().disk_timeout = DISK_TIMEOUT;
     let hanging = audit.shared.refusing();
@@ -378,10 +378,10 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
     wait_until("the disk to answer", || audit.write_error().is_none());
     audit.flush();
-    let found = lines(folder.path());
+    let found = lines(dir.path());
     let indexes: Vec<_> = found.iter().filter_map(|line| line["index"].as_u64()).collect();
     assert!(indexes.into_iter().eq(1..1000), "all lines, in their order");
-    let (problems, _) = verified(folder.path(), &[]);
+    let (problems, _) = verified(dir.path(), &[]);
     assert!(problems.len() == 1 && problems[0].contains("rewritten: line 1 "), "{problems:?}");
 }
 
@@ -397,39 +397,39 @@ fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
 
 #[test]
 fn close_reports_the_number_of_unwritten_lines() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     audit.applied([&record(1)]);
     audit.close().unwrap();
     refused(&audit, 2..=MAX_PENDING_LINES as u64 + 6);
     let message = audit.close().unwrap_err().to_string();
-    let file = folder.path().join(file::file_name(1));
+    let file = dir.path().join(file::file_name(1));
     assert!(message.contains(&format!("audit ({}) could", MAX_PENDING_LINES + 5)), "{message}");
     assert!(message.contains(&format!("{}: ", file.display())), "{message}");
     *audit.shared.refusing() = false;
     audit.close().unwrap();
-    assert_eq!(lines(folder.path()).len(), MAX_PENDING_LINES + 2, "and one that counts the rest");
+    assert_eq!(lines(dir.path()).len(), MAX_PENDING_LINES + 2, "and one that counts the rest");
 }
 
 #[test]
 fn lines_that_were_too_many_to_keep_are_counted_in_the_chain() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     refused(&audit, 1..=MAX_PENDING_LINES as u64 + 5);
     *audit.shared.refusing() = false;
     audit.close().unwrap();
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     assert_eq!(
         (lines.len(), &lines[MAX_PENDING_LINES]["lost"]),
         (MAX_PENDING_LINES + 1, &5.into())
     );
-    assert_eq!(verified(folder.path(), &[checkpoint(&audit)]), INTACT);
+    assert_eq!(verified(dir.path(), &[checkpoint(&audit)]), INTACT);
 }
 
 #[test]
 fn a_batch_is_split_where_the_queue_is_full() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     refused(&audit, 1..=MAX_PENDING_LINES as u64 - 2);
     audit.applied(&Vec::from_iter(
         (MAX_PENDING_LINES as u64 - 3..MAX_PENDING_LINES as u64 + 4).map(record),
@@ -439,8 +439,8 @@ fn a_batch_is_split_where_the_queue_is_full() {
 
 /// Writes an audit log of several files, and makes a checkpoint after every tenth change. Returns
 /// the checkpoints.
-fn history(folder: &Path) -> Vec<Checkpoint> {
-    let audit = opened(folder);
+fn history(dir: &Path) -> Vec<Checkpoint> {
+    let audit = opened(dir);
     let mut heads = Vec::new();
     for index in 1..=60 {
         audit.applied([&record(index)]);
@@ -453,34 +453,34 @@ fn history(folder: &Path) -> Vec<Checkpoint> {
 
 #[test]
 fn the_chain_continues_across_files_and_restarts() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut heads = history(folder.path());
-    let before = files(folder.path()).unwrap().len();
+    let dir = tempfile::tempdir().unwrap();
+    let mut heads = history(dir.path());
+    let before = files(dir.path()).unwrap().len();
     assert!(before > 3, "{before} files");
-    let audit = opened(folder.path());
+    let audit = opened(dir.path());
     audit.resume_after(30);
     for index in 31..=120 {
         audit.applied([&record(index)]);
     }
     heads.push(checkpoint(&audit));
-    assert!(files(folder.path()).unwrap().len() > before);
-    assert_eq!(verified(folder.path(), &heads), INTACT);
-    assert_eq!(lines(folder.path()).len(), 120);
+    assert!(files(dir.path()).unwrap().len() > before);
+    assert_eq!(verified(dir.path(), &heads), INTACT);
+    assert_eq!(lines(dir.path()).len(), 120);
 }
 
 /// Changes the files of an audit log, and then verifies them. The first problem must begin with
 /// `first`.
 #[track_caller]
 fn assert_detected(change: impl FnOnce(&Path), first: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let heads = history(folder.path());
-    change(folder.path());
-    let (problems, _) = verified(folder.path(), &heads);
+    let dir = tempfile::tempdir().unwrap();
+    let heads = history(dir.path());
+    change(dir.path());
+    let (problems, _) = verified(dir.path(), &heads);
     assert!(problems.first().is_some_and(|found| found.starts_with(first)), "{problems:#?}");
 }
 
-fn edit(folder: &Path, file: u32, change: impl FnOnce(&mut Vec<String>)) {
-    let path = folder.join(file::file_name(file));
+fn edit(dir: &Path, file: u32, change: impl FnOnce(&mut Vec<String>)) {
+    let path = dir.join(file::file_name(file));
     let text = fs::read_to_string(&path).unwrap();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     change(&mut lines);
@@ -517,44 +517,43 @@ fn tampering_is_detected_and_located() {
     );
     assert_detected(|f| edit(f, 2, |l| l.insert(4, l[1].clone())), "audit-000002.jsonl:5: line ");
     assert_detected(|f| edit(f, 2, |l| l.swap(4, 5)), "audit-000002.jsonl:5: line ");
-    let gone = |number| {
-        move |folder: &Path| fs::remove_file(folder.join(file::file_name(number))).unwrap()
-    };
+    let gone =
+        |number| move |dir: &Path| fs::remove_file(dir.join(file::file_name(number))).unwrap();
     assert_detected(gone(1), "audit-000002.jsonl:1: lines 1 to ");
     assert_detected(gone(2), "audit-000003.jsonl:1: lines ");
     // Only the checkpoints can show that the last file or the last lines are missing.
-    let last = |folder: &Path| files(folder).unwrap().pop().unwrap();
+    let last = |dir: &Path| files(dir).unwrap().pop().unwrap();
     assert_detected(|f| fs::remove_file(last(f).1).unwrap(), "audit-");
     assert_detected(|f| edit(f, last(f).0, |l| drop(l.pop())), "audit-");
     assert_detected(
         |f| files(f).unwrap().iter().for_each(|(_, path)| fs::write(path, "").unwrap()),
         "audit-",
     );
-    let folder = tempfile::tempdir().unwrap();
-    let heads = history(folder.path());
-    edit(folder.path(), last(folder.path()).0, |l| drop(l.pop()));
-    assert_eq!(verified(folder.path(), &heads[..5]), INTACT, "as far as it was noted");
-    let (problems, _) = verified(folder.path(), &heads);
+    let dir = tempfile::tempdir().unwrap();
+    let heads = history(dir.path());
+    edit(dir.path(), last(dir.path()).0, |l| drop(l.pop()));
+    assert_eq!(verified(dir.path(), &heads[..5]), INTACT, "as far as it was noted");
+    let (problems, _) = verified(dir.path(), &heads);
     assert!(problems[0].contains("cut off: the files end at line"), "{problems:?}");
 }
 
 #[test]
 fn a_recreated_chain_does_not_match_the_checkpoints() {
-    let folder = tempfile::tempdir().unwrap();
-    let heads = history(folder.path());
-    fs::remove_dir_all(folder.path()).unwrap();
-    history(folder.path());
-    let (problems, _) = verified(folder.path(), &heads);
+    let dir = tempfile::tempdir().unwrap();
+    let heads = history(dir.path());
+    fs::remove_dir_all(dir.path()).unwrap();
+    history(dir.path());
+    let (problems, _) = verified(dir.path(), &heads);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("it is not the line"), "{problems:?}");
-    assert_eq!(verified(folder.path(), &[]), INTACT, "nothing tells of it but the cluster");
+    assert_eq!(verified(dir.path(), &[]), INTACT, "nothing tells of it but the cluster");
 }
 
 /// Changes lines like an attacker who knows the format. All hashes are computed again, so the chain
 /// looks correct.
-fn rewrite(folder: &Path, from: &str, to: &str) {
+fn rewrite(dir: &Path, from: &str, to: &str) {
     let mut head = ChainHead::default();
-    for (_, path) in files(folder).unwrap() {
+    for (_, path) in files(dir).unwrap() {
         let text = fs::read_to_string(&path).unwrap();
         let lines = text.lines().map(|line| {
             let body = &line[..line.rfind(",\"seq\":").unwrap()];
@@ -568,30 +567,30 @@ fn rewrite(folder: &Path, from: &str, to: &str) {
 
 #[test]
 fn an_offline_rewrite_is_logged_once_and_stays_detectable() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened_with(folder.path(), &AuditConfig::default());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened_with(dir.path(), &AuditConfig::default());
     (1..9).for_each(|index| audit.applied([&record(index)]));
     let head = checkpoint(&audit).head;
     drop(audit);
     let rewritten_lines = || {
-        let lines = lines(folder.path());
+        let lines = lines(dir.path());
         let found = lines.iter().filter_map(|line| line["rewritten"]["line"].as_u64());
         found.collect::<Vec<_>>()
     };
     let start = || {
-        let audit = AuditLog::open(folder.path(), &AuditConfig::default()).unwrap();
+        let audit = AuditLog::open(dir.path(), &AuditConfig::default()).unwrap();
         begin(&audit, head);
         audit.verify_checkpoint(head);
         audit
     };
     drop(start());
     assert!(rewritten_lines().is_empty(), "it is as it was");
-    rewrite(folder.path(), "\"index\":3,", "\"index\":4,");
-    assert_eq!(verified(folder.path(), &[]), INTACT, "all hashes fit");
+    rewrite(dir.path(), "\"index\":3,", "\"index\":4,");
+    assert_eq!(verified(dir.path(), &[]), INTACT, "all hashes fit");
     let audit = start();
     assert_eq!(rewritten_lines(), [head.seq]);
     audit.applied([&record(9)]);
-    let (problems, _) = verified(folder.path(), &[checkpoint(&audit)]);
+    let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("the files had been rewritten: line 9"), "{problems:?}");
 }
@@ -602,26 +601,26 @@ fn an_offline_rewrite_is_logged_once_and_stays_detectable() {
 #[test]
 fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
     for (index, applied) in [(u64::MAX, 5), (6, 5), (6, 4)] {
-        let folder = tempfile::tempdir().unwrap();
-        let audit = opened(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let audit = opened(dir.path());
         audit.applied([&record(4)]);
         audit.applied([&record(5)]);
         let forged = Event { action: "secret.rm".into(), ..record(index) };
         let line = checkpoint(&audit).head.extend(&forged.lines()[0]).0;
         drop(audit);
-        edit(folder.path(), 1, |lines| lines.push(line));
-        assert_eq!(verified(folder.path(), &[]), INTACT, "all hashes fit");
-        let audit = opened(folder.path());
+        edit(dir.path(), 1, |lines| lines.push(line));
+        assert_eq!(verified(dir.path(), &[]), INTACT, "all hashes fit");
+        let audit = opened(dir.path());
         audit.resume_after(applied);
         (applied + 1..9).for_each(|index| audit.applied([&record(index)]));
         drop(audit);
-        let audit = opened(folder.path());
+        let audit = opened(dir.path());
         audit.resume_after(8);
         audit.applied([&record(9)]);
-        let lines = lines(folder.path());
+        let lines = lines(dir.path());
         let indexes: Vec<_> = lines.iter().filter_map(|line| line["index"].as_u64()).collect();
         assert_eq!(indexes, [4, 5, index, 6, 7, 8, 9]);
-        let (problems, _) = verified(folder.path(), &[checkpoint(&audit)]);
+        let (problems, _) = verified(dir.path(), &[checkpoint(&audit)]);
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(problems[0].contains(&format!("not have the change of index {index},")));
     }
@@ -632,25 +631,25 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
 /// applied again after the restart.
 #[test]
 fn an_audit_log_ahead_of_the_store_verifies() {
-    let folder = tempfile::tempdir().unwrap();
-    history(folder.path());
-    let files = files(folder.path()).unwrap().len();
+    let dir = tempfile::tempdir().unwrap();
+    history(dir.path());
+    let files = files(dir.path()).unwrap().len();
     for seen in [20, 40, 60, 80] {
-        let audit = opened(folder.path());
+        let audit = opened(dir.path());
         audit.resume_after(20);
         (21..=seen).for_each(|index| audit.applied([&record(index)]));
     }
-    assert!(files > 3 && lines(folder.path()).len() == 80);
-    assert_eq!(verified(folder.path(), &[]), INTACT);
+    assert!(files > 3 && lines(dir.path()).len() == 80);
+    assert_eq!(verified(dir.path(), &[]), INTACT);
 }
 
 #[test]
 fn an_offline_truncation_stays_detectable() {
-    let folder = tempfile::tempdir().unwrap();
-    let heads = history(folder.path());
-    let last = files(folder.path()).unwrap().pop().unwrap().0;
-    edit(folder.path(), last, |lines| drop(lines.pop()));
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let heads = history(dir.path());
+    let last = files(dir.path()).unwrap().pop().unwrap().0;
+    edit(dir.path(), last, |lines| drop(lines.pop()));
+    let audit = opened(dir.path());
     *audit.shared.refusing() = true;
     audit.applied([&record(100)]);
     audit.verify_checkpoint(heads[5].head);
@@ -658,10 +657,10 @@ fn an_offline_truncation_stays_detectable() {
     *audit.shared.refusing() = false;
     audit.applied([&record(101)]);
     for checkpoint in [&heads[..], &[]] {
-        let (problems, _) = verified(folder.path(), checkpoint);
+        let (problems, _) = verified(dir.path(), checkpoint);
         assert!(!problems.is_empty(), "{problems:?}");
     }
-    let new_files = files(folder.path()).unwrap().pop().unwrap().0 - last;
+    let new_files = files(dir.path()).unwrap().pop().unwrap().0 - last;
     assert_eq!(
         checkpoint(&audit).head.seq,
         heads[5].head.seq + 3 + u64::from(new_files),
@@ -697,14 +696,14 @@ fn a_node_may_remove_only_the_lines_that_it_has_declared() {
 /// A node must not fill the disk of its manager.
 #[test]
 fn node_checkpoints_are_rate_limited() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = opened(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let audit = opened(dir.path());
     let [often, once] = [1, 2].map(|n| NodeId::from_entropy([n; 16]));
     for seq in 1..200 {
         audit.node_reported(often, &ChainHead { seq, hash: [1; 32] });
     }
     audit.node_reported(once, &ChainHead { seq: 9, hash: [2; 32] });
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     let count =
         |node: NodeId| lines.iter().filter(|l| l["node_audit"]["node"] == node.as_str()).count();
     assert_eq!([count(often), count(once)], [BURST as usize, 1]);
@@ -720,29 +719,29 @@ fn large_record(index: u64, details: &[String]) -> Event {
 
 #[test]
 fn a_large_change_is_split_within_one_file_and_written_only_once() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let texts: Vec<String> = (0..1200).map(|number| format!("{number:01000}")).collect();
     let change = large_record(1, &texts);
-    opened(folder.path()).applied([&change]);
-    let audit = opened(folder.path());
+    opened(dir.path()).applied([&change]);
+    let audit = opened(dir.path());
     audit.resume_after(0);
     audit.applied([&change]);
 
-    let lines = lines(folder.path());
+    let lines = lines(dir.path());
     assert!(lines.len() == 3 && lines.iter().all(|line| line.to_string().len() < 1 << 20));
     let details = lines.iter().flat_map(|line| line["details"].as_array().unwrap());
     assert!(details.eq(&texts));
-    assert_eq!(files(folder.path()).unwrap().len(), 1);
+    assert_eq!(files(dir.path()).unwrap().len(), 1);
 }
 
 #[test]
 fn a_long_line_of_release_0_3_is_read_whole() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let line = format!(r#"{{"index":1,"details":["{}"]}}"#, "x".repeat(MAX_LINE_BYTES));
-    let audit = opened(folder.path());
+    let audit = opened(dir.path());
     audit.shared.write(audit.lock(), [line]);
     drop(audit);
-    opened(folder.path()).applied([&record(2)]);
-    assert_eq!(verified(folder.path(), &[]), (vec![], vec![]));
-    assert_eq!(lines(folder.path()).len(), 2);
+    opened(dir.path()).applied([&record(2)]);
+    assert_eq!(verified(dir.path(), &[]), (vec![], vec![]));
+    assert_eq!(lines(dir.path()).len(), 2);
 }

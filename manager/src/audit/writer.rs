@@ -193,8 +193,8 @@ impl AuditWriter {
             other => other.map(drop),
         };
         if let Err(error) = done {
-            let folder = self.file.folder().display();
-            tracing::warn!(%error, %folder, "cannot compress or remove old files of the audit; trying again in a minute");
+            let dir = self.file.dir().display();
+            tracing::warn!(%error, folder = %dir, "cannot compress or remove old files of the audit; trying again in a minute");
         }
     }
 
@@ -208,7 +208,7 @@ impl AuditWriter {
         for file in &expired.files {
             fs::remove_file(file)?;
         }
-        File::open(self.file.folder())?.sync_all()?;
+        File::open(self.file.dir())?.sync_all()?;
         let files = expired.files.len();
         let line = expired.last_line;
         tracing::info!(

@@ -44,7 +44,7 @@ pub(crate) async fn query_local<A: Action>(
     })?;
     let is_written = manager.wait_applied(by, index, WRITE_TIMEOUT).await
         && manager.audit.write_error().is_none();
-    let files = AuditFiles(manager.audit.folder().into());
+    let files = AuditFiles(manager.audit.dir().into());
     let mut answer = match input {
         QueryInput::Changes => {
             answer_out(spawn_scan(move || query.changes(&files)).await?, change_row)

@@ -36,8 +36,8 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs
 pub(crate) struct KeyLocations {
     /// A symlink is resolved each time, as it will be at the next start.
     pub(crate) file: PathBuf,
-    /// The data folder, which may have wrapped keys from a start with `--unlock-with`.
-    pub(crate) folder: PathBuf,
+    /// The data directory, which may have wrapped keys from a start with `--unlock-with`.
+    pub(crate) dir: PathBuf,
     pub(crate) wrapped: Option<SharedWrappedKeys>,
 }
 
@@ -154,7 +154,7 @@ async fn step(
 fn settle_key_file(sealed: &SealedStore, locations: &KeyLocations) -> Result<(), String> {
     KeyFile::new(locations.file.clone())
         .promote_next(sealed)
-        .and_then(|()| destroy_stale_wrapped_keys(&locations.folder, sealed.sealed_for()))
+        .and_then(|()| destroy_stale_wrapped_keys(&locations.dir, sealed.sealed_for()))
         .map_err(|error| {
             format!("the store is under new keys, but the previous key still exists: {error}")
         })

@@ -633,7 +633,7 @@ impl RaftHandle {
         // `stop` waits for the store's writer thread. So it must not run on a thread that runs
         // async tasks.
         let _ = tokio::task::spawn_blocking(move || store.stop()).await;
-        // A generation that was under way has the lock on the folder until it has removed its files.
+        // A generation that was under way has the lock on the directory until it has removed its files.
         self.store.wait_idle().await;
         flushed
     }

@@ -45,12 +45,12 @@ pub struct StateMachine {
 impl StateMachine {
     /// Opens a store and its state machine without starting Raft.
     pub fn open(
-        folder: &std::path::Path,
+        dir: &std::path::Path,
         kek: &crate::keys::Kek,
         observer: LogObserver,
     ) -> Result<(Arc<Store>, Self), StartError> {
         let open =
-            |load: RowLoader<'_>| Store::open(folder, kek, Box::new(|_| ()), load).map(Arc::new);
+            |load: RowLoader<'_>| Store::open(dir, kek, Box::new(|_| ()), load).map(Arc::new);
         Self::load(open, observer).map(|machine| (machine.store.clone(), machine))
     }
 

@@ -56,23 +56,19 @@ pub(crate) fn write_first_generation(
 pub(crate) struct OfflineStore {
     store: Arc<Store>,
     machine: StateMachine,
-    /// How many acknowledged commits the store is missing, as a copy of a running manager's folder
+    /// How many acknowledged commits the store is missing, as a copy of a running manager's directory
     /// does.
     pub(crate) missing_commits: u64,
 }
 
 impl OfflineStore {
-    /// Opens the store in `folder`, and applies the entries that are known to be committed. Raft
+    /// Opens the store in `dir`, and applies the entries that are known to be committed. Raft
     /// does the same when it starts.
-    pub(crate) fn open(
-        folder: &Path,
-        kek: &Kek,
-        observer: LogObserver,
-    ) -> Result<Self, StartError> {
+    pub(crate) fn open(dir: &Path, kek: &Kek, observer: LogObserver) -> Result<Self, StartError> {
         let mut missing = 0;
         let open = |load: RowLoader<'_>| {
             let store;
-            (store, missing) = Store::open_copy(folder, kek, load)?;
+            (store, missing) = Store::open_copy(dir, kek, load)?;
             Ok(Arc::new(store))
         };
         let mut machine = StateMachine::load(open, observer)?;
@@ -131,7 +127,7 @@ impl OfflineStore {
 mod tests {
     use super::*;
     use crate::raft::wire::encode_entry;
-    use crate::store::{Folder, LogRow, StoreIdentity};
+    use crate::store::{Dir, LogRow, StoreIdentity};
     use keyhole_domain::{ClusterId, Labels, SecretId, Timestamp};
     use keyhole_state::fixture::{init_cluster, member};
     use keyhole_state::{Actor, KeySeal, MemberKeys, SealedValue};
@@ -154,21 +150,20 @@ mod tests {
 
     /// Creates a store of member 1. Its log ends with the commands `tail`, which may not be
     /// committed.
-    async fn with_tail(folder: &Path, kek: &Kek, tail: Vec<keyhole_state::Command>) {
+    async fn with_tail(dir: &Path, kek: &Kek, tail: Vec<keyhole_state::Command>) {
         let identity = StoreIdentity {
             cluster: ClusterId::from_entropy([0; 16]).to_string(),
             manager: member(1).node.to_string(),
             member: 1,
         };
-        let draft =
-            Store::first_draft(Folder::lock(folder).unwrap(), &identity, kek, Default::default())
-                .unwrap();
+        let draft = Store::first_draft(Dir::lock(dir).unwrap(), &identity, kek, Default::default())
+            .unwrap();
         let at = |index| LogPosition { term: 1, index };
         write_first_generation(draft, &two_managers(), at(2), &member(1), Vec::new())
             .unwrap()
             .install_first()
             .unwrap();
-        let store = Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
+        let store = Store::open(dir, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
         let row = |(index, command)| {
             let command = LogCommand { envelope: Arc::new(envelope(command)), proposal: 0 };
             let entry = Entry { log_id: log_id(at(index)), payload: EntryPayload::Normal(command) };
@@ -178,8 +173,8 @@ mod tests {
         wait_durable(|done| store.append(rows, done)).await.unwrap();
     }
 
-    fn open(folder: &Path, kek: &Kek) -> OfflineStore {
-        OfflineStore::open(folder, kek, Arc::new(|_| ())).unwrap()
+    fn open(dir: &Path, kek: &Kek) -> OfflineStore {
+        OfflineStore::open(dir, kek, Arc::new(|_| ())).unwrap()
     }
 
     fn secret() -> keyhole_state::Command {
@@ -200,14 +195,14 @@ mod tests {
     /// because other managers may still discard them.
     #[tokio::test]
     async fn a_refused_force_leaves_uncommitted_entries_unapplied() {
-        let folder = tempfile::tempdir().unwrap();
-        let kek = Kek::create(&folder.path().join("kek")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let kek = Kek::create(&dir.path().join("kek")).unwrap();
         let demotion = keyhole_state::Command::DemoteMember { id: 1, voters: [].into() };
-        with_tail(folder.path(), &kek, vec![secret(), demotion]).await;
-        let offline = open(folder.path(), &kek);
+        with_tail(dir.path(), &kek, vec![secret(), demotion]).await;
+        let offline = open(dir.path(), &kek);
         let refused = offline.force_new_cluster(force_command(), &member(1)).await.unwrap();
         assert_eq!(refused, Err(Rejection::NoKeys { id: 1 }));
-        let offline = open(folder.path(), &kek);
+        let offline = open(dir.path(), &kek);
         offline.read(|state| {
             assert_eq!((state.index(), state.members().len()), (2, 2));
             assert!(state.members()[&1].voter && state.secrets().is_empty());
@@ -218,12 +213,12 @@ mod tests {
 
     #[tokio::test]
     async fn forcing_a_new_cluster_commits_the_whole_log() {
-        let folder = tempfile::tempdir().unwrap();
-        let kek = Kek::create(&folder.path().join("kek")).unwrap();
-        with_tail(folder.path(), &kek, vec![secret()]).await;
-        let offline = open(folder.path(), &kek);
+        let dir = tempfile::tempdir().unwrap();
+        let kek = Kek::create(&dir.path().join("kek")).unwrap();
+        with_tail(dir.path(), &kek, vec![secret()]).await;
+        let offline = open(dir.path(), &kek);
         offline.force_new_cluster(force_command(), &member(1)).await.unwrap().unwrap();
-        let offline = open(folder.path(), &kek);
+        let offline = open(dir.path(), &kek);
         offline.read(|state| {
             assert!(state.members().keys().eq(&[1]) && state.secrets().len() == 1);
             assert_eq!(state.index(), 4);

@@ -20,7 +20,7 @@ use tokio::process::{ChildStderr, ChildStdout, Command};
 use zeroize::Zeroizing;
 
 /// The administrator's programs, and then those of the package.
-const FOLDERS: [&str; 2] = ["/etc/keyhole/unlock", "/usr/lib/keyhole/unlock"];
+const DIRS: [&str; 2] = ["/etc/keyhole/unlock", "/usr/lib/keyhole/unlock"];
 /// A program that needs longer for one verb is killed.
 const VERB_TIMEOUT: Duration = Duration::from_secs(30);
 /// Clevis and age print less than 3,000 bytes.
@@ -34,7 +34,7 @@ const KEY_LIKE_LEN: usize = 24;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnlockError {
-    #[error("there is no unlock program {program} in {} or {}", FOLDERS[0], FOLDERS[1])]
+    #[error("there is no unlock program {program} in {} or {}", DIRS[0], DIRS[1])]
     NotFound { program: String },
     #[error("cannot run {program}: {source}")]
     Run { program: String, source: io::Error },
@@ -126,8 +126,8 @@ impl UnlockProgram {
     /// The program's path. `None` if it is in none of the search directories.
     #[must_use]
     pub fn file(&self) -> Option<PathBuf> {
-        // An absolute path replaces the folder.
-        let mut files = FOLDERS.iter().map(|folder| Path::new(folder).join(&self.name));
+        // An absolute path replaces the directory.
+        let mut files = DIRS.iter().map(|dir| Path::new(dir).join(&self.name));
         files.find(|file| file.exists() || self.name.starts_with('/'))
     }
 

@@ -16,7 +16,7 @@ const MIN_RESERVE_BYTES: u64 = 4 << 20;
 
 /// A directory. A power failure may undo any change to its entries since the last [`Disk::sync`].
 pub trait Disk: Send + Sync {
-    /// The folder's path, for messages.
+    /// The directory's path, for messages.
     fn path(&self) -> &Path;
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens a file for reading and writing. With `create`, the file must not exist yet.
@@ -55,16 +55,16 @@ impl dyn Disk + '_ {
         self.path().join(file).display().to_string()
     }
 
-    pub(super) fn folder(&self) -> String {
+    pub(super) fn dir(&self) -> String {
         self.path().display().to_string()
     }
 
     pub(super) fn names(&self) -> Result<Vec<String>, StoreError> {
-        self.list().map_err(|e| StoreError::io("read", &self.folder(), &e))
+        self.list().map_err(|e| StoreError::io("read", &self.dir(), &e))
     }
 
     pub(super) fn flush(&self) -> Result<(), StoreError> {
-        self.sync().map_err(|e| StoreError::io("sync", &self.folder(), &e))
+        self.sync().map_err(|e| StoreError::io("sync", &self.dir(), &e))
     }
 
     pub(super) fn delete(&self, file: &str) -> Result<(), StoreError> {
@@ -78,26 +78,26 @@ impl dyn Disk + '_ {
     }
 }
 
-/// A real folder.
-pub struct Folder {
+/// A real directory.
+pub struct Dir {
     path: PathBuf,
     handle: File,
 }
 
-impl Folder {
-    /// Locks the folder for this process until the result is dropped.
+impl Dir {
+    /// Locks the directory for this process until the result is dropped.
     pub fn lock(path: &Path) -> Result<Arc<dyn Disk>, StoreError> {
-        let folder = path.display().to_string();
-        let handle = File::open(path).map_err(|e| StoreError::io("open", &folder, &e))?;
+        let dir = path.display().to_string();
+        let handle = File::open(path).map_err(|e| StoreError::io("open", &dir, &e))?;
         match handle.try_lock() {
             Ok(()) => Ok(Arc::new(Self { path: path.to_owned(), handle })),
-            Err(TryLockError::WouldBlock) => Err(StoreError::InUse { folder }),
-            Err(TryLockError::Error(e)) => Err(StoreError::io("lock", &folder, &e)),
+            Err(TryLockError::WouldBlock) => Err(StoreError::InUse { dir }),
+            Err(TryLockError::Error(e)) => Err(StoreError::io("lock", &dir, &e)),
         }
     }
 }
 
-impl Disk for Folder {
+impl Disk for Dir {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -180,8 +180,8 @@ impl Drop for RealFile {
     }
 }
 
-pub(super) fn list_dir(folder: &Path) -> io::Result<Vec<String>> {
-    fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
+pub(super) fn list_dir(dir: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
 }
 
 /// Fails with `StorageFull` if only the reserved space is left on the filesystem of `file`.

@@ -5,7 +5,7 @@
 use std::io;
 
 /// What to do with a store that cannot be used. The only manager of a cluster has nothing to join, and
-/// its folder may be the last copy of all secrets.
+/// its directory may be the last copy of all secrets.
 const ADVICE: &str = "If other managers run: remove this one with 'keyhole manager rm', empty its data folder and \
                       join again. If this is the only one: keep this folder, and restore a backup with 'keyhole \
                       cluster restore' into an empty one";
@@ -15,14 +15,14 @@ const ADVICE: &str = "If other managers run: remove this one with 'keyhole manag
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error(
-        "{folder} holds no store. If this manager had one, is its disk mounted? To begin, use 'keyhole cluster init' or \
+        "{dir} holds no store. If this manager had one, is its disk mounted? To begin, use 'keyhole cluster init' or \
          'keyhole cluster join', or --init or --join"
     )]
-    NotInitialised { folder: String },
-    #[error("{folder} already holds a store; start without --init, or choose another data folder")]
-    AlreadyInitialised { folder: String },
-    #[error("{folder} is in use by another manager; stop that one first")]
-    InUse { folder: String },
+    NotInitialised { dir: String },
+    #[error("{dir} already holds a store; start without --init, or choose another data folder")]
+    AlreadyInitialised { dir: String },
+    #[error("{dir} is in use by another manager; stop that one first")]
+    InUse { dir: String },
     #[error("{file} is missing although {other} is there. If it was moved, put it back. {ADVICE}")]
     Missing { file: String, other: String },
     #[error(

@@ -187,9 +187,9 @@ fn write_private(file: &Path, content: &[u8]) -> io::Result<()> {
     let linked = fs::hard_link(draft, file);
     fs::remove_file(draft)?;
     linked?;
-    let folder =
+    let dir =
         file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 fn lock_error(error: impl std::fmt::Display) -> KeyError {
@@ -206,8 +206,8 @@ mod tests {
 
     #[test]
     fn a_key_file_is_private_and_round_trips() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("kek");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("kek");
         let made = Kek::open_or_create(&file).unwrap();
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o7777, 0o600);
         let text = fs::read_to_string(&file).unwrap();
@@ -217,13 +217,13 @@ mod tests {
         let again = Kek::create(&file).map(|_| ()).unwrap_err();
         assert!(matches!(again, KeyError::Io { .. }), "an existing key is never replaced: {again}");
         assert_eq!(fs::read_to_string(&file).unwrap(), text);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no draft is left");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no draft is left");
     }
 
     #[test]
     fn an_exposed_or_malformed_key_file_is_refused_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("kek");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("kek");
         Kek::create(&file).unwrap();
         fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
         let error = Kek::open(&file).map(|_| ()).unwrap_err();

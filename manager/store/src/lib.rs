@@ -25,7 +25,7 @@ mod snapshot;
 mod writer;
 
 pub use disk::leave_room;
-pub use disk::{Disk, DiskFile, Folder};
+pub use disk::{Dir, Disk, DiskFile};
 pub use error::StoreError;
 pub use generation::{DraftGeneration, PreparedGeneration};
 pub use header::{FORMAT, SealedFor, SealedStore, StoreIdentity};
@@ -335,7 +335,7 @@ impl Store {
         tokio::task::spawn_blocking(work).await.unwrap_or(Err(StoreError::Stopped))
     }
 
-    /// Commits everything in the queue, and unlocks the folder. Later changes fail.
+    /// Commits everything in the queue, and unlocks the directory. Later changes fail.
     pub fn stop(&self) {
         let _dir_lock = self.shared.lock().disk.take();
         self.shared.wake_writer.notify_one();

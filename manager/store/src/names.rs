@@ -1,4 +1,4 @@
-//! The names of the store's files, and which generation in a folder is the store.
+//! The names of the store's files, and which generation in a directory is the store.
 //!
 //! Invariant: the store is the generation with the highest `snapshot-N`. Files of a later generation
 //! exist only beside its `snapshot-N.next`. Otherwise, that generation has lost its snapshot.

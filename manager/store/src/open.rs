@@ -1,8 +1,8 @@
-//! Finds, creates and opens the store in a folder.
+//! Finds, creates and opens the store in a directory.
 //!
 //! Invariant: a store that opens has every acknowledged change. Every other store is refused with an
 //! error that names the file, except by `--force-new-cluster`.
-use super::disk::{Disk, Folder, list_dir};
+use super::disk::{Dir, Disk, list_dir};
 use super::frames::FrameFile;
 use super::generation_key::{GenerationKey, LocalSecrets};
 use super::log::{Log, ShortLog};
@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use std::thread;
 
 impl Store {
-    /// Whether `folder` holds a store, even a damaged one.
+    /// Whether `dir` holds a store, even a damaged one.
     #[must_use]
-    pub fn exists(folder: &Path) -> bool {
-        list_dir(folder).is_ok_and(|names| has_store(&names))
+    pub fn exists(dir: &Path) -> bool {
+        list_dir(dir).is_ok_and(|names| has_store(&names))
     }
 
     /// Whether a file with this name may remain from an interrupted creation.
@@ -31,9 +31,9 @@ impl Store {
         names::generation_of(name) == Some(1) || legacy::LEFTOVERS.contains(&name)
     }
 
-    /// Creates an empty store in `folder`, with a new key. `kek` encrypts this key.
-    pub fn create(folder: &Path, identity: &StoreIdentity, kek: &Kek) -> Result<(), StoreError> {
-        Self::create_on(Folder::lock(folder)?, identity, kek)
+    /// Creates an empty store in `dir`, with a new key. `kek` encrypts this key.
+    pub fn create(dir: &Path, identity: &StoreIdentity, kek: &Kek) -> Result<(), StoreError> {
+        Self::create_on(Dir::lock(dir)?, identity, kek)
     }
 
     /// Like [`Self::create`], on any disk.
@@ -46,7 +46,7 @@ impl Store {
         draft.complete(None, &LocalSecrets::new(), Vec::new())?.install_first()
     }
 
-    /// Begins the first generation in a folder without a store.
+    /// Begins the first generation in a directory without a store.
     pub fn first_draft(
         disk: Arc<dyn Disk>,
         identity: &StoreIdentity,
@@ -54,15 +54,15 @@ impl Store {
         sealed_for: SealedFor,
     ) -> Result<DraftGeneration, StoreError> {
         if has_store(&disk.names()?) {
-            return Err(StoreError::AlreadyInitialised { folder: disk.folder() });
+            return Err(StoreError::AlreadyInitialised { dir: disk.dir() });
         }
         let key = GenerationKey::new(identity.clone(), 1, kek, sealed_for)?;
         DraftGeneration::new(disk, key, None)
     }
 
-    /// Reads the header of the store in `folder`.
-    pub fn read_header(folder: &Path) -> Result<SealedStore, StoreError> {
-        let disk = Folder::lock(folder)?;
+    /// Reads the header of the store in `dir`.
+    pub fn read_header(dir: &Path) -> Result<SealedStore, StoreError> {
+        let disk = Dir::lock(dir)?;
         match legacy::find(&*disk)? {
             Some(header) => Ok(header),
             None => current_header(&*disk),
@@ -72,21 +72,21 @@ impl Store {
     /// Reads the header of a complete generation that never became the store, because the manager
     /// was killed.
     #[must_use]
-    pub fn read_abandoned_header(folder: &Path, current: &SealedStore) -> Option<SealedStore> {
-        let disk = Folder::lock(folder).ok()?;
+    pub fn read_abandoned_header(dir: &Path, current: &SealedStore) -> Option<SealedStore> {
+        let disk = Dir::lock(dir).ok()?;
         let name = names::unfinished(current.generation + 1);
         legacy::abandoned_rewrite(&*disk).or_else(|| header(&*disk, &name).ok())
     }
 
-    /// Opens the store in `folder`, checks all of it, and gives every row of its snapshot to `load`.
+    /// Opens the store in `dir`, checks all of it, and gives every row of its snapshot to `load`.
     /// If a later write fails, `on_fatal` is called once. Then the process has to stop.
     pub fn open(
-        folder: &Path,
+        dir: &Path,
         kek: &Kek,
         on_fatal: OnFatal,
         load: RowLoader<'_>,
     ) -> Result<Self, StoreError> {
-        Self::open_on(Folder::lock(folder)?, kek, on_fatal, load)
+        Self::open_on(Dir::lock(dir)?, kek, on_fatal, load)
     }
 
     /// Like [`Self::open`], on any disk.
@@ -103,11 +103,11 @@ impl Store {
     /// Like [`Self::open`], but accepts a copy that was made while its manager ran. Also returns
     /// how many commits the copy is missing.
     pub fn open_copy(
-        folder: &Path,
+        dir: &Path,
         kek: &Kek,
         load: RowLoader<'_>,
     ) -> Result<(Self, u64), StoreError> {
-        let disk = Folder::lock(folder)?;
+        let disk = Dir::lock(dir)?;
         let (store, writer) =
             Self::read(disk.clone(), kek, Box::new(|_| ()), load, ShortLog::Accept)?;
         let missing = writer.log.missing_frames;
@@ -118,7 +118,7 @@ impl Store {
         let thread = thread::Builder::new()
             .name("store-writer".to_owned())
             .spawn(|| writer.run())
-            .map_err(|e| StoreError::io("start the writer of", &disk.folder(), &e))?;
+            .map_err(|e| StoreError::io("start the writer of", &disk.dir(), &e))?;
         self.writer = Some(Mutex::new(Some(thread)));
         Ok(self)
     }
@@ -159,11 +159,11 @@ impl Store {
         let replayed = thread::scope(|scope| {
             let replay = thread::Builder::new()
                 .spawn_scoped(scope, || log.replay(short))
-                .map_err(|e| StoreError::io("start a thread to read", &disk.folder(), &e))?;
+                .map_err(|e| StoreError::io("start a thread to read", &disk.dir(), &e))?;
             snapshot.for_each(|key, value| load(key, value).map(|()| true))?;
             replay.join().unwrap_or(Err(StoreError::Stopped))
         })?;
-        // The last process may have been killed between its rename and its flush of the folder.
+        // The last process may have been killed between its rename and its flush of the directory.
         disk.flush()?;
         names::remove_other_generations(&*disk, number)?;
         let shared = Arc::new(SharedStore::new(Memory {
@@ -196,7 +196,7 @@ fn has_store(names: &[String]) -> bool {
 fn current_header(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
     let names = disk.names()?;
     let Some((number, other)) = names::current(&names) else {
-        return Err(StoreError::NotInitialised { folder: disk.folder() });
+        return Err(StoreError::NotInitialised { dir: disk.dir() });
     };
     let files = [FileKind::Snapshot, FileKind::Log, FileKind::Mark].map(|kind| kind.name(number));
     if let Some(file) = files.iter().find(|file| !names.contains(file)) {
@@ -222,21 +222,21 @@ mod tests {
 
     #[test]
     fn writes_to_a_truncated_copy_do_not_hide_the_truncation() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        let kek = Kek::create(&folder.join("kek")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let kek = Kek::create(&dir.join("kek")).unwrap();
         let identity = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
-        Store::create(folder, &identity, &kek).unwrap();
-        let open = || Store::open(folder, &kek, Box::new(|_| ()), &|_, _| Ok(()));
+        Store::create(dir, &identity, &kek).unwrap();
+        let open = || Store::open(dir, &kek, Box::new(|_| ()), &|_, _| Ok(()));
         let commit = |store: Store| {
             let (done, written) = std::sync::mpsc::channel();
             store.save_vote(vec![1], Box::new(move |outcome| done.send(outcome).unwrap()));
             written.recv().unwrap().unwrap();
         };
-        let copied = std::fs::read(folder.join("log-1")).unwrap();
+        let copied = std::fs::read(dir.join("log-1")).unwrap();
         commit(open().unwrap());
-        std::fs::write(folder.join("log-1"), copied).unwrap();
-        let (copy, missing) = Store::open_copy(folder, &kek, &|_, _| Ok(())).unwrap();
+        std::fs::write(dir.join("log-1"), copied).unwrap();
+        let (copy, missing) = Store::open_copy(dir, &kek, &|_, _| Ok(())).unwrap();
         assert_eq!(missing, 1);
         commit(copy);
         assert!(matches!(open(), Err(StoreError::RolledBack { .. })));

@@ -1,5 +1,5 @@
 //! Tests of a manager through its API, with real sockets, real TLS and a real store in temporary
-//! folders.
+//! directories.
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,

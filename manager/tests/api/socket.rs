@@ -7,8 +7,8 @@ use keyhole_manager::api::listen::{OperatorSocket, SocketError};
 
 #[tokio::test]
 async fn a_stale_socket_is_replaced_and_a_live_one_is_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("run/manager.sock");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("run/manager.sock");
     let socket = OperatorSocket::bind(&path).unwrap();
     let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode, 0o660);

@@ -23,12 +23,12 @@ fn assert_mentions(error: &str, fragments: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_folder_is_initialised_only_when_asked_for() {
-    let folder = tempfile::tempdir().unwrap();
+async fn an_empty_directory_is_initialised_only_when_asked_for() {
+    let dir = tempfile::tempdir().unwrap();
     let config = ManagerConfig {
         listen: "127.0.0.1:0".into(),
-        socket: folder.path().join("sock"),
-        ..ManagerConfig::new(folder.path().join("data"))
+        socket: dir.path().join("sock"),
+        ..ManagerConfig::new(dir.path().join("data"))
     };
     assert_mentions(&refusal(config.clone()).await, &["data", "--init"]);
     std::fs::create_dir(&config.data_dir).unwrap();
@@ -37,7 +37,7 @@ async fn an_empty_folder_is_initialised_only_when_asked_for() {
     let init = ManagerConfig { init: true, ..config.clone() };
     assert_mentions(&refusal(init.clone()).await, &["not empty", "precious"]);
     std::fs::remove_file(config.data_dir.join("precious")).unwrap();
-    // On an initialised folder, --init starts normally.
+    // On an initialised directory, --init starts normally.
     for _ in 0..2 {
         let running = app::start(init.clone()).await.unwrap();
         running.shutdown().await.unwrap();
@@ -45,15 +45,15 @@ async fn an_empty_folder_is_initialised_only_when_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_managers_on_one_folder_and_a_taken_port_are_refused_by_name() {
+async fn two_managers_on_one_directory_and_a_taken_port_are_refused_by_name() {
     let manager = TestManager::init().await;
     let taken = manager.config();
     assert_mentions(&refusal(taken.clone()).await, &["data", "in use by another manager"]);
-    let other_folder = ManagerConfig { data_dir: manager.path("other"), init: true, ..taken };
-    let refused = refusal(other_folder.clone()).await;
+    let other_dir = ManagerConfig { data_dir: manager.path("other"), init: true, ..taken };
+    let refused = refusal(other_dir.clone()).await;
     assert_mentions(&refused, &[&manager.address(), "in use", "--listen"]);
-    assert!(!other_folder.data_dir.exists(), "nothing is made for one that can't start");
-    let other_port = ManagerConfig { listen: "127.0.0.1:0".into(), ..other_folder };
+    assert!(!other_dir.data_dir.exists(), "nothing is made for one that can't start");
+    let other_port = ManagerConfig { listen: "127.0.0.1:0".into(), ..other_dir };
     assert_mentions(&refusal(other_port).await, &["manager.sock", "another process", "--socket"]);
     let mut operator = manager.operator().await;
     create(&mut operator, "still", b"served").await.unwrap();
@@ -116,7 +116,7 @@ async fn a_wrong_key_file_and_options_out_of_range_are_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_stops_leaves_no_socket_and_frees_its_port_and_folder() {
+async fn a_manager_that_stops_leaves_no_socket_and_frees_its_port_and_directory() {
     let mut manager = TestManager::init().await;
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();

@@ -34,9 +34,9 @@ pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -
     }
 }
 
-/// One manager and its temporary folder.
+/// One manager and its temporary directory.
 pub(crate) struct TestManager {
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     pub(crate) running: Option<RunningManager>,
     pub(crate) cert_expiry: Duration,
     pub(crate) listen: String,
@@ -48,9 +48,9 @@ impl TestManager {
     }
 
     pub(crate) async fn init_with(cert_expiry: Duration) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut manager =
-            Self { folder, running: None, cert_expiry, listen: "127.0.0.1:0".to_owned() };
+            Self { dir, running: None, cert_expiry, listen: "127.0.0.1:0".to_owned() };
         manager.start(true).await;
         manager
     }
@@ -65,7 +65,7 @@ impl TestManager {
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub(crate) async fn start(&mut self, init: bool) {

@@ -263,8 +263,8 @@ async fn each_kind_of_certificate_authorizes_exactly_its_own_rpcs() {
 /// `control`, which only a node offers, on its own socket.
 #[test]
 fn no_service_is_left_out() {
-    let folder = format!("{}/../proto/keyhole/v1", env!("CARGO_MANIFEST_DIR"));
-    let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let dir = format!("{}/../proto/keyhole/v1", env!("CARGO_MANIFEST_DIR"));
+    let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let serves = |path: &PathBuf| std::fs::read_to_string(path).unwrap().contains("\nservice ");
     let mut found: Vec<_> = files
         .filter(serves)

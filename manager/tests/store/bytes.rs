@@ -235,35 +235,35 @@ fn no_two_frames_share_a_salt() {
 }
 
 #[test]
-fn a_folder_is_opened_by_one_manager_only() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_directory_is_opened_by_one_manager_only() {
+    let dir = tempfile::tempdir().unwrap();
     let kek = kek();
-    Store::create(folder.path(), &identity(), &kek).unwrap();
-    let first = open_folder(folder.path(), &kek).unwrap();
-    let error = open_folder(folder.path(), &kek).map(|_| ()).unwrap_err();
+    Store::create(dir.path(), &identity(), &kek).unwrap();
+    let first = open_dir(dir.path(), &kek).unwrap();
+    let error = open_dir(dir.path(), &kek).map(|_| ()).unwrap_err();
     assert!(matches!(error, StoreError::InUse { .. }), "{error}");
     drop(first);
-    open_folder(folder.path(), &kek).unwrap();
+    open_dir(dir.path(), &kek).unwrap();
 }
 
 #[test]
 fn creation_never_replaces_a_store_and_survives_interruption() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let kek = kek();
-    let missing = open_folder(folder.path(), &kek).map(|_| ()).unwrap_err();
+    let missing = open_dir(dir.path(), &kek).map(|_| ()).unwrap_err();
     assert!(matches!(missing, StoreError::NotInitialised { .. }), "{missing}");
-    fs::write(folder.path().join("store.redb.init"), b"half").unwrap();
-    fs::write(folder.path().join("store.mark"), b"renamed first").unwrap();
-    Store::create(folder.path(), &identity(), &kek).unwrap();
-    let again = Store::create(folder.path(), &identity(), &kek).unwrap_err();
+    fs::write(dir.path().join("store.redb.init"), b"half").unwrap();
+    fs::write(dir.path().join("store.mark"), b"renamed first").unwrap();
+    Store::create(dir.path(), &identity(), &kek).unwrap();
+    let again = Store::create(dir.path(), &identity(), &kek).unwrap_err();
     assert!(matches!(again, StoreError::AlreadyInitialised { .. }), "{again}");
-    open_folder(folder.path(), &kek).unwrap();
+    open_dir(dir.path(), &kek).unwrap();
     let names: HashSet<_> =
-        fs::read_dir(folder.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
+        fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(names, ["store.redb", "snapshot-1", "log-1", "mark-1"].map(Into::into).into());
-    fs::remove_file(folder.path().join("store.redb")).unwrap();
-    fs::remove_file(folder.path().join("snapshot-1")).unwrap();
-    let lost = Store::create(folder.path(), &identity(), &kek).unwrap_err();
+    fs::remove_file(dir.path().join("store.redb")).unwrap();
+    fs::remove_file(dir.path().join("snapshot-1")).unwrap();
+    let lost = Store::create(dir.path(), &identity(), &kek).unwrap_err();
     assert_eq!(lost, again, "a lost store is not made again");
 }
 

@@ -102,12 +102,12 @@ fn each_generation_has_a_key_of_its_own() {
 /// The next attempt may use the same key file, after a value was removed and has to be shredded.
 #[test]
 fn no_key_opens_an_abandoned_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
-    Store::create(folder.path(), &identity(), &kek()).unwrap();
-    let store = open_folder(folder.path(), &kek()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    Store::create(dir.path(), &identity(), &kek()).unwrap();
+    let store = open_dir(dir.path(), &kek()).unwrap();
     let mut draft = store.begin_generation(Some((new_kek(), NEW_KEYS))).unwrap();
     assert!(draft.put(state_row(b"k", Some(&vec![1; 1 << 20]), false)).unwrap());
-    let file = folder.path().join("snapshot-2.next");
+    let file = dir.path().join("snapshot-2.next");
     assert_eq!(std::fs::read(&file).unwrap()[..100], [0; 100], "the header has the wrapped key");
     assert!(store.begin_generation(None).is_err() && file.exists(), "one generation at a time");
     drop(draft);

@@ -13,20 +13,20 @@ const ROWS: TableDefinition<'_, [u8; 16], &[u8]> = TableDefinition::new("rows");
 const LOCALS: TableDefinition<'_, [u8; 16], &[u8]> = TableDefinition::new("locals");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
-fn old_folder() -> (TempDir, Kek) {
-    let folder = tempfile::tempdir().unwrap();
+fn old_dir() -> (TempDir, Kek) {
+    let dir = tempfile::tempdir().unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/manager.tar.gz");
-    let status = Command::new("tar").args(["-xzf", archive, "-C"]).arg(folder.path()).status();
+    let status = Command::new("tar").args(["-xzf", archive, "-C"]).arg(dir.path()).status();
     assert!(status.unwrap().success());
-    let kek = Kek::open(&folder.path().join("kek")).unwrap();
-    (folder, kek)
+    let kek = Kek::open(&dir.path().join("kek")).unwrap();
+    (dir, kek)
 }
 
 fn old_files() -> (Files, Kek, Content) {
-    let (folder, kek) = old_folder();
-    let read = |name: &str| (name.to_owned(), fs::read(folder.path().join(name)).unwrap());
+    let (dir, kek) = old_dir();
+    let read = |name: &str| (name.to_owned(), fs::read(dir.path().join(name)).unwrap());
     let files = ["store.redb", "store.mark"].map(read).into();
-    let content = content(&open_folder(folder.path(), &kek).unwrap()).unwrap();
+    let content = content(&open_dir(dir.path(), &kek).unwrap()).unwrap();
     assert!(content.log.len() > 5 && content.rows.len() > 5 && content.vote.is_some());
     (files, kek, content)
 }
@@ -69,9 +69,9 @@ fn an_interrupted_migration_loses_nothing() {
 /// Older programs read the format in this way. `scripts/upgrade` asks the programs themselves.
 #[test]
 fn older_programs_find_only_format_2() {
-    let (folder, kek) = old_folder();
-    drop(open_folder(folder.path(), &kek).unwrap());
-    let db = Database::open(folder.path().join("store.redb")).unwrap();
+    let (dir, kek) = old_dir();
+    drop(open_dir(dir.path(), &kek).unwrap());
+    let db = Database::open(dir.path().join("store.redb")).unwrap();
     let reading = db.begin_read().unwrap();
     assert_eq!(reading.open_table(META).unwrap().get("header").unwrap().unwrap().value(), [8, 2]);
     assert_eq!(reading.list_tables().unwrap().count(), 1);
@@ -126,13 +126,13 @@ fn a_missing_or_moved_row_is_refused() {
         |txn| assert!(txn.delete_table(ROWS).unwrap()),
     ];
     for (number, change) in changes.into_iter().enumerate() {
-        let (folder, kek) = old_folder();
-        let db = Database::open(folder.path().join("store.redb")).unwrap();
+        let (dir, kek) = old_dir();
+        let db = Database::open(dir.path().join("store.redb")).unwrap();
         let txn = db.begin_write().unwrap();
         change(&txn);
         txn.commit().unwrap();
         drop(db);
-        let error = open_folder(folder.path(), &kek).map(drop).unwrap_err().to_string();
+        let error = open_dir(dir.path(), &kek).map(drop).unwrap_err().to_string();
         assert!(error.contains("store.redb is damaged"), "change {number}: {error}");
     }
 }
@@ -140,9 +140,9 @@ fn a_missing_or_moved_row_is_refused() {
 #[test]
 fn a_missing_file_is_reported() {
     for gone in ["store.mark", "store.redb"] {
-        let (folder, kek) = old_folder();
-        fs::remove_file(folder.path().join(gone)).unwrap();
-        let text = open_folder(folder.path(), &kek).map(drop).unwrap_err().to_string();
+        let (dir, kek) = old_dir();
+        fs::remove_file(dir.path().join(gone)).unwrap();
+        let text = open_dir(dir.path(), &kek).map(drop).unwrap_err().to_string();
         assert!(text.contains(&format!("{gone} is missing")), "{text}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of Raft on the real store: openraft's own storage tests, and tests of restarts, snapshots
 //! and purges.
-use crate::support::{MemDisk, identity, kek, names, new_disk, open_folder, renew};
+use crate::support::{MemDisk, identity, kek, names, new_disk, open_dir, renew};
 use keyhole_domain::{Labels, NodeId, SecretId, Timestamp, Version};
 use keyhole_manager::raft::{
     LogEvent, LogObserver, LogStore, Peer, PeerCalls, Peers, ProposeError, RaftHandle,
@@ -32,9 +32,9 @@ struct OnDisk;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let folder = new_folder();
-        let (store, machine) = StateMachine::open(folder.path(), &kek(), no_observer()).unwrap();
-        Ok((folder, LogStore::new(store), machine))
+        let dir = new_dir();
+        let (store, machine) = StateMachine::open(dir.path(), &kek(), no_observer()).unwrap();
+        Ok((dir, LogStore::new(store), machine))
     }
 }
 
@@ -47,8 +47,8 @@ async fn openrafts_storage_suite_passes() {
 /// that it does not have.
 #[tokio::test]
 async fn a_commit_beyond_the_log_is_refused() {
-    let folder = new_folder();
-    let (store, _machine) = StateMachine::open(folder.path(), &kek(), no_observer()).unwrap();
+    let dir = new_dir();
+    let (store, _machine) = StateMachine::open(dir.path(), &kek(), no_observer()).unwrap();
     let mut log = LogStore::new(store);
     let at = |index| openraft::testing::log_id::<TypeConfig>(5, 1, index);
     log.purge(at(215)).await.unwrap();
@@ -63,10 +63,10 @@ fn no_observer() -> LogObserver {
     Arc::new(|_| ())
 }
 
-fn new_folder() -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    Store::create(folder.path(), &identity(), &kek()).unwrap();
-    folder
+fn new_dir() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    Store::create(dir.path(), &identity(), &kek()).unwrap();
+    dir
 }
 
 fn id<T: std::str::FromStr<Err: std::fmt::Debug>>(number: usize) -> T {
@@ -100,15 +100,14 @@ fn peer() -> Peer {
     Peer { address: "127.0.0.1:7000".into(), name: "manager".into() }
 }
 
-fn opener(folder: &Path) -> impl FnOnce(OnFatal, RowLoader<'_>) -> Result<Arc<Store>, StoreError> {
-    |on_fatal, load| Store::open(folder, &kek(), on_fatal, load).map(Arc::new)
+fn opener(dir: &Path) -> impl FnOnce(OnFatal, RowLoader<'_>) -> Result<Arc<Store>, StoreError> {
+    |on_fatal, load| Store::open(dir, &kek(), on_fatal, load).map(Arc::new)
 }
 
-async fn start_with(folder: &Path, options: StartOptions, observer: LogObserver) -> RaftHandle {
+async fn start_with(dir: &Path, options: StartOptions, observer: LogObserver) -> RaftHandle {
     let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
-    let raft = RaftHandle::start(opener(folder), Peers::default(), options, observer, on_stop)
-        .await
-        .unwrap();
+    let raft =
+        RaftHandle::start(opener(dir), Peers::default(), options, observer, on_stop).await.unwrap();
     raft.bootstrap(peer()).await.unwrap();
     assert!(raft.wait_leader(TIMEOUT).await, "no leader");
     raft
@@ -127,8 +126,8 @@ async fn start_on(disk: &MemDisk, observer: LogObserver) -> RaftHandle {
     raft
 }
 
-async fn start(folder: &Path) -> RaftHandle {
-    start_with(folder, StartOptions::default(), no_observer()).await
+async fn start(dir: &Path) -> RaftHandle {
+    start_with(dir, StartOptions::default(), no_observer()).await
 }
 
 fn state(raft: &RaftHandle) -> State {
@@ -156,8 +155,8 @@ async fn populate(raft: &RaftHandle, count: usize, size: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn committed_commands_survive_a_restart() {
-    let folder = new_folder();
-    let raft = start(folder.path()).await;
+    let dir = new_dir();
+    let raft = start(dir.path()).await;
     populate(&raft, 20, 100).await;
     let refused = raft.propose(secret(3, 100)).await.unwrap();
     assert!(matches!(refused.result, Err(Rejection::Exists { .. } | Rejection::IdTaken { .. })));
@@ -166,7 +165,7 @@ async fn committed_commands_survive_a_restart() {
     raft.shutdown().await.unwrap();
     assert!(matches!(raft.propose(secret(99, 1)).await, Err(ProposeError::Stopped { .. })));
 
-    let raft = start(folder.path()).await;
+    let raft = start(dir.path()).await;
     let latest = raft.read_latest(State::clone).await.unwrap();
     assert_same(&latest, &before);
     assert!(latest.index() > before.index(), "a new term began");
@@ -179,15 +178,15 @@ async fn committed_commands_survive_a_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_manager_replays_the_tail_over_its_rows() {
-    let folder = new_folder();
-    let raft = start(folder.path()).await;
+    let dir = new_dir();
+    let raft = start(dir.path()).await;
     populate(&raft, 30, 2000).await;
     let before = state(&raft);
     // This copy is like the files after a kill. It has every acknowledged entry, but does not
     // say that the last one was applied.
     let copy = tempfile::tempdir().unwrap();
     for name in ["snapshot-1", "log-1", "mark-1"] {
-        fs::copy(folder.path().join(name), copy.path().join(name)).unwrap();
+        fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
     }
     raft.shutdown().await.unwrap();
     let (store, mut machine) = StateMachine::open(copy.path(), &kek(), no_observer()).unwrap();
@@ -202,7 +201,7 @@ async fn a_killed_manager_replays_the_tail_over_its_rows() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_proposals_are_all_applied_once() {
-    let folder = new_folder();
+    let dir = new_dir();
     let records = Arc::new(Mutex::new(Vec::new()));
     let seen = records.clone();
     let observer: LogObserver = Arc::new(move |observed| match observed {
@@ -212,7 +211,7 @@ async fn concurrent_proposals_are_all_applied_once() {
         }
         skipped @ LogEvent::Skipped { .. } => panic!("{skipped:?}"),
     });
-    let raft = start_with(folder.path(), StartOptions::default(), observer).await;
+    let raft = start_with(dir.path(), StartOptions::default(), observer).await;
     let mut changes = raft.subscribe();
     raft.propose(init()).await.unwrap().result.unwrap();
     let mut tasks = tokio::task::JoinSet::new();
@@ -291,9 +290,9 @@ async fn subscribers_learn_whether_only_secrets_have_changed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_log_becomes_a_snapshot_and_is_purged() {
-    let folder = new_folder();
+    let dir = new_dir();
     let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
-    let raft = start_with(folder.path(), options, no_observer()).await;
+    let raft = start_with(dir.path(), options, no_observer()).await;
     populate(&raft, 120, 10_000).await;
     let mut applied = raft.applied();
     let mut number = 121;
@@ -304,11 +303,11 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
     }
     let before = state(&raft);
     raft.shutdown().await.unwrap();
-    let (store, machine) = StateMachine::open(folder.path(), &kek(), no_observer()).unwrap();
+    let (store, machine) = StateMachine::open(dir.path(), &kek(), no_observer()).unwrap();
     let bounds = store.log_bounds();
     assert!(bounds.purged.is_some_and(|purged| purged.index > 50), "{bounds:?}");
     drop((machine, store));
-    let raft = start_with(folder.path(), options, no_observer()).await;
+    let raft = start_with(dir.path(), options, no_observer()).await;
     assert_same(&raft.read_latest(State::clone).await.unwrap(), &before);
     raft.propose(secret(9999, 10)).await.unwrap().result.unwrap();
     raft.shutdown().await.unwrap();
@@ -316,14 +315,14 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_waits_for_a_generation_to_release_the_directory() {
-    let folder = new_folder();
-    let raft = start(folder.path()).await;
+    let dir = new_dir();
+    let raft = start(dir.path()).await;
     let draft = raft.store().begin_generation(None).unwrap();
     let mut stop = std::pin::pin!(raft.shutdown());
     assert!(tokio::time::timeout(Duration::from_millis(500), &mut stop).await.is_err());
     drop(draft);
     stop.await.unwrap();
-    open_folder(folder.path(), &kek()).unwrap();
+    open_dir(dir.path(), &kek()).unwrap();
 }
 
 /// After a snapshot, the log may grow by more than the limit before a new entry is applied. A
@@ -379,8 +378,8 @@ async fn snapshots_continue_after_more_than_the_limit_was_in_flight() {
 /// rows change than the scan reads while changes wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_that_change_during_a_generation_are_written_again() {
-    let folder = new_folder();
-    let raft = start(folder.path()).await;
+    let dir = new_dir();
+    let raft = start(dir.path()).await;
     populate(&raft, 400, 8000).await;
     let rounds = Mutex::new(0..4);
     let change = async |round: usize| {
@@ -399,9 +398,9 @@ async fn rows_that_change_during_a_generation_are_written_again() {
     let before = state(&raft);
     assert_eq!(raft.status().snapshot, Some(before.index()), "the log has nothing to add");
     raft.shutdown().await.unwrap();
-    let kept = open_folder(folder.path(), &kek()).unwrap().read_log(0..u64::MAX, u64::MAX);
+    let kept = open_dir(dir.path(), &kek()).unwrap().read_log(0..u64::MAX, u64::MAX);
     assert_eq!(kept.unwrap().len(), 0, "after a shred, no entry has a removed value");
-    let raft = start(folder.path()).await;
+    let raft = start(dir.path()).await;
     assert_same(&state(&raft), &before);
     raft.shutdown().await.unwrap();
 }
@@ -446,12 +445,12 @@ async fn a_full_disk_aborts_compaction_but_not_commits() {
 }
 
 /// A snapshot of a filled manager, in chunks.
-async fn snapshot_chunks(folder: &Path) -> (State, Vec<v1::SnapshotChunk>) {
-    let raft = start(folder).await;
+async fn snapshot_chunks(dir: &Path) -> (State, Vec<v1::SnapshotChunk>) {
+    let raft = start(dir).await;
     populate(&raft, 40, 100_000).await;
     let before = state(&raft);
     raft.shutdown().await.unwrap();
-    let (_store, mut machine) = StateMachine::open(folder, &kek(), no_observer()).unwrap();
+    let (_store, mut machine) = StateMachine::open(dir, &kek(), no_observer()).unwrap();
     let snapshot =
         machine.try_create_snapshot_builder(true).await.unwrap().build_snapshot().await.unwrap();
     let mut chunks = Vec::new();
@@ -475,15 +474,15 @@ fn assemble(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_travels_in_chunks_and_replaces_everything() {
-    let folder = new_folder();
-    let (before, chunks) = snapshot_chunks(folder.path()).await;
+    let dir = new_dir();
+    let (before, chunks) = snapshot_chunks(dir.path()).await;
     assert!(chunks.len() > 3, "4 MB in {} chunks", chunks.len());
     for cut in 0..chunks.len() {
         assert!(assemble(&chunks[..cut]).is_err(), "{cut} chunks are not all");
     }
     assert!(assemble(&chunks[1..]).is_err(), "no header");
 
-    let other = new_folder();
+    let other = new_dir();
     {
         let skipped = Arc::new(Mutex::new(Vec::new()));
         let sink = skipped.clone();
@@ -516,12 +515,12 @@ async fn a_snapshot_travels_in_chunks_and_replaces_everything() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_members_own_secrets_are_kept_beside_the_state() {
-    let folder = new_folder();
-    let raft = start(folder.path()).await;
+    let dir = new_dir();
+    let raft = start(dir.path()).await;
     let key = crate::support::secret(b"own private key");
     raft.local_put("hpke", Some(key)).await.unwrap();
     raft.shutdown().await.unwrap();
-    let raft = start(folder.path()).await;
+    let raft = start(dir.path()).await;
     let key = raft.store().local_get("hpke").unwrap().unwrap();
     assert_eq!(key.as_slice(), b"own private key");
     assert!(raft.store().local_get("other").unwrap().is_none());
@@ -543,7 +542,7 @@ async fn an_unreachable_peer_grants_no_vote_and_is_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     let level = keyhole_domain::NEWEST_LEVEL + 1;
-    let folder = new_folder();
+    let dir = new_dir();
     let reasons = Arc::new(Mutex::new(Vec::new()));
     let sink = reasons.clone();
     let on_stop = Arc::new(move |reason: String| sink.lock().unwrap().push(reason));
@@ -552,7 +551,7 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     let key = kek();
     let start = || {
         RaftHandle::start(
-            opener(folder.path()),
+            opener(dir.path()),
             peers.clone(),
             options,
             no_observer(),
@@ -583,7 +582,7 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     raft.shutdown().await.unwrap();
     drop(raft);
 
-    let (store, machine) = StateMachine::open(folder.path(), &key, no_observer()).unwrap();
+    let (store, machine) = StateMachine::open(dir.path(), &key, no_observer()).unwrap();
     let row = v1::Row { row: Some(v1::row::Row::Level(v1::LevelRow { level })) };
     renew(&store, &[(b"level".to_vec(), row.encode_to_vec())].into(), None).unwrap();
     drop((machine, store));
@@ -594,8 +593,8 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_oversized_command_never_enters_the_log() {
-    let folder = new_folder();
-    let raft = start(folder.path()).await;
+    let dir = new_dir();
+    let raft = start(dir.path()).await;
     populate(&raft, 1, 100).await;
     let before = raft.applied().borrow().to_owned();
     assert!(matches!(raft.propose(secret(2, 20 << 20)).await, Err(ProposeError::TooLarge { .. })));

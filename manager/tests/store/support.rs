@@ -58,8 +58,8 @@ pub(crate) fn open_with(disk: &MemDisk, kek: &Kek) -> Result<Store, StoreError> 
     Store::open_on(disk.shared(), kek, Box::new(|_| ()), &|_, _| Ok(()))
 }
 
-pub(crate) fn open_folder(folder: &Path, kek: &Kek) -> Result<Store, StoreError> {
-    Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(()))
+pub(crate) fn open_dir(dir: &Path, kek: &Kek) -> Result<Store, StoreError> {
+    Store::open(dir, kek, Box::new(|_| ()), &|_, _| Ok(()))
 }
 
 pub(crate) fn names(disk: &MemDisk) -> Vec<String> {

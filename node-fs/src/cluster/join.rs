@@ -1,8 +1,8 @@
 //! Manages the node's identity. The node joins a cluster once, stores its certificate, and renews
 //! the certificate in time.
 //!
-//! The file `identity` in the data folder has the certificate, its key, the root CAs and the
-//! managers' addresses. The file has the mode 0600, and the folder 0700. With this file, a node
+//! The file `identity` in the data directory has the certificate, its key, the root CAs and the
+//! managers' addresses. The file has the mode 0600, and the directory 0700. With this file, a node
 //! needs no token to start again. Invariant: before TLS has verified a manager, the node sends this
 //! manager only the request for the root CA's certificate.
 

@@ -41,7 +41,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// rewritten by anybody with access to the file.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The audit log cannot be written in this data folder.
+/// The audit log cannot be written in this data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot keep the audit in {}: {source}; check the data folder and its disk", .path.display())]
 pub struct AuditError {
@@ -208,11 +208,11 @@ pub struct OpenCounts {
 }
 
 impl Audit {
-    /// Opens the log in the data folder, and starts the thread that writes the log.
+    /// Opens the log in the data directory, and starts the thread that writes the log.
     pub fn start(data_dir: &Path, node: AuditedNode) -> Result<Self, AuditError> {
-        let folder = data_dir.join("audit");
-        let log = AuditLog::open(&folder, &node).map_err(failed(&folder))?;
-        Self::write_to(folder, node, Some(log))
+        let dir = data_dir.join("audit");
+        let log = AuditLog::open(&dir, &node).map_err(failed(&dir))?;
+        Self::write_to(dir, node, Some(log))
     }
 
     /// Like [`Audit::start`], but starts even if the log cannot be opened. Processes may already be
@@ -226,16 +226,16 @@ impl Audit {
     }
 
     fn write_to(
-        folder: PathBuf,
+        dir: PathBuf,
         node: AuditedNode,
         log: Option<AuditLog>,
     ) -> Result<Self, AuditError> {
         let (queue, commands) = sync_channel(QUEUE_CAPACITY);
         let (report, head) = watch::channel(ChainHead::default());
         let counts = Arc::new(OpenCounts::default());
-        let reads = Arc::new(DailyReads::open(folder.parent().unwrap_or(&folder)));
-        let failed = failed(&folder);
-        let writer = Writer { folder, node, log, counts: counts.clone(), logged_drops: 0, report };
+        let reads = Arc::new(DailyReads::open(dir.parent().unwrap_or(&dir)));
+        let failed = failed(&dir);
+        let writer = Writer { dir, node, log, counts: counts.clone(), logged_drops: 0, report };
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || writer.run(&commands))
@@ -283,13 +283,13 @@ impl Audit {
     }
 }
 
-fn failed(folder: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
-    let path = folder.to_owned();
+fn failed(dir: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
+    let path = dir.to_owned();
     move |source| AuditError { path, source }
 }
 
 struct Writer {
-    folder: PathBuf,
+    dir: PathBuf,
     node: AuditedNode,
     /// `None` until the log could be opened.
     log: Option<AuditLog>,
@@ -328,7 +328,7 @@ impl Writer {
 
     fn write(&mut self, open: &OpenAttempt) {
         if self.log.is_none() {
-            self.log = AuditLog::open(&self.folder, &self.node).ok();
+            self.log = AuditLog::open(&self.dir, &self.node).ok();
         }
         self.log_drops();
         if !self.log.as_mut().is_some_and(|log| log.write(&encode_open(open))) {

@@ -187,18 +187,18 @@ mod tests {
 
     #[test]
     fn a_persisted_table_is_valid_for_one_start_of_the_same_node() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
         let readers = journal();
-        let found = |node| JournaledReaders::take_persisted(folder, node);
-        std::fs::write(folder.join(LEGACY_FILE), "").unwrap();
-        readers.persist(folder, "one").unwrap();
+        let found = |node| JournaledReaders::take_persisted(dir, node);
+        std::fs::write(dir.join(LEGACY_FILE), "").unwrap();
+        readers.persist(dir, "one").unwrap();
         assert_eq!(found("one").as_ref(), Some(readers.table()));
         assert_eq!(found("one"), None);
-        readers.persist(folder, "one").unwrap();
+        readers.persist(dir, "one").unwrap();
         assert_eq!(found("two"), None, "it has joined again");
-        readers.persist(folder, "one").unwrap();
-        File::open(folder.join(LEGACY_FILE)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        readers.persist(dir, "one").unwrap();
+        File::open(dir.join(LEGACY_FILE)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         assert_eq!(found("one"), None, "an older program has run");
     }
 }

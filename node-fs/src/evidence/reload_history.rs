@@ -13,8 +13,8 @@ use keyhole_domain::{AssignedTask, OnRotate, ServiceName, TaskId, Timestamp, Val
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The folder with the files of the tasks.
-const FOLDER: &str = "told";
+/// The directory with the files of the tasks.
+const DIR: &str = "told";
 
 /// The last notification of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ struct Entry {
 /// The versions that each program was notified of.
 #[derive(Debug)]
 pub struct ReloadHistory {
-    folder: PathBuf,
+    dir: PathBuf,
     entries: Mutex<BTreeMap<TaskId, Entry>>,
     /// The services whose last restart has failed, with the reason.
     stopped: Mutex<BTreeMap<ServiceName, String>>,
@@ -48,9 +48,9 @@ impl ReloadHistory {
     /// Loads the history, skipping unreadable files. The program of a skipped file is not notified
     /// of versions that arrived while no node was running.
     pub fn open(data_dir: &Path) -> Self {
-        let folder = data_dir.join(FOLDER);
+        let dir = data_dir.join(DIR);
         let mut entries = BTreeMap::new();
-        for file in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
+        for file in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
             let path = file.path();
             let task = path.file_name().and_then(|name| name.to_str()?.parse().ok());
             let entry = std::fs::read(&path)
@@ -65,7 +65,7 @@ impl ReloadHistory {
                 }
             }
         }
-        Self { folder, entries: Mutex::new(entries), stopped: Mutex::default() }
+        Self { dir, entries: Mutex::new(entries), stopped: Mutex::default() }
     }
 
     /// Whether one of the task's files has changed its version since the program was last notified.
@@ -147,7 +147,7 @@ impl ReloadHistory {
     pub fn retain(&self, keep: impl Fn(TaskId) -> bool) {
         self.entries.lock().retain(|task, _| {
             let stays = keep(*task);
-            if !stays && let Err(error) = std::fs::remove_file(self.folder.join(task.as_str())) {
+            if !stays && let Err(error) = std::fs::remove_file(self.dir.join(task.as_str())) {
                 tracing::debug!(%task, %error, "the file of an ended task stays");
             }
             stays
@@ -162,9 +162,9 @@ impl ReloadHistory {
     }
 
     fn try_write(&self, task: TaskId, entry: &Entry) -> io::Result<()> {
-        let path = self.folder.join(task.as_str());
-        if !self.folder.exists() {
-            std::fs::DirBuilder::new().mode(0o700).create(&self.folder)?;
+        let path = self.dir.join(task.as_str());
+        if !self.dir.exists() {
+            std::fs::DirBuilder::new().mode(0o700).create(&self.dir)?;
         }
         let new = path.with_extension("tmp");
         std::fs::write(&new, serde_json::to_vec(entry)?)?;
@@ -214,9 +214,9 @@ mod tests {
 
     #[test]
     fn a_program_is_notified_once_per_version_even_across_restarts() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let reload = LastReload { how: OnRotate::Reload, at: Timestamp(7) };
-        let open = || ReloadHistory::open(folder.path());
+        let open = || ReloadHistory::open(dir.path());
         assert!(!open().is_outdated(&task(&[("a", 1)])), "it starts with this version");
         assert!(!open().is_outdated(&task(&[("a", 1), ("bb", 4)])), "a file that it never had");
         let next = task(&[("a", 2), ("bb", 4)]);
@@ -237,12 +237,12 @@ mod tests {
 
     #[test]
     fn a_damaged_file_or_a_full_disk_stops_nothing() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let one = task(&[("a", 1)]);
-        assert!(!ReloadHistory::open(folder.path()).is_outdated(&one));
-        std::fs::write(folder.path().join(FOLDER).join(one.id.as_str()), "{").unwrap();
-        assert!(!ReloadHistory::open(folder.path()).is_outdated(&one));
-        let history = ReloadHistory::open(&folder.path().join("missing"));
+        assert!(!ReloadHistory::open(dir.path()).is_outdated(&one));
+        std::fs::write(dir.path().join(DIR).join(one.id.as_str()), "{").unwrap();
+        assert!(!ReloadHistory::open(dir.path()).is_outdated(&one));
+        let history = ReloadHistory::open(&dir.path().join("missing"));
         assert!(!history.is_outdated(&one) && history.is_outdated(&task(&[("a", 2)])));
     }
 }

@@ -146,14 +146,14 @@ mod tests {
 
     #[test]
     fn the_last_version_of_each_service_is_there_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let [secret, other] = [1, 2].map(|byte| SecretId::from_entropy([byte; 16]));
         let read = |version, at| ServiceRead {
             incarnation: 1,
             version: Version::new(version).unwrap(),
             at: Timestamp(at),
         };
-        let reads = ServiceReads::open(folder.path());
+        let reads = ServiceReads::open(dir.path());
         for (secret, service, version, at) in [
             (secret, "a", 1, 1),
             (secret, "b", 1, 2),
@@ -165,12 +165,12 @@ mod tests {
         }
         reads.save();
         let expected = [("a".to_owned(), read(2, 3)), ("b".to_owned(), read(1, 2))];
-        assert_eq!(ServiceReads::open(folder.path()).last_reads(secret), expected);
+        assert_eq!(ServiceReads::open(dir.path()).last_reads(secret), expected);
         assert_eq!(reads.lost_at(), None);
 
-        std::fs::write(folder.path().join(SavedServiceReads::NAME), b"\x01\xff\xff\xff").unwrap();
-        let damaged = ServiceReads::open(folder.path());
+        std::fs::write(dir.path().join(SavedServiceReads::NAME), b"\x01\xff\xff\xff").unwrap();
+        let damaged = ServiceReads::open(dir.path());
         assert!(damaged.last_reads(secret).is_empty() && damaged.lost_at().is_some());
-        assert_eq!(ServiceReads::open(folder.path()).lost_at(), damaged.lost_at());
+        assert_eq!(ServiceReads::open(dir.path()).lost_at(), damaged.lost_at());
     }
 }

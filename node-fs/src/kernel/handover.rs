@@ -225,8 +225,8 @@ mod tests {
 
     /// A filesystem whose FUSE_INIT is answered, and which nobody serves.
     fn adopted() -> Superblock {
-        let folder = tempfile::tempdir().unwrap();
-        let point = crate::kernel::mount::MountPoint::claim(&folder.path().join("m")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let point = crate::kernel::mount::MountPoint::claim(&dir.path().join("m")).unwrap();
         let superblock = Superblock::create(&point).unwrap();
         let device = superblock.device().try_clone_to_owned().unwrap();
         adopt(Nothing, device, superblock.init(), 1).unwrap();

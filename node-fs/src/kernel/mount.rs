@@ -493,8 +493,8 @@ pub(crate) fn wait_until_attached(mount: &OwnedFd) -> io::Result<MountEntry> {
 /// Whether a mount of an earlier node is left: at the path where `mount` is or will be attached, or
 /// in another namespace.
 pub(crate) fn has_stale_mounts(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
-    let path = folder.canonicalize()?.join(name);
+    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
+    let path = dir.canonicalize()?.join(name);
     let own = wait_until_attached(mount)?;
     let is_other = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE

@@ -1,6 +1,6 @@
 //! The list of live tasks on this node, with their cgroups.
 //!
-//! Each task has a file of its own (mode 0600) in the folder `tasks` of the data folder. So a node
+//! Each task has a file of its own (mode 0600) in the directory `tasks` of the data directory. So a node
 //! with many tasks starts another one as fast as the first. The file also has the boot id, because
 //! the kernel uses cgroup ids again after a reboot. Invariant: a task is restored only for the
 //! cgroup for which it was registered.
@@ -22,8 +22,8 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::exhaustion::explain;
 use crate::kernel::processes;
 
-/// The folder with the files of the tasks.
-const FOLDER: &str = "tasks";
+/// The directory with the files of the tasks.
+const DIR: &str = "tasks";
 /// The file in which earlier versions stored all tasks.
 pub(crate) const LEGACY_FILE: &str = "tasks.json";
 const FORMAT: u32 = 1;
@@ -207,7 +207,7 @@ pub type LiveTasks = SharedMap<TaskId, Arc<Task>>;
 /// The list of live tasks.
 #[derive(Debug)]
 pub struct TaskRegistry {
-    folder: PathBuf,
+    dir: PathBuf,
     boot: String,
     tasks: LiveTasks,
     ids: BTreeSet<TaskId>,
@@ -236,10 +236,10 @@ pub fn boot_id() -> Result<String, RegistryError> {
 }
 
 impl TaskRegistry {
-    /// An empty list, which will be stored in `folder`.
-    pub fn empty(folder: &Path, boot: String) -> Self {
+    /// An empty list, which will be stored in `dir`.
+    pub fn empty(dir: &Path, boot: String) -> Self {
         Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             boot,
             tasks: LiveTasks::default(),
             ids: BTreeSet::new(),
@@ -254,9 +254,9 @@ impl TaskRegistry {
     ///
     /// A task whose file is damaged is not restored. Then the operator has to add it again. A file
     /// of a newer version is an error, and is not changed.
-    pub fn restore(folder: &Path, boot: String, root: &CgroupRoot) -> Result<Self, RegistryError> {
-        let mut registry = Self::empty(folder, boot);
-        let files = files(folder)?;
+    pub fn restore(dir: &Path, boot: String, root: &CgroupRoot) -> Result<Self, RegistryError> {
+        let mut registry = Self::empty(dir, boot);
+        let files = files(dir)?;
         let mut stored = Vec::new();
         for path in &files {
             stored.extend(load(path)?);
@@ -308,10 +308,10 @@ impl TaskRegistry {
     }
 
     /// Continues with the tasks of the previous worker.
-    pub fn resume(folder: &Path, boot: String, tasks: impl IntoIterator<Item = Task>) -> Self {
-        let mut registry = Self::empty(folder, boot);
+    pub fn resume(dir: &Path, boot: String, tasks: impl IntoIterator<Item = Task>) -> Self {
+        let mut registry = Self::empty(dir, boot);
         // The file is only for an older program. If it stays, the next start would trust it.
-        let _missing = std::fs::remove_file(folder.join(LEGACY_FILE));
+        let _missing = std::fs::remove_file(dir.join(LEGACY_FILE));
         for task in tasks {
             registry.insert(task);
         }
@@ -422,7 +422,7 @@ impl TaskRegistry {
     }
 
     fn file(&self, task: TaskId) -> PathBuf {
-        self.folder.join(FOLDER).join(format!("{task}.json"))
+        self.dir.join(DIR).join(format!("{task}.json"))
     }
 
     fn store(&self, task: &Task) -> Result<(), RegistryError> {
@@ -437,7 +437,7 @@ impl TaskRegistry {
 /// Also writes the task list in the legacy format, as `3df7d90` reads it. Call this when the node
 /// stops, so that the tasks keep their files if the operator goes back to that release. The next
 /// start removes the file.
-pub fn write_legacy_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
+pub fn write_legacy_list(dir: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
     let tasks = tasks
         .values()
         .filter(|task| task.cgroup().is_some())
@@ -445,22 +445,22 @@ pub fn write_legacy_list(folder: &Path, tasks: &LiveTasks) -> Result<(), Registr
         .collect();
     let stored =
         TaskFile { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
-    write(&folder.join(LEGACY_FILE), stored)
+    write(&dir.join(LEGACY_FILE), stored)
 }
 
-/// The files with tasks in a data folder, with the legacy file first.
-fn files(folder: &Path) -> Result<Vec<PathBuf>, RegistryError> {
-    let old = folder.join(LEGACY_FILE);
+/// The files with tasks in a data directory, with the legacy file first.
+fn files(dir: &Path) -> Result<Vec<PathBuf>, RegistryError> {
+    let old = dir.join(LEGACY_FILE);
     let mut files = Vec::new();
     if old.exists() {
         files.push(old);
     }
-    let folder = folder.join(FOLDER);
-    match std::fs::read_dir(&folder) {
+    let dir = dir.join(DIR);
+    match std::fs::read_dir(&dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         entries => {
-            for entry in entries.map_err(failed("list", &folder))? {
-                let path = entry.map_err(failed("list", &folder))?.path();
+            for entry in entries.map_err(failed("list", &dir))? {
+                let path = entry.map_err(failed("list", &dir))?.path();
                 // A crash may have left a file that was not complete.
                 if path.extension().is_some_and(|kind| kind == "json") {
                     files.push(path);
@@ -494,11 +494,11 @@ fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
 
 /// Gives the stored tasks new ids. A node that joins again needs this, because the old ids belong
 /// to its previous identity.
-pub fn regenerate_task_ids(folder: &Path) -> Result<(), RegistryError> {
+pub fn regenerate_task_ids(dir: &Path) -> Result<(), RegistryError> {
     // A task that is also in the legacy file has to stay one task.
     let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.
-    'files: for path in files(folder)? {
+    'files: for path in files(dir)? {
         let Some(TaskFile { boot, tasks, .. }) = load(&path)? else {
             remove(&path)?;
             continue;
@@ -519,7 +519,7 @@ pub fn regenerate_task_ids(folder: &Path) -> Result<(), RegistryError> {
             getrandom::fill(&mut entropy)
                 .map_err(|error| failed("renumber", &path)(error.into()))?;
             task.id = new_ids.entry(task.id).or_insert(TaskId::from_entropy(entropy)).to_string();
-            let new = folder.join(FOLDER).join(format!("{}.json", task.id));
+            let new = dir.join(DIR).join(format!("{}.json", task.id));
             let tasks = vec![task];
             let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id: None };
             write(&new, stored)?;
@@ -529,7 +529,7 @@ pub fn regenerate_task_ids(folder: &Path) -> Result<(), RegistryError> {
     Ok(())
 }
 
-/// Writes a file, and its folder if that is missing.
+/// Writes a file, and its directory if that is missing.
 fn write(path: &Path, mut stored: TaskFile) -> Result<(), RegistryError> {
     let encode_failed = |error: serde_json::Error| failed("write", path)(error.into());
     stored.sha256 = Some(stored.digest().map_err(encode_failed)?);
@@ -538,19 +538,19 @@ fn write(path: &Path, mut stored: TaskFile) -> Result<(), RegistryError> {
 }
 
 fn create_parent(path: &Path) -> io::Result<()> {
-    if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
-        std::fs::DirBuilder::new().mode(0o700).create(folder)?;
-        sync_folder_of(folder)?;
+    if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
+        std::fs::DirBuilder::new().mode(0o700).create(dir)?;
+        sync_dir_of(dir)?;
     }
     Ok(())
 }
 
 fn remove(path: &Path) -> Result<(), RegistryError> {
-    std::fs::remove_file(path).and_then(|()| sync_folder_of(path)).map_err(failed("remove", path))
+    std::fs::remove_file(path).and_then(|()| sync_dir_of(path)).map_err(failed("remove", path))
 }
 
 /// Makes the creation or removal of `path` durable.
-fn sync_folder_of(path: &Path) -> io::Result<()> {
+fn sync_dir_of(path: &Path) -> io::Result<()> {
     File::open(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?.sync_all()
 }
 
@@ -595,7 +595,7 @@ fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Registr
 /// Replaces a file atomically: after a crash, it has either the old or the new content. Its mode is
 /// 0600.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let temporary = path.with_extension("tmp");
     let mut file = File::options()
         .write(true)
@@ -607,7 +607,7 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     file.write_all(content)?;
     file.sync_all()?;
     std::fs::rename(&temporary, path)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ enum Request {
     /// has the directories of all live tasks. If the task is a volume, it also has the path on the
     /// machine. The other tasks have `cgroups`.
     Repair { tasks: BTreeMap<String, Option<PathBuf>>, cgroups: Vec<PathBuf>, has_files: bool },
-    /// Removes what is mounted there, and the folder.
+    /// Removes what is mounted there, and the directory.
     Withdraw { at: PathBuf },
     /// Makes the kernel forget all names in the directory of an ended task.
     Forget { directory: String },
@@ -409,8 +409,8 @@ impl MounterProcess {
 /// Also, the node's mount has to be visible, because only what is mounted on top of it can be
 /// hidden from the host.
 pub fn try_unshare_mounts(mount: &Path) -> io::Result<bool> {
-    let (Some(folder), Some(name)) = (mount.parent(), mount.file_name()) else { return Ok(false) };
-    let mount = folder.canonicalize()?.join(name);
+    let (Some(dir), Some(name)) = (mount.parent(), mount.file_name()) else { return Ok(false) };
+    let mount = dir.canonicalize()?.join(name);
     let entries = mountinfo::read()?;
     let top = |path: &Path| mountinfo::top_mount_at(&entries, path);
     let possible = top(Path::new("/")).is_some_and(|root| root.shared.is_some())

@@ -46,7 +46,7 @@ type MountLocks = HashMap<(String, String), Arc<Mutex<()>>>;
 pub struct Volumes {
     tasks: Arc<TaskControl>,
     /// Where the directories are mounted, each with its task's id as name.
-    folder: PathBuf,
+    dir: PathBuf,
     store: Mutex<VolumeStore>,
     times: Mutex<Times>,
     mount_locks: Mutex<MountLocks>,
@@ -62,15 +62,11 @@ struct Times {
 }
 
 impl Volumes {
-    /// Opens the list in the data folder. The tasks' directories are mounted in `folder`.
-    pub fn open(
-        data: &Path,
-        folder: PathBuf,
-        tasks: Arc<TaskControl>,
-    ) -> std::io::Result<Arc<Self>> {
+    /// Opens the list in the data directory. The tasks' directories are mounted in `dir`.
+    pub fn open(data: &Path, dir: PathBuf, tasks: Arc<TaskControl>) -> std::io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             tasks,
-            folder,
+            dir,
             store: Mutex::new(VolumeStore::open(data)?),
             times: Mutex::default(),
             mount_locks: Mutex::default(),
@@ -214,7 +210,7 @@ impl Volumes {
 
     /// What the engine binds into the container: the task's directory, or one file in it.
     fn path_of(&self, task: TaskId, file: Option<&str>) -> PathBuf {
-        let mut path = self.folder.join(task.as_str());
+        let mut path = self.dir.join(task.as_str());
         path.extend(file);
         path
     }
@@ -259,7 +255,7 @@ impl Volumes {
         {
             return Ok(self.path_of(task, file.as_deref()));
         }
-        let started = self.tasks.new_volume(service.clone(), &self.folder).await;
+        let started = self.tasks.new_volume(service.clone(), &self.dir).await;
         let task = started.map_err(|error| refusal(name, &service, &error))?;
         let volume = name.to_owned();
         let mount_id = mount_id.to_owned();

@@ -87,8 +87,8 @@ fn serve_volumes(
     sockets: Vec<UnixListener>,
     tasks: Arc<TaskControl>,
 ) -> Option<Arc<Volumes>> {
-    let folder = config.control_socket.with_file_name("volumes");
-    let volumes = match Volumes::open(&config.data_dir, folder, tasks) {
+    let dir = config.control_socket.with_file_name("volumes");
+    let volumes = match Volumes::open(&config.data_dir, dir, tasks) {
         Ok(volumes) => volumes,
         Err(error) => {
             tracing::error!(%error, "cannot read volumes.json: containers get no volumes");

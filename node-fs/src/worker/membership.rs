@@ -54,7 +54,7 @@ pub(super) fn open_store(
     }
 }
 
-/// Locks the data folder. The kernel releases the lock when this process exits, for whatever
+/// Locks the data directory. The kernel releases the lock when this process exits, for whatever
 /// reason.
 pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
     use std::os::unix::fs::OpenOptionsExt;
@@ -153,8 +153,8 @@ mod tests {
 
     #[test]
     fn a_later_worker_calls_no_manager_before_it_serves_however_old_its_certificate_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = IdentityStore::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let store = IdentityStore::open(dir.path()).unwrap();
         std::fs::copy(EXPIRED, store.path()).unwrap();
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(store.path(), private).unwrap();

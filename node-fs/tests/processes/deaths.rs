@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::node::{Folder, Node, TIMEOUT, abort, count_mounts_at, is_alive, is_stopped, wait_for};
+use crate::node::{Dir, Node, TIMEOUT, abort, count_mounts_at, is_alive, is_stopped, wait_for};
 use crate::served::content;
 
 const READERS: usize = 100;
@@ -85,9 +85,9 @@ fn read_within(path: &Path, limit: Duration) -> io::Result<Vec<u8>> {
 }
 
 pub(crate) fn no_reader_sees_an_error_when_workers_are_killed() {
-    let folder = Folder::new();
-    let node = Node::start(&folder);
-    let readers = Readers::start(&folder.file("plain"));
+    let dir = Dir::new();
+    let node = Node::start(&dir);
+    let readers = Readers::start(&dir.file("plain"));
     let mut worker = node.worker(None);
     for _ in 0..20 {
         readers.advance(30);
@@ -101,9 +101,9 @@ pub(crate) fn no_reader_sees_an_error_when_workers_are_killed() {
 }
 
 pub(crate) fn a_replaced_worker_is_not_noticed_either() {
-    let folder = Folder::new();
-    let mut node = Node::start(&folder);
-    let readers = Readers::start(&folder.file("plain"));
+    let dir = Dir::new();
+    let mut node = Node::start(&dir);
+    let readers = Readers::start(&dir.file("plain"));
     let mut worker = node.worker(None);
     for _ in 0..3 {
         readers.advance(30);
@@ -118,10 +118,10 @@ pub(crate) fn a_replaced_worker_is_not_noticed_either() {
 
 pub(crate) fn sigterm_leaves_nothing_behind() {
     for signal in [Signal::TERM, Signal::INT] {
-        let folder = Folder::new();
-        let mut node = Node::start(&folder);
-        assert_eq!(std::fs::read(folder.file("plain")).unwrap(), content());
-        let [mount] = &folder.mounts()[..] else { panic!("{:?}", folder.mounts()) };
+        let dir = Dir::new();
+        let mut node = Node::start(&dir);
+        assert_eq!(std::fs::read(dir.file("plain")).unwrap(), content());
+        let [mount] = &dir.mounts()[..] else { panic!("{:?}", dir.mounts()) };
         assert_eq!(mount.fs_type, "fuse.keyhole");
         let worker = node.worker(None);
         // The C library blocks all signals while it starts a thread. So `SigBlk`, the mask of
@@ -132,42 +132,42 @@ pub(crate) fn sigterm_leaves_nothing_behind() {
             status.contains("\nSigBlk:\t0000000000000000\n").then_some(())
         });
         // An open file keeps the filesystem busy. The node must stop anyway.
-        let open = File::open(folder.file("plain")).unwrap();
+        let open = File::open(dir.file("plain")).unwrap();
         node.signal(signal);
         assert!(node.wait().success());
-        assert!(folder.mounts().is_empty() && !folder.socket().exists() && !is_alive(worker));
-        assert!(folder.path().join("mount").read_dir().unwrap().next().is_none());
+        assert!(dir.mounts().is_empty() && !dir.socket().exists() && !is_alive(worker));
+        assert!(dir.path().join("mount").read_dir().unwrap().next().is_none());
         drop(open);
         assert_eq!(node.remaining_lines(), Vec::<String>::new(), "one line, `ready`, and no more");
     }
 }
 
 pub(crate) fn a_dead_supervisor_takes_its_worker_along_and_the_next_cleans_up() {
-    let folder = Folder::new();
-    let node = Node::start(&folder);
+    let dir = Dir::new();
+    let node = Node::start(&dir);
     let worker = node.worker(None);
     node.signal(Signal::KILL);
     wait_for(TIMEOUT, "the worker ends too", || (!is_alive(worker)).then_some(()));
     drop(node);
-    assert_eq!(folder.mounts().len(), 1, "a crash leaves its mount");
+    assert_eq!(dir.mounts().len(), 1, "a crash leaves its mount");
     // The dead worker had the last descriptor of `/dev/fuse`. While this descriptor is being
     // closed, a request may get ECONNABORTED. Every later request gets ENOTCONN.
-    let dead = || read_within(&folder.file("plain"), TIMEOUT).unwrap_err().raw_os_error();
+    let dead = || read_within(&dir.file("plain"), TIMEOUT).unwrap_err().raw_os_error();
     wait_for(TIMEOUT, "the mount to be dead", || (dead() == Some(libc::ENOTCONN)).then_some(()));
 
-    let mut node = Node::start(&folder);
-    assert_eq!(count_mounts_at(&folder.mounts(), &folder.path().join("mount")), 1);
-    assert_eq!(std::fs::read(folder.file("plain")).unwrap(), content());
+    let mut node = Node::start(&dir);
+    assert_eq!(count_mounts_at(&dir.mounts(), &dir.path().join("mount")), 1);
+    assert_eq!(std::fs::read(dir.file("plain")).unwrap(), content());
     node.signal(Signal::TERM);
     assert!(node.wait().success());
 }
 
 pub(crate) fn a_request_that_kills_workers_is_given_up() {
-    let folder = Folder::new();
-    let mut node = Node::start(&folder);
-    let readers = Readers::start(&folder.file("plain"));
+    let dir = Dir::new();
+    let mut node = Node::start(&dir);
+    let readers = Readers::start(&dir.file("plain"));
     readers.advance(10);
-    let error = read_within(&folder.file("poison"), TIMEOUT).unwrap_err();
+    let error = read_within(&dir.file("poison"), TIMEOUT).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
     readers.advance(100);
     readers.finish();
@@ -176,26 +176,26 @@ pub(crate) fn a_request_that_kills_workers_is_given_up() {
 }
 
 pub(crate) fn a_stuck_worker_is_replaced_and_its_callers_are_served() {
-    let folder = Folder::new();
-    let node = Node::start(&folder);
+    let dir = Dir::new();
+    let node = Node::start(&dir);
     let start = Instant::now();
-    assert_eq!(read_within(&folder.file("stuck"), TIMEOUT).unwrap(), content());
+    assert_eq!(read_within(&dir.file("stuck"), TIMEOUT).unwrap(), content());
     assert!(start.elapsed() > Duration::from_secs(9), "{:?}", start.elapsed());
     drop(node);
 }
 
 pub(crate) fn a_worker_that_cannot_even_be_killed_is_replaced() {
-    let folder = Folder::new();
-    let mut node = Node::start(&folder);
-    assert!(read_within(&folder.file("jammed"), TIMEOUT).is_err());
-    wait_for(TIMEOUT, "the next worker serves", || std::fs::read(folder.file("plain")).ok());
+    let dir = Dir::new();
+    let mut node = Node::start(&dir);
+    assert!(read_within(&dir.file("jammed"), TIMEOUT).is_err());
+    wait_for(TIMEOUT, "the next worker serves", || std::fs::read(dir.file("plain")).ok());
     node.signal(Signal::TERM);
     assert!(node.wait().success());
 }
 
 pub(crate) fn a_stopped_worker_is_replaced() {
-    let folder = Folder::new();
-    let node = Node::start(&folder);
+    let dir = Dir::new();
+    let node = Node::start(&dir);
     let worker = node.worker(None);
     // Wait until the worker has sent its first heartbeat. A worker without a heartbeat counts as
     // still starting. The supervisor would wait longer before it replaces such a worker.
@@ -203,48 +203,48 @@ pub(crate) fn a_stopped_worker_is_replaced() {
     rustix::process::kill_process(worker, Signal::STOP).unwrap();
     // Wait until all threads have stopped. Otherwise one of them could still answer the read below.
     wait_for(TIMEOUT, "each thread of it stops", || is_stopped(worker).then_some(()));
-    assert_eq!(read_within(&folder.file("plain"), TIMEOUT).unwrap(), content());
+    assert_eq!(read_within(&dir.file("plain"), TIMEOUT).unwrap(), content());
     assert_ne!(node.worker(None), worker);
     drop(node);
 }
 
 pub(crate) fn a_worker_that_cannot_serve_ends_the_node_before_it_mounts() {
-    let folder = Folder::new();
-    let mut node = Node::launch(&folder, &serde_json::json!({ "mode": "hopeless" }));
+    let dir = Dir::new();
+    let mut node = Node::launch(&dir, &serde_json::json!({ "mode": "hopeless" }));
     assert!(!node.wait().success());
-    assert!(folder.mounts().is_empty() && !folder.socket().exists());
+    assert!(dir.mounts().is_empty() && !dir.socket().exists());
     let [worker, supervisor] = &node.remaining_lines()[..] else { panic!("two lines") };
     assert_eq!(worker, "keyhole: the join token was refused");
     assert!(supervisor.contains("could not start"), "{supervisor}");
 }
 
 pub(crate) fn an_aborted_connection_is_mounted_afresh() {
-    let folder = Folder::new();
-    let mut node = Node::start(&folder);
-    let before = folder.mounts();
+    let dir = Dir::new();
+    let mut node = Node::start(&dir);
+    let before = dir.mounts();
     let worker = node.worker(None);
     abort(before[0].minor);
     wait_for(TIMEOUT, "another mount is there", || {
-        let now = folder.mounts();
+        let now = dir.mounts();
         (now.len() == 1 && now[0].id != before[0].id).then_some(())
     });
     node.worker(Some(worker));
-    assert_eq!(read_within(&folder.file("plain"), TIMEOUT).unwrap(), content());
+    assert_eq!(read_within(&dir.file("plain"), TIMEOUT).unwrap(), content());
     node.signal(Signal::TERM);
     assert!(node.wait().success());
-    assert!(folder.mounts().is_empty());
+    assert!(dir.mounts().is_empty());
 }
 
 pub(crate) fn nothing_can_be_written_through_the_attached_mount() {
-    let folder = Folder::new();
-    let node = Node::start(&folder);
-    let plain = folder.file("plain");
+    let dir = Dir::new();
+    let node = Node::start(&dir);
+    let plain = dir.file("plain");
     let errors = [
         File::options().write(true).open(&plain).err(),
-        File::create(folder.file("new")).err(),
+        File::create(dir.file("new")).err(),
         std::fs::remove_file(&plain).err(),
-        std::fs::create_dir(folder.file("dir")).err(),
-        std::fs::rename(&plain, folder.file("other")).err(),
+        std::fs::create_dir(dir.file("dir")).err(),
+        std::fs::rename(&plain, dir.file("other")).err(),
         rustix::fs::chmod(&plain, rustix::fs::Mode::RUSR).err().map(Into::into),
     ];
     for error in errors {
@@ -254,9 +254,9 @@ pub(crate) fn nothing_can_be_written_through_the_attached_mount() {
 }
 
 pub(crate) fn a_second_node_is_refused_and_harms_nothing() {
-    let folder = Folder::new();
-    let first = Node::start(&folder);
-    let mounts = folder.mounts();
+    let dir = Dir::new();
+    let first = Node::start(&dir);
+    let mounts = dir.mounts();
     // In a pid namespace, as in a container, the processes of the first node do not exist.
     let namespaces: [&[&str]; 3] = [
         &["env"],
@@ -264,13 +264,13 @@ pub(crate) fn a_second_node_is_refused_and_harms_nothing() {
         &["unshare", "--pid", "--mount", "--fork", "--mount-proc"],
     ];
     for by in namespaces {
-        let mut second = Node::launch_with(by, &folder, &serde_json::json!({ "mode": "plain" }));
+        let mut second = Node::launch_with(by, &dir, &serde_json::json!({ "mode": "plain" }));
         assert!(!second.wait().success());
         let [line] = &second.remaining_lines()[..] else { panic!("one line") };
         assert!(line.contains("another Keyhole node"), "{line}");
-        assert_eq!(read_within(&folder.file("plain"), TIMEOUT).unwrap(), content());
-        assert!(folder.socket().exists());
-        assert_eq!(folder.mounts(), mounts);
+        assert_eq!(read_within(&dir.file("plain"), TIMEOUT).unwrap(), content());
+        assert!(dir.socket().exists());
+        assert_eq!(dir.mounts(), mounts);
     }
     drop(first);
 }

@@ -1,4 +1,4 @@
-//! Starts and controls a node for a test: a supervisor process with its own folder.
+//! Starts and controls a node for a test: a supervisor process with its own directory.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use rustix::process::{Pid, Signal};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the supervisor of a node. This binary does so if its first argument is `supervise`.
-pub(crate) fn supervise(folder: PathBuf, app: &str) -> ExitCode {
+pub(crate) fn supervise(dir: PathBuf, app: &str) -> ExitCode {
     let config = SupervisorConfig {
-        mount_point: folder.join("mount"),
-        control_socket: folder.join("node.sock"),
+        mount_point: dir.join("mount"),
+        control_socket: dir.join("node.sock"),
         volume_plugin: None,
         own_namespaces: true,
         worker: Box::new(|manifest| {
@@ -37,10 +37,10 @@ pub(crate) fn supervise(folder: PathBuf, app: &str) -> ExitCode {
     }
 }
 
-/// The folder of a node. When it is dropped, everything that is mounted in it is unmounted.
-pub(crate) struct Folder(tempfile::TempDir);
+/// The directory of a node. When it is dropped, everything that is mounted in it is unmounted.
+pub(crate) struct Dir(tempfile::TempDir);
 
-impl Folder {
+impl Dir {
     pub(crate) fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -64,7 +64,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for Dir {
     fn drop(&mut self) {
         for entry in self.mounts().iter().rev() {
             abort(entry.minor);
@@ -87,13 +87,13 @@ pub(crate) struct Node {
 
 impl Node {
     /// Starts a supervisor and waits until it reports that it serves files.
-    pub(crate) fn start(folder: &Folder) -> Self {
-        Self::start_with(folder, &serde_json::json!({ "mode": "plain" }))
+    pub(crate) fn start(dir: &Dir) -> Self {
+        Self::start_with(dir, &serde_json::json!({ "mode": "plain" }))
     }
 
-    pub(crate) fn start_with(folder: &Folder, app: &serde_json::Value) -> Self {
-        let node = Self::launch(folder, app);
-        let ready = format!("ready: serving {}/mount", folder.path().display());
+    pub(crate) fn start_with(dir: &Dir, app: &serde_json::Value) -> Self {
+        let node = Self::launch(dir, app);
+        let ready = format!("ready: serving {}/mount", dir.path().display());
         // If RUST_LOG is set, log lines may come before the `ready` line.
         let logging = std::env::var_os("RUST_LOG").is_some();
         let first = std::iter::repeat_with(|| node.line()).find(|line| !logging || *line == ready);
@@ -101,14 +101,14 @@ impl Node {
         node
     }
 
-    pub(crate) fn launch(folder: &Folder, app: &serde_json::Value) -> Self {
-        Self::launch_with(&["env"], folder, app)
+    pub(crate) fn launch(dir: &Dir, app: &serde_json::Value) -> Self {
+        Self::launch_with(&["env"], dir, app)
     }
 
     /// As [`Self::launch`], by a command that starts another one, such as `unshare`.
-    pub(crate) fn launch_with(by: &[&str], folder: &Folder, app: &serde_json::Value) -> Self {
+    pub(crate) fn launch_with(by: &[&str], dir: &Dir, app: &serde_json::Value) -> Self {
         // People may give a path that leads through a link, such as /var/run.
-        let link = folder.path().join("link");
+        let link = dir.path().join("link");
         if !link.exists() {
             std::os::unix::fs::symlink(".", &link).unwrap();
         }

@@ -11,12 +11,12 @@ use keyhole_node_fs::kernel::cgroups::{CgroupRoot, OwnedCgroup, TaskCgroups};
 use keyhole_node_fs::serve::caller::IdentitySource;
 use rustix::process::Signal;
 
-use crate::node::{Folder, Node};
+use crate::node::{Dir, Node};
 use crate::secrets::{Scenario, value};
 
 /// Cgroups that are made for a test and removed at its end.
 struct Cgroups {
-    folder: PathBuf,
+    dir: PathBuf,
     tasks: TaskCgroups,
 }
 
@@ -24,8 +24,8 @@ impl Cgroups {
     fn new() -> Self {
         let root = Arc::new(CgroupRoot::find().unwrap());
         let name = PathBuf::from(format!("keyhole-processes-{}", std::process::id()));
-        let folder = root.path().join(&name);
-        Self { folder, tasks: TaskCgroups::open(root, &name, false).unwrap() }
+        let dir = root.path().join(&name);
+        Self { dir, tasks: TaskCgroups::open(root, &name, false).unwrap() }
     }
 
     fn create(&self, name: &str) -> OwnedCgroup {
@@ -35,19 +35,19 @@ impl Cgroups {
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
-        for entry in std::fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+        for entry in std::fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if entry.path().is_dir() {
                 let _ = std::fs::remove_dir(entry.path().join("nested"));
                 let _ = std::fs::remove_dir(entry.path());
             }
         }
-        let _ = std::fs::remove_dir(&self.folder);
+        let _ = std::fs::remove_dir(&self.dir);
     }
 }
 
 /// A node with two tasks. Both begin with version 1 of their secret.
 struct Fixture {
-    folder: Folder,
+    dir: Dir,
     node: Node,
     scenario: Scenario,
     one: OwnedCgroup,
@@ -64,14 +64,14 @@ impl Fixture {
         let two = cgroups.create("two");
         let tasks = [(one.id().0, 1), (two.id().0, 1)].into();
         let scenario = Scenario { tasks, identity };
-        let folder = Folder::new();
-        let node = Node::start_with(&folder, &serde_json::json!({ "show": scenario }));
-        Self { folder, node, scenario, one, two, cgroups }
+        let dir = Dir::new();
+        let node = Node::start_with(&dir, &serde_json::json!({ "show": scenario }));
+        Self { dir, node, scenario, one, two, cgroups }
     }
 
     fn publish(&mut self, change: impl FnOnce(&mut Scenario)) {
         change(&mut self.scenario);
-        let mut socket = UnixStream::connect(self.folder.socket()).unwrap();
+        let mut socket = UnixStream::connect(self.dir.socket()).unwrap();
         writeln!(socket, "{}", serde_json::to_string(&self.scenario).unwrap()).unwrap();
         let mut answer = String::new();
         socket.read_to_string(&mut answer).unwrap();
@@ -91,7 +91,7 @@ impl Fixture {
             None => String::new(),
         };
         let mut command = Command::new("sh");
-        command.arg("-c").arg(format!("{enter}cd {}; {script}", self.folder.file("").display()));
+        command.arg("-c").arg(format!("{enter}cd {}; {script}", self.dir.file("").display()));
         command.env("LC_ALL", "C").stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }

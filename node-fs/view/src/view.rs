@@ -38,7 +38,7 @@ use keyhole_domain::{Assignment, Revision, TaskId, Timestamp};
 
 use crate::SharedMap;
 pub use answer::{DirectoryEntry, LookupEntry, RESERVED_NAME_PREFIX, SET_DIR_NAME};
-use answer::{PLACEHOLDER, TOKEN_FOLDERS};
+use answer::{PLACEHOLDER, TOKEN_DIRS};
 pub use awaited::is_setup_process;
 pub use names::NameMove;
 pub use saved::{SavedFileSet, TaskView, ViewRecord};
@@ -68,7 +68,7 @@ struct Volumes {
     /// pod's token.
     placeholders: BTreeSet<Ino>,
     /// The directories on the path to a pod's token, keyed by parent.
-    token_folders: BTreeMap<Ino, (&'static str, Ino)>,
+    token_dirs: BTreeMap<Ino, (&'static str, Ino)>,
 }
 
 /// The changes from one view to the next. After the new view is published, the kernel must drop
@@ -149,12 +149,12 @@ impl View {
             volumes.placeholders.insert(number(PLACEHOLDER));
             if pod.is_some() {
                 let mut parent = number("");
-                for name in TOKEN_FOLDERS {
+                for name in TOKEN_DIRS {
                     // No target begins with a slash, so no other directory has this number.
                     let ino =
                         self.numbering.dir(ViewKind::TaskDirectory, task, &format!("/{name}"));
                     volumes.placeholders.insert(ino);
-                    volumes.token_folders.insert(parent, (name, ino));
+                    volumes.token_dirs.insert(parent, (name, ino));
                     parent = ino;
                 }
             }

@@ -31,11 +31,11 @@ pub fn task_for_container_mount(mount: CallerMount<'_>) -> Option<TaskId> {
     let name = mount.root.components().nth(1)?.as_os_str().to_str()?;
     let task: TaskId = name.strip_prefix(RESERVED_NAME_PREFIX)?.parse().ok()?;
     let is_host_mount = mount.mount_point.file_name()? == task.as_str()
-        || mount.mount_point.iter().any(|folder| is_container_dir(folder.as_encoded_bytes()));
+        || mount.mount_point.iter().any(|dir| is_container_dir(dir.as_encoded_bytes()));
     (!is_host_mount).then_some(task)
 }
 
-/// Docker, containerd and Podman name a container's folder by 64 hex digits, with every storage driver.
+/// Docker, containerd and Podman name a container's directory by 64 hex digits, with every storage driver.
 fn is_container_dir(name: &[u8]) -> bool {
     name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit)
 }

@@ -273,8 +273,8 @@ async fn a_server_without_tls_gets_no_password_if_tls_is_required() {
 
 /// Asks for a credential, and returns the error.
 async fn error_at(kind: Kind, address: std::net::SocketAddr) -> String {
-    let folder = tempfile::tempdir().unwrap();
-    let admin = folder.path().join("admin");
+    let dir = tempfile::tempdir().unwrap();
+    let admin = dir.path().join("admin");
     std::fs::write(&admin, kind.admin("hunter2")).unwrap();
     let settings = json!({
         "name": "db", "host": address.ip().to_string(), "port": address.port(), "roles": ["a", "b"], "admin": admin

@@ -1,6 +1,6 @@
 //! Real servers for the tests: PostgreSQL, MariaDB and Redis, each on an address of its own.
 //!
-//! `KEYHOLE_POSTGRES=FOLDER` tests the PostgreSQL whose programs are in this folder.
+//! `KEYHOLE_POSTGRES=FOLDER` tests the PostgreSQL whose programs are in this directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -60,7 +60,7 @@ impl Kind {
 pub(crate) struct Server {
     pub(crate) kind: Kind,
     pub(crate) host: String,
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     programs: PathBuf,
     child: Child,
     log: Arc<Mutex<String>>,
@@ -95,8 +95,8 @@ fn as_user(kind: Kind, program: &Path) -> Command {
 }
 
 fn newest_postgres() -> PathBuf {
-    if let Some(folder) = std::env::var_os("KEYHOLE_POSTGRES") {
-        return folder.into();
+    if let Some(dir) = std::env::var_os("KEYHOLE_POSTGRES") {
+        return dir.into();
     }
     let versions = fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed");
     let newest = versions.map(|entry| entry.unwrap().path()).max().unwrap();
@@ -110,9 +110,9 @@ impl Server {
     }
 
     pub(crate) fn start_with(kind: Kind, options: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).unwrap();
-        let server_dir = folder.path().join("server");
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
+        let server_dir = dir.path().join("server");
         fs::create_dir(&server_dir).unwrap();
         let id =
             |option| run(Command::new("id").args([option, kind.user()])).trim().parse().unwrap();
@@ -154,7 +154,7 @@ impl Server {
             });
         }
         drop(is_ready);
-        let server = Self { kind, host, folder, programs, child, log };
+        let server = Self { kind, host, dir, programs, child, log };
         let started = ready.recv_timeout(Duration::from_secs(120));
         assert!(started.is_ok(), "{kind:?} did not start: {}", server.log());
         server.set_up();
@@ -184,7 +184,7 @@ impl Server {
 
     /// Runs a script as the server's superuser.
     pub(crate) fn as_root(&self, script: &str) -> String {
-        let socket = self.folder.path().join("server");
+        let socket = self.dir.path().join("server");
         let mut command = match self.kind {
             Kind::Postgres => {
                 let mut command = as_user(self.kind, &self.programs.join("psql"));
@@ -214,13 +214,13 @@ impl Server {
 
     /// All that the server has logged.
     pub(crate) fn log(&self) -> String {
-        let queries = fs::read_to_string(self.folder.path().join("server/queries.log"));
+        let queries = fs::read_to_string(self.dir.path().join("server/queries.log"));
         self.log.lock().unwrap().clone() + &queries.unwrap_or_default()
     }
 
     /// The settings of the secret `db`. The administrator has this password.
     pub(crate) fn settings_with(&self, password: &str) -> Settings {
-        let admin = self.folder.path().join(format!("admin-{password}"));
+        let admin = self.dir.path().join(format!("admin-{password}"));
         fs::write(&admin, self.kind.admin(password)).unwrap();
         let settings =
             json!({"name": "db", "host": self.host, "roles": ["a", "b"], "admin": admin});
@@ -237,7 +237,7 @@ impl Server {
 
     /// Starts a program that logs in with a value, as an application would.
     fn application(&self, value: &[u8]) -> Command {
-        let file = tempfile::NamedTempFile::new_in(self.folder.path()).unwrap();
+        let file = tempfile::NamedTempFile::new_in(self.dir.path()).unwrap();
         fs::write(file.path(), value).unwrap();
         let (_, path) = file.keep().unwrap();
         match self.kind {
@@ -388,7 +388,7 @@ fn mariadb(server_dir: &Path, host: &str) -> Command {
     let data = format!("--datadir={}", server_dir.join("data").display());
     let mut install = as_user(Kind::Mysql, "/usr/bin/mariadb-install-db".as_ref());
     install.args(["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"]);
-    // A server that starts removes all temporary tables in this folder, also those of other servers.
+    // A server that starts removes all temporary tables in this directory, also those of other servers.
     let temporary = format!("--tmpdir={}", server_dir.display());
     run(install.args([&data, &temporary]));
     let mut command = as_user(Kind::Mysql, "/usr/sbin/mariadbd".as_ref());

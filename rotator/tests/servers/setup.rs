@@ -41,7 +41,7 @@ async fn a_superuser_loses_only_its_password_and_only_if_it_can_log_in_without()
     assert!(reminder(&kept).await.ends_with(r#"run ALTER ROLE "postgres" PASSWORD NULL"#));
     assert_eq!(reminder(&set_up(&server, "postgres", SetupMode::RevokeLogin)).await, "");
 
-    let rules = server.folder.path().join("server/data/pg_hba.conf");
+    let rules = server.dir.path().join("server/data/pg_hba.conf");
     fs::write(
         &rules,
         format!("local all boss scram-sha-256\n{}", fs::read_to_string(&rules).unwrap()),
@@ -112,7 +112,7 @@ async fn the_rotator_has_its_own_address_and_ignores_the_servers_timeouts() {
 #[ignore = "needs root and Redis"]
 async fn a_redis_that_cannot_save_its_users_gets_no_password() {
     let server = Server::start(Kind::Redis);
-    fs::set_permissions(server.folder.path().join("server"), fs::Permissions::from_mode(0o500))
+    fs::set_permissions(server.dir.path().join("server"), fs::Permissions::from_mode(0o500))
         .unwrap();
     let error =
         Source { kind: Kind::Redis, settings: server.settings() }.make(1, &[]).await.unwrap_err();

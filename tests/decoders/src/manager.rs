@@ -112,8 +112,8 @@ fn read_backup(bytes: &[u8], unlock: &BackupKey) {
     }
 }
 
-/// The folder for the audit files.
-static FOLDER: LazyLock<TempDir> =
+/// The directory for the audit files.
+static DIR: LazyLock<TempDir> =
     LazyLock::new(|| tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
 
 /// Reads the input as the files of an audit log, separated by zero bytes. Verifies them, and then
@@ -133,21 +133,21 @@ pub(crate) fn compressed_audit(bytes: &[u8]) {
 
 /// Returns whether the audit got a new line.
 fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) -> bool {
-    let folder = FOLDER.path();
-    fs::remove_dir_all(folder).expect("it is ours");
-    fs::create_dir(folder).expect("it is ours");
+    let dir = DIR.path();
+    fs::remove_dir_all(dir).expect("it is ours");
+    fs::create_dir(dir).expect("it is ours");
     for (name, file) in files {
-        fs::write(folder.join(name), file).expect("it is ours");
+        fs::write(dir.join(name), file).expect("it is ours");
     }
     let reports = [false, true].map(|all| verify(Verifier::new(None, all)));
     verify(Verifier::for_node(None, true));
     let _damaged = node_checkpoints(&audit_files(), &audit_files());
-    run_all_queries(&AuditFiles(folder.into()));
+    run_all_queries(&AuditFiles(dir.into()));
     assert!(
         reports.iter().flat_map(|report| &report.problems).all(|problem| !problem.what.is_empty())
     );
     let config = AuditConfig { file_bytes: MIN_FILE_BYTES, ..AuditConfig::default() };
-    let audit = AuditLog::open(folder, &config).expect("any bytes are followed");
+    let audit = AuditLog::open(dir, &config).expect("any bytes are followed");
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
@@ -179,7 +179,7 @@ fn run_all_queries(files: &AuditFiles) {
 const LAST_INDEX: u64 = u64::MAX;
 
 fn audit_files() -> Vec<PathBuf> {
-    let files = files(FOLDER.path()).expect("the folder is ours");
+    let files = files(DIR.path()).expect("the folder is ours");
     files.into_iter().map(|(_, path)| path).collect()
 }
 

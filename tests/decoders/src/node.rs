@@ -79,23 +79,23 @@ fn memfd_with(bytes: &[u8]) -> File {
     memory
 }
 
-/// A node's data folder. Some parsers read a file by its path, so the input is written to files
+/// A node's data directory. Some parsers read a file by its path, so the input is written to files
 /// here.
-static FOLDER: LazyLock<TempDir> =
+static DIR: LazyLock<TempDir> =
     LazyLock::new(|| tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
 static CGROUPS: LazyLock<CgroupRoot> = LazyLock::new(|| CgroupRoot::find().expect("cgroup v2"));
 
 /// Reads the input as the node's files `identity` and `tasks.json`. A manager saves its own
 /// certificate in the same format as `identity`. So the manager's parser is tried too.
 pub(crate) fn identity(bytes: &[u8]) {
-    let store = IdentityStore::open(FOLDER.path()).expect("the folder is ours");
+    let store = IdentityStore::open(DIR.path()).expect("the folder is ours");
     fs::write(store.path(), bytes).expect("the folder is ours");
     fs::set_permissions(store.path(), Permissions::from_mode(0o600)).expect("it is ours");
     let _ = store.load();
     let kept = SecretBytes::copy_from(&mut bytes.to_vec()).expect("there is memory");
     let _ = ca::decoders::stored_certificate(&kept);
-    fs::write(FOLDER.path().join("tasks.json"), bytes).expect("the folder is ours");
-    let _ = TaskRegistry::restore(FOLDER.path(), "boot".to_owned(), &CGROUPS);
+    fs::write(DIR.path().join("tasks.json"), bytes).expect("the folder is ours");
+    let _ = TaskRegistry::restore(DIR.path(), "boot".to_owned(), &CGROUPS);
 }
 
 /// Reads the input as `/proc/PID/mountinfo`, the kernel's list of mounts, and as

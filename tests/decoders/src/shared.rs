@@ -63,13 +63,13 @@ pub(crate) fn seal(bytes: &[u8]) {
 /// The identity of the store that the wrapped key belongs to.
 const STORE: &[u8] = b"the fuzzer's";
 
-/// The folder for the file of a manager's key.
-static FOLDER: LazyLock<TempDir> =
+/// The directory for the file of a manager's key.
+static DIR: LazyLock<TempDir> =
     LazyLock::new(|| tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
 
 /// Reads the input as the file of a manager's key, and as an unlock key that a person typed.
 pub(crate) fn key(bytes: &[u8]) {
-    let file = FOLDER.path().join("kek");
+    let file = DIR.path().join("kek");
     fs::write(&file, bytes).expect("the folder is ours");
     fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("it is ours");
     if let Ok(kek) = Kek::open(&file) {

@@ -33,14 +33,14 @@ struct Content {
 
 /// The store that the test `formats` opens with a real manager.
 static GOLDEN: LazyLock<Golden> = LazyLock::new(|| {
-    let folder = tempfile::tempdir().expect("there is room");
+    let dir = tempfile::tempdir().expect("there is room");
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../golden/manager.tar.gz");
     let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path());
+    tar.arg("-xzf").arg(archive).arg("-C").arg(dir.path());
     assert!(tar.status().expect("tar is there").success(), "{tar:?}");
-    let read = |name: &str| fs::read(folder.path().join(name)).expect("it is in the archive");
+    let read = |name: &str| fs::read(dir.path().join(name)).expect("it is in the archive");
     let old = Files::from(["store.redb", "store.mark"].map(|name| (name.to_owned(), read(name))));
-    let kek = Kek::open(&folder.path().join("kek")).expect("it is in the archive");
+    let kek = Kek::open(&dir.path().join("kek")).expect("it is in the archive");
     let disk = MemDisk::with_files(old.clone());
     let content = content(&disk, &kek).expect("it is whole");
     let mut new = disk.files();

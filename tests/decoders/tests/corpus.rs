@@ -1,4 +1,4 @@
-//! Tests the corpus of the fuzz targets, which is a folder of inputs for each target. Each function
+//! Tests the corpus of the fuzz targets, which is a directory of inputs for each target. Each function
 //! of this crate must read all files of its corpus without a panic.
 //!
 //! The seeds are the inputs that the fuzzer starts from. The functions below make them, partly from
@@ -358,8 +358,8 @@ fn store_changes() -> Vec<Vec<u8>> {
     ]
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let mut files: Vec<_> = entries.map(|entry| entry.expect("it can be read").path()).collect();
     files.sort();
     files
@@ -371,16 +371,16 @@ fn no_corpus_file_panics_its_decoder() {
     let mutations = if std::env::var_os("KEYHOLE_SOAK").is_some() { 40 } else { 5 };
     let mut bytes = 0;
     for (name, decoder) in ALL {
-        let folder = corpus().join(name);
+        let dir = corpus().join(name);
         if std::env::var("KEYHOLE_GOLDEN").is_ok_and(|word| word == "write") {
-            fs::create_dir_all(&folder).expect("the repository is ours");
+            fs::create_dir_all(&dir).expect("the repository is ours");
             for (file, seed) in named_seeds(name) {
-                fs::write(folder.join(file), seed).expect("it is ours");
+                fs::write(dir.join(file), seed).expect("it is ours");
             }
         }
-        let files = files(&folder);
+        let files = files(&dir);
         for seed in named_seeds(name).into_keys() {
-            assert!(folder.join(&seed).exists(), "{name} lacks {seed}");
+            assert!(dir.join(&seed).exists(), "{name} lacks {seed}");
         }
         for file in files {
             let input = fs::read(&file).expect("it can be read");
@@ -428,7 +428,7 @@ fn decoders_accept_their_seeds() {
 fn targets_corpora_and_functions_are_the_same() {
     let stem = |path: &PathBuf| path.file_stem().expect("a name").to_string_lossy().into_owned();
     let functions: BTreeSet<String> = ALL.iter().map(|(name, _)| (*name).to_owned()).collect();
-    let stems_in = |folder: &str| files(&repository().join(folder)).iter().map(stem).collect();
+    let stems_in = |dir: &str| files(&repository().join(dir)).iter().map(stem).collect();
     let targets: BTreeSet<String> = stems_in("fuzz/fuzz_targets");
     let corpora: BTreeSet<String> = stems_in("fuzz/corpus");
     assert_eq!((&targets, &corpora), (&functions, &functions));

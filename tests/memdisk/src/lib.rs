@@ -1,4 +1,4 @@
-//! A manager's data folder in memory, which can fail and lose power. The store's tests, the fuzzer and
+//! A manager's data directory in memory, which can fail and lose power. The store's tests, the fuzzer and
 //! the simulation use it.
 //!
 //! Invariant: after a power failure, the disk has everything that was flushed. It may also have any
@@ -18,7 +18,7 @@ const SECTOR: usize = 512;
 /// The content of each file, by name.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// The folder `/data`. Clones are the same disk.
+/// The directory `/data`. Clones are the same disk.
 #[derive(Clone, Default)]
 pub struct MemDisk(Arc<Mutex<State>>);
 

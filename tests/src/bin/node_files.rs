@@ -20,8 +20,8 @@ use keyhole_view::cgroup::CgroupId;
 fn main() -> Result<()> {
     let mut args = std::env::args_os().skip(1).map(PathBuf::from);
     let data = args.next().context("the data folder")?;
-    let folder = args.next().context("the folder of what is given")?;
-    let input = IdentityStore::open(&folder)?.load()?.context("an identity")?;
+    let dir = args.next().context("the folder of what is given")?;
+    let input = IdentityStore::open(&dir)?.load()?.context("an identity")?;
     let store = IdentityStore::open(&data)?;
     for managers in ["first:1", "second:2"] {
         store.save(&input.identity, &input.roots, &[managers.to_owned()], &[])?;
@@ -29,7 +29,7 @@ fn main() -> Result<()> {
     }
     let root = CgroupRoot::find()?;
     let mut registry = TaskRegistry::restore(&data, "boot".to_owned(), &root)?;
-    let cgroup = PathBuf::from(std::fs::read_to_string(folder.join("cgroup"))?);
+    let cgroup = PathBuf::from(std::fs::read_to_string(dir.join("cgroup"))?);
     for (number, path) in [(1, root.path()), (2, &*cgroup)] {
         registry.add(task(number, path, root.id_of(path)?))?;
         acknowledge()?;

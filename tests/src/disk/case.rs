@@ -9,19 +9,19 @@ use std::sync::Mutex;
 use keyhole_proto::v1;
 use tonic::Status;
 
-use super::{Fault, FaultKind, Operation, Survivors, WatchedFolder};
+use super::{Fault, FaultKind, Operation, Survivors, WatchedDir};
 use crate::operator::Operator;
 use crate::{Daemon, TestEnv, free_address, is_soak, plain_command};
 
 /// The names of secrets, with their current versions.
 pub type Secrets = BTreeMap<String, u64>;
 
-/// One case, with a new data folder for the manager.
+/// One case, with a new data directory for the manager.
 #[derive(Debug)]
 pub struct Case {
-    /// The folder, cgroup and logs of the case.
+    /// The directory, cgroup and logs of the case.
     pub ground: TestEnv,
-    /// The data folder of the manager.
+    /// The data directory of the manager.
     pub data: PathBuf,
     /// The address where the manager listens.
     pub address: SocketAddr,
@@ -34,7 +34,7 @@ impl Case {
     /// Makes a case for the test file `test`. The manager runs with the options `args`.
     pub fn new(test: &str, address: SocketAddr, what: &str, args: &[&str]) -> Self {
         let ground = TestEnv::new();
-        let data = ground.folder().join("m");
+        let data = ground.dir().join("m");
         let soak = if is_soak() { "KEYHOLE_SOAK=1 " } else { "" };
         let what = format!(
             "{what} (replay: {soak}KEYHOLE_FAULT='{what}' scripts/test --test system {test}::)"
@@ -45,7 +45,7 @@ impl Case {
 
     /// The path of the operator socket.
     pub fn socket(&self) -> PathBuf {
-        self.ground.folder().join("m.sock")
+        self.ground.dir().join("m.sock")
     }
 
     /// Starts the manager and waits until it is ready. If the manager exits before that, the error
@@ -74,7 +74,7 @@ impl Case {
     }
 
     /// Checks the log of a manager that has exited by itself. The log must show no panic. Its last
-    /// line must mention the data folder or a file in that folder.
+    /// line must mention the data directory or a file in that directory.
     pub fn assert_error_names_file(&self, log: &str) {
         let what = &self.what;
         assert!(!log.contains("keyhole: internal error"), "{what}: a panic:\n{log}");
@@ -133,7 +133,7 @@ pub fn faults(kind: FaultKind, count: usize, sample_size: usize) -> Vec<Fault> {
 }
 
 /// As [`faults`], for the operations of a recorded run.
-pub fn faults_for_run(kind: FaultKind, watched: &WatchedFolder, sample_size: usize) -> Vec<Fault> {
+pub fn faults_for_run(kind: FaultKind, watched: &WatchedDir, sample_size: usize) -> Vec<Fault> {
     faults(kind, watched.matching_operations() as usize, sample_size)
 }
 

@@ -54,7 +54,7 @@ impl Run {
         };
         for project in PROJECTS {
             for (file, text) in [("empty", ""), ("ca.pem", "certificate")] {
-                fs::write(run.engines.folder(project).join(file), text).unwrap();
+                fs::write(run.engines.dir(project).join(file), text).unwrap();
             }
             CHANGING.iter().for_each(|secret| run.edit_value(project, secret));
             SERVICES.iter().for_each(|service| run.edit_service(project, service));
@@ -67,7 +67,7 @@ impl Run {
         let (owner, mode) =
             self.engines.pick(&[(0, 0o644), (0, 0o644), (999, 0o600), (1000, 0o440)]);
         self.engines.transcript.push(format!("{value} has owner {owner} and mode {mode:o}"));
-        let new = self.engines.folder(project).join("new");
+        let new = self.engines.dir(project).join("new");
         fs::write(&new, &value).unwrap();
         chown(&new, Some(owner), Some(owner)).unwrap();
         fs::set_permissions(&new, Permissions::from_mode(mode)).unwrap();
@@ -105,7 +105,7 @@ impl Run {
             "empty": {"file": "./empty"},
         });
         let file = json!({"services": services, "secrets": secrets}).to_string();
-        fs::write(self.engines.folder(project).join("compose.yaml"), file).unwrap();
+        fs::write(self.engines.dir(project).join("compose.yaml"), file).unwrap();
     }
 
     /// The secrets that these services have in the project's file, except the empty one.
@@ -124,7 +124,7 @@ impl Run {
     }
 
     fn commands(&mut self, project: &str, line: &str) -> [std::process::Command; 2] {
-        let mut both = self.engines.commands(&self.engines.folder(project), line);
+        let mut both = self.engines.commands(&self.engines.dir(project), line);
         for command in &mut both {
             command.env("VALUE", &self.values[&format!("{project}.variable")]);
         }
@@ -223,10 +223,9 @@ impl Run {
         }
         for (name, started) in &self.containers {
             let mut expected = started.files.clone();
-            let has_folder = !expected.contains_key("/run/secrets/ca.pem");
-            for (_, file) in expected
-                .iter_mut()
-                .filter(|(path, _)| has_folder && path.starts_with("/run/secrets/"))
+            let has_dir = !expected.contains_key("/run/secrets/ca.pem");
+            for (_, file) in
+                expected.iter_mut().filter(|(path, _)| has_dir && path.starts_with("/run/secrets/"))
             {
                 if !file.bytes.is_empty() {
                     file.bytes.clone_from(&self.taken[secret_of(&file.bytes)]);

@@ -33,16 +33,16 @@ fn is_private(name: &str) -> bool {
 
 impl Run {
     fn both(&mut self, stack: &str, line: &str) -> bool {
-        let both = self.engines.commands(&self.engines.folder(stack), line);
+        let both = self.engines.commands(&self.engines.dir(stack), line);
         self.engines.run_both(both)
     }
 
     /// Writes a new stack file and deploys it. As Docker demands, each new value has a new name.
     fn deploy(&mut self, stack: &'static str) {
         let generation = self.engines.transcript.len();
-        let folder = self.engines.folder(stack);
+        let dir = self.engines.dir(stack);
         let name = format!("s{generation}");
-        fs::write(folder.join(&name), format!("{stack}.{name}")).unwrap();
+        fs::write(dir.join(&name), format!("{stack}.{name}")).unwrap();
         let names = self.secrets.entry(stack).or_default();
         names.push(name);
         let names = names.clone();
@@ -65,7 +65,7 @@ impl Run {
             web["configs"] = json!([{"source": "ca", "target": "/run/secrets/ca.pem"}]);
         }
         self.engines.transcript.push(format!("{stack}: {} and {}", web["secrets"], web["configs"]));
-        fs::write(folder.join("ca.pem"), "certificate").unwrap();
+        fs::write(dir.join("ca.pem"), "certificate").unwrap();
         let file = json!({
             "version": "3.8",
             "services": {"web": web},
@@ -73,7 +73,7 @@ impl Run {
             "configs": {"ca": {"file": "ca.pem"}},
             "networks": {"host": {"name": "host", "external": true}},
         });
-        fs::write(folder.join("stack.yaml"), file.to_string()).unwrap();
+        fs::write(dir.join("stack.yaml"), file.to_string()).unwrap();
         let line = format!("stack deploy --resolve-image never -c stack.yaml {stack}");
         assert!(self.both(stack, &line), "{}", self.engines.transcript());
     }

@@ -86,7 +86,7 @@ impl Run {
     fn start(seed: u64) -> Self {
         let network = Network::new(MANAGERS + NODES);
         let ground = Arc::new(TestEnv::new());
-        let clock = |host| Clock::new(ground.folder().join(format!("clock{host}")));
+        let clock = |host| Clock::new(ground.dir().join(format!("clock{host}")));
         let managers =
             Cluster::start_on_network(&ground, &network, &Vec::from_iter((0..MANAGERS).map(clock)));
         let join = |node| {
@@ -133,7 +133,7 @@ impl Run {
     }
 
     fn apply_services(&mut self, text: &str, wait: &str) -> CommandOutput {
-        let file = self.managers[0].test_env().folder().join("services.toml");
+        let file = self.managers[0].test_env().dir().join("services.toml");
         fs::write(&file, format!("name = 'test'\n{text}")).unwrap();
         self.pinned = None;
         self.keyhole(&format!("service apply --prune {wait} -f {}", file.display()))

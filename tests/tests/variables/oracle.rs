@@ -55,7 +55,7 @@ fn overrides() -> [Value; 7] {
 
 /// Each image replaces the previous one under the same name, as an update does.
 fn import_image(shop: &ComposeProject, number: usize) {
-    let root = tempfile::tempdir_in(&shop.folder).unwrap();
+    let root = tempfile::tempdir_in(&shop.dir).unwrap();
     fs::copy("/bin/busybox", root.path().join("busybox")).unwrap();
     fs::write(root.path().join("app"), APP).unwrap();
     fs::create_dir(root.path().join("bin")).unwrap();
@@ -93,7 +93,7 @@ fn write_projects(shop: &ComposeProject, mut service: Value) {
         own["services"]["web"]["x-keyhole"]["env"][name] = name.into();
         own["secrets"][name] = json!({"file": name});
         shop.write(name, &format!("{value}\n\n"));
-        fs::set_permissions(shop.folder.join(name), fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(shop.dir.join(name), fs::Permissions::from_mode(0o600)).unwrap();
     }
     shop.write("plain.yaml", &plain.to_string());
     shop.write("own.yaml", &own.to_string());
@@ -108,7 +108,7 @@ fn observe(shop: &ComposeProject, project: &str) -> Vec<String> {
         } else {
             shop.docker.command(args.split(' '))
         };
-        command.current_dir(&shop.folder);
+        command.current_dir(&shop.dir);
         let ran = run(command, b"input");
         assert_eq!(ran.code, code, "{args}: {ran:?}");
         ran.stdout

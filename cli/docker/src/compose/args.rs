@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 pub(super) const FILE: &str = "--file";
 pub(super) const PROJECT: &str = "--project-name";
-pub(super) const FOLDER: &str = "--project-directory";
+pub(super) const DIR: &str = "--project-directory";
 /// The options before the verb that have a value.
 const WITH_VALUE: [&str; 8] =
-    [FILE, PROJECT, FOLDER, "--profile", "--env-file", "--ansi", "--progress", "--parallel"];
+    [FILE, PROJECT, DIR, "--profile", "--env-file", "--ansi", "--progress", "--parallel"];
 /// The long options after `up`, `create`, `run`, `exec` and `down` that have a value.
 const VERB_WITH_VALUE: &str = "--attach --no-attach --exit-code-from --pull --scale --timeout --wait-timeout \
     --cap-add --cap-drop --entrypoint --env --env-from-file --label --name --publish --user --volume --workdir --rmi \
@@ -146,7 +146,7 @@ mod tests {
             line.options_without(&[FILE, PROJECT]),
             ["--profile=x", "--dry-run", "--ansi=never"]
         );
-        assert_eq!((line.value(PROJECT), line.value(FOLDER)), (Some("shop"), None));
+        assert_eq!((line.value(PROJECT), line.value(DIR)), (Some("shop"), None));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::session::DockerSession;
 /// The label of a container with the paths of its secrets' files, as JSON.
 const PATHS_LABEL: &str = "keyhole.files";
 const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
-const FOLDER_LABEL: &str = "com.docker.compose.project.working_dir";
+const DIR_LABEL: &str = "com.docker.compose.project.working_dir";
 
 /// Creates a container. If the engine refuses it, the service's grants are restored.
 pub(crate) async fn create(
@@ -210,9 +210,9 @@ async fn refresh(
 /// may write a label could get any file of the user who restarts the container.
 fn is_trusted_path(path: &str, labels: &Value) -> bool {
     let listed: Vec<String> = serde_json::from_str(text(&labels[PATHS_LABEL])).unwrap_or_default();
-    let folder = Path::new(text(&labels[FOLDER_LABEL]));
-    let is_below = folder.parent().is_some()
-        && Path::new(path).starts_with(folder)
+    let dir = Path::new(text(&labels[DIR_LABEL]));
+    let is_below = dir.parent().is_some()
+        && Path::new(path).starts_with(dir)
         && !Path::new(path).components().any(|part| part == Component::ParentDir);
     is_below || listed.iter().any(|listed| listed == path)
 }
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_path_is_trusted_only_if_the_container_confirms_it() {
-        let labels = json!({FOLDER_LABEL: "/srv/shop", PATHS_LABEL: r#"["/etc/tls/key"]"#});
+        let labels = json!({DIR_LABEL: "/srv/shop", PATHS_LABEL: r#"["/etc/tls/key"]"#});
         for path in ["/srv/shop/pw", "/etc/tls/key"] {
             assert!(is_trusted_path(path, &labels), "{path}");
         }
@@ -246,6 +246,6 @@ mod tests {
             assert!(!is_trusted_path(path, &labels), "{path}");
         }
         assert!(!is_trusted_path("/etc/shadow", &json!({})));
-        assert!(!is_trusted_path("/etc/shadow", &json!({FOLDER_LABEL: "/"})));
+        assert!(!is_trusted_path("/etc/shadow", &json!({DIR_LABEL: "/"})));
     }
 }

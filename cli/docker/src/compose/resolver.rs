@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::args::{ComposeArgs, FILE, FOLDER, PROJECT};
+use super::args::{ComposeArgs, DIR, FILE, PROJECT};
 use crate::program::{self, MemoryFile};
 
 /// The names under which Docker Compose looks for a project's main file and its override file.
@@ -74,10 +74,10 @@ impl ComposeResolver {
         // The project directory defaults to that of the first file, which a copy would change.
         if let Some(first) = first
             && command_line.value(FILE) != Some(&first)
-            && command_line.value(FOLDER).is_none()
+            && command_line.value(DIR).is_none()
         {
-            let folder = Path::new(&first).with_file_name(".");
-            command_line.options.push((FOLDER.to_owned(), Some(folder.display().to_string())));
+            let dir = Path::new(&first).with_file_name(".");
+            command_line.options.push((DIR.to_owned(), Some(dir.display().to_string())));
         }
         Ok(Self { docker_options, command_line, discovered_files: Vec::new(), _copies: copies })
     }
@@ -101,7 +101,7 @@ impl ComposeResolver {
             command.args(extra_file.map(|file| format!("{FILE}={}", file.path())));
             return;
         }
-        // With an option, Docker Compose would no longer read the file `.env` of the current folder.
+        // With an option, Docker Compose would no longer read the file `.env` of the current directory.
         let files: Vec<String> =
             self.discovered_files.iter().cloned().chain(extra_file.map(MemoryFile::path)).collect();
         command.env("COMPOSE_FILE", files.join("\n")).env("COMPOSE_PATH_SEPARATOR", "\n");
@@ -152,8 +152,8 @@ impl ComposeResolver {
         ))
     }
 
-    fn folder(&self) -> PathBuf {
-        std::path::absolute(self.command_line.value(FOLDER).unwrap_or(".")).unwrap_or_default()
+    fn dir(&self) -> PathBuf {
+        std::path::absolute(self.command_line.value(DIR).unwrap_or(".")).unwrap_or_default()
     }
 
     /// The files in the variable `COMPOSE_FILE`, which may be set in `.env`.
@@ -163,7 +163,7 @@ impl ComposeResolver {
             .iter()
             .any(|name| std::env::var_os(name).is_some())
             || self.command_line.value("--env-file").is_some()
-            || self.folder().join(".env").exists();
+            || self.dir().join(".env").exists();
         if !has_variables {
             return Ok(None);
         }
@@ -174,8 +174,8 @@ impl ComposeResolver {
         command
             .args(&self.docker_options)
             .arg("compose")
-            .args(self.command_line.options_without(&[FOLDER, PROJECT]));
-        command.arg(FOLDER).arg(self.folder()).args([
+            .args(self.command_line.options_without(&[DIR, PROJECT]));
+        command.arg(DIR).arg(self.dir()).args([
             PROJECT,
             "keyhole",
             FILE,
@@ -191,7 +191,7 @@ impl ComposeResolver {
     }
 
     fn default_files(&self) -> Vec<String> {
-        for dir in self.folder().ancestors() {
+        for dir in self.dir().ancestors() {
             if let Some(main) = first_existing(dir, &MAIN_FILES) {
                 let mut files = vec![main];
                 files.extend(first_existing(dir, &OVERRIDE_FILES));

@@ -86,8 +86,8 @@ impl AuditVerifyArgs {
             files.sort_by(|one, other| other.file_name().cmp(&one.file_name()));
             return Ok(files);
         }
-        let folder = self.source.data_dir.join("audit");
-        let node_files = audit::files(&folder).map_err(|error| read_failure(&folder, &error))?;
+        let dir = self.source.data_dir.join("audit");
+        let node_files = audit::files(&dir).map_err(|error| read_failure(&dir, &error))?;
         let is_managers = node_files.is_empty() || self.source.files().is_ok();
         Ok(if is_managers { Vec::new() } else { node_files })
     }
@@ -95,13 +95,12 @@ impl AuditVerifyArgs {
     fn verify_node(&self, files: &[PathBuf], console: &mut Console) -> Result<(), Failure> {
         let mut manager_files = Vec::new();
         for data_dir in &self.checkpoints {
-            let folder = data_dir.join("audit");
-            let files =
-                list_manager_files(&folder).map_err(|error| read_failure(&folder, &error))?;
+            let dir = data_dir.join("audit");
+            let files = list_manager_files(&dir).map_err(|error| read_failure(&dir, &error))?;
             if files.is_empty() {
                 return Err(Failure::new(format!(
                     "there are no audit files of a manager in {}; name a manager's data folder with --checkpoints",
-                    folder.display()
+                    dir.display()
                 )));
             }
             manager_files.extend(files.into_iter().map(|(_, path)| path));

@@ -253,15 +253,13 @@ impl AtomicFile {
         } else {
             rename_noreplace(&self.temp_path, &self.destination).map_err(failed)?;
         }
-        File::open(parent_dir(&self.destination))
-            .and_then(|folder| folder.sync_all())
-            .map_err(failed)
+        File::open(parent_dir(&self.destination)).and_then(|dir| dir.sync_all()).map_err(failed)
     }
 }
 
 fn parent_dir(destination: &Path) -> &Path {
-    let folder = destination.parent().filter(|folder| !folder.as_os_str().is_empty());
-    folder.unwrap_or(Path::new("."))
+    let dir = destination.parent().filter(|dir| !dir.as_os_str().is_empty());
+    dir.unwrap_or(Path::new("."))
 }
 
 fn rename_noreplace(from: &Path, to: &Path) -> io::Result<()> {
@@ -501,25 +499,25 @@ mod tests {
 
     #[test]
     fn a_file_has_no_name_until_it_is_complete() {
-        let folder = tempfile::tempdir().unwrap();
-        let destination = folder.path().join("b.age");
+        let dir = tempfile::tempdir().unwrap();
+        let destination = dir.path().join("b.age");
         for (text, overwrite) in [("first", false), ("second", true)] {
             let mut new = AtomicFile::create(&destination, overwrite).unwrap();
             new.file.write_all(text.as_bytes()).unwrap();
-            let there = fs::read_dir(folder.path()).unwrap().count();
+            let there = fs::read_dir(dir.path()).unwrap().count();
             assert_eq!(there, usize::from(overwrite), "what is there if it is killed now");
             new.persist().unwrap();
             assert_eq!(fs::read_to_string(&destination).unwrap(), text);
-            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         }
     }
 
-    /// Two containers can share a folder, and can have processes with the same id. Both processes
+    /// Two containers can share a directory, and can have processes with the same id. Both processes
     /// then use the same temporary name.
     #[test]
     fn the_temporary_file_of_another_process_is_not_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let new = AtomicFile::create(&folder.path().join("b.age"), false).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let new = AtomicFile::create(&dir.path().join("b.age"), false).unwrap();
         let theirs = new.temp_path.clone();
         fs::write(&theirs, "theirs").unwrap();
         new.persist().unwrap_err();
@@ -529,9 +527,9 @@ mod tests {
     #[test]
     fn neither_rename_strategy_replaces_an_existing_file() {
         for rename in [rename_noreplace, link_and_unlink] {
-            let folder = tempfile::tempdir().unwrap();
-            let from = folder.path().join("b.age.1.part");
-            let to = folder.path().join("b.age");
+            let dir = tempfile::tempdir().unwrap();
+            let from = dir.path().join("b.age.1.part");
+            let to = dir.path().join("b.age");
             fs::write(&from, "new").unwrap();
             fs::write(&to, "there before").unwrap();
             let refused = rename(&from, &to).unwrap_err();

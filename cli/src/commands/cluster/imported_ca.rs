@@ -101,9 +101,9 @@ mod tests {
 
     #[test]
     fn a_ca_is_one_certificate_and_a_key_that_only_its_owner_can_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let certificate = folder.path().join("ca.pem");
-        let key = folder.path().join("ca.key");
+        let dir = tempfile::tempdir().unwrap();
+        let certificate = dir.path().join("ca.pem");
+        let key = dir.path().join("ca.key");
         let refused = || ImportedCa::read(&certificate, &key).err().unwrap().to_string();
         assert!(refused().contains("cannot read") && refused().contains("ca.pem"), "{}", refused());
         let private = CERTIFICATE.replace("CERTIFICATE", "PRIVATE KEY");

@@ -35,7 +35,7 @@ use crate::options::unit_file::CommandLine;
 use services::{MANAGER, NODE};
 use settings::UnitVariables;
 
-const NODE_FOLDER: &str = "/var/lib/keyhole/node";
+const NODE_DIR: &str = "/var/lib/keyhole/node";
 /// Longest input for a join token, with white space around the token.
 const MAX_TOKEN_INPUT_BYTES: usize = 256;
 
@@ -117,7 +117,7 @@ impl ClusterInitArgs {
         manager.shutdown().await.map_err(Failure::new)?;
         finished.map_err(|reason| {
             Failure::new(format!(
-                "the cluster was created, but {reason}; empty {} and {NODE_FOLDER}, and try again",
+                "the cluster was created, but {reason}; empty {} and {NODE_DIR}, and try again",
                 config.data_dir.display()
             ))
         })?;
@@ -324,16 +324,16 @@ fn check_root() -> Result<(), Failure> {
 }
 
 fn check_no_node() -> Result<(), Failure> {
-    if IdentityStore::at(Path::new(NODE_FOLDER)).path().exists() {
-        Err(already_member(NODE, NODE_FOLDER))
+    if IdentityStore::at(Path::new(NODE_DIR)).path().exists() {
+        Err(already_member(NODE, NODE_DIR))
     } else {
         Ok(())
     }
 }
 
-fn already_member(unit: &str, folder: &str) -> Failure {
+fn already_member(unit: &str, dir: &str) -> Failure {
     Failure::new(format!(
-        "this machine already belongs to a cluster, whose data is in {folder}: start it with 'systemctl enable --now \
+        "this machine already belongs to a cluster, whose data is in {dir}: start it with 'systemctl enable --now \
          {unit}', or move the folder away"
     ))
 }
@@ -361,9 +361,9 @@ async fn join_node(
     address: &str,
     token: &JoinToken,
 ) -> Result<(), Failure> {
-    let folder = Path::new(NODE_FOLDER);
-    let store = IdentityStore::open(folder).map_err(Failure::new)?;
-    registry::regenerate_task_ids(folder).map_err(Failure::new)?;
+    let dir = Path::new(NODE_DIR);
+    let store = IdentityStore::open(dir).map_err(Failure::new)?;
+    registry::regenerate_task_ids(dir).map_err(Failure::new)?;
     let token = token_pipe(token)?;
     Membership::join(address, &fd_path(&token), &settings.hostname(), &store)
         .await

@@ -1,13 +1,13 @@
-//! What `keyhole dev` uses on this machine: a folder in memory, a cgroup for its child processes,
+//! What `keyhole dev` uses on this machine: a directory in memory, a cgroup for its child processes,
 //! and a mount.
 //!
-//! Each `keyhole dev` has a folder `<tmpfs>/keyhole-dev/N`, and locks this folder while it runs. If
-//! a folder is not locked, its `keyhole dev` was killed. The next `keyhole dev` removes such a
-//! folder. It also removes the cgroup and the mount that the record in the folder names.
+//! Each `keyhole dev` has a directory `<tmpfs>/keyhole-dev/N`, and locks this directory while it runs. If
+//! a directory is not locked, its `keyhole dev` was killed. The next `keyhole dev` removes such a
+//! directory. It also removes the cgroup and the mount that the record in the directory names.
 //!
 //! Invariant: nothing is removed that is still in use.
 //!
-//! - A locked folder stays.
+//! - A locked directory stays.
 //! - A mount stays if a running node serves it.
 //! - A cgroup stays if its id differs from the id in the record. It is then a new cgroup with the
 //!   same path.
@@ -50,7 +50,7 @@ struct BaseDir {
 }
 
 impl BaseDir {
-    /// Uses a folder on a tmpfs, so that nothing of `keyhole dev` is written to a disk.
+    /// Uses a directory on a tmpfs, so that nothing of `keyhole dev` is written to a disk.
     fn lock_default() -> Result<Self, Failure> {
         let parent = ["/run", "/dev/shm"].into_iter().find(|path| is_tmpfs(path)).ok_or_else(|| {
             Failure::new(
@@ -63,11 +63,11 @@ impl BaseDir {
 
     fn lock(path: PathBuf) -> Result<Self, Failure> {
         loop {
-            match make_folder(&path) {
+            match make_dir(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 created => created.map_err(failed("make the folder", &path))?,
             }
-            let lock = match open_folder(&path) {
+            let lock = match open_dir(&path) {
                 // Another instance has just removed the shared directory, so create it again.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(failed("open the folder", &path))?,
@@ -91,13 +91,13 @@ impl BaseDir {
     fn sweep(&self) -> Result<Vec<Failure>, Failure> {
         let mut failures = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(failed("list", &self.path))?.flatten() {
-            let Ok(lock) = open_folder(&entry.path()) else { continue };
+            let Ok(lock) = open_dir(&entry.path()) else { continue };
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
                 continue;
             }
             let stale =
-                Claim { record: Record::read(&entry.path()), folder: entry.path(), _lock: lock };
-            if let Err(failure) = stale.release_resources().and_then(|()| stale.remove_folder()) {
+                Claim { record: Record::read(&entry.path()), dir: entry.path(), _lock: lock };
+            if let Err(failure) = stale.release_resources().and_then(|()| stale.remove_dir()) {
                 failures.push(Failure::new(format!(
                     "cannot clean up after a killed 'keyhole dev': {failure}"
                 )));
@@ -109,15 +109,15 @@ impl BaseDir {
     /// Creates a directory and a cgroup with the first number that is free for both.
     fn claim(&self, cgroups: &CgroupRoot) -> Result<Claim, Failure> {
         for number in 1..MAX_INSTANCES {
-            let folder = self.path.join(number.to_string());
-            match make_folder(&folder) {
+            let dir = self.path.join(number.to_string());
+            match make_dir(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-                made => made.map_err(failed("make the folder", &folder))?,
+                made => made.map_err(failed("make the folder", &dir))?,
             }
-            let lock = open_folder(&folder).map_err(failed("open the folder", &folder))?;
+            let lock = open_dir(&dir).map_err(failed("open the folder", &dir))?;
             flock(&lock, FlockOperation::NonBlockingLockExclusive)
-                .map_err(|error| failed("lock", &folder)(error.into()))?;
-            let mut claim = Claim { folder, record: Record::default(), _lock: lock };
+                .map_err(|error| failed("lock", &dir)(error.into()))?;
+            let mut claim = Claim { dir, record: Record::default(), _lock: lock };
             let cgroup = cgroups.path().join(format!("keyhole-dev-{number}"));
             match fs::create_dir(&cgroup) {
                 Ok(()) => {
@@ -127,12 +127,10 @@ impl BaseDir {
                     return Ok(claim);
                 }
                 // A `keyhole dev` in a container uses this number. The container shares the cgroups
-                // of this machine, but not the common folder. Try the next number.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    claim.remove_folder()?
-                }
+                // of this machine, but not the common directory. Try the next number.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => claim.remove_dir()?,
                 Err(error) => {
-                    claim.remove_folder()?;
+                    claim.remove_dir()?;
                     return Err(failed("make the cgroup", &cgroup)(error));
                 }
             }
@@ -151,7 +149,7 @@ struct Record {
     cgroup: Option<(PathBuf, u64)>,
     /// The mount point of the node.
     mount: Option<PathBuf>,
-    /// Folders that were created for the mount point, the deepest first.
+    /// Directories that were created for the mount point, the deepest first.
     made: Vec<PathBuf>,
 }
 
@@ -159,15 +157,15 @@ impl Record {
     const FILE: &str = "record.json";
 
     /// Reads the record. The result is empty if the record is missing or cannot be read.
-    fn read(folder: &Path) -> Self {
-        let text = fs::read(folder.join(Self::FILE)).unwrap_or_default();
+    fn read(dir: &Path) -> Self {
+        let text = fs::read(dir.join(Self::FILE)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 }
 
-/// A locked folder and its record.
+/// A locked directory and its record.
 struct Claim {
-    folder: PathBuf,
+    dir: PathBuf,
     record: Record,
     _lock: File,
 }
@@ -175,15 +173,15 @@ struct Claim {
 impl Claim {
     /// Replaces the record atomically, because this process may be killed at any time.
     fn save_record(&self) -> Result<(), Failure> {
-        let path = self.folder.join(Record::FILE);
-        let new = self.folder.join("record.new");
+        let path = self.dir.join(Record::FILE);
+        let new = self.dir.join("record.new");
         let text = serde_json::to_vec(&self.record)
             .map_err(|error| Failure::new(format!("--mount: the path is unusable: {error}")))?;
         fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(failed("write", &path))
     }
 
-    /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the folders that were
-    /// created for the mount point. The locked folder itself stays.
+    /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the directories that were
+    /// created for the mount point. The locked directory itself stays.
     fn release_resources(&self) -> Result<(), Failure> {
         if let Some((path, id)) = &self.record.cgroup {
             let root = CgroupRoot::find().map_err(Failure::new)?;
@@ -198,22 +196,20 @@ impl Claim {
                 Err(error) => return Err(Failure::new(error)),
             }
         }
-        for folder in &self.record.made {
-            // Ignore an error. A folder that is in use or has other files in it stays.
-            let _ = fs::remove_dir(folder);
+        for dir in &self.record.made {
+            // Ignore an error. A directory that is in use or has other files in it stays.
+            let _ = fs::remove_dir(dir);
         }
         Ok(())
     }
 
-    fn remove_folder(&self) -> Result<(), Failure> {
-        let mounts = mountinfo::read().map_err(failed("look for mounts in", &self.folder))?;
-        if let Some(inside) =
-            mounts.iter().find(|mount| mount.mount_point.starts_with(&self.folder))
-        {
+    fn remove_dir(&self) -> Result<(), Failure> {
+        let mounts = mountinfo::read().map_err(failed("look for mounts in", &self.dir))?;
+        if let Some(inside) = mounts.iter().find(|mount| mount.mount_point.starts_with(&self.dir)) {
             let at = inside.mount_point.display();
             return Err(Failure::new(format!("{at} is still mounted: unmount it")));
         }
-        fs::remove_dir_all(&self.folder).map_err(failed("remove", &self.folder))
+        fs::remove_dir_all(&self.dir).map_err(failed("remove", &self.dir))
     }
 }
 
@@ -257,12 +253,12 @@ fn wait_until_empty(path: &Path, deadline: Instant) -> io::Result<()> {
 
 /// Creates a directory that only root can list. Everyone can traverse it, because the mount is
 /// below it and tasks may run as any user.
-fn make_folder(path: &Path) -> io::Result<()> {
+fn make_dir(path: &Path) -> io::Result<()> {
     fs::create_dir(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o711))
 }
 
-fn open_folder(path: &Path) -> io::Result<File> {
+fn open_dir(path: &Path) -> io::Result<File> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW;
     OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
@@ -275,7 +271,7 @@ fn is_same_inode(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
-/// The folder, cgroup and mount of this `keyhole dev`.
+/// The directory, cgroup and mount of this `keyhole dev`.
 pub(super) struct DevEnvironment {
     claim: Claim,
     cgroup: PathBuf,
@@ -293,7 +289,7 @@ impl DevEnvironment {
         drop(base);
         let cgroup = claim.record.cgroup.as_ref().map(|(path, _)| path.clone());
         let mut env =
-            Self { mount: claim.folder.join("secrets"), cgroup: cgroup.unwrap_or_default(), claim };
+            Self { mount: claim.dir.join("secrets"), cgroup: cgroup.unwrap_or_default(), claim };
         match env.populate(mount) {
             Ok(()) => Ok((env, sweep_failures)),
             Err(failure) => env.remove().and(Err(failure)),
@@ -304,7 +300,7 @@ impl DevEnvironment {
         for cgroup in [self.daemons_cgroup(), self.tasks_cgroup()] {
             fs::create_dir(&cgroup).map_err(failed("make the cgroup", &cgroup))?;
         }
-        let private = self.claim.folder.join("private");
+        let private = self.claim.dir.join("private");
         DirBuilder::new()
             .mode(0o700)
             .create(&private)
@@ -341,22 +337,22 @@ impl DevEnvironment {
         Ok(())
     }
 
-    /// The folder where tasks find their secrets.
+    /// The directory where tasks find their secrets.
     pub(super) fn mount(&self) -> &Path {
         &self.mount
     }
 
     /// The path of a file that only root can reach.
     pub(super) fn private_path(&self, name: &str) -> PathBuf {
-        self.claim.folder.join("private").join(name)
+        self.claim.dir.join("private").join(name)
     }
 
     pub(super) fn manager_socket(&self) -> PathBuf {
-        self.claim.folder.join("manager.sock")
+        self.claim.dir.join("manager.sock")
     }
 
     pub(super) fn node_socket(&self) -> PathBuf {
-        self.claim.folder.join("node.sock")
+        self.claim.dir.join("node.sock")
     }
 
     /// The cgroup of the manager and the node.
@@ -385,11 +381,11 @@ impl DevEnvironment {
     }
 
     /// Removes everything that belongs to this `keyhole dev`. If no other `keyhole dev` runs, the
-    /// common folder is removed too.
+    /// common directory is removed too.
     pub(super) fn remove(self) -> Result<(), Failure> {
         self.claim.release_resources()?;
         let base = BaseDir::lock_default()?;
-        self.claim.remove_folder()?;
+        self.claim.remove_dir()?;
         // This fails, as it should, while another instance has a subdirectory.
         let _ = fs::remove_dir(&base.path);
         Ok(())

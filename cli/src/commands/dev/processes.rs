@@ -102,15 +102,15 @@ pub(super) fn spawn_task(
     command.spawn().map_err(|error| Failure::new(format!("cannot start the command: {error}")))
 }
 
-/// The caller's PATH. If no folder in PATH has a `keyhole`, the folder of this program is added.
+/// The caller's PATH. If no directory in PATH has a `keyhole`, the directory of this program is added.
 fn search_path() -> OsString {
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     let exe = std::env::current_exe().ok();
-    let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    if !folders.iter().any(|folder| folder.join("keyhole").exists()) {
-        folders.extend(exe.as_deref().and_then(Path::parent).map(Path::to_owned));
+    let mut dirs: Vec<PathBuf> = std::env::split_paths(&path).collect();
+    if !dirs.iter().any(|dir| dir.join("keyhole").exists()) {
+        dirs.extend(exe.as_deref().and_then(Path::parent).map(Path::to_owned));
     }
-    std::env::join_paths(folders).unwrap_or(path)
+    std::env::join_paths(dirs).unwrap_or(path)
 }
 
 /// The manager and the node. Each is `None` until it is started.

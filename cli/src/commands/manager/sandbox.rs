@@ -16,9 +16,9 @@ use keyhole_terminal::failure::Failure;
 use nix::unistd::User;
 use rustix::fs::OFlags;
 
-/// The sandbox hides these folders.
+/// The sandbox hides these directories.
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
-/// Other things will be put into these folders, even if they have only a key file today.
+/// Other things will be put into these directories, even if they have only a key file today.
 const SHARED_DIRS: [&str; 6] =
     ["/etc/keyhole", "/var/lib/keyhole", "/media", "/mnt", "/opt", "/srv"];
 /// Resets the units' hardening settings that could break a setup which has worked as root.
@@ -53,7 +53,7 @@ pub(crate) fn is_unsandboxed() -> bool {
 pub(crate) struct UnitSandbox {
     user: User,
     settings: String,
-    /// The folders to which the unit may write.
+    /// The directories to which the unit may write.
     writable: Vec<PathBuf>,
 }
 
@@ -64,8 +64,8 @@ impl UnitSandbox {
         configure: impl FnOnce(&mut Self) -> Result<(), Obstacle>,
     ) -> Result<(), Failure> {
         // Drop-ins are read in the order of their names, so those of the operator win.
-        let folder = PathBuf::from(format!("/run/systemd/system/{unit}.service.d"));
-        let file = folder.join("00-sandbox.conf");
+        let dir = PathBuf::from(format!("/run/systemd/system/{unit}.service.d"));
+        let file = dir.join("00-sandbox.conf");
         let before = fs::read_to_string(&file).unwrap_or_default();
         let configured = Self::for_unit(unit, before.contains(AS_ROOT)).and_then(|mut sandbox| {
             if let Some(options) = std::env::var_os("KEYHOLE_CONFIG") {
@@ -96,8 +96,8 @@ impl UnitSandbox {
         if text == before {
             return Ok(());
         }
-        fs::create_dir_all(&folder)
-            .and_then(|()| fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)))
+        fs::create_dir_all(&dir)
+            .and_then(|()| fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)))
             .and_then(|()| fs::write(&file, text))
             .and_then(|()| fs::set_permissions(&file, fs::Permissions::from_mode(0o644)))
             // The command that follows in this unit gets the new settings.
@@ -129,19 +129,18 @@ impl UnitSandbox {
             Obstacle::Untrusted("its user is missing; run systemd-sysusers".into())
         })?;
         // A command run by root may have created these for root only. Their contents have their own modes.
-        for folder in ["/var/lib/keyhole", "/run/keyhole"] {
-            if let Ok(metadata) = fs::metadata(folder)
+        for dir in ["/var/lib/keyhole", "/run/keyhole"] {
+            if let Ok(metadata) = fs::metadata(dir)
                 && metadata.mode() & OTHERS_EXECUTE == 0
             {
                 let mode = fs::Permissions::from_mode(metadata.mode() | OTHERS_EXECUTE);
-                fs::set_permissions(folder, mode).map_err(io_obstacle(folder))?;
+                fs::set_permissions(dir, mode).map_err(io_obstacle(dir))?;
             }
         }
         // The unit file lists these two, so that a normal start needs no drop-in and no daemon-reload.
-        let folder = unit.trim_start_matches("keyhole-");
-        let writable = ["/var/lib/keyhole", "/run/keyhole"]
-            .map(|parent| Path::new(parent).join(folder))
-            .into();
+        let dir = unit.trim_start_matches("keyhole-");
+        let writable =
+            ["/var/lib/keyhole", "/run/keyhole"].map(|parent| Path::new(parent).join(dir)).into();
         Ok(Self { user, settings: String::new(), writable })
     }
 
@@ -171,9 +170,8 @@ impl UnitSandbox {
                 return obstacle(reason);
             }
         }
-        let folders = path.ancestors().skip(1).chain(real.ancestors().skip(1));
-        for (path, permission) in
-            folders.map(|folder| (folder, OTHERS_EXECUTE)).chain([(path, permission)])
+        let dirs = path.ancestors().skip(1).chain(real.ancestors().skip(1));
+        for (path, permission) in dirs.map(|dir| (dir, OTHERS_EXECUTE)).chain([(path, permission)])
         {
             if fs::metadata(path).is_ok_and(|metadata| !self.has_permission(&metadata, permission))
             {
@@ -219,14 +217,14 @@ impl UnitSandbox {
 
     /// Chowns a directory and its files to the user, and makes it writable. A missing directory is
     /// skipped, because it may appear later.
-    pub(crate) fn grant_dir(&mut self, folder: &Path) -> Result<(), Obstacle> {
-        let configured = folder;
-        let folder = follow_root_owned_links(configured);
-        if !fs::symlink_metadata(&folder).is_ok_and(|metadata| metadata.is_dir()) {
+    pub(crate) fn grant_dir(&mut self, dir: &Path) -> Result<(), Obstacle> {
+        let configured = dir;
+        let dir = follow_root_owned_links(configured);
+        if !fs::symlink_metadata(&dir).is_ok_and(|metadata| metadata.is_dir()) {
             return Ok(());
         }
         self.check_access(configured, 0)?;
-        let real = folder.canonicalize().map_err(io_obstacle(&folder))?;
+        let real = dir.canonicalize().map_err(io_obstacle(&dir))?;
         let text = real.to_str().filter(|text| is_safe_in_unit_file(text)).ok_or_else(|| {
             self.obstacle_at(
                 configured,
@@ -252,30 +250,30 @@ impl UnitSandbox {
         Ok(())
     }
 
-    /// Like [`Self::grant_dir`], for the folder of a file that the unit replaces by `FILE.next` or `FILE.new`.
+    /// Like [`Self::grant_dir`], for the directory of a file that the unit replaces by `FILE.next` or `FILE.new`.
     pub(crate) fn grant_parent_dir(&mut self, configured: &Path) -> Result<(), Obstacle> {
         let file = follow_root_owned_links(configured);
-        let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
-        let Ok(metadata) = fs::metadata(folder) else { return Ok(()) };
+        let (Some(dir), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
+        let Ok(metadata) = fs::metadata(dir) else { return Ok(()) };
         let is_ours = |other: io::Result<fs::DirEntry>| {
             let other = other.map(|other| other.file_name()).unwrap_or_default();
             let replacements = [file.with_added_extension("next"), file.with_extension("new")];
-            other == "lost+found" || other == name || replacements.contains(&folder.join(other))
+            other == "lost+found" || other == name || replacements.contains(&dir.join(other))
         };
-        let is_alone = fs::read_dir(folder).is_ok_and(|mut others| others.all(is_ours))
-            && !SHARED_DIRS.iter().any(|shared| folder == Path::new(shared));
+        let is_alone = fs::read_dir(dir).is_ok_and(|mut others| others.all(is_ours))
+            && !SHARED_DIRS.iter().any(|shared| dir == Path::new(shared));
         if !is_alone && !self.owns(&metadata) {
             let reason = format!("{} shares its folder; give it one of its own", file.display());
             return Err(self.obstacle_at(configured, reason));
         }
         // The symlinks that lead to the directory matter too, and only `configured` includes them.
-        self.grant_dir(folder).map_err(|obstacle| match obstacle {
+        self.grant_dir(dir).map_err(|obstacle| match obstacle {
             Obstacle::ChosenByRoot(reason) => self.obstacle_at(configured, reason),
             untrusted @ Obstacle::Untrusted(_) => untrusted,
         })
     }
 
-    /// Makes `path` a link to `target`, in a folder of the user. So the user can replace the file, but not its
+    /// Makes `path` a link to `target`, in a directory of the user. So the user can replace the file, but not its
     /// neighbours. A file that is at `path` moves there.
     pub(crate) fn replace_with_symlink(
         &mut self,
@@ -283,16 +281,16 @@ impl UnitSandbox {
         target: &Path,
     ) -> Result<(), Obstacle> {
         let destination = path.parent().unwrap_or(path).join(target);
-        let folder = destination.parent().unwrap_or(&destination);
+        let dir = destination.parent().unwrap_or(&destination);
         move_and_symlink(path, target, &destination).map_err(io_obstacle(path))?;
-        self.grant_dir(folder)
+        self.grant_dir(dir)
     }
 }
 
 /// `destination` is `target`, resolved relative to the parent of `path`.
 fn move_and_symlink(path: &Path, target: &Path, destination: &Path) -> io::Result<()> {
-    let folder = destination.parent().unwrap_or(destination);
-    for missing in folder.ancestors().collect::<Vec<_>>().into_iter().rev() {
+    let dir = destination.parent().unwrap_or(destination);
+    for missing in dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
         if !missing.exists() {
             fs::create_dir(missing)?;
             fs::set_permissions(missing, fs::Permissions::from_mode(0o755))?;
@@ -313,19 +311,19 @@ fn is_safe_in_unit_file(path: &str) -> bool {
 }
 
 /// Repairs a `chmod 600` of a directory. Uses a descriptor, because the user could swap in a symlink.
-fn restore_owner_access(folder: &Path) -> io::Result<()> {
+fn restore_owner_access(dir: &Path) -> io::Result<()> {
     let flags = (OFlags::DIRECTORY | OFlags::NOFOLLOW).bits().cast_signed();
-    let folder = fs::File::options().read(true).custom_flags(flags).open(folder)?;
-    let mode = folder.metadata()?.mode();
+    let dir = fs::File::options().read(true).custom_flags(flags).open(dir)?;
+    let mode = dir.metadata()?.mode();
     if mode & OWNER_ALL == OWNER_ALL {
         return Ok(());
     }
-    folder.set_permissions(fs::Permissions::from_mode(mode | OWNER_ALL))
+    dir.set_permissions(fs::Permissions::from_mode(mode | OWNER_ALL))
 }
 
 fn create_marker(marker: &Path) -> io::Result<()> {
     // Without this directory, there is no data yet, and the unit does not start.
-    if marker.exists() || marker.parent().is_some_and(|folder| !folder.exists()) {
+    if marker.exists() || marker.parent().is_some_and(|dir| !dir.exists()) {
         return Ok(());
     }
     fs::File::create(marker)?.sync_all()

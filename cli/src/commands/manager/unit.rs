@@ -102,8 +102,8 @@ fn prepare_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(
     }
     sandbox.replace_with_symlink(&config.socket, Path::new("manager/manager.sock"))?;
     // The socket inherits the group.
-    let folder = config.socket.with_file_name("manager");
-    chown(&folder, None, operator_group())
-        .and_then(|()| fs::set_permissions(&folder, fs::Permissions::from_mode(0o2755)))
-        .map_err(io_obstacle(&folder))
+    let dir = config.socket.with_file_name("manager");
+    chown(&dir, None, operator_group())
+        .and_then(|()| fs::set_permissions(&dir, fs::Permissions::from_mode(0o2755)))
+        .map_err(io_obstacle(&dir))
 }

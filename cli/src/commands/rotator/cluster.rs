@@ -139,8 +139,8 @@ fn is_refusal(status: &Status) -> bool {
 }
 
 fn context(path: &Path) -> Result<Context, Failure> {
-    let folder = path.parent().map(Path::to_owned).unwrap_or_default();
-    Ok(Context { name: "rotator".to_owned(), folder, bundle: CredentialBundle::read(path)? })
+    let dir = path.parent().map(Path::to_owned).unwrap_or_default();
+    Ok(Context { name: "rotator".to_owned(), dir, bundle: CredentialBundle::read(path)? })
 }
 
 /// The time until the certificate has to be renewed. Half of its lifetime is left then, or more.

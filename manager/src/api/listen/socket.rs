@@ -57,8 +57,8 @@ impl OperatorSocket {
         let failed = |doing| {
             move |source| SocketError::Io { doing, path: path.display().to_string(), source }
         };
-        if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-            let created = DirBuilder::new().recursive(true).mode(0o755).create(folder);
+        if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+            let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
             created.map_err(failed("make the folder of"))?;
         }
         remove_stale(path)?;

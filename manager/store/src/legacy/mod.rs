@@ -2,7 +2,7 @@
 //! module uses redb. It can be removed when no supported release writes that format.
 //!
 //! Afterwards, `store.redb` is a *notice*: a database that only says "format 2". Older programs then
-//! ask for a newer keyhole. A new folder gets the notice, too.
+//! ask for a newer keyhole. A new directory gets the notice, too.
 //!
 //! Invariant: the old file is never changed, and is the store until the notice replaces it.
 mod cipher;
@@ -29,7 +29,7 @@ fn contains(names: &[String], file: &str) -> bool {
     names.iter().any(|name| name == file)
 }
 
-/// Whether a folder with these names has, or had, an old store or a notice.
+/// Whether a directory with these names has, or had, an old store or a notice.
 pub(super) fn is_present(names: &[String]) -> bool {
     contains(names, STORE) || contains(names, MARK) && !contains(names, UNFINISHED)
 }
@@ -72,7 +72,7 @@ fn header(disk: &dyn Disk, file: &str) -> Result<SealedStore, StoreError> {
 }
 
 impl PreparedGeneration {
-    /// Makes the first generation of a folder the store.
+    /// Makes the first generation of a directory the store.
     pub fn install_first(mut self) -> Result<(), StoreError> {
         write_notice(&*self.files.disk)?;
         self.files.keep = true;

@@ -53,7 +53,7 @@ pub(crate) fn migrate(
 ) -> Result<(), StoreError> {
     catch_redb_panic(&disk.name(STORE), || copy(disk, kek, load))?.install_first()?;
     tracing::info!(
-        folder = disk.folder(),
+        folder = disk.dir(),
         "the store has format 2 now, which older versions cannot open"
     );
     Ok(())

@@ -1,4 +1,4 @@
-//! Stores the node's identity in the file `identity` of the data folder. Invariant: the certificate
+//! Stores the node's identity in the file `identity` of the data directory. Invariant: the certificate
 //! and the key always belong together, because both are in this one file.
 
 use std::io::{self, Read};
@@ -57,8 +57,8 @@ pub struct IdentityStore {
 }
 
 impl IdentityStore {
-    /// Opens the identity store in the data folder. Creates the folder if it is missing, and sets
-    /// the folder's mode to 0700.
+    /// Opens the identity store in the data directory. Creates the directory if it is missing, and sets
+    /// the directory's mode to 0700.
     pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
         let failed = |doing| file_error(doing, data_dir);
         std::fs::DirBuilder::new()
@@ -72,7 +72,7 @@ impl IdentityStore {
         Ok(Self::at(data_dir))
     }
 
-    /// The identity store in an existing data folder. The folder's mode stays as it is.
+    /// The identity store in an existing data directory. The directory's mode stays as it is.
     pub fn at(data_dir: &Path) -> Self {
         Self { path: data_dir.join("identity") }
     }

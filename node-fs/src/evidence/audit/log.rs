@@ -25,7 +25,7 @@ const TAIL_BYTES: u64 = 64 << 10;
 /// The current file of the audit log.
 #[derive(Debug)]
 pub(super) struct AuditLog {
-    folder: PathBuf,
+    dir: PathBuf,
     node: AuditedNode,
     file: File,
     /// The file's length, including buffered lines.
@@ -43,21 +43,21 @@ pub(super) struct AuditLog {
 
 impl AuditLog {
     /// Opens the current file, or creates it.
-    pub(super) fn open(folder: &Path, node: &AuditedNode) -> io::Result<Self> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
-        Self::open_rotating_at(folder, node, ROTATE_AT)
+    pub(super) fn open(dir: &Path, node: &AuditedNode) -> io::Result<Self> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
+        Self::open_rotating_at(dir, node, ROTATE_AT)
     }
 
     pub(super) fn open_rotating_at(
-        folder: &Path,
+        dir: &Path,
         node: &AuditedNode,
         rotate_at: u64,
     ) -> io::Result<Self> {
-        let file = open(&path(folder, 0))?;
+        let file = open(&path(dir, 0))?;
         let length = file.metadata()?.len();
         Ok(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             node: node.clone(),
             file,
             length,
@@ -101,7 +101,7 @@ impl AuditLog {
         if let Err(error) = result
             && !self.failing
         {
-            tracing::error!(%error, folder = %self.folder.display(), "cannot write the audit of opens");
+            tracing::error!(%error, folder = %self.dir.display(), "cannot write the audit of opens");
         }
         self.failing = failed;
         !failed
@@ -152,7 +152,7 @@ impl AuditLog {
     /// unless only its newline was missing.
     fn terminate_partial_line(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut tail = Vec::new();
-        let mut file = File::open(path(&self.folder, 0))?;
+        let mut file = File::open(path(&self.dir, 0))?;
         file.seek(SeekFrom::Start(self.length.saturating_sub(TAIL_BYTES)))?;
         file.read_to_end(&mut tail)?;
         let mut partial = tail.rsplit(|byte| *byte == b'\n').next().unwrap_or_default().to_vec();
@@ -170,7 +170,7 @@ impl AuditLog {
 
     /// The last line of the chain, in the newest file that has one.
     fn last_line(&self) -> io::Result<ChainHead> {
-        for path in files(&self.folder)?.iter().rev() {
+        for path in files(&self.dir)?.iter().rev() {
             if let Some(head) = last_line(path)? {
                 return Ok(head);
             }
@@ -202,7 +202,7 @@ impl AuditLog {
     /// would look as if somebody else had removed it.
     fn rotate(&mut self) -> io::Result<()> {
         self.try_flush()?;
-        let oldest = path(&self.folder, ROTATED_FILES);
+        let oldest = path(&self.dir, ROTATED_FILES);
         if oldest.exists()
             && let Some(last) = last_line(&oldest)?
         {
@@ -210,7 +210,7 @@ impl AuditLog {
         }
         self.try_flush()?;
         for n in (0..ROTATED_FILES).rev() {
-            match fs::rename(path(&self.folder, n), path(&self.folder, n + 1)) {
+            match fs::rename(path(&self.dir, n), path(&self.dir, n + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
@@ -219,7 +219,7 @@ impl AuditLog {
     }
 
     fn next_file(&mut self) -> io::Result<()> {
-        self.file = open(&path(&self.folder, 0))?;
+        self.file = open(&path(&self.dir, 0))?;
         self.length = 0;
         self.begun = false;
         Ok(())
@@ -229,24 +229,24 @@ impl AuditLog {
     /// for new lines in the old one.
     fn reopen_if_moved(&mut self) -> io::Result<()> {
         let file_id = |file: fs::Metadata| (file.dev(), file.ino());
-        let at_path = fs::metadata(path(&self.folder, 0)).map(file_id).ok();
+        let at_path = fs::metadata(path(&self.dir, 0)).map(file_id).ok();
         if at_path != Some(file_id(self.file.metadata()?)) {
-            let folder = self.folder.display();
-            tracing::error!(%folder, "the audit's file was moved or removed; the audit continues in a new file");
+            let dir = self.dir.display();
+            tracing::error!(folder = %dir, "the audit's file was moved or removed; the audit continues in a new file");
             self.next_file()?;
         }
         Ok(())
     }
 }
 
-/// The files of a node's audit log in its folder, oldest first.
+/// The files of a node's audit log in its directory, oldest first.
 ///
 /// # Errors
-/// The folder cannot be read.
-pub fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+/// The directory cannot be read.
+pub fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for n in (0..=ROTATED_FILES).rev() {
-        let path = path(folder, n);
+        let path = path(dir, n);
         if path.try_exists()? {
             files.push(path);
         }
@@ -254,10 +254,10 @@ pub fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn path(folder: &Path, n: u32) -> PathBuf {
+fn path(dir: &Path, n: u32) -> PathBuf {
     match n {
-        0 => folder.join(NAME),
-        n => folder.join(format!("{NAME}.{n}")),
+        0 => dir.join(NAME),
+        n => dir.join(format!("{NAME}.{n}")),
     }
 }
 

@@ -48,9 +48,9 @@ fn opens(path: &Path) -> Vec<serde_json::Value> {
 }
 
 /// Checks the hashes and numbers of all lines, and returns the number of the last.
-fn verify_chain(folder: &Path) -> u64 {
+fn verify_chain(dir: &Path) -> u64 {
     let mut last: Option<ChainHead> = None;
-    for file in files(folder).unwrap() {
+    for file in files(dir).unwrap() {
         for line in std::fs::read_to_string(file).unwrap().lines() {
             let line = ChainedLine::parse(line.as_bytes()).unwrap();
             if let Some(before) = last {
@@ -65,11 +65,11 @@ fn verify_chain(folder: &Path) -> u64 {
 
 #[test]
 fn each_open_is_logged_without_the_value() {
-    let folder = tempfile::tempdir().unwrap();
-    let audit = Audit::start(folder.path(), node()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let audit = Audit::start(dir.path(), node()).unwrap();
     audit.record(open(1));
     audit.record(open(2));
-    let path = folder.path().join("audit/opens.jsonl");
+    let path = dir.path().join("audit/opens.jsonl");
     let deadline = Instant::now() + Duration::from_secs(10);
     while opens(&path).len() < 2 {
         assert!(Instant::now() < deadline);
@@ -93,7 +93,7 @@ fn each_open_is_logged_without_the_value() {
 
 #[test]
 fn lines_that_do_not_fit_the_queue_are_counted() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (queue, opens) = sync_channel(2);
     let counts = Arc::new(OpenCounts::default());
     let (report, head) = watch::channel(ChainHead::default());
@@ -101,16 +101,16 @@ fn lines_that_do_not_fit_the_queue_are_counted() {
         queue,
         counts: counts.clone(),
         head,
-        reads: Arc::new(DailyReads::open(folder.path())),
+        reads: Arc::new(DailyReads::open(dir.path())),
     };
     for version in 1..=7 {
         audit.record(open(version));
     }
     drop(audit);
-    let folder = folder.path().to_owned();
-    let log = Some(AuditLog::open(&folder, &node()).unwrap());
-    let path = folder.join("opens.jsonl");
-    Writer { folder, node: node(), log, counts, logged_drops: 0, report }.run(&opens);
+    let dir = dir.path().to_owned();
+    let log = Some(AuditLog::open(&dir, &node()).unwrap());
+    let path = dir.join("opens.jsonl");
+    Writer { dir, node: node(), log, counts, logged_drops: 0, report }.run(&opens);
     let lines = lines(&path);
     assert_eq!((&lines[1]["event"], &lines[1]["count"]), (&"dropped".into(), &5.into()));
     assert_eq!(lines.len(), 4);
@@ -118,23 +118,23 @@ fn lines_that_do_not_fit_the_queue_are_counted() {
 
 #[test]
 fn rotation_keeps_four_files_and_splits_no_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut log = AuditLog::open_rotating_at(folder.path(), &node(), 1000).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = AuditLog::open_rotating_at(dir.path(), &node(), 1000).unwrap();
     for version in 1..100 {
         assert!(log.write(&encode_open(&open(version))));
         // A new worker continues the chain.
         if version % 7 == 0 {
             log.flush();
-            log = AuditLog::open_rotating_at(folder.path(), &node(), 1000).unwrap();
+            log = AuditLog::open_rotating_at(dir.path(), &node(), 1000).unwrap();
         }
     }
     log.flush();
-    let last = verify_chain(folder.path());
-    let removed = lines(&folder.path().join("opens.jsonl.1")).pop().unwrap();
-    let first = lines(&folder.path().join("opens.jsonl.4"))[0]["seq"].as_u64().unwrap();
+    let last = verify_chain(dir.path());
+    let removed = lines(&dir.path().join("opens.jsonl.1")).pop().unwrap();
+    let first = lines(&dir.path().join("opens.jsonl.4"))[0]["seq"].as_u64().unwrap();
     assert_eq!((&removed["event"], removed["line"].as_u64()), (&"removed".into(), Some(first - 1)));
     assert!(last > 100, "{last}");
-    let mut names: Vec<String> = folder
+    let mut names: Vec<String> = dir
         .path()
         .read_dir()
         .unwrap()
@@ -146,7 +146,7 @@ fn rotation_keeps_four_files_and_splits_no_line() {
     let mut versions: Vec<u64> = kept
         .iter()
         .rev()
-        .flat_map(|name| opens(&folder.path().join(name)))
+        .flat_map(|name| opens(&dir.path().join(name)))
         .map(|line| line["version"].as_u64().unwrap())
         .collect();
     assert_eq!(versions.pop(), Some(99));
@@ -155,12 +155,12 @@ fn rotation_keeps_four_files_and_splits_no_line() {
 
 #[test]
 fn a_partial_line_does_not_corrupt_the_next() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("opens.jsonl");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("opens.jsonl");
     std::fs::write(&path, "{\"half").unwrap();
     let text = || std::fs::read_to_string(&path).unwrap();
     let write = || {
-        let mut log = AuditLog::open(folder.path(), &node()).unwrap();
+        let mut log = AuditLog::open(dir.path(), &node()).unwrap();
         log.write(&encode_open(&open(1)));
         log.flush();
         let text = text();
@@ -178,5 +178,5 @@ fn a_partial_line_does_not_corrupt_the_next() {
     assert!(text().contains("\"event\":\"unchained\",\"bytes\":7,"), "{}", text());
     let chain = text().replace("{\"half\n", "");
     std::fs::write(&path, chain).unwrap();
-    assert_eq!(verify_chain(folder.path()), 7);
+    assert_eq!(verify_chain(dir.path()), 7);
 }

@@ -67,8 +67,8 @@ impl FileReferences {
         // A line has an address, permissions, an offset, a device, the inode number and a path.
         let inode = |line: &str| line.split_ascii_whitespace().nth(4)?.parse::<u64>().ok();
         self.inodes.extend(read_text(pid, "maps")?.lines().filter_map(inode));
-        let folder = processes::current_directory(pid)?;
-        self.has_set |= leads_through_set(strip_deleted(folder.as_os_str().as_bytes()));
+        let dir = processes::current_directory(pid)?;
+        self.has_set |= leads_through_set(strip_deleted(dir.as_os_str().as_bytes()));
         Ok(())
     }
 

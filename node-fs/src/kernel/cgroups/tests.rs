@@ -17,8 +17,8 @@ fn the_lineage_is_read_by_id_and_ends_below_the_root() {
     let nested = parent.path().join("nested");
     std::fs::create_dir(&nested).unwrap();
     let nested_id = scratch.root.id_of(&nested).unwrap();
-    let folder_id = scratch.root.id_of(scratch.path()).unwrap();
-    assert_eq!(&scratch.root.lineage(nested_id).unwrap()[..], &[nested_id, parent.id(), folder_id]);
+    let dir_id = scratch.root.id_of(scratch.path()).unwrap();
+    assert_eq!(&scratch.root.lineage(nested_id).unwrap()[..], &[nested_id, parent.id(), dir_id]);
     assert_eq!(scratch.root.path_of(nested_id).unwrap(), nested);
     assert!(scratch.root.lineage(scratch.root.id()).unwrap().is_empty());
     std::fs::remove_dir(&nested).unwrap();
@@ -61,8 +61,8 @@ fn names_other_than_one_plain_component_are_refused() {
         assert!(scratch.cgroups.create(name).is_err(), "{name:?}");
     }
     for name in ["", "/", "../x", "a/../.."] {
-        let folder = TaskCgroups::open(scratch.root.clone(), Path::new(name), false);
-        assert!(folder.is_err(), "{name:?}");
+        let dir = TaskCgroups::open(scratch.root.clone(), Path::new(name), false);
+        assert!(dir.is_err(), "{name:?}");
     }
 }
 
@@ -130,8 +130,8 @@ fn a_cgroup_below_a_delegated_one_needs_consent() {
     scratch.root.adopt(delegated.path(), &[], &[], false).unwrap();
 
     let relative = delegated.path().strip_prefix(scratch.root.path()).unwrap().to_owned();
-    let folder = TaskCgroups::open(scratch.root.clone(), &relative, false);
-    assert!(is_delegated(folder.unwrap_err()));
+    let dir = TaskCgroups::open(scratch.root.clone(), &relative, false);
+    assert!(is_delegated(dir.unwrap_err()));
     TaskCgroups::open(scratch.root.clone(), &relative, true).unwrap();
 }
 

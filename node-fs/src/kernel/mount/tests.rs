@@ -1,11 +1,11 @@
-//! Tests with real mounts, in temporary folders. No process serves these filesystems. So a test
+//! Tests with real mounts, in temporary directories. No process serves these filesystems. So a test
 //! that looks at a path inside them would hang.
 
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-/// A temporary folder. Its mounts are detached before it is removed.
+/// A temporary directory. Its mounts are detached before it is removed.
 struct Scratch(tempfile::TempDir);
 
 impl Scratch {

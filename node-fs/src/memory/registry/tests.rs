@@ -23,10 +23,10 @@ fn ids(registry: &TaskRegistry) -> Vec<TaskId> {
 #[test]
 #[ignore = "needs root"]
 fn a_restart_in_the_same_boot_restores_live_tasks() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
-    let mut registry = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
+    let mut registry = TaskRegistry::restore(dir.path(), boot.clone(), &scratch.root).unwrap();
     let one = task(1, &scratch);
     let two = task(2, &scratch);
     let three = task(3, &scratch);
@@ -35,7 +35,7 @@ fn a_restart_in_the_same_boot_restores_live_tasks() {
     }
     registry.remove(three.id);
     std::fs::remove_dir(two.location()).unwrap();
-    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap();
     assert_eq!(again.iter().collect::<Vec<_>>(), [&one]);
     assert_eq!(again.by_cgroup().get(&one.cgroup().unwrap().id), Some(&one.id));
     let mode = std::fs::metadata(again.file(one.id)).unwrap().permissions().mode();
@@ -46,7 +46,7 @@ fn a_restart_in_the_same_boot_restores_live_tasks() {
 #[test]
 #[ignore = "needs root"]
 fn a_list_of_format_1_is_restored() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let one = task(1, &scratch);
     let boot = boot_id().unwrap();
@@ -69,12 +69,12 @@ fn a_list_of_format_1_is_restored() {
         one.id,
         one.cgroup().unwrap().id.0,
     );
-    let file = folder.path().join(LEGACY_FILE);
+    let file = dir.path().join(LEGACY_FILE);
     std::fs::write(&file, &text).unwrap();
-    let restored = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
+    let restored = TaskRegistry::restore(dir.path(), boot.clone(), &scratch.root).unwrap();
     assert_eq!(restored.iter().collect::<Vec<_>>(), [&one]);
     assert!(!file.exists(), "the task has a file of its own now");
-    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap();
     assert_eq!(again.iter().collect::<Vec<_>>(), [&one]);
     let written = std::fs::read_to_string(again.file(one.id)).unwrap();
     let (before, digest) = written.split_once(",\n  \"sha256\": \"").unwrap();
@@ -87,10 +87,9 @@ fn a_list_of_format_1_is_restored() {
 #[test]
 #[ignore = "needs root"]
 fn a_downgrade_and_upgrade_keep_the_tasks() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
-    let restore =
-        || TaskRegistry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
+    let restore = || TaskRegistry::restore(dir.path(), boot_id().unwrap(), &scratch.root).unwrap();
     let mut registry = restore();
     let one = task(1, &scratch);
     let two = task(2, &scratch);
@@ -98,13 +97,13 @@ fn a_downgrade_and_upgrade_keep_the_tasks() {
     for task in [&one, &two, &volume] {
         registry.add(task.clone()).unwrap();
     }
-    write_legacy_list(folder.path(), registry.tasks()).unwrap();
+    write_legacy_list(dir.path(), registry.tasks()).unwrap();
     assert_eq!(ids(&restore()), [one.id, two.id, volume.id], "nobody went back");
-    assert!(!folder.path().join(LEGACY_FILE).exists());
+    assert!(!dir.path().join(LEGACY_FILE).exists());
     // The older program ends one task and adds another one.
     let new = task(4, &scratch);
     let tasks = [&one, &new].map(|task| (task.id, Arc::new(task.clone())));
-    write_legacy_list(folder.path(), &tasks.into_iter().collect()).unwrap();
+    write_legacy_list(dir.path(), &tasks.into_iter().collect()).unwrap();
     for _ in 0..2 {
         assert_eq!(ids(&restore()), [one.id, volume.id, new.id]);
     }
@@ -113,15 +112,15 @@ fn a_downgrade_and_upgrade_keep_the_tasks() {
 #[test]
 #[ignore = "needs root"]
 fn a_new_cgroup_under_the_old_name_is_not_the_task() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
-    let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
+    let mut registry = TaskRegistry::empty(dir.path(), boot.clone());
     let one = task(1, &scratch);
     registry.add(one.clone()).unwrap();
     std::fs::remove_dir(one.location()).unwrap();
     std::fs::create_dir(one.location()).unwrap();
-    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), []);
 }
 
@@ -130,41 +129,41 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
 #[test]
 #[ignore = "needs root"]
 fn a_task_whose_cgroup_cannot_be_inspected_is_restored() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
-    let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
-    let endless = folder.path().join("endless");
+    let mut registry = TaskRegistry::empty(dir.path(), boot.clone());
+    let endless = dir.path().join("endless");
     std::os::unix::fs::symlink(&endless, &endless).unwrap();
     let one = Task {
         kind: TaskKind::from_stored(1, endless.join("task"), true, None),
         ..task(1, &scratch)
     };
     registry.add(one.clone()).unwrap();
-    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), [one.id]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn another_boots_tasks_are_not_restored() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
-    let mut registry = TaskRegistry::empty(folder.path(), "an earlier boot".to_owned());
+    let mut registry = TaskRegistry::empty(dir.path(), "an earlier boot".to_owned());
     registry.add(task(1, &scratch)).unwrap();
-    let again = TaskRegistry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
+    let again = TaskRegistry::restore(dir.path(), boot_id().unwrap(), &scratch.root).unwrap();
     assert_eq!(ids(&again), []);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_list_that_cannot_be_read_restores_nothing() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     for text in ["", "{", "[]", r#"{"format":0,"boot":"x","tasks":[]}"#, r#"{"format":1}"#] {
-        std::fs::write(folder.path().join(LEGACY_FILE), text).unwrap();
+        std::fs::write(dir.path().join(LEGACY_FILE), text).unwrap();
         let boot = boot_id().unwrap();
-        assert_eq!(ids(&TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap()), []);
+        assert_eq!(ids(&TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap()), []);
     }
 }
 
@@ -172,11 +171,11 @@ fn a_list_that_cannot_be_read_restores_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn a_flipped_bit_restores_the_same_tasks_or_none() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
     let one = task(1, &scratch);
-    let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
+    let mut registry = TaskRegistry::empty(dir.path(), boot.clone());
     registry.add(one.clone()).unwrap();
     let file = registry.file(one.id);
     let text = std::fs::read(&file).unwrap();
@@ -186,7 +185,7 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
         bad[bit / 8] ^= 1 << (bit % 8);
         std::fs::write(&file, bad).unwrap();
         // If the flipped bit makes the format number higher, the file is refused.
-        let Ok(found) = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root) else {
+        let Ok(found) = TaskRegistry::restore(dir.path(), boot.clone(), &scratch.root) else {
             continue;
         };
         assert!(found.iter().all(|found| *found == one), "bit {bit}: {:?}", found.iter().next());
@@ -198,13 +197,13 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
 #[test]
 #[ignore = "needs root"]
 fn a_list_of_a_newer_format_is_refused_and_stays() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
-    let file = folder.path().join(LEGACY_FILE);
+    let file = dir.path().join(LEGACY_FILE);
     for text in [r#"{"format":9,"boot":"x","tasks":[]}"#, r#"{"format":9,"tasks":{"new":1}}"#] {
         std::fs::write(&file, text).unwrap();
         let boot = boot_id().unwrap();
-        let refused = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap_err();
+        let refused = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap_err();
         let refused = refused.to_string();
         for part in ["tasks.json", "format 9", "format 1 only"] {
             assert!(refused.contains(part), "{part:?} in {refused}");
@@ -216,9 +215,9 @@ fn a_list_of_a_newer_format_is_refused_and_stays() {
 #[test]
 #[ignore = "needs root"]
 fn a_task_that_cannot_be_stored_is_stored_later() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
-    let data = folder.path().join("late");
+    let data = dir.path().join("late");
     let mut registry = TaskRegistry::empty(&data, "boot".to_owned());
     let one = task(1, &scratch);
     assert!(registry.add(one.clone()).is_err());
@@ -242,14 +241,14 @@ fn a_task_that_cannot_be_stored_is_stored_later() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
-    regenerate_task_ids(folder.path()).unwrap();
+    regenerate_task_ids(dir.path()).unwrap();
     let one = task(1, &scratch);
-    TaskRegistry::empty(folder.path(), boot.clone()).add(one.clone()).unwrap();
-    regenerate_task_ids(folder.path()).unwrap();
-    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
+    TaskRegistry::empty(dir.path(), boot.clone()).add(one.clone()).unwrap();
+    regenerate_task_ids(dir.path()).unwrap();
+    let again = TaskRegistry::restore(dir.path(), boot, &scratch.root).unwrap();
     let renumbered = again.iter().next().unwrap();
     assert_ne!(renumbered.id, one.id);
     assert_eq!(*renumbered, Task { id: renumbered.id, ..one });
@@ -260,9 +259,9 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
 #[test]
 #[ignore = "needs root"]
 fn a_cgroup_belongs_to_one_task() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let scratch = scratch();
-    let mut registry = TaskRegistry::empty(folder.path(), boot_id().unwrap());
+    let mut registry = TaskRegistry::empty(dir.path(), boot_id().unwrap());
     let one = task(1, &scratch);
     let other = Task { id: TaskId::from_entropy([2; 16]), ..one.clone() };
     registry.add(one.clone()).unwrap();

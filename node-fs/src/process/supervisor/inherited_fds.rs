@@ -149,7 +149,7 @@ fn open_control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener
 }
 
 /// The node's own socket for systemd units, beside its control socket. If several nodes have their
-/// control sockets in one folder, only the first of them has the usual name there.
+/// control sockets in one directory, only the first of them has the usual name there.
 fn own_credentials(
     control_socket: &Path,
     own: Option<OwnedFd>,
@@ -202,9 +202,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_nodes_have_their_sockets_in_one_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |name: &str, own| own_credentials(&folder.path().join(name), own).unwrap();
+    fn two_nodes_have_their_sockets_in_one_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |name: &str, own| own_credentials(&dir.path().join(name), own).unwrap();
         let at = |listener: &ControlListener| {
             let address = UnixListener::from(listener.as_fd().try_clone_to_owned().unwrap());
             let path = address.local_addr().unwrap().as_pathname().unwrap().to_owned();
@@ -222,8 +222,8 @@ mod tests {
 
     #[test]
     fn the_next_node_waits_for_the_worker_of_a_killed_supervisor() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.sock");
         let left = open_control(&path, None).unwrap();
         std::thread::scope(|scope| {
             let next = scope.spawn(|| open_control(&path, None));
@@ -238,8 +238,8 @@ mod tests {
 
     #[test]
     fn the_first_node_keeps_the_plugin_socket_and_removes_it_on_exit() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("plugins/keyhole.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("plugins/keyhole.sock");
         let open = || plugins(&mut ReceivedFds::default(), Some(&path));
         let first = open();
         assert_eq!((first.len(), open().len()), (1, 0));

@@ -70,12 +70,12 @@ impl ControlListener {
     }
 }
 
-/// Creates a socket with mode 0600 at `path`, and the folders above it, and listens on it.
+/// Creates a socket with mode 0600 at `path`, and the directories above it, and listens on it.
 pub fn listen(path: &Path) -> Result<UnixListener, ListenerError> {
     let failed = |source| ListenerError::System { path: path.to_owned(), source };
-    if let Some(folder) = path.parent() {
+    if let Some(dir) = path.parent() {
         let mut builder = std::fs::DirBuilder::new();
-        builder.recursive(true).mode(0o755).create(folder).map_err(failed)?;
+        builder.recursive(true).mode(0o755).create(dir).map_err(failed)?;
     }
     remove_stale(path)?;
     bind_private(path).map_err(failed)

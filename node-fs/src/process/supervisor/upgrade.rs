@@ -86,23 +86,23 @@ impl ReceivedFds {
 pub(in crate::process) struct StartCommand {
     program: PathBuf,
     arguments: Vec<OsString>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl StartCommand {
     pub(in crate::process) fn current() -> io::Result<Self> {
-        let folder = env::current_dir()?;
+        let dir = env::current_dir()?;
         let mut arguments = env::args_os();
         let first = arguments.next().map(PathBuf::from).unwrap_or_default();
         // The path that was typed may be a link, which an upgrade points to the new program. If it
         // was found through PATH, only the kernel knows the path.
         let program = match first.components().count() {
             0 | 1 => env::current_exe()?,
-            _ => folder.join(first),
+            _ => dir.join(first),
         };
         let program =
             if processes::is_process_link(&program) { env::current_exe()? } else { program };
-        Ok(Self { program, arguments: arguments.collect(), folder })
+        Ok(Self { program, arguments: arguments.collect(), dir })
     }
 
     pub(super) fn program(&self) -> &Path {
@@ -153,7 +153,7 @@ impl StartCommand {
         let last = named.keys().next_back().copied().unwrap_or(LISTEN_FDS_START);
         let names = (LISTEN_FDS_START..=last).map(|fd| named.get(&fd).copied().unwrap_or_default());
         let mut command = Command::new(&self.program);
-        command.args(&self.arguments).current_dir(&self.folder).env("LISTEN_PID", process);
+        command.args(&self.arguments).current_dir(&self.dir).env("LISTEN_PID", process);
         command.env("LISTEN_FDS", (last - LISTEN_FDS_START + 1).to_string());
         command.env("LISTEN_FDNAMES", names.collect::<Vec<_>>().join(":"));
         command

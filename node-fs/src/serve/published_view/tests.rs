@@ -172,8 +172,8 @@ fn session() -> (fuser::Session<Nothing>, std::os::fd::OwnedFd) {
         None,
     )
     .unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let point = crate::kernel::mount::MountPoint::claim(&folder.path().join("m")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let point = crate::kernel::mount::MountPoint::claim(&dir.path().join("m")).unwrap();
     let superblock = crate::kernel::mount::Superblock::create(&point).unwrap();
     rustix::net::send(&ours, superblock.init(), SendFlags::empty()).unwrap();
     let acl = fuser::SessionACL::All;

@@ -20,7 +20,7 @@ struct SupervisorMemory {
     handles: OwnedFd,
     values: OwnedFd,
     key: SecretFd,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 fn memfd() -> OwnedFd {
@@ -29,15 +29,9 @@ fn memfd() -> OwnedFd {
 
 impl SupervisorMemory {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let key = SecretFd::create().unwrap();
-        Self {
-            state: memfd(),
-            handles: HandleCounts::create().unwrap(),
-            values: memfd(),
-            key,
-            folder,
-        }
+        Self { state: memfd(), handles: HandleCounts::create().unwrap(), values: memfd(), key, dir }
     }
 
     /// Starts a worker that takes over from the last worker, in the same way as `worker.rs` does.
@@ -46,7 +40,7 @@ impl SupervisorMemory {
         let (memory, found) = StateMemory::open(state, self.key.map().unwrap()).unwrap();
         let saved = found.unwrap().unwrap_or_default();
         let tasks = saved.registered.clone();
-        let registry = TaskRegistry::resume(self.folder.path(), "boot".to_owned(), tasks);
+        let registry = TaskRegistry::resume(self.dir.path(), "boot".to_owned(), tasks);
         let values = File::from(self.values.try_clone().unwrap());
         let held = saved.values.iter().map(|(key, extent)| (*key, *extent));
         let values = SealedValues::open_in(&self.key, values, held).unwrap();

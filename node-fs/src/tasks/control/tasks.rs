@@ -272,15 +272,15 @@ impl TaskControl {
     }
 
     /// Starts a task for a container that does not exist yet. Returns within a few seconds, when
-    /// its directory is mounted in `folder`. If the task's files are not there by then, the
+    /// its directory is mounted in `dir`. If the task's files are not there by then, the
     /// container's processes wait for them.
     pub async fn new_volume(
         self: &Arc<Self>,
         service: String,
-        folder: &Path,
+        dir: &Path,
     ) -> Result<TaskId, TaskError> {
         let id = random_task_id()?;
-        let path = folder.join(id.as_str());
+        let path = dir.join(id.as_str());
         let task = Task {
             id,
             service,

@@ -53,7 +53,7 @@ impl PodVolume {
         let (pod, token) = pod_from_token(&attributes).ok_or_else(|| {
             format!("the pod has no token for Keyhole: give the CSIDriver tokenRequests: [{{audience: {KUBERNETES_NAME}}}]")
         })?;
-        if !target.iter().any(|folder| *folder == *pod.uid) {
+        if !target.iter().any(|dir| *dir == *pod.uid) {
             return Err(format!("the token is of pod {pod}, and the volume is of another one"));
         }
         let service = service.replace(NAMESPACE, &pod.namespace);

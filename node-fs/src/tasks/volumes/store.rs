@@ -1,5 +1,5 @@
 //! The volumes that the engines have created, and where they are mounted. The list is in the file
-//! `volumes.json` (mode 0600) of the data folder.
+//! `volumes.json` (mode 0600) of the data directory.
 //!
 //! Invariant: an engine sees only the volumes that it has created here. An engine accepts a volume
 //! from any driver that knows its name, so it would claim all the others. It also removes volumes
@@ -94,8 +94,8 @@ pub(super) struct VolumeStore {
 impl VolumeStore {
     /// Reads the list. If there is no file yet, the list is empty. A file that cannot be read is an
     /// error, and stays as it is.
-    pub(super) fn open(folder: &Path) -> io::Result<Self> {
-        let path = folder.join(FILE);
+    pub(super) fn open(dir: &Path) -> io::Result<Self> {
+        let path = dir.join(FILE);
         let mut stored = match std::fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => VolumeFile::default(),
             text => serde_json::from_slice(&text?)?,
@@ -217,32 +217,30 @@ mod tests {
 
     #[test]
     fn the_list_is_reloaded_and_a_newer_format_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut store = VolumeStore::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = VolumeStore::open(dir.path()).unwrap();
         store.create(Docker, "web".to_owned(), "frontend".to_owned());
         let task = TaskId::from_entropy([1; 16]);
         for mount_id in ["a", "b", "a"] {
             store.mount(mount(mount_id, task));
         }
-        let mut again = VolumeStore::open(folder.path()).unwrap();
+        let mut again = VolumeStore::open(dir.path()).unwrap();
         assert_eq!(again.service(Docker, "web").unwrap(), "frontend");
         assert_eq!((again.mounts().len(), again.find("web", "a")), (2, Some(task)));
         assert_eq!(again.find("other", "a"), None);
         again.retain_mounts(|_| false);
-        assert!(VolumeStore::open(folder.path()).unwrap().mounts().is_empty());
+        assert!(VolumeStore::open(dir.path()).unwrap().mounts().is_empty());
 
-        let path = folder.path().join(FILE);
+        let path = dir.path().join(FILE);
         std::fs::write(&path, r#"{"format":2,"volumes":{},"mounts":[]}"#).unwrap();
-        assert!(
-            VolumeStore::open(folder.path()).unwrap_err().to_string().contains("newer format 2")
-        );
+        assert!(VolumeStore::open(dir.path()).unwrap_err().to_string().contains("newer format 2"));
         assert!(std::fs::read_to_string(&path).unwrap().contains("2"), "it stays");
     }
 
     #[test]
     fn each_engine_has_its_own_volumes() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut store = VolumeStore::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = VolumeStore::open(dir.path()).unwrap();
         for engine in [Docker, Podman] {
             store.create(engine, "web".to_owned(), format!("{engine:?}"));
         }
@@ -250,7 +248,7 @@ mod tests {
         store.mount(mount("a", task));
         store.mount(mount(PODMAN_MOUNT_ID, task));
         store.remove(Podman, "web");
-        let store = VolumeStore::open(folder.path()).unwrap();
+        let store = VolumeStore::open(dir.path()).unwrap();
         assert_eq!(store.service(Docker, "web").unwrap(), "Docker");
         assert_eq!((store.volumes(Podman).count(), store.tasks(Podman, "web").count()), (0, 0));
         assert_eq!(store.tasks(Docker, "web").collect::<Vec<_>>(), [task]);
@@ -265,11 +263,11 @@ mod tests {
 
     #[test]
     fn the_first_versions_and_this_one_read_each_others_lists() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(FILE);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
         let first = r#"{"format":1,"volumes":{"web":"web","db":"sql"},"mounts":[{"volume":"web","engine":"a","task":"x"}]}"#;
         std::fs::write(&path, first).unwrap();
-        let mut store = VolumeStore::open(folder.path()).unwrap();
+        let mut store = VolumeStore::open(dir.path()).unwrap();
         for engine in [Docker, Podman] {
             assert_eq!(store.volumes(engine).count(), 2, "nobody knows who created them");
         }
@@ -284,8 +282,8 @@ mod tests {
 
     #[test]
     fn a_change_counts_while_the_disk_is_full_and_is_written_later() {
-        let folder = tempfile::tempdir().unwrap();
-        let full = folder.path().join("full");
+        let dir = tempfile::tempdir().unwrap();
+        let full = dir.path().join("full");
         let mut store = VolumeStore::open(&full).unwrap();
         store.create(Docker, "web".to_owned(), "web".to_owned());
         assert!(store.is_dirty && store.service(Docker, "web").is_some());

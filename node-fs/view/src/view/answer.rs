@@ -34,7 +34,7 @@ pub(super) const PLACEHOLDER: &str = ".keyhole";
 
 /// Kubernetes mounts a pod's token at this path below `/run/secrets`, and cannot create the
 /// directories in a read-only volume. A pod's volume therefore has them, hidden from listings.
-pub(super) const TOKEN_FOLDERS: [&str; 2] = ["kubernetes.io", "serviceaccount"];
+pub(super) const TOKEN_DIRS: [&str; 2] = ["kubernetes.io", "serviceaccount"];
 
 /// The offsets in a listing after `.` and after `..`. The offsets of other entries are much larger.
 const AFTER_DOT: u64 = 1;
@@ -81,7 +81,7 @@ impl View {
         {
             return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
-        if let Some((dir_name, ino)) = self.volumes.token_folders.get(&parent)
+        if let Some((dir_name, ino)) = self.volumes.token_dirs.get(&parent)
             && dir_name.as_bytes() == name
         {
             let attr = Attr::directory(*ino, 0, self.facts.mounted);

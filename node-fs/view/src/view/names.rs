@@ -63,11 +63,11 @@ impl View {
             let tree = next.trees.get(&task);
             let new = tree.and_then(|tree| tree.find(&file.target));
             changes.moves.push(self.name_move(task, path, Some(file.ino), new));
-            let (mut folder, _) = split(path);
+            let (mut dir, _) = split(path);
             let ino = |path: &str| self.numbering.dir(ViewKind::TaskDirectory, &task, path);
-            while !folder.is_empty() && tree.is_none_or(|tree| tree.dir(ino(folder)).is_none()) {
-                emptied.insert((task, folder));
-                folder = split(folder).0;
+            while !dir.is_empty() && tree.is_none_or(|tree| tree.dir(ino(dir)).is_none()) {
+                emptied.insert((task, dir));
+                dir = split(dir).0;
             }
         }
         // Reverse order puts children before their parents.

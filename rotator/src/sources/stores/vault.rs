@@ -68,7 +68,7 @@ impl Mount {
 }
 
 #[derive(Deserialize)]
-struct Folder {
+struct Dir {
     keys: Vec<String>,
 }
 
@@ -354,9 +354,9 @@ impl Vault<'_> {
             }
         };
         let has_versions = mount.options.is_some_and(|options| options["version"] == "2");
-        let (engine, folder) = path.split_at(mount.path.len());
+        let (engine, dir) = path.split_at(mount.path.len());
         let [list, read] = ["metadata/", "data/"]
-            .map(|part| format!("{engine}{}{folder}", if has_versions { part } else { "" }));
+            .map(|part| format!("{engine}{}{dir}", if has_versions { part } else { "" }));
         Ok(ApiPaths { list, read, has_versions })
     }
 
@@ -396,7 +396,7 @@ impl Vault<'_> {
     }
 
     async fn walk(&mut self, page: &mut PageBuilder<'_>, paths: &ApiPaths) -> Result<(), Stop> {
-        let top = self.read::<Folder>(&paths.list).await??;
+        let top = self.read::<Dir>(&paths.list).await??;
         let mut pending =
             remaining_children(page, "", top.ok_or_else(|| self.missing("items below"))?);
         while let Some(name) = pending.pop() {
@@ -447,7 +447,7 @@ impl Vault<'_> {
 
 /// The entries of a directory that follow or contain the cursor, in reverse order for use as a
 /// stack.
-fn remaining_children(page: &PageBuilder<'_>, directory: &str, listing: Folder) -> Vec<String> {
+fn remaining_children(page: &PageBuilder<'_>, directory: &str, listing: Dir) -> Vec<String> {
     let cursor = page.request.after.as_deref().unwrap_or_default();
     let keys = listing.keys.into_iter().filter(|key| !key.is_empty());
     let mut names: Vec<_> = keys.map(|key| format!("{directory}{key}")).collect();

@@ -21,9 +21,9 @@ const MAX_SKEW_SECONDS: u64 = 365 * 24 * 3600;
 pub(super) struct Mistakes {
     /// Copies of all disks. The disks of a backup were copied at the same moment.
     backups: Vec<BTreeMap<u64, MemDisk>>,
-    /// A manager whose data folder was emptied, until another manager takes its place.
+    /// A manager whose data directory was emptied, until another manager takes its place.
     emptied: Option<u64>,
-    /// All managers whose data folder was emptied.
+    /// All managers whose data directory was emptied.
     gone: BTreeSet<u64>,
 }
 
@@ -140,7 +140,7 @@ impl Faults {
         self.mistakes().emptied = None;
         if next <= MANAGERS {
             // With old disks, the cluster may give a number again. The new manager has an empty
-            // folder, and the previous manager with this number is gone.
+            // directory, and the previous manager with this number is gone.
             manager::kill(&self.world, sim, next, MemDisk::default());
             manager::create_store(&self.world, next);
             self.mistakes().gone.remove(&next);
@@ -159,7 +159,7 @@ impl Faults {
     }
 
     /// The managers that belong to the cluster, as the manager with the most entries knows them.
-    /// Managers whose folders were emptied do not count.
+    /// Managers whose directories were emptied do not count.
     fn members(&mut self) -> Vec<u64> {
         let gone = self.mistakes().gone.clone();
         let world = self.world.lock();

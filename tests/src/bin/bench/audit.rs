@@ -24,10 +24,10 @@ pub(crate) fn measure() -> Vec<Figure> {
     task.text(machine.secret_path("pw")).expect("it has the file");
     machine.rotate("pw", "two");
     task.exit();
-    let folder = machine.cluster.data().join("audit");
+    let dir = machine.cluster.data().join("audit");
     let kinds = ["{\"file\"", "task.claim", "{\"read\"", "secret.rotate", "task.end"];
     let records = wait::until("all kinds of lines", || {
-        let text = fs::read_to_string(folder.join("audit-000001.jsonl")).expect("it is there");
+        let text = fs::read_to_string(dir.join("audit-000001.jsonl")).expect("it is there");
         kinds.iter().map(|kind| find_record(&text, kind)).collect::<Option<Vec<_>>>().ok_or(text)
     });
     let read_bytes = ChainHead::default().extend(&records[2]).0.len() + 1;
@@ -36,11 +36,11 @@ pub(crate) fn measure() -> Vec<Figure> {
     let mut seconds_with = |lines: usize| {
         machine.cluster.stop(Signal::TERM);
         while written < lines {
-            write_file(&folder, &records, FILE_LINES.min(lines - written));
+            write_file(&dir, &records, FILE_LINES.min(lines - written));
             written += FILE_LINES.min(lines - written);
         }
         machine.cluster.resume();
-        wait_for_compression(&folder);
+        wait_for_compression(&dir);
         machine.node.ok(["node", "status", "--wait"]);
         let before = memory(machine.cluster.manager().pid()).rss;
         let seconds = QUERIES.map(|query| {
@@ -81,9 +81,9 @@ fn find_record(log: &str, kind: &str) -> Option<String> {
     String::from_utf8(line.record()).ok()
 }
 
-fn wait_for_compression(folder: &std::path::Path) {
+fn wait_for_compression(dir: &std::path::Path) {
     wait::until_within(Duration::from_secs(1800), "compressed files", || {
-        let files = fs::read_dir(folder).expect("it is there").flatten();
+        let files = fs::read_dir(dir).expect("it is there").flatten();
         // The first file stays as it is.
         let later =
             files.map(|file| file.path()).filter(|path| !path.ends_with("audit-000001.jsonl"));
@@ -94,14 +94,14 @@ fn wait_for_compression(folder: &std::path::Path) {
     });
 }
 /// Continues the chain in a new file.
-fn write_file(folder: &std::path::Path, records: &[String], lines: usize) {
-    let names = fs::read_dir(folder).expect("it is there").flatten().map(|file| file.file_name());
+fn write_file(dir: &std::path::Path, records: &[String], lines: usize) {
+    let names = fs::read_dir(dir).expect("it is there").flatten().map(|file| file.file_name());
     let newest = names.filter_map(|name| name.into_string().ok()).max().expect("there is one");
     let number: u32 = newest["audit-".len()..][..6].parse().expect("it has a number");
-    let text = fs::read_to_string(folder.join(newest)).expect("the newest is not compressed");
+    let text = fs::read_to_string(dir.join(newest)).expect("the newest is not compressed");
     let last = text.lines().last().and_then(|line| ChainedLine::parse(line.as_bytes()));
     let mut head = last.expect("it ends with a line").head;
-    let file = File::create(folder.join(format!("audit-{:06}.jsonl", number + 1)));
+    let file = File::create(dir.join(format!("audit-{:06}.jsonl", number + 1)));
     let mut file = BufWriter::new(file.expect("the folder is ours"));
     let copies = records[1..].iter().cycle().enumerate().map(|(at, record)| {
         record.replace("\"node\":\"", &format!("\"node\":\"{}", at / 4 % 1000))

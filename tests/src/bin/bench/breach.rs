@@ -55,13 +55,13 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 /// Writes a file for each secret, and returns the arguments that name the secrets with their files.
 fn new_values(node: &Node, value: &str) -> Vec<String> {
-    let folder = node.test_env().folder().join("new");
-    fs::create_dir_all(&folder).expect("the folder is ours");
+    let dir = node.test_env().dir().join("new");
+    fs::create_dir_all(&dir).expect("the folder is ours");
     let mut args = Vec::new();
     for service in 0..SIZE.services {
         for number in 0..SIZE.grants {
             let name = secret_name(service, number);
-            let file = folder.join(&name);
+            let file = dir.join(&name);
             fs::write(&file, value).expect("the folder is ours");
             args.push(format!("{name}={}", file.display()));
         }

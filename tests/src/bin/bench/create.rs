@@ -36,7 +36,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let mut cluster = Cluster::start();
     let pid = cluster.manager().pid();
     let runtime = Runtime::new().expect("a runtime");
-    let disk = Disk::new(&cluster.test_env().folder().join("disk"));
+    let disk = Disk::new(&cluster.test_env().dir().join("disk"));
     let swarm = swarm::start(cluster.test_env());
     LEVELS
         .iter()

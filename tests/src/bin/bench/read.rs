@@ -50,7 +50,7 @@ fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
         ("unpinned, a thread on each CPU", None, &each),
     ];
     let figures = placements.map(|(name, cpu, threads)| {
-        let mount = BareMount::start(&ground.folder().join(name), threads, name_seconds);
+        let mount = BareMount::start(&ground.dir().join(name), threads, name_seconds);
         let spec = CycleSpec {
             files: vec![mount.file(), reference.clone()],
             cpu,
@@ -165,8 +165,8 @@ fn pin_worker(machine: &Machine, cpu: Option<usize>, all: &CpuSet) {
     }
 }
 
-fn thread_ids(folder: &Path) -> Vec<i32> {
-    let entries = fs::read_dir(folder).expect("the worker lives");
+fn thread_ids(dir: &Path) -> Vec<i32> {
+    let entries = fs::read_dir(dir).expect("the worker lives");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.filter_map(|name| name.parse().ok()).collect()
 }

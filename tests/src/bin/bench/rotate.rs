@@ -29,7 +29,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     machine.secret("turning", "0");
     machine.service("bench", &["source=turning,mode=0444"]);
     let mut task = Poller::start(&machine);
-    let file = machine.node.test_env().folder().join("value");
+    let file = machine.node.test_env().dir().join("value");
     let mut seen = Vec::new();
     let mut command_times = Vec::new();
     for number in 1..=WARM_UP + ROTATIONS {

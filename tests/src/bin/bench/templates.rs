@@ -19,7 +19,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let value = br#"{"user": "shop", "password": "correct horse"}"#;
     cluster.create_secrets(["none", "one", "many"].map(str::to_owned), value);
     for (input, count) in [("one", 1), ("many", MANY)] {
-        let file = cluster.test_env().folder().join(input);
+        let file = cluster.test_env().dir().join(input);
         let text = format!(
             "URL=postgres://shop:{{{{ secret `{input}` | field `password` | url }}}}@db/shop\n"
         );

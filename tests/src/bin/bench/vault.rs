@@ -192,7 +192,7 @@ impl<'a> Vault<'a> {
                 "audit",
                 "enable",
                 "file",
-                &format!("file_path={}/vault.audit", ground.folder().display()),
+                &format!("file_path={}/vault.audit", ground.dir().display()),
             ],
         );
         vault.ok(0, &["secrets", "enable", "-path=secret", "kv-v2"]);
@@ -208,7 +208,7 @@ impl<'a> Vault<'a> {
         let mut command = Command::new("vault");
         command
             .args(args)
-            .env("HOME", self.ground.folder())
+            .env("HOME", self.ground.dir())
             .env("DBUS_SESSION_BUS_ADDRESS", "/dev/null");
         command.env("VAULT_ADDR", format!("http://{}", self.servers[server].address));
         command.envs([
@@ -229,17 +229,17 @@ impl<'a> Vault<'a> {
 
     fn add_server(&mut self) {
         let number = self.servers.len();
-        let folder = self.ground.folder().join(format!("vault-{number}"));
-        fs::create_dir(&folder).expect("the folder is ours");
+        let dir = self.ground.dir().join(format!("vault-{number}"));
+        fs::create_dir(&dir).expect("the folder is ours");
         let [address, peers] = [(); 2].map(|()| free_address());
         let text = json!({
             "api_addr": format!("http://{address}"),
             "cluster_addr": format!("https://{peers}"),
             "disable_mlock": true,
-            "storage": {"raft": {"path": folder, "node_id": number.to_string(), "performance_multiplier": 1}},
+            "storage": {"raft": {"path": dir, "node_id": number.to_string(), "performance_multiplier": 1}},
             "listener": [{"tcp": {"address": address, "cluster_address": peers, "tls_disable": true}}],
         });
-        let settings = folder.with_extension("json");
+        let settings = dir.with_extension("json");
         fs::write(&settings, text.to_string()).expect("the folder is ours");
         self.servers.push(Server { daemon: None, address, settings });
         self.run_server(number);
@@ -277,14 +277,14 @@ impl<'a> Vault<'a> {
     }
 
     fn agent(&self, file: &std::path::Path) -> Daemon {
-        let token = self.ground.folder().join("token");
+        let token = self.ground.dir().join("token");
         fs::write(&token, &self.token).expect("the folder is ours");
         let text = format!(
             "auto_auth {{ method \"token_file\" {{ config = {{ token_file_path = {token:?} }} }} }}\n\
              template_config {{ static_secret_render_interval = \"1s\" }}\n\
              template {{\n destination = {file:?}\n contents = \"{{{{ with secret \\\"secret/data/pw\\\" }}}}{{{{ .Data.data.value }}}}{{{{ end }}}}\"\n}}\n"
         );
-        let settings = self.ground.folder().join("agent.hcl");
+        let settings = self.ground.dir().join("agent.hcl");
         fs::write(&settings, text).expect("the folder is ours");
         let agent = Daemon::start(
             self.ground,

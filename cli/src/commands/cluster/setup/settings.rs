@@ -103,7 +103,7 @@ impl UnitVariables {
             return Err(invalid("this is a directory; name a file in it"));
         }
         // Creating it could hide that its device is not mounted.
-        if absolute.parent().is_some_and(|folder| !folder.is_dir() && folder != config.data_dir) {
+        if absolute.parent().is_some_and(|dir| !dir.is_dir() && dir != config.data_dir) {
             return Err(invalid("its directory does not exist; mount or create it first"));
         }
         let text = absolute.to_str().ok_or_else(|| invalid("the path is not UTF-8"))?;
@@ -152,8 +152,8 @@ impl UnitVariables {
         for (name, value) in &self.added {
             lines += &format!("{name}={}\n", quoted(value));
         }
-        if let Some(folder) = Path::new(UNIT_FILE).parent() {
-            std::fs::create_dir_all(folder)?;
+        if let Some(dir) = Path::new(UNIT_FILE).parent() {
+            std::fs::create_dir_all(dir)?;
         }
         OpenOptions::new().append(true).create(true).open(UNIT_FILE)?.write_all(lines.as_bytes())
     }
