@@ -21,8 +21,8 @@ pub struct Browser {
 
 impl Browser {
     /// Starts Chromium with an empty profile and without name resolution.
-    pub fn start(ground: &TestEnv) -> Self {
-        let profile = ground.dir().join("browser");
+    pub fn start(test_env: &TestEnv) -> Self {
+        let profile = test_env.dir().join("browser");
         let mut command = Command::new("sh");
         command.args(["-c", r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#, "sh"]);
         command.args([

@@ -38,7 +38,7 @@ pub struct Cluster {
     env: Vec<(String, String)>,
     command_prefix: Vec<String>,
     days: i32,
-    ground: Arc<TestEnv>,
+    test_env: Arc<TestEnv>,
 }
 
 /// Where and how a manager runs.
@@ -80,39 +80,50 @@ impl Cluster {
     }
 
     /// As [`Cluster::start`], but shares the directory, cgroup and logs of an existing [`TestEnv`].
-    pub fn start_on(ground: Arc<TestEnv>) -> Self {
-        Self::start_with(ground, &[])
+    pub fn start_on(test_env: Arc<TestEnv>) -> Self {
+        Self::start_with(test_env, &[])
     }
 
     /// As [`Cluster::start_on`], with more arguments for `keyhole manager run`. Later starts of
     /// this manager use them too.
-    pub fn start_with(ground: Arc<TestEnv>, args: &[&str]) -> Self {
-        Self::start_with_vars(ground, args, Vec::new())
+    pub fn start_with(test_env: Arc<TestEnv>, args: &[&str]) -> Self {
+        Self::start_with_vars(test_env, args, Vec::new())
     }
 
     /// As [`Cluster::start_with`], with more environment variables.
     pub fn start_with_vars(
-        ground: Arc<TestEnv>,
+        test_env: Arc<TestEnv>,
         args: &[&str],
         env: Vec<(String, String)>,
     ) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        Self::bootstrap(ground, Placement::local(env), &args)
+        Self::bootstrap(test_env, Placement::local(env), &args)
     }
 
-    fn bootstrap(ground: Arc<TestEnv>, placement: Placement, args: &[String]) -> Self {
+    fn bootstrap(test_env: Arc<TestEnv>, placement: Placement, args: &[String]) -> Self {
         let Placement { address, listen, command_prefix, env } = placement;
-        let socket = ground.dir().join("m.sock");
-        let data = ground.dir().join("m");
+        let socket = test_env.dir().join("m.sock");
+        let data = test_env.dir().join("m");
         let mut command = manager_command(&command_prefix, &data, (listen, address), &socket);
         if !args.iter().any(|arg| arg == "--kubernetes") {
             command.arg("--init");
         }
         command.args(args).envs(env.iter().cloned());
-        let mut manager = Daemon::start(&ground, "manager", command);
+        let mut manager = Daemon::start(&test_env, "manager", command);
         manager.wait_for_word("ready");
         let args = args.to_vec();
-        Self { manager, address, listen, socket, data, args, env, command_prefix, days: 0, ground }
+        Self {
+            manager,
+            address,
+            listen,
+            socket,
+            data,
+            args,
+            env,
+            command_prefix,
+            days: 0,
+            test_env,
+        }
     }
 
     /// Starts a cluster of this many managers, and waits until all of them are voters.
@@ -129,7 +140,7 @@ impl Cluster {
     /// Starts a cluster with as many managers as there are clocks. The first manager runs on the
     /// first host of the network with the first clock, and so on. Waits until all managers vote.
     pub fn start_on_network(
-        ground: &Arc<TestEnv>,
+        test_env: &Arc<TestEnv>,
         network: &Network,
         clocks: &[Clock],
     ) -> Vec<Self> {
@@ -139,7 +150,7 @@ impl Cluster {
             command_prefix: network.command_prefix(host),
             env: clocks[host].environment(),
         };
-        let mut all = vec![Self::bootstrap(ground.clone(), placement(0), &[])];
+        let mut all = vec![Self::bootstrap(test_env.clone(), placement(0), &[])];
         for host in 1..clocks.len() {
             let next = all[0].join_at(placement(host));
             all.push(next);
@@ -198,7 +209,7 @@ impl Cluster {
 
     fn join_at(&self, placement: Placement) -> Self {
         let number = NEXT_MANAGER.fetch_add(1, Ordering::Relaxed);
-        let dir = self.ground.dir();
+        let dir = self.test_env.dir();
         let socket = dir.join(format!("m{number}.sock"));
         let data = dir.join(format!("m{number}"));
         let token = dir.join(format!("m{number}.token"));
@@ -207,16 +218,27 @@ impl Cluster {
         let mut command = manager_command(&command_prefix, &data, (listen, address), &socket);
         command.args(["--join", &self.address.to_string(), "--token-file"]).arg(&token);
         command.args(&self.args).envs(env.iter().cloned());
-        let mut manager = Daemon::start(&self.ground, "manager", command);
+        let mut manager = Daemon::start(&self.test_env, "manager", command);
         manager.wait_for_word("ready");
         let args = self.args.clone();
-        let ground = self.ground.clone();
-        Self { manager, address, listen, socket, data, args, env, command_prefix, days: 0, ground }
+        let test_env = self.test_env.clone();
+        Self {
+            manager,
+            address,
+            listen,
+            socket,
+            data,
+            args,
+            env,
+            command_prefix,
+            days: 0,
+            test_env,
+        }
     }
 
     /// The directory, cgroup and logs of this test.
     pub fn test_env(&self) -> &Arc<TestEnv> {
-        &self.ground
+        &self.test_env
     }
 
     /// The address where nodes and other managers reach this manager.
@@ -295,7 +317,7 @@ impl Cluster {
         let mut command = manager_command(&self.command_prefix, &self.data, at, &self.socket);
         command.args(args).args(&self.args).envs(self.env.iter().cloned());
         move_clock(&mut command, self.days);
-        self.manager = Daemon::start(&self.ground, "manager", command);
+        self.manager = Daemon::start(&self.test_env, "manager", command);
     }
 
     /// Returns a join token for a new node.
@@ -344,9 +366,9 @@ impl Cluster {
         stdin: &[u8],
     ) -> String {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
-        let ran = self.keyhole_with(&args, stdin);
-        assert_eq!(ran.code, 0, "keyhole {args:?} failed: {}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = self.keyhole_with(&args, stdin);
+        assert_eq!(output.code, 0, "keyhole {args:?} failed: {}{}", output.stdout, output.stderr);
+        output.stdout
     }
 
     /// Runs the CLI and returns its one message on stderr, with its indented details. Panics unless
@@ -364,10 +386,10 @@ impl Cluster {
         stdin: &[u8],
     ) -> String {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
-        let ran = self.keyhole_with(&args, stdin);
-        assert_eq!(ran.code, 1, "keyhole {args:?}: {}{}", ran.stdout, ran.stderr);
-        assert_eq!(ran.stderr.trim_end().lines().count(), 1, "one line: {}", ran.stderr);
-        ran.stderr.trim_end().to_owned()
+        let output = self.keyhole_with(&args, stdin);
+        assert_eq!(output.code, 1, "keyhole {args:?}: {}{}", output.stdout, output.stderr);
+        assert_eq!(output.stderr.trim_end().lines().count(), 1, "one line: {}", output.stderr);
+        output.stderr.trim_end().to_owned()
     }
 }
 

@@ -34,8 +34,8 @@ pub struct Daemon {
 impl Daemon {
     /// Starts the daemon and writes stdout and stderr to a log. If the thread that called this
     /// function exits before the daemon, the daemon gets SIGTERM.
-    pub fn start(ground: &TestEnv, name: &str, mut command: Command) -> Self {
-        let log = ground.log(name);
+    pub fn start(test_env: &TestEnv, name: &str, mut command: Command) -> Self {
+        let log = test_env.log(name);
         let (reader, writer) = std::io::pipe().expect("a pipe");
         command
             .stdin(Stdio::null())

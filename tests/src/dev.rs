@@ -143,13 +143,13 @@ pub struct Dev {
 
 impl Dev {
     /// Starts `keyhole dev` with more arguments, and waits until it prints its `export` line.
-    pub fn start(ground: &TestEnv, args: &[&str]) -> Self {
-        Self::start_with_command(ground, dev_command(args))
+    pub fn start(test_env: &TestEnv, args: &[&str]) -> Self {
+        Self::start_with_command(test_env, dev_command(args))
     }
 
     /// As [`Dev::start`], with a command that the test has prepared.
-    pub fn start_with_command(ground: &TestEnv, command: Command) -> Self {
-        let mut daemon = Daemon::start(ground, "dev", command);
+    pub fn start_with_command(test_env: &TestEnv, command: Command) -> Self {
+        let mut daemon = Daemon::start(test_env, "dev", command);
         let line = daemon.wait_for_word("export");
         let args = line.split_whitespace().filter_map(|word| word.split_once('='));
         let environment = args.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -181,8 +181,8 @@ impl Dev {
     /// As [`Dev::keyhole`], but returns only the stdout. Panics if the command fails.
     #[track_caller]
     pub fn ok(&self, args: &[&str], stdin: &[u8]) -> String {
-        let ran = self.keyhole(args, stdin);
-        assert_eq!(ran.code, 0, "keyhole {args:?}: {}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = self.keyhole(args, stdin);
+        assert_eq!(output.code, 0, "keyhole {args:?}: {}{}", output.stdout, output.stderr);
+        output.stdout
     }
 }

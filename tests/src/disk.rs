@@ -103,10 +103,10 @@ pub struct WatchedDir {
 
 impl WatchedDir {
     /// Prepares to watch `dir`, which may be created later. The trace is stored in the directory of
-    /// `ground`.
-    pub fn new(shim: &Shim, ground: &TestEnv, dir: &Path) -> Self {
-        let trace = ground.dir().join("trace");
-        let count = ground.dir().join("count");
+    /// `test_env`.
+    pub fn new(shim: &Shim, test_env: &TestEnv, dir: &Path) -> Self {
+        let trace = test_env.dir().join("trace");
+        let count = test_env.dir().join("count");
         fs::write(&trace, "").expect("the ground is ours");
         fs::write(&count, [0; 24]).expect("the ground is ours");
         Self { dir: dir.to_owned(), library: shim.library(), trace, count }

@@ -59,11 +59,11 @@ impl Docker {
     }
 
     /// Starts an engine, and imports the image `bb`.
-    pub fn start(ground: &TestEnv) -> Self {
-        let dir = ground.dir().join("docker");
+    pub fn start(test_env: &TestEnv) -> Self {
+        let dir = test_env.dir().join("docker");
         fs::create_dir(&dir).expect("the ground is ours");
         fs::write(dir.join("daemon.json"), "{}").expect("the ground is ours");
-        let daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &dir));
+        let daemon = Daemon::start(test_env, "dockerd", dockerd_command(test_env, &dir));
         let engine = Self { daemon, dir };
         engine.wait();
         engine.image("bb", &[], &[]);
@@ -72,20 +72,20 @@ impl Docker {
 
     fn wait(&self) {
         wait::until_started("the engine", || match self.run(["version"]) {
-            ran if ran.code == 0 => Ok(()),
-            ran => Err(ran.stderr),
+            output if output.code == 0 => Ok(()),
+            output => Err(output.stderr),
         });
     }
 
     /// Stops the engine with a signal, and starts it again.
-    pub fn restart(&mut self, ground: &TestEnv, signal: Signal) {
+    pub fn restart(&mut self, test_env: &TestEnv, signal: Signal) {
         self.daemon.signal(signal);
         self.daemon.wait();
         // containerd dies with the engine, which would mistake a stale pid file for a live process.
         for file in ["pid", "x/containerd/containerd.pid"] {
             let _ = fs::remove_file(self.dir.join(file));
         }
-        self.daemon = Daemon::start(ground, "dockerd", dockerd_command(ground, &self.dir));
+        self.daemon = Daemon::start(test_env, "dockerd", dockerd_command(test_env, &self.dir));
         self.wait();
     }
 
@@ -130,9 +130,9 @@ impl Docker {
     #[track_caller]
     pub fn ok<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> String {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
-        let ran = self.run(&args);
-        assert_eq!(ran.code, 0, "docker {args:?}: {}{}", ran.stdout, ran.stderr);
-        ran.stdout.trim_end_matches('\n').to_owned()
+        let output = self.run(&args);
+        assert_eq!(output.code, 0, "docker {args:?}: {}{}", output.stdout, output.stderr);
+        output.stdout.trim_end_matches('\n').to_owned()
     }
 
     /// Starts a container of an image with these options and this command, and returns what it
@@ -187,8 +187,8 @@ pub struct Podman {
 
 impl Podman {
     /// Creates empty storage with this name.
-    pub fn new(ground: &TestEnv, name: &str) -> Self {
-        let dir = ground.dir().join(name);
+    pub fn new(test_env: &TestEnv, name: &str) -> Self {
+        let dir = test_env.dir().join(name);
         fs::create_dir(&dir).expect("the ground is ours");
         // The limits are those that any test machine allows.
         let conf = format!(
@@ -197,7 +197,7 @@ impl Podman {
              keyhole = \"{PLUGINS}/keyhole.sock\"\n"
         );
         fs::write(dir.join("containers.conf"), conf).expect("the ground is ours");
-        Self { dir, cgroup_parent: cgroup_parent(ground, name) }
+        Self { dir, cgroup_parent: cgroup_parent(test_env, name) }
     }
 
     /// Imports the image `bb`.
@@ -223,26 +223,26 @@ impl Podman {
     /// Runs `podman`, and returns its standard output. Panics if it fails.
     #[track_caller]
     pub fn ok(&self, args: &[&str]) -> String {
-        let ran = self.run(args);
-        assert_eq!(ran.code, 0, "podman {args:?}: {}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = self.run(args);
+        assert_eq!(output.code, 0, "podman {args:?}: {}{}", output.stdout, output.stderr);
+        output.stdout
     }
 }
 
 /// The option that puts an engine's containers below the test's cgroup, with which they are
 /// removed.
-fn cgroup_parent(ground: &TestEnv, engine: &str) -> String {
-    format!("--cgroup-parent=/{}/{engine}", ground.cgroup().below_root().display())
+fn cgroup_parent(test_env: &TestEnv, engine: &str) -> String {
+    format!("--cgroup-parent=/{}/{engine}", test_env.cgroup().below_root().display())
 }
 
-fn dockerd_command(ground: &TestEnv, dir: &Path) -> Command {
+fn dockerd_command(test_env: &TestEnv, dir: &Path) -> Command {
     // Without forwarding, each `docker run` prints a warning. A Swarm also makes a bridge.
     let network =
         r#"ip link set lo up && echo 1 > /proc/sys/net/ipv4/ip_forward && exec dockerd "$@""#;
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", network, "dockerd"]);
     command.arg("--config-file").arg(dir.join("daemon.json"));
-    command.args(["--exec-opt=native.cgroupdriver=cgroupfs", &cgroup_parent(ground, "docker")]);
+    command.args(["--exec-opt=native.cgroupdriver=cgroupfs", &cgroup_parent(test_env, "docker")]);
     command.arg("--data-root").arg(dir.join("data")).arg("--exec-root").arg(dir.join("x"));
     command.arg("--pidfile").arg(dir.join("pid"));
     command.arg("-H").arg(format!("unix://{}", dir.join("s").display()));

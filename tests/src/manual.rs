@@ -48,8 +48,8 @@ impl Machines {
 
     /// Adds text to the end of a file.
     pub fn append(&mut self, host: &str, file: &str, text: &str) {
-        let ran = self.run(host, &format!("cat >> {file} <<'END'\n{text}END"));
-        assert_eq!(ran.code, 0, "{file}: {}", ran.stdout);
+        let output = self.run(host, &format!("cat >> {file} <<'END'\n{text}END"));
+        assert_eq!(output.code, 0, "{file}: {}", output.stdout);
     }
 
     /// The last lines that Keyhole has logged on each machine.
@@ -73,14 +73,14 @@ impl Machines {
             Some(("node", number)) => format!("1{number}"),
             _ => "99".to_owned(),
         };
-        let ground = TestEnv::new();
-        let machine = Systemd::boot(&ground, &[]);
+        let test_env = TestEnv::new();
+        let machine = Systemd::boot(&test_env, &[]);
         machine.ok(&format!("hostname {name}; mkdir /home/reader"));
         let images = include_str!("../images/databases");
         fs::write(machine.dir().join("databases"), images).expect("the test owns the directory");
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
         machine.attach_to_bridge(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());
-        self.running.insert(name.to_owned(), (machine, ground));
+        self.running.insert(name.to_owned(), (machine, test_env));
     }
 }

@@ -42,8 +42,12 @@ impl Namespace {
 
     /// Runs a command in the namespace. Panics if the command fails.
     fn run(&self, command_line: &str) {
-        let ran = self.try_run(command_line);
-        assert!(ran.status.success(), "{command_line}: {}", String::from_utf8_lossy(&ran.stderr));
+        let output = self.try_run(command_line);
+        assert!(
+            output.status.success(),
+            "{command_line}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     fn try_run(&self, command_line: &str) -> std::process::Output {

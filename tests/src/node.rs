@@ -47,7 +47,7 @@ pub struct Node {
     manager: String,
     options: NodeOptions,
     cgroups: PathBuf,
-    ground: Arc<TestEnv>,
+    test_env: Arc<TestEnv>,
 }
 
 impl Cluster {
@@ -64,18 +64,18 @@ impl Cluster {
 
 impl Node {
     fn join(cluster: &Cluster, options: NodeOptions) -> Self {
-        let ground = Arc::clone(cluster.test_env());
+        let test_env = Arc::clone(cluster.test_env());
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let dir = ground.dir().join(format!("n{number}"));
+        let dir = test_env.dir().join(format!("n{number}"));
         fs::create_dir(&dir).expect("the ground is ours");
         if !options.args.iter().any(|arg| arg == "--token-file") {
             write_token(&dir, cluster);
         }
-        let cgroups = ground.cgroup().child(&format!("n{number}"));
+        let cgroups = test_env.cgroup().child(&format!("n{number}"));
         let manager = cluster.address().to_string();
         let command = command(&dir, &manager, &cgroups, &options);
-        let supervisor = Daemon::start(&ground, "node", command);
-        let mut node = Self { supervisor, dir, manager, options, cgroups, ground };
+        let supervisor = Daemon::start(&test_env, "node", command);
+        let mut node = Self { supervisor, dir, manager, options, cgroups, test_env };
         node.supervisor.wait_for_word("ready");
         node
     }
@@ -106,7 +106,7 @@ impl Node {
 
     /// The directory, cgroup and logs of this test.
     pub fn test_env(&self) -> &Arc<TestEnv> {
-        &self.ground
+        &self.test_env
     }
 
     pub fn supervisor(&mut self) -> &mut Daemon {
@@ -133,7 +133,7 @@ impl Node {
     /// that has joined needs no token.
     pub fn resume(&mut self) {
         let command = self.start_command();
-        self.supervisor = Daemon::start(&self.ground, "node", command);
+        self.supervisor = Daemon::start(&self.test_env, "node", command);
         self.supervisor.wait_for_word("ready");
     }
 
@@ -142,7 +142,7 @@ impl Node {
         fs::remove_file(self.data().join("identity")).expect("it has joined");
         write_token(&self.dir, cluster);
         let command = command(&self.dir, &self.manager, &self.cgroups, &self.options);
-        self.supervisor = Daemon::start(&self.ground, "node", command);
+        self.supervisor = Daemon::start(&self.test_env, "node", command);
         self.supervisor.wait_for_word("ready");
     }
 
@@ -169,9 +169,9 @@ impl Node {
     #[track_caller]
     pub fn ok<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> String {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
-        let ran = self.keyhole(&args);
-        assert_eq!(ran.code, 0, "keyhole {args:?} failed: {}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = self.keyhole(&args);
+        assert_eq!(output.code, 0, "keyhole {args:?} failed: {}{}", output.stdout, output.stderr);
+        output.stdout
     }
 
     /// Starts a probe as a new task of a service, with `keyhole run`.
@@ -188,7 +188,7 @@ impl Node {
     pub fn try_task(&self, service: &str, args: &[&str]) -> Result<Probe, RunFailed> {
         let mut command = self.command(["run", "--service", service]);
         command.args(args).arg("--").arg(probe_binary());
-        let probe = Probe::start(&self.ground, &format!("task-{service}"), command)?;
+        let probe = Probe::start(&self.test_env, &format!("task-{service}"), command)?;
         if uses_task_directories() {
             let views = self.ok(["task", "ls", "--format", "{{.View}}"]);
             assert!(views.lines().any(|view| view == "directory"), "it has the caller view");
@@ -198,7 +198,7 @@ impl Node {
 
     /// Starts a probe that belongs to no task.
     pub fn outsider(&self) -> Probe {
-        Probe::outsider(&self.ground)
+        Probe::outsider(&self.test_env)
     }
 }
 
@@ -245,7 +245,7 @@ impl Drop for Node {
             return;
         }
         for connection in connections {
-            mounts::abort_connection(connection, self.ground.dir());
+            mounts::abort_connection(connection, self.test_env.dir());
         }
         for pid in workers.into_iter().filter_map(Pid::from_raw) {
             let _ = kill_process(pid, Signal::KILL);

@@ -31,7 +31,7 @@ pub struct Probe {
     responses: Receiver<String>,
     log: PathBuf,
     pid: i32,
-    pub(crate) ground: Arc<TestEnv>,
+    pub(crate) test_env: Arc<TestEnv>,
 }
 
 /// Describes a probe that could not be started.
@@ -43,14 +43,14 @@ pub struct RunFailed {
 
 impl Probe {
     /// Starts a probe in the cgroup of the test process, so the probe belongs to no task.
-    pub fn outsider(ground: &Arc<TestEnv>) -> Self {
+    pub fn outsider(test_env: &Arc<TestEnv>) -> Self {
         let command = Command::new(probe_binary());
-        Self::start(ground, "outsider", command).expect("the probe runs")
+        Self::start(test_env, "outsider", command).expect("the probe runs")
     }
 
     /// Starts a probe and moves it into this cgroup.
-    pub fn in_cgroup(ground: &Arc<TestEnv>, cgroup: &Path) -> Self {
-        let probe = Self::outsider(ground);
+    pub fn in_cgroup(test_env: &Arc<TestEnv>, cgroup: &Path) -> Self {
+        let probe = Self::outsider(test_env);
         probe.join(cgroup);
         probe
     }
@@ -58,11 +58,11 @@ impl Probe {
     /// Starts a probe through a command that eventually executes its binary, such as `keyhole run
     /// -- probe`.
     pub fn start(
-        ground: &Arc<TestEnv>,
+        test_env: &Arc<TestEnv>,
         name: &str,
         mut command: Command,
     ) -> Result<Self, RunFailed> {
-        let log = ground.log(name);
+        let log = test_env.log(name);
         let file = File::create(&log).expect("the ground's folder is there");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(file);
         die_with_parent(&mut command, libc::SIGKILL);
@@ -77,8 +77,9 @@ impl Probe {
                 }
             }
         });
-        let ground = Arc::clone(ground);
-        let mut probe = Self { child: RefCell::new(child), input, responses, log, pid: 0, ground };
+        let test_env = Arc::clone(test_env);
+        let mut probe =
+            Self { child: RefCell::new(child), input, responses, log, pid: 0, test_env };
         // Wait longer for the first line than for later answers, because the command may be
         // `keyhole run --wait`.
         match probe.responses.recv_timeout(2 * RESPONSE_TIMEOUT) {
@@ -120,14 +121,14 @@ impl Probe {
     pub fn spawn_sibling(&self) -> Self {
         let mut command = Command::new("nsenter");
         command.arg(format!("--mount=/proc/{}/ns/mnt", self.pid)).arg(probe_binary());
-        let sibling = Self::start(&self.ground, "mate", command).expect("the probe runs");
+        let sibling = Self::start(&self.test_env, "mate", command).expect("the probe runs");
         sibling.join(&self.cgroup());
         sibling
     }
 
     /// The temporary directory of the test, which is outside the mount.
     pub fn scratch(&self) -> &Path {
-        self.ground.dir()
+        self.test_env.dir()
     }
 
     /// Makes one request and waits for the answer.

@@ -207,7 +207,7 @@ impl Probe {
     #[track_caller]
     pub fn send_fd(&self, fd: Fd, to: &Self) -> Fd {
         let name = format!("{}-{}-{}", self.pid(), to.pid(), fd.0);
-        let socket = self.ground.dir().join(crate::test_env::SOCKET_DIR).join(name);
+        let socket = self.test_env.dir().join(crate::test_env::SOCKET_DIR).join(name);
         to.call(ProbeRequest::Listen(socket.clone())).expect("a new socket");
         self.call(ProbeRequest::SendFd(socket.clone(), fd.0)).expect("the socket is there");
         let received = to.number(ProbeRequest::ReceiveFd).expect("a descriptor was sent");

@@ -57,46 +57,46 @@ pub struct Systemd {
 
 impl Systemd {
     /// Boots with these units only. The project's own units are always there.
-    pub fn boot(ground: &TestEnv, units: &[(&str, &str)]) -> Self {
-        Self::start(ground, units, None, None)
+    pub fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Self {
+        Self::start(test_env, units, None, None)
     }
 
     /// Boots from a disk that outlives the machine. Only a new disk gets the units. `/tmp/test`
     /// outlives the machine, too.
-    pub fn boot_from(ground: &TestEnv, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
-        Self::start(ground, units, Some(disk.mount_point()), None)
+    pub fn boot_from(test_env: &TestEnv, disk: &SmallDisk, units: &[(&str, &str)]) -> Self {
+        Self::start(test_env, units, Some(disk.mount_point()), None)
     }
 
     /// Boots from a disk, on which a distribution is installed. `root` has the files of the
     /// distribution.
-    pub fn boot_distribution(ground: &TestEnv, disk: &SmallDisk, root: &Path) -> Self {
-        Self::start(ground, &[], Some(disk.mount_point()), Some(root))
+    pub fn boot_distribution(test_env: &TestEnv, disk: &SmallDisk, root: &Path) -> Self {
+        Self::start(test_env, &[], Some(disk.mount_point()), Some(root))
     }
 
     fn start(
-        ground: &TestEnv,
+        test_env: &TestEnv,
         units: &[(&str, &str)],
         disk: Option<&Path>,
         root: Option<&Path>,
     ) -> Self {
-        let dir = ground.dir().join("systemd");
+        let dir = test_env.dir().join("systemd");
         write_boot_files(&dir, units);
         // The cgroup is entered first, so that the new cgroup namespace begins there.
-        let cgroup = TestCgroup::adopt(&ground.cgroup().child("systemd"));
+        let cgroup = TestCgroup::adopt(&test_env.cgroup().child("systemd"));
         let enter = format!("echo 0 > {}/cgroup.procs", cgroup.path().display());
         let unshare = "exec unshare -C -n -p -m -u -i -f --propagation private bash -c \"$0\" boot";
         let mut command = Command::new("bash");
         command.args(["-c", &format!("{enter}; {unshare} $1 $2 \"$3\" $4"), BOOT]);
         command.arg(&dir).arg(keyhole_binary());
         command.args([disk, root].map(|path| path.unwrap_or(Path::new(""))));
-        let daemon = Daemon::start(ground, "systemd", command);
+        let daemon = Daemon::start(test_env, "systemd", command);
         let mut systemd = Self { daemon, init_pid: 0, dir, cgroup };
         systemd.init_pid = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
         wait::until_started("systemd", || match systemd.run("systemctl is-system-running") {
-            ran if ["running\n", "degraded\n"].contains(&ran.stdout.as_str()) => Ok(()),
-            ran => Err(format!("{}{}", ran.stdout, ran.stderr)),
+            output if ["running\n", "degraded\n"].contains(&output.stdout.as_str()) => Ok(()),
+            output => Err(format!("{}{}", output.stdout, output.stderr)),
         });
         systemd
     }
@@ -169,17 +169,17 @@ impl Systemd {
     /// Runs a shell command inside, and returns its standard output. Panics if it fails.
     #[track_caller]
     pub fn ok(&self, script: &str) -> String {
-        let ran = self.run(script);
-        assert_eq!(ran.code, 0, "{script}: {}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = self.run(script);
+        assert_eq!(output.code, 0, "{script}: {}{}", output.stdout, output.stderr);
+        output.stdout
     }
 
     /// Repeats a shell command inside until it succeeds, and returns its standard output.
     #[track_caller]
     pub fn wait_until(&self, what: &str, script: &str) -> String {
         wait::until(what, || match self.run(script) {
-            ran if ran.code == 0 => Ok(ran.stdout),
-            ran => Err(format!("{}{}", ran.stdout, ran.stderr)),
+            output if output.code == 0 => Ok(output.stdout),
+            output => Err(format!("{}{}", output.stdout, output.stderr)),
         })
     }
 

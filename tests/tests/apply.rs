@@ -81,9 +81,13 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
     let rotation = ["--secret-rm", "db_v1", "--secret-add", "source=db_v2,target=db", "--wait"];
     machine.update("app", &rotation);
     let before = task.stat(machine.secret_path("db")).unwrap();
-    let ran = machine.cluster.keyhole(["secret", "rm", "db_v1"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "db_v1\n"), "{}", ran.stderr);
-    assert!(ran.stderr.contains("service app can no longer be rolled back"), "{}", ran.stderr);
+    let output = machine.cluster.keyhole(["secret", "rm", "db_v1"]);
+    assert_eq!((output.code, output.stdout.as_str()), (0, "db_v1\n"), "{}", output.stderr);
+    assert!(
+        output.stderr.contains("service app can no longer be rolled back"),
+        "{}",
+        output.stderr
+    );
     // When the node shows this change, it has also seen the one before.
     machine.update("app", &["--label-add", "seen=yes", "--wait"]);
     assert_eq!(before.ino, task.stat(machine.secret_path("db")).unwrap().ino);
@@ -107,8 +111,8 @@ fn a_rejected_apply_changes_nothing() {
         keyhole_tests::run(command, b"")
     };
     assert_eq!(as_ci(&["context", "create", "ci", "--from", &operator]).code, 0);
-    let ran = as_ci(&["--context", "ci", "secret", "apply", &items[0], &items[1], &items[2]]);
-    assert!(ran.code == 1 && ran.stderr.contains("wbe-b"), "{ran:?}");
+    let output = as_ci(&["--context", "ci", "secret", "apply", &items[0], &items[1], &items[2]]);
+    assert!(output.code == 1 && output.stderr.contains("wbe-b"), "{output:?}");
     cluster.ok(["cluster", "update", "--quota", "1MiB"]);
     let refusal = cluster.refused(["secret", "apply", &items[0], &items[1], &items[2]]);
     assert!(refusal.contains("quota"), "{refusal}");

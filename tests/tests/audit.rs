@@ -66,20 +66,20 @@ fn verify(via: &Cluster, data: &Path, more: &[&str]) -> CommandOutput {
 
 #[track_caller]
 fn assert_intact(via: &Cluster, data: &Path) -> String {
-    let ran = verify(via, data, &[]);
-    assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
-    assert!(ran.stdout.contains("whole: "), "{}", ran.stdout);
-    ran.stdout
+    let output = verify(via, data, &[]);
+    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    assert!(output.stdout.contains("whole: "), "{}", output.stdout);
+    output.stdout
 }
 
 /// The first problem that `audit verify` reports. Panics if it reports none.
 #[track_caller]
 fn first_problem(via: &Cluster, data: &Path, more: &[&str]) -> String {
-    let ran = verify(via, data, more);
-    assert_eq!(ran.code, 1, "{}{}", ran.stdout, ran.stderr);
-    assert!(ran.stderr.contains("is not whole: "), "{}", ran.stderr);
-    assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
-    ran.stdout.lines().next().unwrap_or_default().to_owned()
+    let output = verify(via, data, more);
+    assert_eq!(output.code, 1, "{}{}", output.stdout, output.stderr);
+    assert!(output.stderr.contains("is not whole: "), "{}", output.stderr);
+    assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
+    output.stdout.lines().next().unwrap_or_default().to_owned()
 }
 
 fn edit(file: &Path, change: impl FnOnce(&mut Vec<String>)) {
@@ -305,10 +305,10 @@ fn spawn_writer(cluster: &Cluster, round: usize, writer: usize) -> Child {
 #[test]
 #[ignore = "needs root"]
 fn a_full_disk_blocks_no_revocation_and_loses_no_event() {
-    let ground = Arc::new(TestEnv::new());
-    fs::create_dir(ground.dir().join("m")).unwrap();
-    let disk = ground.small_disk("m/audit", 1);
-    let cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    fs::create_dir(test_env.dir().join("m")).unwrap();
+    let disk = test_env.small_disk("m/audit", 1);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
     let filler = disk.mount_point().join("filler");
@@ -343,9 +343,9 @@ struct HangingDisk {
 }
 
 impl HangingDisk {
-    fn mount(ground: &TestEnv, name: &str) -> Self {
-        let image = ground.dir().join("disk.img");
-        let at = ground.dir().join(name);
+    fn mount(test_env: &TestEnv, name: &str) -> Self {
+        let image = test_env.dir().join("disk.img");
+        let at = test_env.dir().join(name);
         fs::create_dir_all(&at).unwrap();
         fs::File::create(&image).unwrap().set_len(16 << 20).unwrap();
         run_ok(Command::new("mkfs.ext4").arg("-q").arg(&image));
@@ -381,8 +381,8 @@ impl Drop for HangingDisk {
 }
 
 fn run_ok(command: &mut Command) {
-    let ran = command.output().unwrap();
-    assert!(ran.status.success(), "{command:?}: {ran:?}");
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
 }
 
 /// G10: a disk that hangs stops only the audit log. Its lines are written when the disk answers
@@ -390,9 +390,9 @@ fn run_ok(command: &mut Command) {
 #[test]
 #[ignore = "needs root"]
 fn a_hung_disk_blocks_no_request_and_loses_no_event() {
-    let ground = Arc::new(TestEnv::new());
-    let mounted = HangingDisk::mount(&ground, "m/audit");
-    let mut cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let mounted = HangingDisk::mount(&test_env, "m/audit");
+    let mut cluster = Cluster::start_on(Arc::clone(&test_env));
     // Dropped first, so that the disk thaws before the manager has to exit.
     let disk = mounted;
     cluster.ok_with(["secret", "create", "before", "-"], b"v");
@@ -449,10 +449,10 @@ fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
     cluster.stop(Signal::TERM);
     let pipe = cluster.data().join("audit/audit-000099.jsonl");
     run_ok(Command::new("mkfifo").arg(&pipe));
-    let ground = Arc::clone(cluster.test_env());
+    let test_env = Arc::clone(cluster.test_env());
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            wait::until("the manager to say why it waits", || match ground.logs() {
+            wait::until("the manager to say why it waits", || match test_env.logs() {
                 logs if logs.contains("the disk of the audit does not answer") => Ok(()),
                 logs => Err(logs),
             });
@@ -470,8 +470,8 @@ fn startup_logs_that_it_is_waiting_for_the_audit_disk() {
 #[test]
 #[ignore = "needs root"]
 fn old_files_are_compressed_and_removed_after_the_retention_period() {
-    let ground = Arc::new(TestEnv::new());
-    let mut cluster = Cluster::start_with(ground, &["--audit-file-size", "64KiB"]);
+    let test_env = Arc::new(TestEnv::new());
+    let mut cluster = Cluster::start_with(test_env, &["--audit-file-size", "64KiB"]);
     cluster.create_secrets((0..420).map(|n| format!("a-name-of-some-length-{n}")), b"v");
     let dir = cluster.data().join("audit");
     let names = || {
@@ -505,17 +505,17 @@ fn old_files_are_compressed_and_removed_after_the_retention_period() {
     });
     let said = first_problem(&cluster, cluster.data(), &[]);
     assert!(said.contains("the manager has removed lines 1 to "), "{said}");
-    let ran = verify(&cluster, cluster.data(), &["--allow-removed"]);
-    assert!(ran.code == 0 && ran.stdout.starts_with("note: "), "{ran:?}");
+    let output = verify(&cluster, cluster.data(), &["--allow-removed"]);
+    assert!(output.code == 0 && output.stdout.starts_with("note: "), "{output:?}");
 }
 
 /// G10: if audit log and store are on the same disk, the audit log leaves some space to the store.
 #[test]
 #[ignore = "needs root"]
 fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
-    let ground = Arc::new(TestEnv::new());
-    let disk = ground.small_disk("m", 64);
-    let cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("m", 64);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
     let before = last_line(cluster.data());
@@ -543,10 +543,10 @@ fn the_audit_log_reserves_space_for_the_database_on_a_shared_disk() {
 #[test]
 #[ignore = "needs root"]
 fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
-    let ground = Arc::new(TestEnv::new());
-    fs::create_dir(ground.dir().join("m")).unwrap();
-    let disk = ground.small_disk("m/audit", 1);
-    let mut cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    fs::create_dir(test_env.dir().join("m")).unwrap();
+    let disk = test_env.small_disk("m/audit", 1);
+    let mut cluster = Cluster::start_on(Arc::clone(&test_env));
     let filler = disk.mount_point().join("filler");
     let mut file = fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
@@ -584,18 +584,18 @@ fn shutdown_with_a_full_disk_reports_the_number_of_lost_lines() {
 #[ignore = "needs root"]
 fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     let cluster = Cluster::start();
-    let ground = cluster.test_env();
-    let data = ground.dir().join("late");
+    let test_env = cluster.test_env();
+    let data = test_env.dir().join("late");
     fs::create_dir(&data).unwrap();
-    let disk = ground.small_disk("late/audit", 1);
-    let token = ground.dir().join("late.token");
+    let disk = test_env.small_disk("late/audit", 1);
+    let token = test_env.dir().join("late.token");
     fs::write(&token, cluster.ok(["cluster", "join-token", "-q", "manager"])).unwrap();
     let run = |token: &Path| {
         let mut command = Command::new(keyhole_binary());
         command.args(["manager", "run", "--listen", "127.0.0.1:0", "--data-dir"]).arg(&data);
-        command.arg("--socket").arg(ground.dir().join("late.sock"));
+        command.arg("--socket").arg(test_env.dir().join("late.sock"));
         command.args(["--join", &cluster.address().to_string(), "--token-file"]).arg(token);
-        Daemon::start(ground, "late", command)
+        Daemon::start(test_env, "late", command)
     };
     disk.make_read_only();
     let mut refused = run(&token);
@@ -605,7 +605,7 @@ fn a_manager_with_an_unwritable_audit_log_does_not_join() {
     disk.resize(1);
     // This start fails after the check of the audit log, because there is no token file. It must
     // not leave anything that prevents the next start.
-    let none = ground.dir().join("none");
+    let none = test_env.dir().join("none");
     let mut refused = run(&none);
     assert_eq!(refused.wait().code(), Some(1));
     assert!(refused.log().contains(none.to_str().unwrap()), "{}", refused.log());
@@ -679,11 +679,11 @@ fn tail_follows_across_files_and_exits_on_a_signal() {
 #[test]
 #[ignore = "needs root"]
 fn syslog_gets_a_copy_of_each_line() {
-    let ground = Arc::new(TestEnv::new());
-    let path = ground.dir().join("log");
+    let test_env = Arc::new(TestEnv::new());
+    let path = test_env.dir().join("log");
     let syslog = UnixDatagram::bind(&path).unwrap();
     syslog.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
-    let cluster = Cluster::start_with(ground, &["--audit-syslog", path.to_str().unwrap()]);
+    let cluster = Cluster::start_with(test_env, &["--audit-syslog", path.to_str().unwrap()]);
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     let mut bytes = [0; 65_536];
     loop {

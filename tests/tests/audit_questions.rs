@@ -26,18 +26,18 @@ fn query(cluster: &Cluster, args: &str, format: &str) -> CommandOutput {
 #[track_caller]
 fn wait_for_rows(cluster: &Cluster, args: &str, format: &str, expected: &[&str]) {
     wait::until(args, || {
-        let ran = query(cluster, args, format);
-        let mut lines = Vec::from_iter(ran.stdout.lines().map(str::trim));
+        let output = query(cluster, args, format);
+        let mut lines = Vec::from_iter(output.stdout.lines().map(str::trim));
         lines.sort_unstable();
-        (ran.code == 0 && lines == expected).then_some(()).ok_or(format!("{ran:?}"))
+        (output.code == 0 && lines == expected).then_some(()).ok_or(format!("{output:?}"))
     });
 }
 
 #[track_caller]
 fn assert_incomplete(cluster: &Cluster, args: &str, reason: &str) -> CommandOutput {
     wait::until(reason, || match cluster.keyhole(args.split(' ')) {
-        ran if ran.code == 1 && ran.stderr.contains(reason) => Ok(ran),
-        ran => Err(format!("{ran:?}")),
+        output if output.code == 1 && output.stderr.contains(reason) => Ok(output),
+        output => Err(format!("{output:?}")),
     })
 }
 
@@ -179,10 +179,12 @@ fn queries_identify_the_operator_and_respect_scopes() {
     let watch = operator(cluster, "watch", "--role auditor --secrets web-*");
     for words in ["audit changes", "audit reads", "audit exposed --service web", "audit tail -n 99"]
     {
-        let ran = watch(words);
+        let output = watch(words);
         assert!(
-            ran.code == 0 && ran.stdout.contains("web-") && !ran.stdout.contains("payroll"),
-            "{ran:?}"
+            output.code == 0
+                && output.stdout.contains("web-")
+                && !output.stdout.contains("payroll"),
+            "{output:?}"
         );
     }
     assert!(watch("audit reads --secret payroll").stderr.contains("not found"));
@@ -253,8 +255,8 @@ fn incomplete_results_report_what_is_missing() {
     machine.node.stop(Signal::TERM);
     let cluster = &machine.cluster;
     wait::until("the removal", || match cluster.keyhole(["node", "rm", id.trim()]) {
-        ran if ran.code == 0 => Ok(()),
-        ran => Err(ran.stderr),
+        output if output.code == 0 => Ok(()),
+        output => Err(output.stderr),
     });
     assert_incomplete(cluster, "audit reads --secret db", "could not report all reads");
 
@@ -338,8 +340,12 @@ fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it()
     task.text(machine.secret_path("pw")).unwrap();
     cluster.ok(["operator", "rm", "bob"]);
     let expect = |in_use: &str, note: &str| {
-        let ran = query(cluster, "audit exposed --operator bob", "{{.Versions}} {{.StillInUse}}");
-        assert!(ran.stdout == format!("2 {in_use}\n") && ran.stderr.contains(note), "{ran:?}");
+        let output =
+            query(cluster, "audit exposed --operator bob", "{{.Versions}} {{.StillInUse}}");
+        assert!(
+            output.stdout == format!("2 {in_use}\n") && output.stderr.contains(note),
+            "{output:?}"
+        );
     };
     machine.rotate("pw", "known");
     expect("yes", "pw: version 3 has the same value as version 2");

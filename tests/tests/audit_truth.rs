@@ -165,11 +165,11 @@ impl Run {
     /// Runs a command as the actor. If it succeeds, it has changed these secrets and services.
     fn act(&mut self, command: &str, stdin: &str, changed: &[&'static str]) -> bool {
         let words: Vec<&str> = command.split(' ').collect();
-        let ran = match self.actor {
+        let output = match self.actor {
             Some(place) => self.operators[place].person.keyhole(&words, stdin.as_bytes()),
             None => self.cluster.keyhole_with(&words, stdin.as_bytes()),
         };
-        let CommandOutput { code, stdout, stderr } = &ran;
+        let CommandOutput { code, stdout, stderr } = &output;
         self.transcript.push(format!("  {command} <<< {stdin:?}: {code} {stdout:?} {stderr:?}"));
         assert!(*code <= 1, "{}", self.transcript.join("\n"));
         if let (0, Some(place)) = (code, self.actor) {

@@ -298,8 +298,8 @@ fn cli_output_is_identical_after_a_restore() {
 #[test]
 #[ignore = "needs root"]
 fn nodes_stop_trusting_the_former_ca_at_their_next_renewal() {
-    let ground = std::sync::Arc::new(TestEnv::new());
-    let mut cluster = Cluster::start_with(ground, &[]);
+    let test_env = std::sync::Arc::new(TestEnv::new());
+    let mut cluster = Cluster::start_with(test_env, &[]);
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);
     let node = cluster.node();
     let file = cluster.test_env().dir().join("b.age");
@@ -434,13 +434,13 @@ fn a_backup_can_be_checked_while_its_cluster_runs() {
     assert_eq!(files(), before, "nothing is written");
     let wrong = cluster.refused_with(from.iter().chain(&["--passphrase-file", "-"]), b"wrong");
     assert!(wrong.contains("the passphrase does not open it"), "{wrong}");
-    let ran = Cluster::start().keyhole(&check);
-    assert_eq!((ran.code, ran.stdout), (0, found.clone()));
-    assert!(ran.stderr.contains("not compared") && ran.stderr.contains("another cluster"));
+    let output = Cluster::start().keyhole(&check);
+    assert_eq!((output.code, output.stdout), (0, found.clone()));
+    assert!(output.stderr.contains("not compared") && output.stderr.contains("another cluster"));
     cluster.stop(Signal::KILL);
-    let ran = cluster.keyhole(&check);
-    assert_eq!((ran.code, ran.stdout), (0, found), "the managers are lost");
-    assert!(ran.stderr.contains("not compared with the running cluster"), "{}", ran.stderr);
+    let output = cluster.keyhole(&check);
+    assert_eq!((output.code, output.stdout), (0, found), "the managers are lost");
+    assert!(output.stderr.contains("not compared with the running cluster"), "{}", output.stderr);
 }
 
 /// If a restored manager started while the original cluster runs, nodes would flap between the two.

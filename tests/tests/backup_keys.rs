@@ -22,16 +22,16 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("our paths are UTF-8")
 }
 
-fn write_file(ground: &TestEnv, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
-    let file = ground.dir().join(name);
+fn write_file(test_env: &TestEnv, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+    let file = test_env.dir().join(name);
     fs::write(&file, content).expect("our folder");
     file
 }
 
 /// Restores a backup into a new directory. `option` is the CLI option for the kind of key, and `key`
 /// is the file with the key.
-fn restore(ground: &TestEnv, backup: &Path, option: &str, key: &Path) -> CommandOutput {
-    let data = tempfile::tempdir_in(ground.dir()).expect("our folder");
+fn restore(test_env: &TestEnv, backup: &Path, option: &str, key: &Path) -> CommandOutput {
+    let data = tempfile::tempdir_in(test_env.dir()).expect("our folder");
     let mut command = plain_command();
     command.args(["cluster", "restore", "--from"]).arg(backup).arg(option).arg(key);
     command.arg("--data-dir").arg(data.path());
@@ -39,9 +39,9 @@ fn restore(ground: &TestEnv, backup: &Path, option: &str, key: &Path) -> Command
 }
 
 #[track_caller]
-fn assert_restores(ground: &TestEnv, backup: &Path, option: &str, key: &Path) {
-    let ran = restore(ground, backup, option, key);
-    assert!(ran.stdout.contains(", 1 secrets, "), "{}{}", ran.stdout, ran.stderr);
+fn assert_restores(test_env: &TestEnv, backup: &Path, option: &str, key: &Path) {
+    let output = restore(test_env, backup, option, key);
+    assert!(output.stdout.contains(", 1 secrets, "), "{}{}", output.stdout, output.stderr);
 }
 
 /// An editor may add a byte-order mark, Windows line ends or empty lines to the passphrase file.
@@ -51,24 +51,24 @@ fn assert_restores(ground: &TestEnv, backup: &Path, option: &str, key: &Path) {
 fn passphrase_files_tolerate_editor_differences() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    let ground = cluster.test_env();
-    let typed = write_file(ground, "typed", PHRASE);
-    let backup = ground.dir().join("b.age");
+    let test_env = cluster.test_env();
+    let typed = write_file(test_env, "typed", PHRASE);
+    let backup = test_env.dir().join("b.age");
     let make = |file: &Path| {
         ["cluster", "backup", "--overwrite", "--passphrase-file", text(file), text(&backup)]
             .map(str::to_owned)
     };
     for saved in ["correct horse\n", "\u{feff}correct horse\r\n", "\r\ncorrect horse\n\n"] {
-        let file = write_file(ground, "saved", saved);
+        let file = write_file(test_env, "saved", saved);
         cluster.ok(make(&file));
         let made = fs::read(&backup).unwrap();
         let recipient = made.split(|byte| *byte == b'\n').nth(1).unwrap();
         assert!(recipient.starts_with(b"-> scrypt ") && recipient.ends_with(b" 17"), "{saved:?}");
-        assert_restores(ground, &backup, "--passphrase-file", &typed);
-        assert_restores(ground, &backup, "--passphrase-file", &file);
+        assert_restores(test_env, &backup, "--passphrase-file", &typed);
+        assert_restores(test_env, &backup, "--passphrase-file", &file);
     }
-    let ran = cluster.keyhole(make(&write_file(ground, "saved", "correct horse \n")));
-    assert!(ran.code == 0 && ran.stderr.contains("ends with white space"), "{ran:?}");
+    let output = cluster.keyhole(make(&write_file(test_env, "saved", "correct horse \n")));
+    assert!(output.code == 0 && output.stderr.contains("ends with white space"), "{output:?}");
     fs::remove_file(&backup).unwrap();
     let refusals: [(&[u8], &str); 4] = [
         (b"correct horse\nlogin: ann\n", "has several lines"),
@@ -77,7 +77,7 @@ fn passphrase_files_tolerate_editor_differences() {
         (b"\xef\xbb\xbf\r\n", "is empty"),
     ];
     for (saved, reason) in refusals {
-        let file = write_file(ground, "saved", saved);
+        let file = write_file(test_env, "saved", saved);
         let refused = cluster.refused(make(&file));
         assert!(refused.contains(text(&file)) && refused.contains(reason), "{refused}");
         assert!(!backup.exists(), "{reason}");
@@ -87,7 +87,7 @@ fn passphrase_files_tolerate_editor_differences() {
 #[test]
 #[ignore = "needs root"]
 fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden");
     let all = [
         ("backup-plain.age", "correct horse\n"),
@@ -96,14 +96,14 @@ fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
     ];
     for (name, saved) in all {
         assert_restores(
-            &ground,
+            &test_env,
             &golden.join(name),
             "--passphrase-file",
-            &write_file(&ground, "saved", saved),
+            &write_file(&test_env, "saved", saved),
         );
     }
-    let other = write_file(&ground, "saved", "wrong horse\nlogin: ann\n");
-    let refused = restore(&ground, &golden.join("backup-notes.age"), "--passphrase-file", &other);
+    let other = write_file(&test_env, "saved", "wrong horse\nlogin: ann\n");
+    let refused = restore(&test_env, &golden.join("backup-notes.age"), "--passphrase-file", &other);
     assert!(refused.stderr.contains("has several lines"), "{}", refused.stderr);
 }
 
@@ -113,15 +113,15 @@ fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
 #[test]
 #[ignore = "needs root"]
 fn a_slow_machine_restores_what_a_fast_one_backed_up() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/backup-plain.age");
     let mut command = plain_command();
     move_clock(&mut command, 1);
     command.env("FAKETIME", "+0 x2000").args(["cluster", "restore", "--from"]).arg(golden);
-    command.arg("--passphrase-file").arg(write_file(&ground, "typed", PHRASE));
-    command.arg("--data-dir").arg(ground.dir().join("m"));
-    let ran = run(command, b"");
-    assert!(ran.stdout.contains(", 1 secrets, "), "{}{}", ran.stdout, ran.stderr);
+    command.arg("--passphrase-file").arg(write_file(&test_env, "typed", PHRASE));
+    command.arg("--data-dir").arg(test_env.dir().join("m"));
+    let output = run(command, b"");
+    assert!(output.stdout.contains(", 1 secrets, "), "{}{}", output.stdout, output.stderr);
 }
 
 /// One value from the status of a process, in bytes.
@@ -150,9 +150,9 @@ fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     // Writing 5 to this file resets the peak memory to the current memory.
     fs::write(format!("/proc/{process}/clear_refs"), "5").expect("root may");
     let before = memory(process, "VmRSS:");
-    let ground = cluster.test_env();
-    let phrase = write_file(ground, "phrase", PHRASE);
-    let backup = ground.dir().join("b.age");
+    let test_env = cluster.test_env();
+    let phrase = write_file(test_env, "phrase", PHRASE);
+    let backup = test_env.dir().join("b.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&backup)]);
     let grown = memory(process, "VmHWM:") - before;
     assert!(grown < 150_000_000, "by {grown} bytes");
@@ -169,12 +169,12 @@ const CLASSIC: [&str; 2] = [
 fn classic_and_post_quantum_identities_decrypt_backups() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    let ground = cluster.test_env();
+    let test_env = cluster.test_env();
     let key = age::pq::Identity::generate();
     let identity = key.to_string();
     let recipient = key.to_public().to_string();
     assert!(recipient.starts_with("age1pq"));
-    let backup = ground.dir().join("b.age");
+    let backup = test_env.dir().join("b.age");
     let make = |recipients: [&str; 2]| {
         let [one, two] = recipients;
         let words = ["cluster", "backup", "--overwrite", "-r", one, "-r", two, text(&backup)];
@@ -184,9 +184,14 @@ fn classic_and_post_quantum_identities_decrypt_backups() {
         // Give the same recipient twice, the second time in capitals, as in a QR code. Try the
         // identity as it is, and as an editor may save it.
         cluster.ok(make([recipient, &recipient.to_uppercase()]));
-        assert_restores(ground, &backup, "--identity-file", &write_file(ground, "key", identity));
+        assert_restores(
+            test_env,
+            &backup,
+            "--identity-file",
+            &write_file(test_env, "key", identity),
+        );
         let saved = format!("\u{feff}# a comment\r\n{}\r\n", identity.to_lowercase());
-        assert_restores(ground, &backup, "--identity-file", &write_file(ground, "key", saved));
+        assert_restores(test_env, &backup, "--identity-file", &write_file(test_env, "key", saved));
     }
     let refused = cluster.refused(make([&recipient, CLASSIC[1]]));
     assert!(refused.contains("make a backup for each kind"), "{refused}");
@@ -199,17 +204,17 @@ fn classic_and_post_quantum_identities_decrypt_backups() {
 fn the_backup_role_encrypts_only_to_its_recipients_and_cannot_read() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
-    let ground = cluster.test_env();
+    let test_env = cluster.test_env();
     let identity = age::pq::Identity::generate();
     let named = identity.to_public().to_string();
     let other = age::pq::Identity::generate().to_public().to_string();
-    let [file, backup] = ["cron.toml", "backup"].map(|name| ground.dir().join(name));
+    let [file, backup] = ["cron.toml", "backup"].map(|name| test_env.dir().join(name));
     let create = ["operator", "create", "cron", "--role", "backup", "--out", text(&file)];
     assert!(cluster.refused(create).contains("give --recipient"));
     cluster.ok(create.into_iter().chain(["--recipient", &named]));
     let as_cron = |args: &[&str]| {
         let mut command = plain_command();
-        command.arg("--context-dir").arg(ground.dir().join("contexts")).args(args);
+        command.arg("--context-dir").arg(test_env.dir().join("contexts")).args(args);
         run(command, b"a long passphrase")
     };
     assert_eq!(as_cron(&["context", "create", "cron", "--from", text(&file)]).code, 0);
@@ -219,12 +224,12 @@ fn the_backup_role_encrypts_only_to_its_recipients_and_cannot_read() {
         &["cluster", "backup", "--passphrase-file", "-", text(&backup)],
         &["secret", "ls"],
     ] {
-        let ran = as_cron(&[&["-c", "cron"], args].concat());
-        assert!(ran.code == 1 && ran.stderr.contains("operator cron"), "{ran:?}");
+        let output = as_cron(&[&["-c", "cron"], args].concat());
+        assert!(output.code == 1 && output.stderr.contains("operator cron"), "{output:?}");
         assert!(!backup.exists());
     }
     let made = as_cron(&["-c", "cron", "cluster", "backup", "-r", &named, text(&backup)]);
     assert_eq!((made.code, made.stderr.as_str()), (0, ""));
-    let key = write_file(ground, "key", identity.to_string().expose_secret());
-    assert_restores(ground, &backup, "--identity-file", &key);
+    let key = write_file(test_env, "key", identity.to_string().expose_secret());
+    assert_restores(test_env, &backup, "--identity-file", &key);
 }

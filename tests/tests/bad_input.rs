@@ -320,12 +320,12 @@ fn foreign_certificates_and_operator_requests_from_nodes_are_rejected() {
 #[ignore = "needs root"]
 fn two_nodes_cannot_share_a_data_directory() {
     let machine = Machine::start();
-    let ground = machine.node.test_env();
+    let test_env = machine.node.test_env();
     let mut command = plain_command();
     command.args(["node", "run", "--data-dir"]).arg(machine.node.data());
-    command.arg("--mount").arg(ground.dir().join("other"));
-    command.arg("--control-socket").arg(ground.dir().join("other.sock"));
-    let mut second = Daemon::start(ground, "second", command);
+    command.arg("--mount").arg(test_env.dir().join("other"));
+    command.arg("--control-socket").arg(test_env.dir().join("other.sock"));
+    let mut second = Daemon::start(test_env, "second", command);
     assert_eq!(second.wait().code(), Some(1));
     let log = second.log();
     let line = log.lines().find(|line| line.starts_with("keyhole: ")).unwrap_or(&log);
@@ -340,9 +340,9 @@ fn two_nodes_cannot_share_a_data_directory() {
 #[test]
 #[ignore = "needs root"]
 fn running_daemons_survive_clock_jumps() {
-    let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.dir().join("clock"));
-    let cluster = Cluster::start_with_vars(ground, &[], clock.environment());
+    let test_env = Arc::new(TestEnv::new());
+    let clock = Clock::new(test_env.dir().join("clock"));
+    let cluster = Cluster::start_with_vars(test_env, &[], clock.environment());
     let options = NodeOptions { env: clock.environment(), ..NodeOptions::default() };
     let node = cluster.node_with(options);
     let mut fixture = Fixture::new(Machine { node, cluster });
@@ -383,9 +383,9 @@ fn running_daemons_survive_clock_jumps() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
-    let ground = Arc::new(TestEnv::new());
-    let disk = ground.small_disk("data", 1);
-    let cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("data", 1);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
     let data = disk.mount_point().join("node");
     let node = cluster.node_with(NodeOptions { data: Some(data.clone()), ..Default::default() });
     let mut fixture = Fixture::new(Machine { node, cluster });
@@ -425,17 +425,17 @@ fn a_node_keeps_serving_on_a_full_or_read_only_disk() {
     );
 
     // Start a second node on a read-only disk.
-    let disk = ground.small_disk("other", 1);
+    let disk = test_env.small_disk("other", 1);
     disk.make_read_only();
     let mut command = plain_command();
     let address = fixture.machine.cluster.address().to_string();
-    let token = ground.dir().join("token");
+    let token = test_env.dir().join("token");
     let new = disk.mount_point().join("new");
     std::fs::write(&token, fixture.machine.cluster.node_token()).unwrap();
     command.args(["node", "run", "--join", &address, "--token-file"]).arg(&token);
-    command.arg("--data-dir").arg(&new).arg("--mount").arg(ground.dir().join("mount"));
-    command.arg("--control-socket").arg(ground.dir().join("other.sock"));
-    let mut second = Daemon::start(&ground, "second", command);
+    command.arg("--data-dir").arg(&new).arg("--mount").arg(test_env.dir().join("mount"));
+    command.arg("--control-socket").arg(test_env.dir().join("other.sock"));
+    let mut second = Daemon::start(&test_env, "second", command);
     assert_eq!(second.wait().code(), Some(1));
     let log = second.log();
     let line = log.lines().find(|line| line.starts_with("keyhole: ")).unwrap_or(&log);

@@ -32,10 +32,10 @@ fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
 }
 
 #[track_caller]
-fn assert_reports_exit(ran: &CommandOutput, pid: i32) {
-    assert_eq!(ran.code, 1, "{ran:?}");
+fn assert_reports_exit(output: &CommandOutput, pid: i32) {
+    assert_eq!(output.code, 1, "{output:?}");
     for text in [&format!("pid {pid}"), "has exited", "keyhole secret rollback --to"] {
-        assert!(ran.stderr.contains(text), "{}", ran.stderr);
+        assert!(output.stderr.contains(text), "{}", output.stderr);
     }
 }
 
@@ -81,8 +81,8 @@ fn a_restart_succeeds_once_the_new_process_stays_up() {
             first.wait();
             machine.node.ok(["node", "reload"]);
             let _successor = job(&machine, script);
-            let ran = rotation.join().unwrap();
-            assert_eq!(ran.code, code, "{ran:?}");
+            let output = rotation.join().unwrap();
+            assert_eq!(output.code, code, "{output:?}");
         });
     }
 }
@@ -104,9 +104,9 @@ fn a_certificate_and_key_mismatch_is_detected() {
     let refusal = cluster.refused(["secret", "rotate", "crt", env!("CARGO_MANIFEST_PATH")]);
     assert!(refusal.contains("has no certificate"), "{refusal}");
     let warnings = |items: &[&str]| {
-        let ran = cluster.keyhole(["secret", "rotate"].iter().chain(items));
-        assert_eq!(ran.code, 0, "{ran:?}");
-        ran.stderr.matches("no longer match").count()
+        let output = cluster.keyhole(["secret", "rotate"].iter().chain(items));
+        assert_eq!(output.code, 0, "{output:?}");
+        output.stderr.matches("no longer match").count()
     };
     assert_eq!(warnings(&[&crt2]), 1);
     assert_eq!(warnings(&[&key2]), 0);
@@ -119,10 +119,12 @@ fn a_certificate_and_key_mismatch_is_detected() {
 fn an_unhandled_signal_is_reported_as_the_cause_of_a_crash() {
     let machine = machine("signal:USR1");
     let _task = job(&machine, "read x <pw; echo ready; exec sleep 999");
-    let ran = rotate(&machine, "better");
+    let output = rotate(&machine, "better");
     assert!(
-        ran.code == 1 && ran.stderr.contains("does not handle") && !ran.stderr.contains("rollback"),
-        "{ran:?}"
+        output.code == 1
+            && output.stderr.contains("does not handle")
+            && !output.stderr.contains("rollback"),
+        "{output:?}"
     );
 }
 

@@ -82,9 +82,9 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("KEYHOLE_SEED={seed}");
     let mut choices = Rng(seed);
-    let ground = TestEnv::new();
-    let disk = ground.small_disk("disk", 1024);
-    let mut systemd = install(&ground, &disk);
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 1024);
+    let mut systemd = install(&test_env, &disk);
     let logs = systemd.dir().join("logs");
     wait_for_all(&systemd);
     for cut in 1..=cuts {
@@ -93,7 +93,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
         check_logs(&logs);
         std::fs::remove_dir_all(&logs).unwrap();
         std::fs::create_dir(&logs).unwrap();
-        systemd = Systemd::boot_from(&ground, &disk, &[]);
+        systemd = Systemd::boot_from(&test_env, &disk, &[]);
         // Some cuts come while everything still starts.
         let is_short = is_soak() && choices.below(4) == 0;
         let latest = if is_short { START_WINDOW_MS } else { 180_000 };
@@ -116,8 +116,8 @@ fn no_process_notices_a_power_cut() {
     let unit = "[Service]\nStandardOutput=append:/tmp/test/log\nStandardError=inherit\n\
         ExecStart=/bin/sh -c 'for n in $(seq 300); do sleep 600 & done; \
         (echo ready; while :; do (:); done); :'\n";
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("forks.service", unit)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("forks.service", unit)]);
     let log = systemd.dir().join("log");
     systemd.ok("systemctl start forks");
     systemd.wait_until("the forks", "grep ready /tmp/test/log");
@@ -126,7 +126,7 @@ fn no_process_notices_a_power_cut() {
 }
 
 /// Starts everything for the first time.
-fn install(ground: &TestEnv, disk: &SmallDisk) -> Systemd {
+fn install(test_env: &TestEnv, disk: &SmallDisk) -> Systemd {
     let mut units = vec![("dockerd.service".to_owned(), DOCKER.to_owned())];
     for (name, settings, args) in UNITS {
         let text = format!(
@@ -138,7 +138,7 @@ fn install(ground: &TestEnv, disk: &SmallDisk) -> Systemd {
         units.push((format!("{name}.service"), text));
     }
     let units: Vec<_> = units.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
-    let systemd = Systemd::boot_from(ground, disk, &units);
+    let systemd = Systemd::boot_from(test_env, disk, &units);
     std::fs::create_dir(systemd.dir().join("logs")).unwrap();
     std::fs::write(systemd.dir().join("app"), APP).unwrap();
     // A unit with `DynamicUser=yes` has a `/tmp` of its own.

@@ -172,10 +172,10 @@ fn rotation_to_an_external_root_ca_does_not_disturb_reading_tasks() {
 #[test]
 #[ignore = "needs root"]
 fn the_leader_rotates_a_root_ca_that_expires_soon() {
-    let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.dir().join("clock"));
+    let test_env = Arc::new(TestEnv::new());
+    let clock = Clock::new(test_env.dir().join("clock"));
     let env = clock.environment_with_timers();
-    let first = Cluster::start_with_vars(ground, &[], env.clone());
+    let first = Cluster::start_with_vars(test_env, &[], env.clone());
     let others = [first.join(), first.join()];
     let managers = prepared(std::iter::once(first).chain(others).collect());
     managers[0].ok(["cluster", "update", "--cert-expiry", "10s"]);
@@ -254,9 +254,9 @@ fn an_offline_node_reconnects_with_a_certificate_of_the_former_ca() {
 #[test]
 #[ignore = "needs root"]
 fn a_brief_clock_jump_locks_nobody_out() {
-    let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.dir().join("clock"));
-    let mut manager = Cluster::start_with_vars(ground, &[], clock.environment());
+    let test_env = Arc::new(TestEnv::new());
+    let clock = Clock::new(test_env.dir().join("clock"));
+    let mut manager = Cluster::start_with_vars(test_env, &[], clock.environment());
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
     manager.ok(["service", "create", "web", "--secret", "pw"]);
     let mut off = manager.node();

@@ -51,10 +51,10 @@ fn wait_for_versions(cluster: &Cluster, wanted: &str) {
 }
 
 #[track_caller]
-fn assert_output(ran: &CommandOutput, code: i32, text: &str) {
+fn assert_output(output: &CommandOutput, code: i32, text: &str) {
     assert!(
-        ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
-        "{ran:?}"
+        output.code == code && (output.stderr.contains(text) || output.stdout.contains(text)),
+        "{output:?}"
     );
 }
 
@@ -67,9 +67,9 @@ fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
     let mut jobs = [(); 3].map(|()| job(&machine, JOB));
     let check =
         r#"[ "$CANARY_SERVICE" = jobs ] && [ ${#CANARY_TASK} = 25 ] && [ -n "$CANARY_NODE" ]"#;
-    let ran = rotate(cluster, &["--canary=1s", "--check", check], "two");
+    let output = rotate(cluster, &["--canary=1s", "--check", check], "two");
     assert_output(
-        &ran,
+        &output,
         0,
         "has read it, and still runs after 1s\nthe check has passed\npw: version 2 is on every node\n",
     );
@@ -81,11 +81,14 @@ fn a_good_canary_is_promoted_and_a_bad_one_crashes_only_one_program() {
         "has failed (exit status: 1); version 2 stays",
     );
     wait_for_versions(cluster, "222");
-    let ran = rotate(cluster, &["--canary=20s"], "bad");
-    assert_output(&ran, 1, "has exited (exit code 3); version 2 stays");
+    let output = rotate(cluster, &["--canary=20s"], "bad");
+    assert_output(&output, 1, "has exited (exit code 3); version 2 stays");
     let ended =
         Vec::from_iter(jobs.iter_mut().filter_map(|job| job.exit_status().map(|_| job.pid())));
-    assert!(matches!(ended[..], [pid] if ran.stderr.contains(&format!("pid {pid},"))), "{ended:?}");
+    assert!(
+        matches!(ended[..], [pid] if output.stderr.contains(&format!("pid {pid},"))),
+        "{ended:?}"
+    );
     assert_output(
         &cluster.keyhole(["audit", "changes", "--secret", "pw"]),
         0,
@@ -104,10 +107,11 @@ fn an_unread_canary_is_not_promoted() {
     let machine = machine();
     machine.update("jobs", &["--on-rotate", "none"]);
     let _job = job(&machine, JOB);
-    let ran = machine.cluster.keyhole_with(["secret", "apply", "--canary=1s", "pw", "-"], b"two");
-    assert_output(&ran, 1, "has no --on-rotate");
+    let output =
+        machine.cluster.keyhole_with(["secret", "apply", "--canary=1s", "pw", "-"], b"two");
+    assert_output(&output, 1, "has no --on-rotate");
     assert_output(
-        &ran,
+        &output,
         1,
         "has read version 2 of pw (--canary-task chooses others); version 1 stays",
     );
@@ -249,7 +253,7 @@ const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/
 fn a_bad_canary_restarts_one_of_ten_containers_which_then_recovers() {
     let grounds = [TestEnv::new(), TestEnv::new()];
     let machines =
-        grounds.each_ref().map(|ground| Systemd::boot(ground, &[("dockerd.service", DOCKER)]));
+        grounds.each_ref().map(|test_env| Systemd::boot(test_env, &[("dockerd.service", DOCKER)]));
     let [one, two] = &machines;
     one.connect(two);
     one.ok("keyhole cluster init && echo one | keyhole secret create pw -");
@@ -298,8 +302,8 @@ ExecStop=/usr/bin/systemd-run -q --wait keyhole run --service web -- /bin/sh -c 
 #[test]
 #[ignore = "needs root"]
 fn only_the_restarted_unit_inherits_the_canary() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("slow.service", SLOW_UNIT)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("slow.service", SLOW_UNIT)]);
     systemd.start_manager("one\\n");
     systemd
         .ok("systemctl start keyhole-node && keyhole service update web --on-rotate signal:TERM");
@@ -320,8 +324,8 @@ fn only_the_restarted_unit_inherits_the_canary() {
 
     systemd.ok("systemctl stop slow");
     wait::until("the canary's end", || match systemd.run("keyhole status | tr -s '\\n ' ' '") {
-        ran if ran.stdout.contains("perhaps because of it") => Ok(()),
-        ran => Err(ran.stdout),
+        output if output.stdout.contains("perhaps because of it") => Ok(()),
+        output => Err(output.stdout),
     });
     let template = "echo '{{ secret `pw` }}' | keyhole secret apply --template env -";
     assert_output(&systemd.run(template), 0, "this ends the trial of pw");
@@ -376,7 +380,7 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
     });
     let check =
         format!("{}; a=$?; {}; echo failures: $(((a > 0) + ($? > 0))); exit 1", curl(0), curl(1));
-    let ran = machine.cluster.keyhole([
+    let output = machine.cluster.keyhole([
         "secret",
         "rotate",
         "--canary=1s",
@@ -385,6 +389,6 @@ fn only_one_nginx_serves_an_expired_canary_certificate_until_rollback() {
         "site.pem",
         &expired,
     ]);
-    assert_output(&ran, 1, "failures: 1\n");
+    assert_output(&output, 1, "failures: 1\n");
     machine.wait_until("both servers", || serves(0) && serves(1));
 }

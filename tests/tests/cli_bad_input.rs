@@ -12,13 +12,14 @@ const USAGE: i32 = 2;
 /// print one line that contains all `parts`.
 #[track_caller]
 fn assert_fails(cluster: &Cluster, args: &[&str], stdin: &[u8], code: i32, parts: &[&str]) {
-    let ran = cluster.keyhole_with(args, stdin);
+    let output = cluster.keyhole_with(args, stdin);
     let shown: Vec<String> = args.iter().map(|arg| arg.chars().take(60).collect()).collect();
-    assert_eq!(ran.code, code, "{shown:?}: {}{}", ran.stdout, ran.stderr);
+    assert_eq!(output.code, code, "{shown:?}: {}{}", output.stdout, output.stderr);
     // As with Docker, `inspect` of an object that does not exist prints an empty array.
     let nothing = if args.contains(&"inspect") && args.len() == 3 { "[]\n" } else { "" };
-    assert_eq!(ran.stdout, nothing, "{shown:?}");
-    let line = ran.stderr.strip_suffix('\n').unwrap_or_else(|| panic!("no line: {:?}", ran.stderr));
+    assert_eq!(output.stdout, nothing, "{shown:?}");
+    let line =
+        output.stderr.strip_suffix('\n').unwrap_or_else(|| panic!("no line: {:?}", output.stderr));
     assert!(line.starts_with("keyhole: "), "{shown:?}: {line:?}");
     assert!(!line.contains(char::is_control), "{shown:?}: {line:?}");
     assert!(line.len() < 1_000, "{shown:?}: {} bytes: {line}", line.len());
@@ -142,11 +143,11 @@ fn errors_never_echo_a_secret_passed_as_an_argument() {
         &["cluster", "ca", "--rotate", "--ca-cert", "/etc/passwd", "--ca-key", secret],
     ] {
         for output in ["text", "json"] {
-            let ran = cluster.keyhole([&["--output", output], words].concat());
-            assert_ne!(ran.code, 0, "{words:?}");
+            let finished = cluster.keyhole([&["--output", output], words].concat());
+            assert_ne!(finished.code, 0, "{words:?}");
             assert!(
-                !ran.stderr.is_empty() && !ran.stderr.contains("hunter2"),
-                "{words:?}: {ran:?}"
+                !finished.stderr.is_empty() && !finished.stderr.contains("hunter2"),
+                "{words:?}: {finished:?}"
             );
         }
     }
@@ -293,9 +294,12 @@ fn unknown_and_conflicting_options_are_rejected() {
     }
     let mut command = plain_command();
     command.args(["--host", "nowhere", "secret", "ls"]);
-    let ran = run(command, b"");
-    assert_eq!(ran.code, USAGE);
-    assert!(ran.stderr.contains("nowhere") && ran.stderr.contains("unix:///PATH"), "{ran:?}");
+    let output = run(command, b"");
+    assert_eq!(output.code, USAGE);
+    assert!(
+        output.stderr.contains("nowhere") && output.stderr.contains("unix:///PATH"),
+        "{output:?}"
+    );
     let words = ["--config", "/nonexistent/x.toml", "secret", "ls"];
     assert_fails(&cluster, &words, b"", REFUSED, &["/nonexistent/x.toml", "No such file"]);
     let words = ["cluster", "update", "--cert-expiry", "1s"];
@@ -333,14 +337,14 @@ fn missing_objects_and_files_are_reported() {
     );
     let mut command = plain_command();
     command.args(["--node-socket", "/nonexistent.sock", "run", "--service", "x", "--", "true"]);
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 125, "{ran:?}");
-    assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{ran:?}");
+    let output = run(command, b"");
+    assert_eq!(output.code, 125, "{output:?}");
+    assert_eq!(output.stderr.trim_end().lines().count(), 1, "{output:?}");
     let mut command = plain_command();
     command.args(["run", "--servcie", "x", "--", "true"]);
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 125, "{ran:?}");
-    assert!(ran.stderr.contains("'--service'"), "{ran:?}");
+    let output = run(command, b"");
+    assert_eq!(output.code, 125, "{output:?}");
+    assert!(output.stderr.contains("'--service'"), "{output:?}");
 }
 
 /// The content of every damaged key.
@@ -403,8 +407,11 @@ fn a_non_operator_certificate_is_reported() {
     let host = format!("tcp://{}", cluster.address());
     let mut command = plain_command();
     command.args(["--host", &host, "--cert", &ca, "--ca", &ca, "--key", &key, "secret", "ls"]);
-    let ran = run(command, b"");
-    assert!(ran.code != 0 && ran.stderr.contains(&ca) && !ran.stderr.contains(&key), "{ran:?}");
+    let output = run(command, b"");
+    assert!(
+        output.code != 0 && output.stderr.contains(&ca) && !output.stderr.contains(&key),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -455,7 +462,7 @@ fn errors_and_logs_never_quote_a_damaged_key() {
             [&manager[..], &["--join", "127.0.0.1:1", "--token-file", &key]].concat(),
             vec!["node", "run", "--data-dir", &data, "--join", "127.0.0.1:1", "--token-file", &key],
         ] {
-            let ran = match words[0] {
+            let output = match words[0] {
                 "--host" => {
                     let mut command = plain_command();
                     command.args(&words);
@@ -463,10 +470,10 @@ fn errors_and_logs_never_quote_a_damaged_key() {
                 }
                 _ => cluster.keyhole(&words),
             };
-            let said = ran.stdout + &ran.stderr;
+            let said = output.stdout + &output.stderr;
             // This exit code means that the content of the file was refused, and not the command
             // line.
-            assert_eq!(ran.code, REFUSED, "{words:?}: {said}");
+            assert_eq!(output.code, REFUSED, "{words:?}: {said}");
             for trace in &traces {
                 assert!(!said.contains(trace), "{words:?} shows {trace:?}: {said}");
             }
@@ -501,8 +508,8 @@ fn pem_files_may_have_a_bom_and_crlf() {
     let mut command = plain_command();
     command.args(["--host", &host, "--cert", &certificate, "--key", &key, "--ca", &ca]);
     command.args(["secret", "ls", "--format", "{{.Name}}"]);
-    let ran = run(command, b"");
-    assert_eq!(ran.stdout, "pw\n", "{}", ran.stderr);
+    let output = run(command, b"");
+    assert_eq!(output.stdout, "pw\n", "{}", output.stderr);
 }
 
 /// Scripts may clear a variable by setting it to an empty text. If a variable has a wrong value,
@@ -517,12 +524,12 @@ fn empty_variables_are_ignored_and_invalid_ones_reported() {
         run(command, b"")
     };
     for name in ["KEYHOLE_CONFIG", "KEYHOLE_CONTEXT", "KEYHOLE_SECRET_LS_QUIET", "KEYHOLE_OUTPUT"] {
-        let ran = ls(name, "");
-        assert_eq!((ran.code, ran.stdout.as_str()), (0, "pw\n"), "{name}: {}", ran.stderr);
+        let output = ls(name, "");
+        assert_eq!((output.code, output.stdout.as_str()), (0, "pw\n"), "{name}: {}", output.stderr);
     }
-    let ran = ls("KEYHOLE_SECRET_LS_QUIET", "perhaps");
-    assert_eq!(ran.code, USAGE);
-    assert!(ran.stderr.starts_with("keyhole: KEYHOLE_SECRET_LS_QUIET: "), "{}", ran.stderr);
+    let output = ls("KEYHOLE_SECRET_LS_QUIET", "perhaps");
+    assert_eq!(output.code, USAGE);
+    assert!(output.stderr.starts_with("keyhole: KEYHOLE_SECRET_LS_QUIET: "), "{}", output.stderr);
 }
 
 #[test]

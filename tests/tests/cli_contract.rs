@@ -132,9 +132,9 @@ fn json_errors_are_one_object_per_failure() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "used", "-"], b"v");
     cluster.ok(["service", "create", "web", "--secret", "used"]);
-    let ran = |args: &[&str]| cluster.keyhole(["--output", "json"].iter().chain(args));
-    let lines = |ran: &CommandOutput| ran.stderr.lines().map(json).collect::<Vec<_>>();
-    let failed = ran(&["secret", "rm", "none", "used"]);
+    let output = |args: &[&str]| cluster.keyhole(["--output", "json"].iter().chain(args));
+    let lines = |output: &CommandOutput| output.stderr.lines().map(json).collect::<Vec<_>>();
+    let failed = output(&["secret", "rm", "none", "used"]);
     assert_eq!((failed.code, failed.stdout.as_str()), (1, ""));
     let said = lines(&failed);
     assert_eq!(said.len(), 2, "{failed:?}");
@@ -152,7 +152,7 @@ fn json_errors_are_one_object_per_failure() {
         (&["secret", "lss"], "USAGE", None),
         (&["secret"], "USAGE", None),
     ] {
-        let failed = ran(args);
+        let failed = output(args);
         let said = lines(&failed);
         assert_eq!(said.len(), 1, "{args:?}: {failed:?}");
         let exit = if code == "USAGE" { 2 } else { 1 };
@@ -164,10 +164,10 @@ fn json_errors_are_one_object_per_failure() {
     command.args(["--host", "unix:///nonexistent", "--output", "json", "secret", "ls"]);
     let said = lines(&run(command, b""));
     assert_eq!((said.len(), &said[0]["code"]), (1, &"FAILED".into()), "{said:?}");
-    let warned = ran(&["service", "create", "api", "--secret", "used"]);
+    let warned = output(&["service", "create", "api", "--secret", "used"]);
     assert_eq!(warned.code, 0);
     assert!(lines(&warned)[0]["warning"].as_str().unwrap().contains("no constraint"), "{warned:?}");
-    let failed = ran(&["run", "--service", "web", "--", "keyhole-no-such-command"]);
+    let failed = output(&["run", "--service", "web", "--", "keyhole-no-such-command"]);
     assert_eq!((failed.code, lines(&failed)[0]["exit"].as_i64()), (127, Some(127)));
 }
 
@@ -235,10 +235,13 @@ fn an_empty_variable_never_lifts_a_limit() {
     ] {
         let mut command = cluster.command(words);
         command.env(variable, "");
-        let ran = run(command, b"");
-        assert_eq!(ran.code, if words[0] == "run" { 125 } else { 2 }, "{variable}: {ran:?}");
+        let output = run(command, b"");
+        assert_eq!(output.code, if words[0] == "run" { 125 } else { 2 }, "{variable}: {output:?}");
         let said = format!("keyhole: {variable}: ");
-        assert!(ran.stderr.starts_with(&said) && ran.stderr.contains("no limit"), "{ran:?}");
+        assert!(
+            output.stderr.starts_with(&said) && output.stderr.contains("no limit"),
+            "{output:?}"
+        );
     }
     assert_eq!(cluster.ok(["operator", "ls", "-q"]) + &cluster.ok(["service", "ls", "-q"]), "");
     let mut command = cluster.command([&create[..], &["--secrets", "web-*"]].concat());

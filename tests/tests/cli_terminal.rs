@@ -37,9 +37,9 @@ fn terminal(shell: &str, environment: &[(&str, &str)]) -> Command {
 /// everything that the terminal showed.
 fn answer_prompt(shell: &str, environment: &[(&str, &str)], prompt: &str, answer: &str) -> String {
     let mut command = terminal(shell, environment);
-    let mut ran = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut keys = ran.stdin.take().unwrap();
-    let mut screen = ran.stdout.take().unwrap();
+    let mut output = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut keys = output.stdin.take().unwrap();
+    let mut screen = output.stdout.take().unwrap();
     let mut shown = Vec::new();
     let mut byte = [0];
     while !shown.ends_with(prompt.as_bytes()) {
@@ -51,7 +51,7 @@ fn answer_prompt(shell: &str, environment: &[(&str, &str)], prompt: &str, answer
     screen.read_to_end(&mut shown).unwrap();
     drop(keys);
     let shown = String::from_utf8(shown).unwrap();
-    assert!(ran.wait().unwrap().success(), "{shown}");
+    assert!(output.wait().unwrap().success(), "{shown}");
     shown
 }
 
@@ -80,9 +80,9 @@ fn bash_completions(cluster: &Cluster, line: &str) -> Vec<String> {
     let path = format!("{}:{}", dir_of_binary(), std::env::var("PATH").unwrap());
     command.env("PATH", path).env_remove("KEYHOLE_CONFIG");
     command.env("KEYHOLE_HOST", format!("unix://{}", cluster.socket().display()));
-    let ran = run(command, b"");
-    assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{line}");
-    ran.stdout.lines().map(str::to_owned).collect()
+    let output = run(command, b"");
+    assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{line}");
+    output.stdout.lines().map(str::to_owned).collect()
 }
 
 #[test]
@@ -137,10 +137,10 @@ fn backup_prompts_for_the_passphrase() {
     let keyhole = keyhole_binary();
     let backup = format!("{} cluster backup {}", keyhole.display(), file.display());
     let environment = [("KEYHOLE_HOST", host.as_str())];
-    let ran = at_terminal(&backup, &environment, "one horse\nother horse\n");
-    assert!(ran.stdout.contains("the two passphrases differ") && !file.exists(), "{ran:?}");
-    let ran = at_terminal(&backup, &environment, "one horse\none horse\n");
-    assert_eq!(ran.code, 0, "{ran:?}");
+    let output = at_terminal(&backup, &environment, "one horse\nother horse\n");
+    assert!(output.stdout.contains("the two passphrases differ") && !file.exists(), "{output:?}");
+    let output = at_terminal(&backup, &environment, "one horse\none horse\n");
+    assert_eq!(output.code, 0, "{output:?}");
     let data = file.with_extension("restored");
     let file = file.display().to_string();
     let data = data.display().to_string();
@@ -195,10 +195,13 @@ fn unlock_prompts_for_the_key_without_echo() {
     let host = format!("unix://{}", cluster.socket().display());
     let environment = [("KEYHOLE_HOST", host.as_str())];
     let rotate = format!("{} cluster rotate-store-keys --wait", keyhole_binary().display());
-    let ran = at_terminal(&rotate, &environment, "");
-    let new = ran.stdout.lines().map(str::trim).find(|line| line.starts_with("KHKEY-1-"));
-    let new = new.unwrap_or_else(|| panic!("{ran:?}")).to_owned();
-    assert!(ran.code == 0 && ran.stdout.contains("store keys 2") && new != key.trim(), "{ran:?}");
+    let output = at_terminal(&rotate, &environment, "");
+    let new = output.stdout.lines().map(str::trim).find(|line| line.starts_with("KHKEY-1-"));
+    let new = new.unwrap_or_else(|| panic!("{output:?}")).to_owned();
+    assert!(
+        output.code == 0 && output.stdout.contains("store keys 2") && new != key.trim(),
+        "{output:?}"
+    );
     let key = format!("{new}\n");
     cluster.stop(Signal::TERM);
     cluster.resume_locked();
@@ -206,8 +209,8 @@ fn unlock_prompts_for_the_key_without_echo() {
     let shown = answer_prompt(&unlock, &environment, "Enter unlock key: ", &key);
     assert!(!shown.contains("KHKEY"), "{shown}");
     wait::until("it to serve", || match cluster.keyhole(["secret", "ls"]) {
-        ran if ran.code == 0 => Ok(()),
-        ran => Err(ran.stderr),
+        output if output.code == 0 => Ok(()),
+        output => Err(output.stderr),
     });
 }
 
@@ -264,8 +267,8 @@ fn assert_tab_completes(shell: &str, rc: &str, start: &str) {
         ("ZDOTDIR", &dir),
     ];
     let keys = "keyhole sec\tinsp\t--format 'found {{.Spec.Name}}' db_\t\nexit\n";
-    let ran = at_terminal(shell, &environment, keys);
-    assert!(ran.stdout.contains("found db_password_of_the_shop"), "{}", ran.stdout);
+    let output = at_terminal(shell, &environment, keys);
+    assert!(output.stdout.contains("found db_password_of_the_shop"), "{}", output.stdout);
 }
 
 #[test]
@@ -298,8 +301,12 @@ fn fish_completes_commands_and_live_names() {
         command.args(["--no-config", "-c", script, line]);
         command.env("PATH", &path).env("KEYHOLE_HOST", &host).env_remove("KEYHOLE_CONFIG");
         command.env("HOME", cluster.test_env().dir());
-        let ran = run(command, b"");
-        assert_eq!((ran.stdout.as_str(), ran.stderr.as_str(), ran.code), (wanted, "", 0), "{line}");
+        let output = run(command, b"");
+        assert_eq!(
+            (output.stdout.as_str(), output.stderr.as_str(), output.code),
+            (wanted, "", 0),
+            "{line}"
+        );
     }
 }
 
@@ -309,13 +316,13 @@ fn completion_is_silent_without_a_manager() {
     let mut command = plain_command();
     command.args(["--", "keyhole", "--host", "unix:///nonexistent", "secret", "rm", "x"]);
     command.env("KEYHOLE_COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", "5");
-    let ran = run(command, b"");
-    assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (0, "", ""));
+    let output = run(command, b"");
+    assert_eq!((output.code, output.stdout.as_str(), output.stderr.as_str()), (0, "", ""));
     let mut command = plain_command();
     command.args(["completion", "cmd.exe"]);
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 2);
-    assert!(ran.stderr.contains("bash, zsh, fish"), "{}", ran.stderr);
+    let output = run(command, b"");
+    assert_eq!(output.code, 2);
+    assert!(output.stderr.contains("bash, zsh, fish"), "{}", output.stderr);
 }
 
 #[test]
@@ -348,9 +355,9 @@ fn progress_is_shown_only_on_a_terminal() {
     let rotate = format!("{binary} --host {host} secret rotate --wait pw /etc/hostname");
     let seen = at_terminal(&rotate, &[], "");
     assert!(seen.stdout.contains("\r\x1b[Kdelivered to 1 of 1 nodes\r\x1b[K"), "{seen:?}");
-    let ran = machine.cluster.keyhole(["secret", "rotate", "--wait", "pw", "/etc/hostname"]);
+    let output = machine.cluster.keyhole(["secret", "rotate", "--wait", "pw", "/etc/hostname"]);
     assert_eq!(
-        (ran.stdout.as_str(), ran.stderr.as_str()),
+        (output.stdout.as_str(), output.stderr.as_str()),
         ("pw: version 3\n", "delivered to 1 node\n")
     );
     machine.cluster.stop(Signal::TERM);
@@ -365,9 +372,9 @@ fn progress_is_shown_only_on_a_terminal() {
         last.contains("keyhole") && last.contains("no manager in reach"),
         "it is wiped in the end: {seen:?}"
     );
-    let ran = machine.node.keyhole(words);
-    assert_eq!(ran.code, 125, "{ran:?}");
-    assert!(!ran.stderr.contains("waiting for") && !ran.stderr.contains('\r'), "{ran:?}");
+    let output = machine.node.keyhole(words);
+    assert_eq!(output.code, 125, "{output:?}");
+    assert!(!output.stderr.contains("waiting for") && !output.stderr.contains('\r'), "{output:?}");
 }
 
 /// Runs a command at a terminal, and types the answer if it asks whether to continue. Returns what the
@@ -375,8 +382,8 @@ fn progress_is_shown_only_on_a_terminal() {
 fn run_with_confirmation(cluster: &Cluster, args: &str, answer: &str) -> (String, bool) {
     let host = format!("unix://{}", cluster.socket().display());
     let command = format!("{} {args}", keyhole_binary().display());
-    let ran = at_terminal(&command, &[("KEYHOLE_HOST", &host)], answer);
-    (ran.stdout, ran.code == 0)
+    let output = at_terminal(&command, &[("KEYHOLE_HOST", &host)], answer);
+    (output.stdout, output.code == 0)
 }
 
 /// Commands that revoke files from running tasks show the number of tasks, and ask for
@@ -515,10 +522,10 @@ fn man_pages_render_without_warnings() {
     let pages = dir.path().join("man1");
     let mut command = plain_command();
     command.arg("man").arg(&pages);
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    assert!(ran.stdout.lines().count() > 30, "{}", ran.stdout);
-    for page in ran.stdout.lines() {
+    let output = run(command, b"");
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    assert!(output.stdout.lines().count() > 30, "{}", output.stdout);
+    for page in output.stdout.lines() {
         let mut command = Command::new("groff");
         command.args(["-man", "-Tutf8", "-ww", page]);
         let formatted = run(command, b"");
@@ -538,7 +545,7 @@ fn man_pages_render_without_warnings() {
 fn refused(file: &Path) {
     let mut command = plain_command();
     command.arg("man").arg(file.join("sub"));
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 1);
-    assert!(ran.stderr.contains(&file.display().to_string()), "{}", ran.stderr);
+    let output = run(command, b"");
+    assert_eq!(output.code, 1);
+    assert!(output.stderr.contains(&file.display().to_string()), "{}", output.stderr);
 }

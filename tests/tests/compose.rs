@@ -89,9 +89,9 @@ impl ComposeProject {
 
     #[track_caller]
     pub(super) fn ok(&self, args: &str) -> String {
-        let ran = self.run(args, b"");
-        assert_eq!(ran.code, 0, "{args}: {}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = self.run(args, b"");
+        assert_eq!(output.code, 0, "{args}: {}{}", output.stdout, output.stderr);
+        output.stdout
     }
 
     /// Runs a shell script in the container of `web`.
@@ -162,8 +162,8 @@ fn check_second_up_and_rotation(shop: &ComposeProject) {
 }
 
 fn other_commands(shop: &ComposeProject) {
-    let ran = shop.run("run --rm -T web cat /run/secrets/new -", b" from stdin");
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "two from stdin"), "{}", ran.stderr);
+    let output = shop.run("run --rm -T web cat /run/secrets/new -", b" from stdin");
+    assert_eq!((output.code, output.stdout.as_str()), (0, "two from stdin"), "{}", output.stderr);
     assert_eq!(shop.run("run --rm -T web sh -c false", b"").code, 1);
     let refused = shop.run("run --rm -T tool ls", b"");
     assert!(refused.stderr.contains("missing.txt: No such file"), "{}", refused.stderr);

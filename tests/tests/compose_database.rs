@@ -127,9 +127,9 @@ impl Project {
     }
 
     fn request(&self, url: &str, sql: &str) -> Result<String, String> {
-        let ran =
+        let output =
             self.0.run(&format!("docker exec shop-reader-1 sh /project/request '{url}' '{sql}'"));
-        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+        if output.code == 0 { Ok(output.stdout) } else { Err(output.stderr) }
     }
 
     /// Waits until both applications work with the current login.
@@ -170,8 +170,8 @@ impl Project {
 }
 
 fn check_lifecycle(server: &Server) {
-    let ground = TestEnv::new();
-    let project = Project::new(Systemd::boot(&ground, UNITS), server);
+    let test_env = TestEnv::new();
+    let project = Project::new(Systemd::boot(&test_env, UNITS), server);
     let machine = &project.0;
     project.compose("up -d");
     project.wait_until_serving();
@@ -233,24 +233,24 @@ fn wordpress_with_mariadb_gets_rotating_logins() {
 #[test]
 #[ignore = "needs root"]
 fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_password() {
-    let ground = TestEnv::new();
-    let project = Project::new(Systemd::boot(&ground, UNITS), &MARIADB);
+    let test_env = TestEnv::new();
+    let project = Project::new(Systemd::boot(&test_env, UNITS), &MARIADB);
     let machine = &project.0;
     machine.ok(r"sed -i 's/while sleep 0.5; do/[ $$WORDPRESS_DB_USER = shop_a ] || exit 1; &/' /tmp/test/shop/compose.override.yaml");
     project.compose("up -d");
     machine.ok("keyhole secret rotate --generate shop_db_admin");
-    let ran = machine.run("cd /tmp/test/shop && keyhole docker compose up -d");
+    let output = machine.run("cd /tmp/test/shop && keyhole docker compose up -d");
     assert!(
-        ran.code != 0 && ran.stderr.contains("the administrator cannot log in to service db"),
-        "{ran:?}"
+        output.code != 0 && output.stderr.contains("the administrator cannot log in to service db"),
+        "{output:?}"
     );
     project.wait_until_serving();
 
     // `reader` logs in with the new password, and `web` crashes.
-    let ran = machine.run("keyhole secret rotate --wait --wait-timeout 150s shop_db_login");
+    let output = machine.run("keyhole secret rotate --wait --wait-timeout 150s shop_db_login");
     assert!(
-        ran.code == 1 && ran.stderr.contains("version 2 of shop_db_login does not work"),
-        "{ran:?}"
+        output.code == 1 && output.stderr.contains("version 2 of shop_db_login does not work"),
+        "{output:?}"
     );
     wait::until_within(STEP_TIMEOUT, "the rotator's verdict", || {
         let list = machine.ok("keyhole rotator ls --format '{{.Problem}}'");
@@ -263,8 +263,8 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
 #[test]
 #[ignore = "needs root"]
 fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
-    let ground = TestEnv::new();
-    let project = Project::new(Systemd::boot(&ground, UNITS), &POSTGRES);
+    let test_env = TestEnv::new();
+    let project = Project::new(Systemd::boot(&test_env, UNITS), &POSTGRES);
     let machine = &project.0;
     project.compose("up -d db");
     project.compose("exec -T db pg_dumpall -U shop --roles-only > roles.sql");
@@ -277,8 +277,8 @@ fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
     let registered = "keyhole secret ls -q; keyhole operator ls -q";
     let before = machine.ok(registered);
     machine.ok("sed -i s/db_login/renamed/g /tmp/test/shop/*.yaml");
-    let ran = machine.run("cd /tmp/test/shop && keyhole docker compose up -d");
-    assert!(ran.stderr.contains("belongs to the secret shop_db_login"), "{ran:?}");
+    let output = machine.run("cd /tmp/test/shop && keyhole docker compose up -d");
+    assert!(output.stderr.contains("belongs to the secret shop_db_login"), "{output:?}");
     assert_eq!(machine.ok(registered), before);
     machine.ok("sed -i 's/renamed: {/&name: shop_db_login, /' /tmp/test/shop/compose.yaml");
     project.compose("up -d");
@@ -291,14 +291,14 @@ fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
 #[test]
 #[ignore = "needs root"]
 fn the_rotation_survives_a_reboot() {
-    let ground = TestEnv::new();
-    let disk = ground.small_disk("disk", 512);
-    let project = Project::new(Systemd::boot_from(&ground, &disk, UNITS), &POSTGRES);
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 512);
+    let project = Project::new(Systemd::boot_from(&test_env, &disk, UNITS), &POSTGRES);
     project.compose("up -d");
     project.wait_until_serving();
     project.0.power_off();
 
-    let project = Project(Systemd::boot_from(&ground, &disk, &[]));
+    let project = Project(Systemd::boot_from(&test_env, &disk, &[]));
     project.0.ok("systemctl start multi-user.target");
     start_engine(&project.0);
     project.wait_until_serving();

@@ -45,8 +45,11 @@ fn only_a_changed_file_replaces_an_operators_value() {
             shop.machine.rotate("shop_pw", format!("rotated {number}"));
         }
         for command in ["up -d", "restart", "run --rm web sh -c :"] {
-            let ran = shop.run(command, b"");
-            assert!(ran.code == 0 && ran.stderr.contains("shop_pw keeps version 13"), "{ran:?}");
+            let output = shop.run(command, b"");
+            assert!(
+                output.code == 0 && output.stderr.contains("shop_pw keeps version 13"),
+                "{output:?}"
+            );
             assert_eq!(shop.sh("cat /run/secrets/pw"), "rotated 11", "{command}");
         }
         shop.write("pw", "two");
@@ -80,10 +83,16 @@ fn only_a_changed_file_replaces_an_operators_value() {
         assert_eq!(shop.sh("cat /run/secrets/pw"), "two");
 
         shop.machine.cluster.stop(Signal::TERM);
-        let ran = shop.run("restart", b"");
-        assert!(ran.code == 0 && ran.stderr.contains("start with the stored values"), "{ran:?}");
-        let ran = shop.run("down", b"");
-        assert!(ran.code == 0 && ran.stderr.contains("the project stays in Keyhole"), "{ran:?}");
+        let output = shop.run("restart", b"");
+        assert!(
+            output.code == 0 && output.stderr.contains("start with the stored values"),
+            "{output:?}"
+        );
+        let output = shop.run("down", b"");
+        assert!(
+            output.code == 0 && output.stderr.contains("the project stays in Keyhole"),
+            "{output:?}"
+        );
     });
 }
 
@@ -158,8 +167,8 @@ fn project_files_are_found_and_imported_unchanged() {
         shop.write("pw", "");
         let mut below = shop.command("compose up -d --no-build");
         below.current_dir(shop.dir.join("data"));
-        let ran = run(below, b"");
-        assert_eq!(ran.code, 0, "{ran:?}");
+        let output = run(below, b"");
+        assert_eq!(output.code, 0, "{output:?}");
         assert_eq!(shop.sh("ulimit -c; cat /run/secrets/pw /etc/k"), "0\nmade\nkey");
         let listed = shop.ok("ls");
         assert!(listed.trim_end().ends_with("shop/compose.override.yaml"), "{listed}");
@@ -187,10 +196,10 @@ fn below_level_2_a_project_works_and_reports_missing_features() {
     in_task_directories(|| {
         let shop = shop(crate::levels::upgraded(), "secrets: [pw, key]");
         shop.machine.cluster.ok(["cluster", "update", "--level", "1"]);
-        let ran = shop.run("up -d", b"");
+        let output = shop.run("up -d", b"");
         assert!(
-            ran.code == 0 && ran.stderr.contains("its machines needs cluster level 2"),
-            "{ran:?}"
+            output.code == 0 && output.stderr.contains("its machines needs cluster level 2"),
+            "{output:?}"
         );
         shop.machine.rotate("shop_pw", "rotated");
         // In the foreground, the command is still running when the grant has to be revoked.

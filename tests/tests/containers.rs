@@ -230,8 +230,8 @@ fn postgresql(machine: &Machine, docker: &Docker) {
     };
     wait::until_started("PostgreSQL", || {
         match sql("select ssl from pg_stat_ssl where pid = pg_backend_pid()") {
-            ran if ran.stdout == "t\n" => Ok(()),
-            ran => Err(format!("{}{}", ran.stderr, docker.run(["logs", "db"]).stderr)),
+            output if output.stdout == "t\n" => Ok(()),
+            output => Err(format!("{}{}", output.stderr, docker.run(["logs", "db"]).stderr)),
         }
     });
     let name = || {
@@ -385,8 +385,8 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
             Duration::from_secs(4),
         );
     }
-    let ground = machine.node.test_env().clone();
-    docker.restart(&ground, Signal::KILL);
+    let test_env = machine.node.test_env().clone();
+    docker.restart(&test_env, Signal::KILL);
     machine.wait_until("the engine's containers", || read(docker) == "rotated");
     // As after a boot in which the node starts last: the engine waits for it.
     machine.node.stop(Signal::TERM);
@@ -480,8 +480,8 @@ fn a_swarm_finds_the_plugin_also_after_a_restart_of_the_engine() {
             ["service", "create", "-d", "--name=web", "--network=host", "--mount", volume];
         docker.ok(service.iter().chain(&["bb", "sleep", "1000"]));
         wait::until("the task", || {
-            let ran = docker.run(["exec", &docker.ok(["ps", "-q"]), "cat", "/run/secrets/pw"]);
-            if ran.stdout == "hunter2" { Ok(()) } else { Err(ran.stderr) }
+            let output = docker.run(["exec", &docker.ok(["ps", "-q"]), "cat", "/run/secrets/pw"]);
+            if output.stdout == "hunter2" { Ok(()) } else { Err(output.stderr) }
         });
         docker.ok(["service", "rm", "web"]);
         docker.ok(["swarm", "leave", "--force"]);

@@ -121,8 +121,8 @@ fn a_refused_recovery_does_not_let_the_copy_vote() {
     for _ in 0..3 {
         let forced =
             ["manager", "run", "--force-new-cluster", "--listen=127.0.0.1:0", "--data-dir", &data];
-        let ran = managers[0].keyhole(forced);
-        assert!(ran.stderr.contains("a majority may still exist"), "{}", ran.stderr);
+        let output = managers[0].keyhole(forced);
+        assert!(output.stderr.contains("a majority may still exist"), "{}", output.stderr);
     }
     assert!(managers[2].fails_to_start().contains("must not vote again"));
 }

@@ -32,14 +32,14 @@ fn resources(line: &str) -> Resources {
     Resources::find(Path::new(words[1]), Path::new(words[2])).with_inodes(inode(3), inode(4))
 }
 
-fn start_dev(ground: &TestEnv, args: &[&str], then: &str) -> (Daemon, Resources) {
-    start_dev_with(ground, args, &format!("{}; {then}", print_resources_script()))
+fn start_dev(test_env: &TestEnv, args: &[&str], then: &str) -> (Daemon, Resources) {
+    start_dev_with(test_env, args, &format!("{}; {then}", print_resources_script()))
 }
 
-fn start_dev_with(ground: &TestEnv, args: &[&str], script: &str) -> (Daemon, Resources) {
+fn start_dev_with(test_env: &TestEnv, args: &[&str], script: &str) -> (Daemon, Resources) {
     let mut command = dev_command(args);
     command.args(["--", "sh", "-c", script]).process_group(0);
-    let mut daemon = Daemon::start(ground, "dev", command);
+    let mut daemon = Daemon::start(test_env, "dev", command);
     let line = daemon.wait_for_word("started");
     let resources = resources(&line);
     // The script's short-lived children come and go, so processes are not counted.
@@ -55,38 +55,38 @@ fn interrupt(daemon: &Daemon) {
 #[test]
 #[ignore = "needs root"]
 fn the_command_gets_its_secrets_and_its_exit_code_is_propagated() {
-    let ground = TestEnv::new();
-    let file = ground.dir().join("pw");
+    let test_env = TestEnv::new();
+    let file = test_env.dir().join("pw");
     std::fs::write(&file, "hunter2").unwrap();
     let secret = format!("db_password={}", file.display());
     let script = format!("{}; cat $KEYHOLE_SECRETS/db_password; exit 7", print_resources_script());
-    let ran = dev(&["--secret", &secret, "--", "sh", "-c", &script]);
-    assert_eq!((ran.code, ran.stderr.as_str()), (7, ""), "nothing but the command speaks");
-    let (line, value) = ran.stdout.split_once('\n').unwrap();
+    let output = dev(&["--secret", &secret, "--", "sh", "-c", &script]);
+    assert_eq!((output.code, output.stderr.as_str()), (7, ""), "nothing but the command speaks");
+    let (line, value) = output.stdout.split_once('\n').unwrap();
     assert_eq!(value, "hunter2");
     assert_eq!(resources(line).leftovers(), [""; 0]);
     assert_eq!(dev(&["--", "true"]).code, 0);
     assert_eq!(dev(&["--", "sh", "-c", "kill -TERM $$"]).code, 128 + 15);
-    let ran = dev(&["--", "keyhole-no-such-command"]);
-    assert_eq!(ran.code, 127);
-    assert!(ran.stderr.contains("keyhole-no-such-command"), "{}", ran.stderr);
+    let output = dev(&["--", "keyhole-no-such-command"]);
+    assert_eq!(output.code, 127);
+    assert!(output.stderr.contains("keyhole-no-such-command"), "{}", output.stderr);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn stdin_goes_to_the_command_or_to_a_secret() {
-    let ran = run(dev_command(&["--", "cat"]), b"input");
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "input"), "{}", ran.stderr);
+    let output = run(dev_command(&["--", "cat"]), b"input");
+    assert_eq!((output.code, output.stdout.as_str()), (0, "input"), "{}", output.stderr);
     let words = ["--secret", "pw=-", "--", "sh", "-c", "cat $KEYHOLE_SECRETS/pw"];
-    let ran = run(dev_command(&words), b"value");
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "value"), "{}", ran.stderr);
+    let output = run(dev_command(&words), b"value");
+    assert_eq!((output.code, output.stdout.as_str()), (0, "value"), "{}", output.stderr);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_printed_instructions_work_from_another_terminal() {
-    let ground = TestEnv::new();
-    let dev = Dev::start(&ground, &[]);
+    let test_env = TestEnv::new();
+    let dev = Dev::start(&test_env, &[]);
     dev.ok(&["secret", "create", "db_password", "-"], b"correct horse");
     let grant = "source=db_password,target=db/password";
     dev.ok(&["service", "create", "web", "--secret", grant], b"");
@@ -112,7 +112,7 @@ fn the_printed_instructions_work_from_another_terminal() {
 #[test]
 #[ignore = "needs root"]
 fn commands_work_in_the_dev_shell() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     // A real terminal also shows what is typed. So the test looks for text that is not in the typed
     // commands.
     let mut command = Command::new("script");
@@ -133,7 +133,7 @@ fn commands_work_in_the_dev_shell() {
     );
     shell.stdin.take().unwrap().write_all(typed.as_bytes()).unwrap();
     let output = shell.wait_with_output().unwrap();
-    drop(ground);
+    drop(test_env);
     let text = String::from_utf8_lossy(&output.stdout).replace('\r', "");
     assert_eq!(output.status.code(), Some(5), "{text}");
     for said in ["nested correct horse\n", "own correct horse\n", "export KEYHOLE_HOST=unix:///"] {
@@ -146,16 +146,16 @@ fn commands_work_in_the_dev_shell() {
 #[test]
 #[ignore = "needs root"]
 fn ctrl_c_leaves_nothing() {
-    let ground = TestEnv::new();
-    let (mut with_command, its) = start_dev(&ground, &[], "exec sleep 1000");
+    let test_env = TestEnv::new();
+    let (mut with_command, its) = start_dev(&test_env, &[], "exec sleep 1000");
     interrupt(&with_command);
     assert_eq!(with_command.wait().code(), Some(130), "as the command was ended");
     assert_eq!(its.leftovers(), [""; 0]);
 
-    let mount = ground.dir().join("made/here/secrets");
+    let mount = test_env.dir().join("made/here/secrets");
     let mut command = dev_command(&["--mount", mount.to_str().unwrap()]);
     command.process_group(0);
-    let mut serving = Dev::start_with_command(&ground, command);
+    let mut serving = Dev::start_with_command(&test_env, command);
     assert_eq!(serving.mount(), mount);
     let its = serving.resources();
     // Start a task as if from another terminal. It leaves a process that runs in a session of its
@@ -168,17 +168,17 @@ fn ctrl_c_leaves_nothing() {
     interrupt(&serving.daemon);
     assert_eq!(serving.daemon.wait().code(), Some(0));
     assert_eq!(later.leftovers(), [""; 0]);
-    assert!(!ground.dir().join("made").exists(), "folders that it made for the mount");
+    assert!(!test_env.dir().join("made").exists(), "folders that it made for the mount");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn ctrl_c_during_startup_leaves_nothing() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     for part in ["manager", "node"] {
         let mut command = dev_command(&["--", "echo", "started"]);
         command.process_group(0);
-        let mut daemon = Daemon::start(&ground, "dev", command);
+        let mut daemon = Daemon::start(&test_env, "dev", command);
         // `keyhole dev` creates the daemon's log file just before it starts the daemon. So the test
         // waits for this file.
         let dir = wait::until("a part to be started", || {
@@ -202,10 +202,10 @@ fn ctrl_c_during_startup_leaves_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn termination_signals_are_forwarded_to_the_command() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let place = print_resources_script();
     let script = format!("trap 'exit 9' TERM; {place}; while :; do sleep 0.01; done");
-    let (mut daemon, its) = start_dev_with(&ground, &[], &script);
+    let (mut daemon, its) = start_dev_with(&test_env, &[], &script);
     assert_eq!(daemon.terminate().code(), Some(9));
     assert_eq!(its.leftovers(), [""; 0]);
 }
@@ -213,7 +213,7 @@ fn termination_signals_are_forwarded_to_the_command() {
 #[test]
 #[ignore = "needs root"]
 fn killing_dev_kills_its_daemons() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     // This `keyhole dev` gets a private `/run` and `/dev/shm`. Otherwise the `keyhole dev` of
     // another test would find its directory and clean up.
     let mut command = Command::new("unshare");
@@ -226,7 +226,7 @@ fn killing_dev_kills_its_daemons() {
         "-c",
         &format!("{}; exec sleep 1000", print_resources_script()),
     ]);
-    let mut daemon = Daemon::start(&ground, "dev", command);
+    let mut daemon = Daemon::start(&test_env, "dev", command);
     let its = resources(&daemon.wait_for_word("started"));
     // No later `keyhole dev` sees the private `/run`, and so none removes the cgroup. The test has
     // to do that itself.
@@ -246,24 +246,24 @@ fn killing_dev_kills_its_daemons() {
 #[test]
 #[ignore = "needs root"]
 fn the_next_run_cleans_up_after_a_killed_run() {
-    let ground = TestEnv::new();
-    let mount = ground.dir().join("made/secrets");
+    let test_env = TestEnv::new();
+    let mount = test_env.dir().join("made/secrets");
     let args = ["--mount", mount.to_str().unwrap()];
     let then = "setsid sleep 1000 >/dev/null 2>&1 </dev/null & echo; exec sleep 1000";
-    let (mut daemon, its) = start_dev(&ground, &args, then);
+    let (mut daemon, its) = start_dev(&test_env, &args, then);
     daemon.kill();
     assert_eq!(dev(&["--", "true"]).code, 0);
     assert_eq!(its.leftovers(), [""; 0]);
-    assert!(!ground.dir().join("made").exists(), "folders that it made for the mount");
+    assert!(!test_env.dir().join("made").exists(), "folders that it made for the mount");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_next_run_cleans_up_after_all_processes_were_killed() {
-    let ground = TestEnv::new();
-    let mount = ground.dir().join("made/secrets");
+    let test_env = TestEnv::new();
+    let mount = test_env.dir().join("made/secrets");
     for args in [&["--mount", mount.to_str().unwrap()][..], &[]] {
-        let mut serving = Dev::start(&ground, args);
+        let mut serving = Dev::start(&test_env, args);
         let its = serving.resources();
         // Kill all processes of this `keyhole dev`, so that nothing can clean up.
         kill(its.find_process("node run"));
@@ -272,15 +272,15 @@ fn the_next_run_cleans_up_after_all_processes_were_killed() {
         assert_eq!(dev(&["--", "true"]).code, 0);
         assert_eq!(its.leftovers(), [""; 0]);
     }
-    assert!(!ground.dir().join("made").exists(), "folders that it made for the mount");
+    assert!(!test_env.dir().join("made").exists(), "folders that it made for the mount");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn dev_exits_with_an_error_when_a_daemon_is_killed() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     for part in ["manager", "node"] {
-        let (mut daemon, its) = start_dev(&ground, &[], "exec sleep 1000");
+        let (mut daemon, its) = start_dev(&test_env, &[], "exec sleep 1000");
         kill(its.find_process(&format!("{part} run")));
         assert_eq!(daemon.wait().code(), Some(125));
         assert_eq!(its.leftovers(), [""; 0]);
@@ -295,8 +295,8 @@ fn dev_exits_with_an_error_when_a_daemon_is_killed() {
 #[test]
 #[ignore = "needs root"]
 fn a_killed_worker_is_replaced_while_the_command_runs() {
-    let ground = TestEnv::new();
-    let dev = Dev::start(&ground, &[]);
+    let test_env = TestEnv::new();
+    let dev = Dev::start(&test_env, &[]);
     dev.ok(&["secret", "create", "pw", "-"], b"v");
     dev.ok(&["service", "create", "web", "--secret", "pw"], b"");
     let worker = dev.resources().find_process("node worker");
@@ -309,8 +309,8 @@ fn a_killed_worker_is_replaced_while_the_command_runs() {
 #[test]
 #[ignore = "needs root"]
 fn concurrent_instances_are_isolated() {
-    let ground = TestEnv::new();
-    let mut devs: Vec<Dev> = (0..2).map(|_| Dev::start(&ground, &[])).collect();
+    let test_env = TestEnv::new();
+    let mut devs: Vec<Dev> = (0..2).map(|_| Dev::start(&test_env, &[])).collect();
     for (number, dev) in devs.iter().enumerate() {
         dev.ok(&["secret", "create", "pw", "-"], format!("of {number}").as_bytes());
         dev.ok(&["service", "create", "web", "--secret", "pw"], b"");
@@ -333,13 +333,13 @@ fn concurrent_instances_are_isolated() {
 #[test]
 #[ignore = "needs root"]
 fn startup_errors_are_one_line_and_leave_nothing() {
-    let ground = TestEnv::new();
-    let serving = Dev::start(&ground, &[]);
-    let full = ground.dir().join("full");
+    let test_env = TestEnv::new();
+    let serving = Dev::start(&test_env, &[]);
+    let full = test_env.dir().join("full");
     std::fs::create_dir(&full).unwrap();
     std::fs::write(full.join("file"), "x").unwrap();
     let file = full.join("file");
-    let new = ground.dir().join("new/secrets").display().to_string();
+    let new = test_env.dir().join("new/secrets").display().to_string();
     let cases: [(Vec<String>, Vec<&str>); 5] = [
         (vec!["--mount".into(), full.display().to_string()], vec!["not empty", "--mount"]),
         (vec!["--mount".into(), file.display().to_string()], vec!["not a directory"]),
@@ -353,19 +353,24 @@ fn startup_errors_are_one_line_and_leave_nothing() {
     for (args, parts) in cases {
         let mut words: Vec<&str> = args.iter().map(String::as_str).collect();
         words.extend(["--", "true"]);
-        let ran = dev(&words);
-        assert_eq!((ran.code, ran.stdout.as_str()), (125, ""), "{words:?}: {}", ran.stderr);
-        assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{}", ran.stderr);
+        let output = dev(&words);
+        assert_eq!(
+            (output.code, output.stdout.as_str()),
+            (125, ""),
+            "{words:?}: {}",
+            output.stderr
+        );
+        assert_eq!(output.stderr.trim_end().lines().count(), 1, "{}", output.stderr);
         for part in parts {
-            assert!(ran.stderr.contains(part), "{part:?} in {}", ran.stderr);
+            assert!(output.stderr.contains(part), "{part:?} in {}", output.stderr);
         }
     }
-    assert!(!ground.dir().join("new").exists() && file.exists());
+    assert!(!test_env.dir().join("new").exists() && file.exists());
     assert_eq!(dev(&["--secret", "pw", "--", "true"]).code, 125, "no file is given");
     let mut other = dev_command(&["--", "true"]);
     other.uid(1000).gid(1000);
-    let ran = run(other, b"");
-    assert!(ran.stderr.contains("root") && ran.code == 125, "{}", ran.stderr);
+    let output = run(other, b"");
+    assert!(output.stderr.contains("root") && output.code == 125, "{}", output.stderr);
     let dir: PathBuf = serving.resources().dir;
     assert!(dir.exists(), "the other dev goes on");
     serving.ok(&["secret", "ls"], b"");

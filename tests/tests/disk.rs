@@ -75,8 +75,8 @@ fn states() -> Vec<Secrets> {
 
 /// Makes the changes until one fails. Then it tries one more change.
 async fn script(socket: &Path, watched: &WatchedDir) -> ScriptResult {
-    let mut ran = ScriptResult::default();
-    let Ok(operator) = Operator::connect(socket).await else { return ran };
+    let mut output = ScriptResult::default();
+    let Ok(operator) = Operator::connect(socket).await else { return output };
     for (change, name, size) in CHANGES {
         let value = vec![b'x'; size];
         let done = match change {
@@ -91,13 +91,13 @@ async fn script(socket: &Path, watched: &WatchedDir) -> ScriptResult {
             }
         };
         if done.is_err() {
-            ran.late = operator.create("late", b"late").await.is_ok();
-            return ran;
+            output.late = operator.create("late", b"late").await.is_ok();
+            return output;
         }
-        ran.acknowledged += 1;
-        ran.operations.push(watched.operations());
+        output.acknowledged += 1;
+        output.operations.push(watched.operations());
     }
-    ran
+    output
 }
 
 /// Replaces the join token this many times. That writes enough lines to begin another audit file.
@@ -131,24 +131,24 @@ async fn rotate_store_keys(operator: &Operator) -> Result<(), Status> {
 /// Runs the script without a fault, and records its operations.
 fn record_run(shim: &Shim, kind: Option<FaultKind>) -> (Case, WatchedDir, ScriptResult) {
     let case = case(free_address(), "no fault");
-    let watched = WatchedDir::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.test_env, &case.data);
     let (mut manager, ready) =
         case.start(watched.environment(kind.map(|kind| Fault { kind, at: u64::MAX })));
     ready.expect("it starts on a disk that is well");
-    let ran = block_on(script(&case.socket(), &watched));
+    let output = block_on(script(&case.socket(), &watched));
     assert!(manager.terminate().success());
-    assert_eq!(ran.acknowledged, CHANGES.len());
+    assert_eq!(output.acknowledged, CHANGES.len());
     assert_eq!(files(&case.data.join("audit")).expect("it is there").len(), 2, "another file");
-    (case, watched, ran)
+    (case, watched, output)
 }
 
 /// Runs the script with one failing operation. Then starts the manager on a healthy disk.
 fn run_with_fault(shim: &Shim, fault: Fault, address: SocketAddr) {
     let case = case(address, &format!("{:?} {}", fault.kind, fault.at));
     let what = &case.what;
-    let watched = WatchedDir::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.test_env, &case.data);
     let (mut manager, ready) = case.start(watched.environment(Some(fault)));
-    let ran = match ready {
+    let output = match ready {
         Ok(()) => block_on(script(&case.socket(), &watched)),
         Err(_) => ScriptResult::default(),
     };
@@ -161,9 +161,9 @@ fn run_with_fault(shim: &Shim, fault: Fault, address: SocketAddr) {
     match case.reopen() {
         Ok(mut found) => {
             let late = found.remove("late").is_some();
-            assert!(late || !ran.late, "{what}: a late change was acknowledged and is gone");
-            let fits = states()[ran.acknowledged..].contains(&found);
-            assert!(fits, "{what}: after change {} there is {found:?}", ran.acknowledged);
+            assert!(late || !output.late, "{what}: a late change was acknowledged and is gone");
+            let fits = states()[output.acknowledged..].contains(&found);
+            assert!(fits, "{what}: after change {} there is {found:?}", output.acknowledged);
             verify_audit_log(&case);
         }
         // Only a partly written mark may prevent the start.
@@ -173,7 +173,7 @@ fn run_with_fault(shim: &Shim, fault: Fault, address: SocketAddr) {
                 "{what}: it does not start any more: {line}"
             );
             // Before the first acknowledged change, the audit log may not exist yet.
-            if ran.acknowledged > 0 {
+            if output.acknowledged > 0 {
                 verify_audit_log(&case);
             }
         }
@@ -224,14 +224,14 @@ fn a_partial_write_loses_nothing() {
 #[ignore = "needs root"]
 fn a_power_failure_loses_nothing_acknowledged() {
     let shim = Shim::build();
-    let (recorded, watched, ran) = record_run(&shim, None);
+    let (recorded, watched, output) = record_run(&shim, None);
     let trace = watched.trace();
     assert_eq!(trace.len(), watched.operations(), "the trace has every operation");
     run_cases(power_failures(&trace, 6), |(moment, left), address| {
         let case = case(address, &format!("{left:?} {moment}"));
         let what = &case.what;
         Disk::after(&trace[..moment]).lose_power(&recorded.data, &case.data, left);
-        let acknowledged = ran.operations.partition_point(|done| *done <= moment);
+        let acknowledged = output.operations.partition_point(|done| *done <= moment);
         match case.reopen() {
             Ok(found) => {
                 let fits = states()[acknowledged..].contains(&found);

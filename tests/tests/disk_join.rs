@@ -93,8 +93,8 @@ impl Leader {
     fn remove_others(&self) {
         for id in self.others() {
             wait::until("its removal", || match self.cluster.keyhole(["manager", "rm", &id]) {
-                ran if ran.code == 0 => Ok(()),
-                ran => Err(ran.stderr),
+                output if output.code == 0 => Ok(()),
+                output => Err(output.stderr),
             });
         }
     }
@@ -103,7 +103,7 @@ impl Leader {
 /// Joins without a fault, and returns the number of disk operations.
 fn record_run(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
     let case = leader.case(free_address(), "no fault");
-    let watched = WatchedDir::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.test_env, &case.data);
     let (joiner, ready) = case.start(watched.environment(Some(Fault { kind, at: u64::MAX })));
     ready.expect("it joins on a disk that is well");
     wait::until("all secrets there", || leader.check_caught_up(&case));
@@ -117,7 +117,7 @@ fn record_run(shim: &Shim, leader: &Leader, kind: FaultKind) -> usize {
 fn run_with_fault(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     let case = leader.case(address, &format!("{:?} {}", fault.kind, fault.at));
     let what = &case.what;
-    let watched = WatchedDir::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.test_env, &case.data);
     let (mut joiner, ready) = case.start(watched.environment(Some(fault)));
     wait::until("the fault", || {
         if watched.has_failed(fault) || joiner.exit_status().is_some() {

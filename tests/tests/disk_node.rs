@@ -40,14 +40,14 @@ fn load_state(data: &Path) -> Result<NodeState, String> {
 }
 
 /// Creates the input directory of the program `node_files`, with an identity and the path of a cgroup.
-fn create_input(ground: &TestEnv) -> std::path::PathBuf {
-    let dir = ground.dir().join("given");
+fn create_input(test_env: &TestEnv) -> std::path::PathBuf {
+    let dir = test_env.dir().join("given");
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/node.identity");
     fs::create_dir(&dir).expect("the ground is ours");
     fs::copy(golden, dir.join("identity")).expect("the folder is ours");
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     fs::set_permissions(dir.join("identity"), private).expect("it is ours");
-    let cgroup = ground.cgroup().path().display().to_string();
+    let cgroup = test_env.cgroup().path().display().to_string();
     fs::write(dir.join("cgroup"), cgroup).expect("the folder is ours");
     dir
 }
@@ -86,23 +86,23 @@ fn node_files_survive_an_error_at_any_operation() {
         let mut count = 0;
         loop {
             let fault = Fault { kind, at: count };
-            let ground = TestEnv::new();
-            let data = ground.dir().join("n");
-            let watched = WatchedDir::new(&shim, &ground, &data);
-            let ran = script(&watched, &data, &create_input(&ground), Some(fault));
+            let test_env = TestEnv::new();
+            let data = test_env.dir().join("n");
+            let watched = WatchedDir::new(&shim, &test_env, &data);
+            let output = script(&watched, &data, &create_input(&test_env), Some(fault));
             if !watched.has_failed(fault) {
-                assert!(ran.succeeded, "without a fault: {ran:?}");
+                assert!(output.succeeded, "without a fault: {output:?}");
                 break;
             }
-            let named = ran.succeeded || ran.error.contains(&*data.display().to_string());
-            assert!(named && !ran.error.contains("panic"), "{fault:?}: {ran:?}");
+            let named = output.succeeded || output.error.contains(&*data.display().to_string());
+            assert!(named && !output.error.contains("panic"), "{fault:?}: {output:?}");
             let found = load_state(&data).unwrap_or_else(|error| panic!("{fault:?}: {error}"));
-            let acknowledged = ran.acknowledged.len();
+            let acknowledged = output.acknowledged.len();
             let fits = states()[acknowledged..].contains(&found);
             // The removal of a task need not be on the disk. A restarted node sees it, because the
             // task's cgroup no longer exists.
             let ended = acknowledged == 5 && found == states()[4];
-            assert!(fits || ended, "{fault:?}: {found:?} after {ran:?}");
+            assert!(fits || ended, "{fault:?}: {found:?} after {output:?}");
             count += 1;
         }
         println!("{kind:?}: {count} operations failed in turn");
@@ -114,16 +114,16 @@ fn node_files_survive_an_error_at_any_operation() {
 #[ignore = "needs root"]
 fn node_files_survive_a_power_failure_at_any_point() {
     let shim = Shim::build();
-    let ground = TestEnv::new();
-    let data = ground.dir().join("n");
-    let watched = WatchedDir::new(&shim, &ground, &data);
-    let ran = script(&watched, &data, &create_input(&ground), None);
-    assert_eq!(ran.acknowledged.len(), 5, "{ran:?}");
+    let test_env = TestEnv::new();
+    let data = test_env.dir().join("n");
+    let watched = WatchedDir::new(&shim, &test_env, &data);
+    let output = script(&watched, &data, &create_input(&test_env), None);
+    assert_eq!(output.acknowledged.len(), 5, "{output:?}");
     let trace = watched.trace();
     for moment in 0..=trace.len() {
-        let acknowledged = ran.acknowledged.partition_point(|done| *done <= moment);
+        let acknowledged = output.acknowledged.partition_point(|done| *done <= moment);
         for left in Survivors::ALL {
-            let image = ground.dir().join(format!("image-{moment}-{left:?}"));
+            let image = test_env.dir().join(format!("image-{moment}-{left:?}"));
             Disk::after(&trace[..moment]).lose_power(&data, &image, left);
             let found = load_state(&image).unwrap_or_else(|e| panic!("{left:?} {moment}: {e}"));
             let last = states().len().min(acknowledged + 2);

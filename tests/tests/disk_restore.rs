@@ -26,20 +26,20 @@ struct Source {
 impl Source {
     fn new() -> Self {
         let cluster = Cluster::start();
-        let ground = cluster.test_env().clone();
+        let test_env = cluster.test_env().clone();
         for (name, size) in [("a", 40), ("b", 20_000), ("c", 1)] {
             cluster.ok_with(["secret", "create", name, "-"], &vec![b'x'; size]);
         }
         cluster.ok_with(["secret", "rotate", "b", "-"], &vec![b'y'; 100_000]);
         let key = age::pq::Identity::generate();
-        let identity = ground.dir().join("key");
-        let backup = ground.dir().join("backup.age");
+        let identity = test_env.dir().join("key");
+        let backup = test_env.dir().join("backup.age");
         fs::write(&identity, key.to_string().expose_secret()).expect("the ground is ours");
         let recipient = key.to_public().to_string();
         let file = backup.to_str().expect("our paths are UTF-8");
         cluster.ok(["cluster", "backup", "--recipient", &recipient, file]);
         let secrets = block_on(list_secrets(cluster.socket())).expect("it serves");
-        Self { backup, identity, secrets, _ground: ground }
+        Self { backup, identity, secrets, _ground: test_env }
     }
 
     fn restore(&self, case: &Case, environment: Vec<(String, String)>) -> CommandOutput {
@@ -79,10 +79,10 @@ fn case(address: SocketAddr, what: &str) -> Case {
 /// Restores without a fault, and records the disk operations.
 fn record_run(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, WatchedDir) {
     let case = case(free_address(), "no fault");
-    let watched = WatchedDir::new(shim, &case.ground, &case.data);
+    let watched = WatchedDir::new(shim, &case.test_env, &case.data);
     let fault = kind.map(|kind| Fault { kind, at: u64::MAX });
-    let ran = source.restore(&case, watched.environment(fault));
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    let output = source.restore(&case, watched.environment(fault));
+    assert_eq!(output.code, 0, "{}", output.stderr);
     (case, watched)
 }
 
@@ -95,12 +95,12 @@ fn a_restore_can_be_retried_after_a_disk_error() {
         let (_case, watched) = record_run(&shim, &source, Some(kind));
         run_cases(faults_for_run(kind, &watched, sample_size), |fault, address| {
             let case = case(address, &format!("{kind:?} {}", fault.at));
-            let watched = WatchedDir::new(&shim, &case.ground, &case.data);
-            let ran = source.restore(&case, watched.environment(Some(fault)));
-            if ran.code != 0 {
-                case.assert_error_names_file(&ran.stderr);
+            let watched = WatchedDir::new(&shim, &case.test_env, &case.data);
+            let output = source.restore(&case, watched.environment(Some(fault)));
+            if output.code != 0 {
+                case.assert_error_names_file(&output.stderr);
             }
-            source.assert_complete_or_retry(&case, ran.code == 0, false);
+            source.assert_complete_or_retry(&case, output.code == 0, false);
         });
     }
 }

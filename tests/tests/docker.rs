@@ -35,9 +35,9 @@ impl Swarm {
 
     #[track_caller]
     fn refused(&self, line: &str) -> String {
-        let ran = self.machine.cluster.keyhole(self.split_args(line));
-        assert_eq!(ran.code, 1, "{line}: {}", ran.stdout);
-        ran.stderr
+        let output = self.machine.cluster.keyhole(self.split_args(line));
+        assert_eq!(output.code, 1, "{line}: {}", output.stdout);
+        output.stderr
     }
 
     /// Waits until a container of the service prints this.
@@ -46,8 +46,8 @@ impl Swarm {
         let label = format!("label=com.docker.swarm.service.name={service}");
         wait::until("the container", || {
             let container = self.docker.ok(["ps", "-q", "--filter", &label]);
-            let ran = self.docker.run(["exec", &container].iter().chain(command));
-            if ran.stdout == text { Ok(container) } else { Err(ran.stdout + &ran.stderr) }
+            let output = self.docker.run(["exec", &container].iter().chain(command));
+            if output.stdout == text { Ok(container) } else { Err(output.stdout + &output.stderr) }
         })
     }
 
@@ -182,9 +182,9 @@ fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
         bash.env("PATH", path).current_dir(&dir).args(["-O", "expand_aliases", "-ec", script]);
         bash.env("DOCKER_HOST", format!("unix://{}", swarm.docker.socket().display()));
         bash.env("KEYHOLE_HOST", format!("unix://{}", swarm.machine.cluster.socket().display()));
-        let ran = run(bash, b"");
-        assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
-        ran.stdout
+        let output = run(bash, b"");
+        assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+        output.stdout
     };
     shell(&typed);
     let read = ["head", "-c", "32", "/run/secrets/db_password"];
@@ -243,8 +243,8 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
         };
         let conf = r#"{{ secret "pw" }}{{ secret "shared" }}"#;
         for pw in ["one", "two"] {
-            let ran = deploy(pw, conf);
-            assert_eq!((ran.code, reads()), (0, format!("{pw}!{pw}!")), "{}", ran.stderr);
+            let output = deploy(pw, conf);
+            assert_eq!((output.code, reads()), (0, format!("{pw}!{pw}!")), "{}", output.stderr);
         }
         assert!(deploy("three", "{{ .Task.Slot }}").stderr.contains("line 1, column 4"));
         assert!(deploy("three", "{{ secret `pw` | field `a` }}").stderr.contains("no field"));
@@ -255,8 +255,8 @@ fn stack_templates_use_the_secret_names_of_the_stack_file() {
         std::fs::write(dir.join("conf"), "{{ secret `pw` }}").unwrap();
         let mut command = cluster.command(swarm.split_args("stack deploy -c - blog"));
         command.current_dir(dir);
-        let ran = run(command, by_target.as_bytes());
-        assert!(ran.stderr.contains(r#"write {{ secret "shared" }}"#), "{}", ran.stderr);
+        let output = run(command, by_target.as_bytes());
+        assert!(output.stderr.contains(r#"write {{ secret "shared" }}"#), "{}", output.stderr);
         assert_eq!(reads(), "two!two!");
         swarm.ok("stack rm shop");
         assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}}"]), "pw\nshared\n");
@@ -453,8 +453,8 @@ fn a_wrapper_script_can_replace_docker(machine: &Machine, host: &str) {
     shell.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap()));
     shell.env("DOCKER_HOST", host);
     shell.env("KEYHOLE_HOST", format!("unix://{}", machine.cluster.socket().display()));
-    let ran = run(shell, b"");
-    assert_eq!((ran.stdout.as_str(), ran.code), ("pw\ndefault\n", 0), "{}", ran.stderr);
+    let output = run(shell, b"");
+    assert_eq!((output.stdout.as_str(), output.code), ("pw\ndefault\n", 0), "{}", output.stderr);
 }
 
 /// Programs that speak Docker's protocol use a socket that only its owner can open.

@@ -37,7 +37,7 @@ struct Engines {
     plain: Docker,
     keyhole: DockerMachine,
     /// Has the directories of the projects, which both engines share.
-    ground: TestEnv,
+    test_env: TestEnv,
     rng: Rng,
     /// What has happened, for failure messages.
     transcript: Vec<String>,
@@ -46,9 +46,9 @@ struct Engines {
 impl Engines {
     fn start(seed: u64) -> Self {
         let keyhole = DockerMachine::start(Cluster::start());
-        let ground = TestEnv::new();
+        let test_env = TestEnv::new();
         let transcript = vec![format!("KEYHOLE_SEED={seed}")];
-        Self { plain: Docker::start(&ground), keyhole, ground, rng: Rng(seed), transcript }
+        Self { plain: Docker::start(&test_env), keyhole, test_env, rng: Rng(seed), transcript }
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> T {
@@ -60,7 +60,7 @@ impl Engines {
     }
 
     fn dir(&self, name: &str) -> PathBuf {
-        let dir = self.ground.dir().join(name);
+        let dir = self.test_env.dir().join(name);
         std::fs::create_dir_all(&dir).unwrap();
         dir
     }
@@ -77,12 +77,12 @@ impl Engines {
 
     /// Runs both commands at once, and returns whether they have worked. Both have to agree.
     fn run_both(&self, [plain, keyhole]: [Command; 2]) -> bool {
-        let ran = std::thread::scope(|scope| {
+        let output = std::thread::scope(|scope| {
             let plain = scope.spawn(|| run(plain, b""));
             let keyhole = run(keyhole, b"");
             [plain.join().unwrap(), keyhole]
         });
-        self.check_outcomes(&ran)
+        self.check_outcomes(&output)
     }
 
     fn check_outcomes(&self, [plain, keyhole]: &[CommandOutput; 2]) -> bool {
@@ -102,20 +102,20 @@ impl Engines {
 
 /// `None` if the container does not run any more.
 fn files_of(docker: &Docker, container: &str) -> Option<ContainerFiles> {
-    let ran = docker.run(["exec", container, "sh", "-c", LIST]);
+    let output = docker.run(["exec", container, "sh", "-c", LIST]);
     let file = |line: &str| {
         let [path, access, bytes] =
             Vec::from_iter(line.split('|').map(str::to_owned)).try_into().ok()?;
         Some((path, FileFacts { access, bytes }))
     };
-    ran.stdout.lines().map(file).collect::<Option<_>>().filter(|_| ran.code == 0)
+    output.stdout.lines().map(file).collect::<Option<_>>().filter(|_| output.code == 0)
 }
 
 /// What the template says about each running container, word by word.
 fn running(docker: &Docker, template: &str) -> Vec<Vec<String>> {
     let ids = docker.ok(["ps", "-q"]);
-    let ran = docker.run(["inspect", "-f", template].into_iter().chain(ids.lines()));
-    let lines = ran.stdout.lines().filter(|line| !line.is_empty());
+    let output = docker.run(["inspect", "-f", template].into_iter().chain(ids.lines()));
+    let lines = output.stdout.lines().filter(|line| !line.is_empty());
     lines.map(|line| line.split(' ').map(str::to_owned).collect()).collect()
 }
 

@@ -97,8 +97,10 @@ fn type_step(machines: &mut Machines, step: &Step, location: &str) {
     };
     let start = Instant::now();
     loop {
-        let ran = machines.run(host, command);
-        if step.matches_output(&ran.stdout) && (ran.code == 0 || output.iter().any(is_error)) {
+        let finished = machines.run(host, command);
+        if step.matches_output(&finished.stdout)
+            && (finished.code == 0 || output.iter().any(is_error))
+        {
             return println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
         }
         if !looks || start.elapsed() > Duration::from_secs(30) {
@@ -106,7 +108,7 @@ fn type_step(machines: &mut Machines, step: &Step, location: &str) {
             let expected = output.join("\n");
             panic!(
                 "{location}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}\n--- logs:\n{logs}",
-                ran.stdout, ran.stderr, ran.code
+                finished.stdout, finished.stderr, finished.code
             );
         }
         std::thread::sleep(Duration::from_millis(200));

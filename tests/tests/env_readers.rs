@@ -32,15 +32,15 @@ fn read_with(reader: &str, directory: &Path, text: &str) -> Value {
     fs::write(directory.join("file"), text).unwrap();
     let mut command = Command::new("dash");
     command.args(["-c", reader]).current_dir(directory);
-    let ran = run(command, b"");
-    serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{reader}: {ran:?}"))
+    let output = run(command, b"");
+    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{reader}: {output:?}"))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
     const FIRST_LINE: &str = "EARLIER=' $x\\n#\"'\n";
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let pieces = [
         "n",
         "1",
@@ -83,7 +83,7 @@ fn import_matches_compose_and_python_dotenv_or_reports_a_problem() {
         FIRST_LINE.to_owned() + &accepted.iter().map(|(line, _)| line.as_str()).collect::<String>();
     let mut differences = Vec::new();
     for reader in [PYTHON, COMPOSE] {
-        let read = read_with(reader, ground.dir(), &text);
+        let read = read_with(reader, test_env.dir(), &text);
         for (number, (line, value)) in accepted.iter().enumerate() {
             let theirs = &read[format!("V{number}")];
             if theirs != value {

@@ -108,8 +108,8 @@ fn nodes_fail_over_from_a_hung_manager_within_a_second_and_fail_back() {
         let value = silent.to_string();
         wait::until("the others to take a change", || {
             match other.keyhole_with(["secret", "rotate", "pw", "-"], value.as_bytes()) {
-                ran if ran.code == 0 => Ok(()),
-                ran => Err(ran.stderr),
+                output if output.code == 0 => Ok(()),
+                output => Err(output.stderr),
             }
         });
         wait::until("the change at all nodes", || match read() {

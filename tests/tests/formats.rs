@@ -35,11 +35,11 @@ fn tar(args: &[&str], archive: &std::path::Path, dir: &std::path::Path) {
 #[test]
 #[ignore = "needs root"]
 fn a_format_1_data_directory_opens_completely() {
-    let ground = Arc::new(TestEnv::new());
-    let data = ground.dir().join("m");
+    let test_env = Arc::new(TestEnv::new());
+    let data = test_env.dir().join("m");
     std::fs::create_dir(&data).unwrap();
     tar(&["-xzf"], &golden("manager.tar.gz"), &data);
-    let cluster = Cluster::start_on(ground);
+    let cluster = Cluster::start_on(test_env);
     let shown = cluster.ok(["secret", "ls", "--format", "{{.Name}} {{.Version}} {{.Labels}}"]);
     assert_eq!(shown, "pw 1 env=prod\n");
     let history = cluster.ok(["secret", "history", "pw", "--format", "{{.Version}} {{.Current}}"]);
@@ -58,10 +58,10 @@ fn a_format_1_data_directory_opens_completely() {
 #[ignore = "needs root"]
 fn a_format_1_data_directory_opens_after_an_interrupted_rewrite() {
     for dir in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
-        let ground = Arc::new(TestEnv::new());
-        tar(&["-xzf", dir], &golden("rewrites.tar.gz"), ground.dir());
-        std::fs::rename(ground.dir().join(dir), ground.dir().join("m")).unwrap();
-        let cluster = Cluster::start_on(ground);
+        let test_env = Arc::new(TestEnv::new());
+        tar(&["-xzf", dir], &golden("rewrites.tar.gz"), test_env.dir());
+        std::fs::rename(test_env.dir().join(dir), test_env.dir().join("m")).unwrap();
+        let cluster = Cluster::start_on(test_env);
         let node = cluster.node();
         assert_eq!(node.task("web").text(node.path("pw")), Ok("first".to_owned()), "{dir}");
         assert_eq!(cluster.ok(["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
@@ -78,8 +78,8 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
     if is_writing() {
         std::fs::copy(Cluster::start().node().data().join("identity"), &file).unwrap();
     }
-    let ground = TestEnv::new();
-    let store = IdentityStore::open(&ground.dir().join("n")).unwrap();
+    let test_env = TestEnv::new();
+    let store = IdentityStore::open(&test_env.dir().join("n")).unwrap();
     let put = |bytes: &[u8]| {
         std::fs::write(store.path(), bytes).unwrap();
         std::fs::set_permissions(store.path(), Permissions::from_mode(0o600)).unwrap();
@@ -114,8 +114,8 @@ fn a_format_1_node_identity_loads_and_a_newer_one_is_rejected() {
 #[test]
 #[ignore = "needs root"]
 fn a_bit_flip_in_a_node_identity_is_detected() {
-    let ground = TestEnv::new();
-    let store = IdentityStore::open(&ground.dir().join("n")).unwrap();
+    let test_env = TestEnv::new();
+    let store = IdentityStore::open(&test_env.dir().join("n")).unwrap();
     std::fs::copy(golden("node.identity"), store.path()).unwrap();
     std::fs::set_permissions(store.path(), Permissions::from_mode(0o600)).unwrap();
     let first = store.load().unwrap().unwrap();

@@ -13,16 +13,16 @@ use keyhole_tests::{
 use rustix::process::{Pid, Signal, kill_process};
 
 fn setup() -> (Arc<TestEnv>, Probe) {
-    let ground = Arc::new(TestEnv::new());
-    let probe = Probe::outsider(&ground);
-    (ground, probe)
+    let test_env = Arc::new(TestEnv::new());
+    let probe = Probe::outsider(&test_env);
+    (test_env, probe)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn calls_that_the_mount_rejects_work_outside_it() {
-    let (ground, probe) = setup();
-    let at = |name: &str| ground.dir().join(name);
+    let (test_env, probe) = setup();
+    let at = |name: &str| test_env.dir().join(name);
     fs::write(at("file"), "hunter2").unwrap();
     for ask in [
         ProbeRequest::Mkdir(at("dir")),
@@ -54,7 +54,7 @@ fn calls_that_the_mount_rejects_work_outside_it() {
     let second = probe.open(at("second"), libc::O_RDWR | libc::O_CREAT).unwrap();
     probe.number(ProbeRequest::Seek(fd.0, 0, libc::SEEK_SET)).unwrap();
     assert_eq!(probe.number(ProbeRequest::CopyRange(fd.0, second.0)), Ok(10));
-    assert!(probe.open(ground.dir(), libc::O_TMPFILE | libc::O_RDWR).is_ok());
+    assert!(probe.open(test_env.dir(), libc::O_TMPFILE | libc::O_RDWR).is_ok());
     assert!(probe.number(ProbeRequest::GetFlags(fd.0)).is_ok());
     let stat = probe.stat(at("file")).unwrap();
     let statx = probe.statx(at("file")).unwrap();
@@ -69,8 +69,8 @@ fn calls_that_the_mount_rejects_work_outside_it() {
 #[test]
 #[ignore = "needs root"]
 fn the_probe_maps_forks_and_becomes_another_user() {
-    let (ground, probe) = setup();
-    let file = ground.dir().join("file");
+    let (test_env, probe) = setup();
+    let file = test_env.dir().join("file");
     fs::write(&file, vec![7; 5000]).unwrap();
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
     let fd = probe.open(&file, libc::O_RDWR).unwrap();
@@ -82,10 +82,10 @@ fn the_probe_maps_forks_and_becomes_another_user() {
     let forked = ProbeRequest::Forked(Box::new(ProbeRequest::Pread(fd.0, 2, 0)));
     assert_eq!(probe.bytes(forked), Ok(vec![7, 9]));
     assert_eq!(probe.run("/bin/echo", &["hi"]), Ok((0, b"hi\n".to_vec())));
-    let other = Probe::outsider(&ground);
+    let other = Probe::outsider(&test_env);
     let passed = probe.send_fd(fd, &other);
     assert_eq!(other.pread(passed, 2, 0), Ok(vec![7, 9]));
-    let watcher = probe.watch(ground.dir(), libc::IN_OPEN).unwrap();
+    let watcher = probe.watch(test_env.dir(), libc::IN_OPEN).unwrap();
     other.slurp(&file).unwrap();
     assert!(probe.events(watcher, 5000).contains(&(libc::IN_OPEN, "file".to_owned())));
     assert_eq!(probe.events(watcher, 0), []);
@@ -117,15 +117,15 @@ fn a_leftover_cgroup_is_skipped() {
 fn a_test_leaves_nothing_behind_when_it_panics() {
     let left = std::sync::Mutex::new(None);
     let panic = std::panic::catch_unwind(|| {
-        let ground = Arc::new(TestEnv::new());
-        let cgroup = ground.cgroup().child("busy");
+        let test_env = Arc::new(TestEnv::new());
+        let cgroup = test_env.cgroup().child("busy");
         fs::create_dir(cgroup.join("below")).unwrap();
-        let probe = Probe::in_cgroup(&ground, &cgroup.join("below"));
-        let target = ground.dir().join("mounted");
+        let probe = Probe::in_cgroup(&test_env, &cgroup.join("below"));
+        let target = test_env.dir().join("mounted");
         fs::create_dir(&target).unwrap();
         let none = rustix::mount::MountFlags::empty();
         rustix::mount::mount("none", &target, "tmpfs", none, None).unwrap();
-        let facts = (ground.dir().to_owned(), ground.cgroup().path().to_owned(), probe.pid());
+        let facts = (test_env.dir().to_owned(), test_env.cgroup().path().to_owned(), probe.pid());
         *left.lock().unwrap() = Some(facts);
         panic!("as a failing test does");
     });
@@ -167,10 +167,10 @@ fn a_node_that_hangs_is_torn_down() {
 #[test]
 #[ignore = "needs root"]
 fn a_cgroup_with_a_stubborn_process_is_removed() {
-    let ground = Arc::new(TestEnv::new());
+    let test_env = Arc::new(TestEnv::new());
     let cgroup = TestCgroup::create();
     let inner = cgroup.child("inner");
-    let probe = Probe::in_cgroup(&ground, &inner);
+    let probe = Probe::in_cgroup(&test_env, &inner);
     let path = cgroup.path().to_owned();
     drop(cgroup);
     assert!(!path.exists());

@@ -292,10 +292,10 @@ fn run(hosts: usize) {
     let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
     println!("KEYHOLE_SEED={seed}");
     let network = Network::new(hosts);
-    let ground = Arc::new(TestEnv::new());
+    let test_env = Arc::new(TestEnv::new());
     let clocks: Vec<Clock> =
-        (0..hosts).map(|at| Clock::new(ground.dir().join(format!("clock{at}")))).collect();
-    let mut managers = Cluster::start_on_network(&ground, &network, &clocks);
+        (0..hosts).map(|at| Clock::new(test_env.dir().join(format!("clock{at}")))).collect();
+    let mut managers = Cluster::start_on_network(&test_env, &network, &clocks);
     let shared = Arc::new(Shared {
         sockets: managers.iter().map(|manager| manager.socket().to_owned()).collect(),
         started: Instant::now(),
@@ -326,8 +326,8 @@ fn run(hosts: usize) {
     // In the end, every manager has to show everything that was acknowledged.
     for manager in &managers {
         wait::until("the manager to answer", || match manager.keyhole(["secret", "ls", "-q"]) {
-            ran if ran.code == 0 => Ok(()),
-            ran => Err(ran.stderr),
+            finished if finished.code == 0 => Ok(()),
+            finished => Err(finished.stderr),
         });
         let operator = runtime.block_on(Operator::connect(manager.socket())).unwrap();
         for (name, operations) in &mut history {

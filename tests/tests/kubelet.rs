@@ -27,8 +27,8 @@ struct Kubelet {
 
 impl Kubelet {
     fn start() -> Self {
-        let ground = Arc::new(TestEnv::new());
-        let api = KubernetesApi::start(&ground.dir().join("account"));
+        let test_env = Arc::new(TestEnv::new());
+        let api = KubernetesApi::start(&test_env.dir().join("account"));
         api.objects().machines.insert("one".to_owned());
         let account = api.account().display().to_string();
         let nobody = free_address().to_string();
@@ -42,7 +42,7 @@ impl Kubelet {
             "--token-file",
             "unused",
         ];
-        let cluster = Cluster::start_with_vars(ground, &args, api.environment());
+        let cluster = Cluster::start_with_vars(test_env, &args, api.environment());
         let dir = cluster.test_env().dir();
         let data = wait::until("the root CA in the ConfigMap", || {
             let data = api.objects().config_map.clone().unwrap_or_default()["data"].take();
@@ -130,15 +130,15 @@ impl Kubelet {
 
     /// A container of `pod` that has the volume of `owner`, and the path of `pw` in it.
     fn container(&self, pod: &str, owner: &str) -> (Probe, PathBuf) {
-        let ground = self.machine.cluster.test_env();
+        let test_env = self.machine.cluster.test_env();
         let at = self.dir().join(format!("in-{pod}"));
         fs::create_dir_all(&at).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", "sh", "-c"]);
         command.args([r#"mount --bind "$1" "$2" && exec "$3""#, "sh"]);
         command.arg(self.target(owner)).arg(&at).arg(probe_binary());
-        let probe = Probe::start(ground, pod, command).unwrap();
-        let cgroup = ground.cgroup().path().join(format!(
+        let probe = Probe::start(test_env, pod, command).unwrap();
+        let cgroup = test_env.cgroup().path().join(format!(
             "kubepods.slice/kubepods-pod{}.slice/c.scope",
             pod_uid(pod).replace('-', "_")
         ));
@@ -475,8 +475,8 @@ fn a_pod_logs_in_as_the_operator_of_its_service_account() {
         let options =
             format!("-H tcp://{} --ca pod.crt --pod-token pod.token {words}", cluster.address());
         command.args(options.split(' ')).current_dir(directory);
-        let ran = keyhole_tests::run(command, b"");
-        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+        let output = keyhole_tests::run(command, b"");
+        if output.code == 0 { Ok(output.stdout) } else { Err(output.stderr) }
     };
     cluster.ok("operator create ci --role auditor --pods ci/deploy".split(' '));
     let own = token("ci/deploy", "1", "one");

@@ -111,9 +111,9 @@ StandardOutput=append:/tmp/test/plain
 #[test]
 #[ignore = "needs root"]
 fn a_unit_waits_for_its_files_and_systemd_does_not() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let units = [("bound.service", BOUND), ("plain.service", PLAIN)];
-    let systemd = Systemd::boot(&ground, &units);
+    let systemd = Systemd::boot(&test_env, &units);
     let written = |name: &str| std::fs::read_to_string(systemd.dir().join(name));
     systemd.start_manager("one");
     let until_written = |name: &str, text: &str| {
@@ -150,8 +150,8 @@ fn a_unit_waits_for_its_files_and_systemd_does_not() {
 #[test]
 #[ignore = "needs root"]
 fn a_unit_that_restarts_while_the_node_is_busy_has_its_files() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("plain.service", PLAIN)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("plain.service", PLAIN)]);
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node plain");
     let cgroup = "stat -c %i /sys/fs/cgroup/system.slice/plain.service";
@@ -164,8 +164,8 @@ fn a_unit_that_restarts_while_the_node_is_busy_has_its_files() {
         let before = systemd.ok(cgroup);
         systemd.ok("kill -STOP $(pgrep -f '[n]ode worker') && systemctl restart --no-block plain");
         wait::until("the new cgroup", || match systemd.run(cgroup) {
-            ran if ran.code == 0 && ran.stdout != before => Ok(()),
-            ran => Err(ran.stdout),
+            output if output.code == 0 && output.stdout != before => Ok(()),
+            output => Err(output.stdout),
         });
         systemd.ok("kill -CONT $(pgrep -f '[n]ode worker')");
     }

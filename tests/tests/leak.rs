@@ -129,19 +129,19 @@ fn no_plaintext_remains_after_a_full_secret_lifecycle() {
     assert!(told_wrong.is_empty(), "the CLI said it: {told_wrong:#?}");
 
     assert_no_core(&mut machine, worker);
-    let ground = Arc::clone(machine.cluster.test_env());
+    let test_env = Arc::clone(machine.cluster.test_env());
     let logs = [machine.cluster.manager().log(), machine.node.supervisor().log()];
     for log in logs {
         assert!(log.contains(" TRACE "), "a daemon was not loud: {:.2000}", log);
     }
-    assert_not_in_files(&ground, &printed);
+    assert_not_in_files(&test_env, &printed);
     drop(machine);
     // The daemons must not have written a value while they exited.
-    assert_not_in_files(&ground, &printed);
+    assert_not_in_files(&test_env, &printed);
 }
 
-fn check_success(ran: &CommandOutput) -> Result<(), String> {
-    if ran.code == 0 { Ok(()) } else { Err(ran.stderr.clone()) }
+fn check_success(output: &CommandOutput) -> Result<(), String> {
+    if output.code == 0 { Ok(()) } else { Err(output.stderr.clone()) }
 }
 
 /// Creates, reads, rotates and rolls back secrets, and runs every command that shows something.
@@ -219,9 +219,9 @@ fn assert_no_core(machine: &mut Machine, worker: i32) {
 
 /// Searches the directories of the daemons, the working directory and the system's temporary directories.
 #[track_caller]
-fn assert_not_in_files(ground: &TestEnv, needles: &[Needle]) {
-    let scan = scan::files(ground.dir(), needles);
-    println!("{} files searched in {}", scan.files, ground.dir().display());
+fn assert_not_in_files(test_env: &TestEnv, needles: &[Needle]) {
+    let scan = scan::files(test_env.dir(), needles);
+    println!("{} files searched in {}", scan.files, test_env.dir().display());
     assert!(scan.hits.is_empty(), "{:#?}", scan.hits);
     assert!(scan.files > 5, "the folders of the daemons are elsewhere");
     for dir in [".", "/tmp", "/var/tmp", "/dev/shm", "/run/keyhole"] {
@@ -355,8 +355,11 @@ fn a_value_passed_as_a_name_is_not_echoed() {
     for line in lines {
         for typed in [format!("db={QUOTED}"), format!("{QUOTED}!")] {
             let line = format!("--output json {}", line.replace('@', &typed));
-            let ran = cluster.keyhole_with(line.split(' '), b"x");
-            assert!(ran.code != 0 && !format!("{ran:?}").contains(QUOTED), "{line}: {ran:?}");
+            let output = cluster.keyhole_with(line.split(' '), b"x");
+            assert!(
+                output.code != 0 && !format!("{output:?}").contains(QUOTED),
+                "{line}: {output:?}"
+            );
         }
     }
     let needles = scan::halves("the value", QUOTED.as_bytes());

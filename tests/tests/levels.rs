@@ -10,14 +10,14 @@ use rustix::process::Signal;
 /// A manager with the data of version 0.1. It has the secret `pw` and the service `web`, which runs only
 /// on the node `golden`.
 pub(super) fn upgraded() -> Cluster {
-    let ground = Arc::new(TestEnv::new());
-    let data = ground.dir().join("m");
+    let test_env = Arc::new(TestEnv::new());
+    let data = test_env.dir().join("m");
     std::fs::create_dir(&data).unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/manager.tar.gz");
     assert!(
         Command::new("tar").args(["-xzf", archive, "-C"]).arg(&data).status().unwrap().success()
     );
-    Cluster::start_on(ground)
+    Cluster::start_on(test_env)
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn raising_the_level_requires_every_manager() {
     assert_eq!([version(&third), version(&second)], [env!("CARGO_PKG_VERSION"), ""]);
     second.resume();
     wait::until("the second manager", || {
-        let ran = cluster.keyhole(raise);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = cluster.keyhole(raise);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     third.restart(Signal::KILL);
     assert_eq!(third.ok(["cluster", "status", "-f", "{{.Level}}"]), "1\n");
@@ -89,9 +89,9 @@ fn below_level_3_a_node_restarts_and_watches_its_tasks_by_itself() {
         &machine,
         "trap exit TERM; read x <pw; echo ready; while :; do sleep 0.05; done",
     );
-    let ran = machine
+    let output = machine
         .cluster
         .keyhole_with(["secret", "rotate", "--wait=read", "--wait-timeout=5s", "pw", "-"], b"new");
-    assert!(ran.code == 1 && ran.stderr.contains("no successor has read it"), "{ran:?}");
+    assert!(output.code == 1 && output.stderr.contains("no successor has read it"), "{output:?}");
     task.wait();
 }

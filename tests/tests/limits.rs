@@ -48,8 +48,8 @@ fn at_the_descriptor_limit_running_tasks_keep_reading_and_new_ones_are_refused()
             // Each `cat` is a process that the node has not seen yet.
             assert_eq!(task.run("/bin/cat", &[&pw]), Ok((0, b"kept".to_vec())), "{spare}");
         }
-        let ran = machine.node.keyhole(["run", "--service", "web", "--", "true"]);
-        ran.code == 125 && ran.stderr.contains("raise the node's limit of open files")
+        let output = machine.node.keyhole(["run", "--service", "web", "--", "true"]);
+        output.code == 125 && output.stderr.contains("raise the node's limit of open files")
     });
     assert!(refused, "no task was refused");
     limit_files(worker, 1000);

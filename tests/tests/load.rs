@@ -10,10 +10,10 @@ use keyhole_tests::{bench_binary, run};
 fn every_simulated_node_gets_its_files_and_a_rotation() {
     let mut bench = Command::new(bench_binary());
     bench.arg("f").env("KEYHOLE_BENCH_NODES", "200");
-    let ran = run(bench, b"");
-    assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
-    println!("{}", ran.stdout);
+    let output = run(bench, b"");
+    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    println!("{}", output.stdout);
     for figure in ["have their files", "memory for each", "has a rotation"] {
-        assert!(ran.stdout.contains(figure), "{}", ran.stdout);
+        assert!(output.stdout.contains(figure), "{}", output.stdout);
     }
 }

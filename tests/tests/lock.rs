@@ -25,9 +25,9 @@ pub(super) fn status(manager: &Cluster, field: &str) -> String {
 /// reports them.
 fn managers_with_old_keys(manager: &Cluster) -> Vec<String> {
     let format = "{{range .Managers}}{{if .StoreBehind}}{{.Addr}} {{end}}{{end}}";
-    let ran = manager.keyhole(["cluster", "status", "-f", format]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    ran.stdout.split_whitespace().map(str::to_owned).collect()
+    let output = manager.keyhole(["cluster", "status", "-f", format]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    output.stdout.split_whitespace().map(str::to_owned).collect()
 }
 
 #[track_caller]
@@ -199,9 +199,9 @@ fn run_with_full_stdout(manager: &Cluster, arguments: &[&str]) -> String {
     let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let mut command = plain_command();
     command.env("KEYHOLE_HOST", format!("unix://{}", manager.socket().display()));
-    let ran = command.args(arguments).stdout(full).output().unwrap();
-    assert!(!ran.status.success(), "{ran:?}");
-    String::from_utf8(ran.stderr).unwrap()
+    let output = command.args(arguments).stdout(full).output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
 }
 
 /// The unlock key is in no log, audit log or other file of a manager.
@@ -321,8 +321,8 @@ fn force_new_cluster_works_after_unlocking() {
     unlock(&third, &key);
     let served = |third: &Cluster| {
         wait::until("its secret", || {
-            let ran = third.keyhole(["secret", "ls", "--format", "{{.Name}}"]);
-            if ran.stdout == "pw\n" { Ok(()) } else { Err(ran.stderr) }
+            let output = third.keyhole(["secret", "ls", "--format", "{{.Name}}"]);
+            if output.stdout == "pw\n" { Ok(()) } else { Err(output.stderr) }
         });
     };
     served(&third);

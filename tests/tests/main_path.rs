@@ -75,9 +75,9 @@ fn nothing_prints_a_value() {
         &["service", "inspect", "web"],
         &["cluster", "status"],
     ] {
-        let ran = machine.cluster.keyhole(args);
-        assert_eq!(ran.code, 0, "{args:?}: {}", ran.stderr);
-        assert!(!format!("{}{}", ran.stdout, ran.stderr).contains(canary), "{args:?}");
+        let output = machine.cluster.keyhole(args);
+        assert_eq!(output.code, 0, "{args:?}: {}", output.stderr);
+        assert!(!format!("{}{}", output.stdout, output.stderr).contains(canary), "{args:?}");
     }
     assert!(!machine.node.test_env().logs().contains(canary));
 }
@@ -123,15 +123,24 @@ fn a_secret_in_use_cannot_be_removed() {
     for part in ["pw", "web", "api", "in use"] {
         assert!(refused.contains(part), "{part}: {refused}");
     }
-    let ran = cluster.keyhole(["secret", "rm", "pw", "free", "nothing"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (1, "free\n"), "it goes on: {}", ran.stderr);
+    let output = cluster.keyhole(["secret", "rm", "pw", "free", "nothing"]);
+    assert_eq!(
+        (output.code, output.stdout.as_str()),
+        (1, "free\n"),
+        "it goes on: {}",
+        output.stderr
+    );
     cluster.ok(["service", "update", "web", "--secret-rm", "pw"]);
     let refused = cluster.refused(["secret", "rm", "pw"]);
     assert!(refused.contains("api"), "{refused}");
     cluster.ok(["service", "rm", "api"]);
-    let ran = cluster.keyhole(["secret", "rm", "pw"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "pw\n"));
-    assert!(ran.stderr.contains("service web can no longer be rolled back"), "{}", ran.stderr);
+    let output = cluster.keyhole(["secret", "rm", "pw"]);
+    assert_eq!((output.code, output.stdout.as_str()), (0, "pw\n"));
+    assert!(
+        output.stderr.contains("service web can no longer be rolled back"),
+        "{}",
+        output.stderr
+    );
     assert_eq!(cluster.ok(["secret", "ls", "-q"]), "");
 }
 
@@ -186,14 +195,14 @@ fn services_enforce_the_grant_rules() {
     machine.secret("pw", "hunter2");
     machine.secret("key", "k");
     let long = "source=pw,target=db/pw,uid=1000,gid=1000,mode=0400";
-    let ran = cluster
+    let output = cluster
         .keyhole(["service", "create", "--name", "web", "--secret", long, "--secret", "key"]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    assert!(is_id(ran.stdout.trim_end()), "{}", ran.stdout);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    assert!(is_id(output.stdout.trim_end()), "{}", output.stdout);
     assert!(
-        ran.stderr.contains("constraint"),
+        output.stderr.contains("constraint"),
         "any node may run it, and that is said: {}",
-        ran.stderr
+        output.stderr
     );
     let task = machine.task("web");
     let stat = task.stat(machine.secret_path("db/pw")).unwrap();
@@ -324,11 +333,11 @@ fn existing_cgroups_can_be_added_as_tasks() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
     machine.service("web", &["pw"]);
-    let ground = machine.node.test_env();
-    let by_path = ground.cgroup().child("path");
-    let by_pid = ground.cgroup().child("pid");
-    let first = keyhole_tests::Probe::in_cgroup(ground, &by_path);
-    let second = keyhole_tests::Probe::in_cgroup(ground, &by_pid);
+    let test_env = machine.node.test_env();
+    let by_path = test_env.cgroup().child("path");
+    let by_pid = test_env.cgroup().child("pid");
+    let first = keyhole_tests::Probe::in_cgroup(test_env, &by_path);
+    let second = keyhole_tests::Probe::in_cgroup(test_env, &by_pid);
     let path = by_path.display().to_string();
     let pid = second.pid().to_string();
     assert_eq!(first.slurp(machine.secret_path("pw")), Err(ENOENT));
@@ -341,17 +350,17 @@ fn existing_cgroups_can_be_added_as_tasks() {
     let listed = machine.node.ok(["task", "ls", "--no-trunc"]);
     assert!(listed.contains(id.trim_end()) && listed.contains("web"), "{listed}");
     let refused = |args: &[&str], part: &str| {
-        let ran = machine.node.keyhole(add(args));
-        assert_eq!(ran.code, 1, "{args:?}: {}", ran.stderr);
-        assert!(ran.stderr.contains(part), "{args:?}: {part:?} in {}", ran.stderr);
+        let output = machine.node.keyhole(add(args));
+        assert_eq!(output.code, 1, "{args:?}: {}", output.stderr);
+        assert!(output.stderr.contains(part), "{args:?}: {part:?} in {}", output.stderr);
     };
     refused(&["--cgroup", &path], id.trim_end());
-    refused(&["--cgroup", &ground.cgroup().path().display().to_string()], "holds task");
+    refused(&["--cgroup", &test_env.cgroup().path().display().to_string()], "holds task");
     refused(&["--cgroup", &keyhole_tests::cgroup_root().display().to_string()], "root cgroup");
     refused(&["--cgroup", "/tmp"], "/tmp");
     refused(&["--pid", "1"], "root cgroup");
     refused(&["--pid", "4194303"], "4194303");
-    let delegated = ground.cgroup().child("delegated");
+    let delegated = test_env.cgroup().child("delegated");
     std::fs::create_dir(delegated.join("inner")).unwrap();
     std::os::unix::fs::chown(delegated.join("cgroup.procs"), Some(1000), None).unwrap();
     let inner = delegated.join("inner").display().to_string();
@@ -360,8 +369,8 @@ fn existing_cgroups_can_be_added_as_tasks() {
     machine.node.ok(["task", "rm", id.trim_end()]);
     assert_eq!(first.slurp(machine.secret_path("pw")), Err(ENOENT));
     assert_eq!(second.text(machine.secret_path("pw")), Ok("hunter2".into()));
-    let ran = machine.node.keyhole(["task", "rm", id.trim_end()]);
-    assert!(ran.code == 1 && ran.stderr.contains(id.trim_end()), "{ran:?}");
+    let output = machine.node.keyhole(["task", "rm", id.trim_end()]);
+    assert!(output.code == 1 && output.stderr.contains(id.trim_end()), "{output:?}");
     assert_eq!(second.exit(), 0);
     machine.wait_until("the task by pid to end", || {
         !machine.node.ok(["task", "ls", "--no-trunc"]).contains(&by_pid.display().to_string())

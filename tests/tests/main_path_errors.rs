@@ -16,8 +16,8 @@ use keyhole_tests::{
 use rustix::process::Signal;
 
 /// Runs a daemon that has to fail. Returns its error message, which must be one line.
-fn startup_error(ground: &TestEnv, command: Command) -> String {
-    let mut daemon = Daemon::start(ground, "failing", command);
+fn startup_error(test_env: &TestEnv, command: Command) -> String {
+    let mut daemon = Daemon::start(test_env, "failing", command);
     let status = daemon.wait();
     assert_eq!(status.code(), Some(1), "{status}: {}", daemon.log());
     let log = daemon.log();
@@ -33,32 +33,32 @@ fn assert_mentions(line: &str, parts: &[&str]) {
     }
 }
 
-fn manager(data: &Path, listen: &str, ground: &TestEnv) -> Command {
+fn manager(data: &Path, listen: &str, test_env: &TestEnv) -> Command {
     let mut command = plain_command();
     command.args(["manager", "run", "--init", "--listen", listen, "--data-dir"]).arg(data);
-    command.arg("--socket").arg(ground.dir().join("x.sock"));
+    command.arg("--socket").arg(test_env.dir().join("x.sock"));
     command
 }
 
 /// `keyhole node run` that joins with this token.
-fn join_command(ground: &TestEnv, address: &str, token: &str) -> Command {
+fn join_command(test_env: &TestEnv, address: &str, token: &str) -> Command {
     let mut command = plain_command();
-    node_arguments(&mut command, ground, address, token);
-    command.arg("--mount").arg(ground.dir().join("secrets"));
+    node_arguments(&mut command, test_env, address, token);
+    command.arg("--mount").arg(test_env.dir().join("secrets"));
     command
 }
 
-fn node_arguments(command: &mut Command, ground: &TestEnv, address: &str, token: &str) {
-    let file = ground.dir().join("token");
+fn node_arguments(command: &mut Command, test_env: &TestEnv, address: &str, token: &str) {
+    let file = test_env.dir().join("token");
     std::fs::write(&file, token).unwrap();
     command.args(["node", "run", "--join", address, "--token-file"]).arg(file);
-    command.arg("--data-dir").arg(ground.dir().join("data"));
-    command.arg("--control-socket").arg(ground.dir().join("new.sock"));
+    command.arg("--data-dir").arg(test_env.dir().join("data"));
+    command.arg("--control-socket").arg(test_env.dir().join("new.sock"));
 }
 
 /// `keyhole node run`, started by the command `before`, for example `unshare`. That command changes
 /// what the node finds on the machine.
-fn node(ground: &TestEnv, before: &[&str]) -> Command {
+fn node(test_env: &TestEnv, before: &[&str]) -> Command {
     let mut words = before.iter().map(|word| (*word).to_owned());
     let mut command = match words.next() {
         Some(first) => Command::new(first),
@@ -67,38 +67,40 @@ fn node(ground: &TestEnv, before: &[&str]) -> Command {
     if !before.is_empty() {
         command.args(words).arg(keyhole_binary());
     }
-    node_arguments(&mut command, ground, "127.0.0.1:1", "KH-1-x-y");
-    command.arg("--mount").arg(ground.dir().join("secrets"));
+    node_arguments(&mut command, test_env, "127.0.0.1:1", "KH-1-x-y");
+    command.arg("--mount").arg(test_env.dir().join("secrets"));
     command
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_a_port_in_use() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let address = free_address();
     let _taken = TcpListener::bind(address).unwrap();
-    let line =
-        startup_error(&ground, manager(&ground.dir().join("m"), &address.to_string(), &ground));
+    let line = startup_error(
+        &test_env,
+        manager(&test_env.dir().join("m"), &address.to_string(), &test_env),
+    );
     assert_mentions(&line, &[&address.to_string(), "in use", "--listen"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_an_unusable_data_directory() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let listen = free_address().to_string();
-    let file = ground.dir().join("file");
+    let file = test_env.dir().join("file");
     std::fs::write(&file, "x").unwrap();
-    let line = startup_error(&ground, manager(&file, &listen, &ground));
+    let line = startup_error(&test_env, manager(&file, &listen, &test_env));
     assert_mentions(&line, &[file.to_str().unwrap(), "not a directory", "--data-dir"]);
-    let closed = ground.dir().join("closed");
+    let closed = test_env.dir().join("closed");
     std::fs::create_dir(&closed).unwrap();
     std::fs::set_permissions(&closed, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
-    let mut command = manager(&closed.join("data"), &listen, &ground);
+    let mut command = manager(&closed.join("data"), &listen, &test_env);
     command.uid(1000).gid(1000);
     assert_mentions(
-        &startup_error(&ground, command),
+        &startup_error(&test_env, command),
         &[closed.to_str().unwrap(), "permission denied"],
     );
 }
@@ -108,10 +110,10 @@ fn reports_an_unusable_data_directory() {
 fn reports_a_wrong_clock() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
-    let ground = Arc::clone(machine.node.test_env());
+    let test_env = Arc::clone(machine.node.test_env());
     let mut command = machine.node.start_command();
     move_clock(&mut command, 40);
-    assert_mentions(&startup_error(&ground, command), &["expired 39 days ago", "clock"]);
+    assert_mentions(&startup_error(&test_env, command), &["expired 39 days ago", "clock"]);
     // A clock that is behind may be corrected at any moment. So the node serves, and says what it
     // waits for.
     machine.node.set_days(-10);
@@ -123,16 +125,16 @@ fn reports_a_wrong_clock() {
     machine.node.set_days(0);
     // Let a new node join while its clock is ten days behind.
     let address = machine.cluster.address().to_string();
-    let mut command = join_command(&ground, &address, &machine.cluster.node_token());
+    let mut command = join_command(&test_env, &address, &machine.cluster.node_token());
     move_clock(&mut command, -10);
-    assert_mentions(&startup_error(&ground, command), &["not valid yet", "clock"]);
+    assert_mentions(&startup_error(&test_env, command), &["not valid yet", "clock"]);
 
     machine.cluster.stop(Signal::TERM);
     for days in [-10, 36_500] {
-        let mut command = manager(machine.cluster.data(), &address, &ground);
+        let mut command = manager(machine.cluster.data(), &address, &test_env);
         move_clock(&mut command, days);
         assert_mentions(
-            &startup_error(&ground, command),
+            &startup_error(&test_env, command),
             &["clock says", "valid from", "set the clock"],
         );
     }
@@ -143,16 +145,17 @@ fn reports_a_wrong_clock() {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_read_only_data_directory() {
-    let ground = Arc::new(TestEnv::new());
-    let disk = ground.small_disk("m", 16);
-    let mut cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("m", 16);
+    let mut cluster = Cluster::start_on(Arc::clone(&test_env));
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.stop(Signal::TERM);
     disk.make_read_only();
     let listen = cluster.address().to_string();
-    let line = startup_error(&ground, manager(disk.mount_point(), &listen, &ground));
+    let line = startup_error(&test_env, manager(disk.mount_point(), &listen, &test_env));
     assert_mentions(&line, &[disk.mount_point().to_str().unwrap(), "read-only file system"]);
-    let line = startup_error(&ground, manager(&disk.mount_point().join("new"), &listen, &ground));
+    let line =
+        startup_error(&test_env, manager(&disk.mount_point().join("new"), &listen, &test_env));
     assert_mentions(
         &line,
         &[disk.mount_point().to_str().unwrap(), "read-only file system", "--data-dir"],
@@ -162,17 +165,17 @@ fn reports_a_read_only_data_directory() {
 #[test]
 #[ignore = "needs root"]
 fn a_full_database_disk_loses_nothing_acknowledged() {
-    let ground = Arc::new(TestEnv::new());
-    let disk = ground.small_disk("m", 8);
-    let mut cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("m", 8);
+    let mut cluster = Cluster::start_on(Arc::clone(&test_env));
     let value = |number: usize| number.to_string().repeat(100_000);
     let mut kept = Vec::new();
     let refusal = loop {
         let name = format!("s{}", kept.len());
-        let ran =
+        let output =
             cluster.keyhole_with(["secret", "create", &name, "-"], value(kept.len()).as_bytes());
-        if ran.code != 0 {
-            break ran;
+        if output.code != 0 {
+            break output;
         }
         kept.push(name);
     };
@@ -202,12 +205,12 @@ fn a_full_database_disk_loses_nothing_acknowledged() {
 #[test]
 #[ignore = "needs root"]
 fn an_empty_data_directory_requires_init() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let mut command = plain_command();
-    let data = ground.dir().join("m");
+    let data = test_env.dir().join("m");
     command.args(["manager", "run", "--listen", &free_address().to_string(), "--data-dir"]);
-    command.arg(&data).arg("--socket").arg(ground.dir().join("x.sock"));
-    assert_mentions(&startup_error(&ground, command), &[data.to_str().unwrap(), "--init"]);
+    command.arg(&data).arg("--socket").arg(test_env.dir().join("x.sock"));
+    assert_mentions(&startup_error(&test_env, command), &[data.to_str().unwrap(), "--init"]);
 }
 
 #[test]
@@ -226,13 +229,13 @@ fn reports_a_damaged_database_and_a_wrong_key() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.stop(Signal::TERM);
-    let ground = Arc::clone(cluster.test_env());
+    let test_env = Arc::clone(cluster.test_env());
     let listen = cluster.address().to_string();
     let data = cluster.data().to_owned();
     let store = data.join("snapshot-1");
     let whole = std::fs::read(&store).unwrap();
     std::fs::write(&store, &whole[..whole.len() / 2]).unwrap();
-    assert_mentions(&startup_error(&ground, manager(&data, &listen, &ground)), &["snapshot-1"]);
+    assert_mentions(&startup_error(&test_env, manager(&data, &listen, &test_env)), &["snapshot-1"]);
     std::fs::write(&store, &whole).unwrap();
     let key = data.join("kek");
     let right = std::fs::read_to_string(&key).unwrap();
@@ -240,7 +243,7 @@ fn reports_a_damaged_database_and_a_wrong_key() {
     let wrong = if last == '0' { '1' } else { '0' };
     std::fs::write(&key, format!("{}{wrong}\n", &right.trim_end()[..right.trim_end().len() - 1]))
         .unwrap();
-    let line = startup_error(&ground, manager(&data, &listen, &ground));
+    let line = startup_error(&test_env, manager(&data, &listen, &test_env));
     assert_mentions(&line, &["snapshot-1", "key"]);
     std::fs::write(&key, right).unwrap();
     cluster.resume();
@@ -250,36 +253,36 @@ fn reports_a_damaged_database_and_a_wrong_key() {
 #[test]
 #[ignore = "needs root"]
 fn reports_missing_root_privileges() {
-    let ground = TestEnv::new();
-    let mut command = node(&ground, &[]);
+    let test_env = TestEnv::new();
+    let mut command = node(&test_env, &[]);
     command.uid(1000).gid(1000);
-    assert_mentions(&startup_error(&ground, command), &["root", "1000"]);
+    assert_mentions(&startup_error(&test_env, command), &["root", "1000"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_an_old_kernel() {
-    let ground = TestEnv::new();
-    let command = node(&ground, &["setarch", "--uname-2.6"]);
-    assert_mentions(&startup_error(&ground, command), &["kernel 2.6", "5.10"]);
+    let test_env = TestEnv::new();
+    let command = node(&test_env, &["setarch", "--uname-2.6"]);
+    assert_mentions(&startup_error(&test_env, command), &["kernel 2.6", "5.10"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_a_missing_fuse_device() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let hide = "mount -t tmpfs none /dev && exec \"$@\"";
-    let command = node(&ground, &["unshare", "-m", "sh", "-c", hide, "sh"]);
-    assert_mentions(&startup_error(&ground, command), &["/dev/fuse", "modprobe fuse"]);
+    let command = node(&test_env, &["unshare", "-m", "sh", "-c", hide, "sh"]);
+    assert_mentions(&startup_error(&test_env, command), &["/dev/fuse", "modprobe fuse"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn reports_missing_cgroup_v2() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let hide = format!("umount -l {} && exec \"$@\"", cgroup_root().display());
-    let command = node(&ground, &["unshare", "-m", "sh", "-c", &hide, "sh"]);
-    assert_mentions(&startup_error(&ground, command), &["cgroup v2", "mount"]);
+    let command = node(&test_env, &["unshare", "-m", "sh", "-c", &hide, "sh"]);
+    assert_mentions(&startup_error(&test_env, command), &["cgroup v2", "mount"]);
 }
 
 /// Such a node would start, but no task would see a secret.
@@ -288,9 +291,9 @@ fn reports_missing_cgroup_v2() {
 fn a_node_refuses_to_run_outside_the_host_namespaces() {
     if let Err(refusal) = check_namespaces() {
         // The tests themselves run in such a container, so the node has to refuse this one.
-        let ground = TestEnv::new();
+        let test_env = TestEnv::new();
         return assert_mentions(
-            &startup_error(&ground, node(&ground, &[])),
+            &startup_error(&test_env, node(&test_env, &[])),
             &[&refusal.to_string()],
         );
     }
@@ -302,24 +305,27 @@ fn a_node_refuses_to_run_outside_the_host_namespaces() {
         (&["unshare", "-p", "-f"], ["pid namespace", "--pid=host", "hostPID: true"]),
         (&["unshare", "-C"], ["cgroup namespace", "--cgroupns=host", "--own-namespaces"]),
     ] {
-        let ground = TestEnv::new();
-        assert_mentions(&startup_error(&ground, node(&ground, before)), &wanted);
+        let test_env = TestEnv::new();
+        assert_mentions(&startup_error(&test_env, node(&test_env, before)), &wanted);
     }
     let cluster = Cluster::start();
-    let ground = cluster.test_env();
+    let test_env = cluster.test_env();
     let start = Instant::now();
-    let mut joining = join_command(ground, &cluster.address().to_string(), &cluster.node_token());
+    let mut joining = join_command(test_env, &cluster.address().to_string(), &cluster.node_token());
     let mut command = Command::new("unshare");
     command.arg("-m").arg(joining.get_program()).args(joining.get_args());
-    assert_mentions(&startup_error(ground, command), &["rshared", "Bidirectional", "PrivateTmp="]);
+    assert_mentions(
+        &startup_error(test_env, command),
+        &["rshared", "Bidirectional", "PrivateTmp="],
+    );
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     let mounts = |process: &str| std::fs::read(format!("/proc/{process}/mountinfo")).unwrap();
     if mounts("1") != mounts("self") {
-        return assert_mentions(&startup_error(ground, joining), &["rshared"]);
+        return assert_mentions(&startup_error(test_env, joining), &["rshared"]);
     }
     // The same node is ready if it has the machine's own namespaces.
     joining.arg("--volume-plugin=none");
-    let mut node = Daemon::start(ground, "node", joining);
+    let mut node = Daemon::start(test_env, "node", joining);
     node.wait_for_word("ready");
 }
 
@@ -327,7 +333,7 @@ fn a_node_refuses_to_run_outside_the_host_namespaces() {
 #[ignore = "needs root"]
 fn reports_a_wrong_token() {
     let cluster = Cluster::start();
-    let ground = cluster.test_env();
+    let test_env = cluster.test_env();
     let right = cluster.node_token();
     let last = right.chars().last().unwrap();
     let wrong_secret =
@@ -337,8 +343,8 @@ fn reports_a_wrong_token() {
     for (token, part) in
         [("nonsense".to_owned(), "token"), (wrong_secret, told), (other.node_token(), told)]
     {
-        let command = join_command(ground, &cluster.address().to_string(), &token);
-        let line = startup_error(ground, command);
+        let command = join_command(test_env, &cluster.address().to_string(), &token);
+        let line = startup_error(test_env, command);
         assert_mentions(&line, &["token", part]);
         assert!(!line.contains(&token), "the token itself is never said: {line}");
     }
@@ -348,12 +354,12 @@ fn reports_a_wrong_token() {
 #[ignore = "needs root"]
 fn reports_an_unreachable_manager_at_the_first_join() {
     let mut cluster = Cluster::start();
-    let ground = Arc::clone(cluster.test_env());
+    let test_env = Arc::clone(cluster.test_env());
     let address = cluster.address().to_string();
-    let mut command = join_command(&ground, &address, &cluster.node_token());
+    let mut command = join_command(&test_env, &address, &cluster.node_token());
     command.args(["--own-namespaces", "--volume-plugin=none"]);
     cluster.stop(Signal::TERM);
-    let mut node = Daemon::start(&ground, "node", command);
+    let mut node = Daemon::start(&test_env, "node", command);
     let line = node.wait_for_word("waiting");
     assert_mentions(&line, &[&address, "connection refused", "stopped, waits to be unlocked"]);
     cluster.resume();
@@ -364,8 +370,8 @@ fn reports_an_unreachable_manager_at_the_first_join() {
 #[ignore = "needs root"]
 fn reports_an_occupied_mount_point() {
     let machine = Machine::start();
-    let ground = machine.node.test_env();
-    let full = ground.dir().join("full");
+    let test_env = machine.node.test_env();
+    let full = test_env.dir().join("full");
     std::fs::create_dir(&full).unwrap();
     std::fs::write(full.join("file"), "x").unwrap();
     let file = full.join("file");
@@ -373,9 +379,9 @@ fn reports_an_occupied_mount_point() {
     for (mount, what) in [(&full, "not empty"), (&file, "not a directory"), (&served, "another")] {
         let mut command = plain_command();
         let address = machine.cluster.address().to_string();
-        node_arguments(&mut command, ground, &address, &machine.cluster.node_token());
+        node_arguments(&mut command, test_env, &address, &machine.cluster.node_token());
         command.arg("--mount").arg(mount);
-        assert_mentions(&startup_error(ground, command), &[mount.to_str().unwrap(), what]);
+        assert_mentions(&startup_error(test_env, command), &[mount.to_str().unwrap(), what]);
     }
     assert!(full.join("file").exists());
 }
@@ -383,8 +389,8 @@ fn reports_an_occupied_mount_point() {
 #[test]
 #[ignore = "needs root"]
 fn reports_that_no_daemon_is_listening() {
-    let ground = TestEnv::new();
-    let nothing = ground.dir().join("nothing.sock");
+    let test_env = TestEnv::new();
+    let nothing = test_env.dir().join("nothing.sock");
     for words in [["--host", "secret", "ls"], ["--node-socket", "task", "ls"]] {
         let mut command = plain_command();
         let place = match words[0] {
@@ -392,9 +398,9 @@ fn reports_that_no_daemon_is_listening() {
             _ => nothing.display().to_string(),
         };
         command.arg(words[0]).arg(place).args(&words[1..]);
-        let ran = keyhole_tests::run(command, b"");
-        assert_eq!(ran.code, 1);
-        assert_mentions(&ran.stderr, &[nothing.to_str().unwrap(), "running"]);
-        assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{}", ran.stderr);
+        let output = keyhole_tests::run(command, b"");
+        assert_eq!(output.code, 1);
+        assert_mentions(&output.stderr, &[nothing.to_str().unwrap(), "running"]);
+        assert_eq!(output.stderr.trim_end().lines().count(), 1, "{}", output.stderr);
     }
 }

@@ -41,10 +41,10 @@ fn a_manager_shuts_down_cleanly() {
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     let status = cluster.stop(Signal::TERM);
     assert!(status.success(), "{status}");
-    let ran = cluster.keyhole(["secret", "ls"]);
-    assert_eq!(ran.code, 1);
+    let output = cluster.keyhole(["secret", "ls"]);
+    assert_eq!(output.code, 1);
     let socket = cluster.socket().display().to_string();
-    assert!(ran.stderr.contains(&socket), "where it was looked for: {}", ran.stderr);
+    assert!(output.stderr.contains(&socket), "where it was looked for: {}", output.stderr);
     cluster.resume();
     assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}}"]), "pw\n");
 }

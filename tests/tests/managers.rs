@@ -86,8 +86,8 @@ fn concurrent_label_updates_through_different_managers_are_not_lost() {
         for one_by_one in changes {
             scope.spawn(|| {
                 for change in one_by_one {
-                    let ran = run(change, b"");
-                    assert_eq!(ran.code, 0, "{}", ran.stderr);
+                    let output = run(change, b"");
+                    assert_eq!(output.code, 0, "{}", output.stderr);
                 }
             });
         }
@@ -131,8 +131,8 @@ fn a_change_reaches_tasks_connected_to_any_manager() {
         let value = format!("without {lost}");
         wait::until("the others to take a change", || {
             match other.keyhole_with(["secret", "rotate", "pw", "-"], value.as_bytes()) {
-                ran if ran.code == 0 => Ok(()),
-                ran => Err(ran.stderr),
+                output if output.code == 0 => Ok(()),
+                output => Err(output.stderr),
             }
         });
         wait::until("the change at all nodes", || {
@@ -294,8 +294,8 @@ fn clients_learn_the_outcome_when_the_leader_is_killed() {
                         let mut command = keyhole_tests::plain_command();
                         let name = format!("s{writer}");
                         command.args(["--host", host, "secret", "rotate", &name, "-"]);
-                        let ran = keyhole_tests::run(command, b"v");
-                        assert_eq!(ran.code, 0, "{}", ran.stderr);
+                        let output = keyhole_tests::run(command, b"v");
+                        assert_eq!(output.code, 0, "{}", output.stderr);
                         written.fetch_add(1, Ordering::Relaxed);
                     }
                 });
@@ -341,12 +341,12 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
                     let mut command = keyhole_tests::plain_command();
                     command.arg("--host").arg(format!("unix://{}", socket.display()));
                     command.args(["secret", "rotate", "pw", "-"]);
-                    let ran = keyhole_tests::run(command, value.as_bytes());
-                    let away = ran.stderr.contains("cannot reach the manager")
-                        || ran.stderr.contains("is stopping")
-                        || ran.stderr.contains("nothing was done");
-                    assert!(ran.code == 0 || away, "{}", ran.stderr);
-                    ran.code == 0
+                    let output = keyhole_tests::run(command, value.as_bytes());
+                    let away = output.stderr.contains("cannot reach the manager")
+                        || output.stderr.contains("is stopping")
+                        || output.stderr.contains("nothing was done");
+                    assert!(output.code == 0 || away, "{}", output.stderr);
+                    output.code == 0
                 });
                 assert!(taken, "somebody takes it");
                 written += 1;
@@ -732,18 +732,18 @@ fn a_stopping_leader_transfers_leadership() {
 #[test]
 #[ignore = "needs root"]
 fn a_leader_whose_large_packets_are_dropped_is_replaced() {
-    let ground = Arc::new(TestEnv::new());
+    let test_env = Arc::new(TestEnv::new());
     let network = Network::new(3);
-    let clocks = [0, 1, 2].map(|host| Clock::new(ground.dir().join(format!("clock{host}"))));
-    let managers = Cluster::start_on_network(&ground, &network, &clocks);
+    let clocks = [0, 1, 2].map(|host| Clock::new(test_env.dir().join(format!("clock{host}"))));
+    let managers = Cluster::start_on_network(&test_env, &network, &clocks);
     let leader = Cluster::leader(&managers);
     network.drop_large_packets(leader);
     managers[leader].keyhole_with(["secret", "create", "certificate", "-"], &[b'x'; 3000]);
 
     let other = &managers[(leader + 1) % 3];
     wait::until_within(Duration::from_secs(60), "a change", || {
-        let ran = other.keyhole_with(["secret", "apply", "large", "-"], &[b'y'; 3000]);
-        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+        let output = other.keyhole_with(["secret", "apply", "large", "-"], &[b'y'; 3000]);
+        (output.code == 0).then_some(()).ok_or(output.stderr)
     });
     wait::until("a report", || {
         let health = other.keyhole(["cluster", "status", "--check"]).stdout;

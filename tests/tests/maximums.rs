@@ -21,13 +21,13 @@ fn repeat(
 }
 
 #[track_caller]
-fn assert_succeeds(ran: CommandOutput) {
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+fn assert_succeeds(output: CommandOutput) {
+    assert_eq!(output.code, 0, "{}", output.stderr);
 }
 
 #[track_caller]
-fn assert_refused(ran: CommandOutput, limit: &str) {
-    assert!(ran.code != 0 && ran.stderr.contains(limit), "{}", ran.stderr);
+fn assert_refused(output: CommandOutput, limit: &str) {
+    assert!(output.code != 0 && output.stderr.contains(limit), "{}", output.stderr);
 }
 
 /// Each template is a write of its own, so a slow disk cannot finish hundreds within the timeout of one request.

@@ -18,15 +18,15 @@ fn a_rotated_token_is_rejected_and_joined_nodes_remain() {
     let new = cluster.node_token();
     assert!(new != old && said.contains(&new));
 
-    let ground = cluster.test_env();
-    let token = ground.dir().join("token");
+    let test_env = cluster.test_env();
+    let token = test_env.dir().join("token");
     std::fs::write(&token, &old).unwrap();
     let mut command = keyhole_tests::plain_command();
     command.args(["node", "run", "--join", &cluster.address().to_string(), "--token-file"]);
-    command.arg(&token).arg("--data-dir").arg(ground.dir().join("late"));
-    command.arg("--mount").arg(ground.dir().join("late-secrets"));
-    command.arg("--control-socket").arg(ground.dir().join("late.sock"));
-    let mut late = Daemon::start(ground, "late", command);
+    command.arg(&token).arg("--data-dir").arg(test_env.dir().join("late"));
+    command.arg("--mount").arg(test_env.dir().join("late-secrets"));
+    command.arg("--control-socket").arg(test_env.dir().join("late.sock"));
+    let mut late = Daemon::start(test_env, "late", command);
     assert_eq!(late.wait().code(), Some(1));
     let log = late.log();
     let complaints: Vec<&str> = log.lines().filter(|line| line.starts_with("keyhole: ")).collect();
@@ -255,15 +255,15 @@ fn a_manager_that_has_missed_a_promotion_follows_the_promoted_leader() {
     managers[2].stop(Signal::TERM);
     for verb in ["promote", "transfer-leader"] {
         wait::until(verb, || match managers[0].keyhole(["manager", verb, id]) {
-            ran if ran.code == 0 => Ok(()),
-            ran => Err(ran.stderr),
+            output if output.code == 0 => Ok(()),
+            output => Err(output.stderr),
         });
     }
     managers[3].ok_with(["secret", "create", "pw", "-"], b"v");
     managers[2].resume();
     wait::until("the secret", || match managers[2].keyhole(["secret", "inspect", "pw"]) {
-        ran if ran.code == 0 => Ok(()),
-        ran => Err(ran.stderr),
+        output if output.code == 0 => Ok(()),
+        output => Err(output.stderr),
     });
     assert_eq!(Cluster::leader(&managers), 3);
 }

@@ -54,11 +54,13 @@ fn wait_for_readiness(address: SocketAddr, status: u16, reason: &str) {
 #[track_caller]
 fn assert_check(manager: &Cluster, exit: i32, said: &str) {
     wait::until(said, || match manager.keyhole(["cluster", "status", "--check"]) {
-        ran if ran.code == exit && ran.stdout.contains(said) && ran.stderr.is_empty() => {
-            assert_eq!(ran.stdout.lines().count(), 1, "{}", ran.stdout);
+        output
+            if output.code == exit && output.stdout.contains(said) && output.stderr.is_empty() =>
+        {
+            assert_eq!(output.stdout.lines().count(), 1, "{}", output.stdout);
             Ok(())
         }
-        ran => Err(format!("{ran:?}")),
+        output => Err(format!("{output:?}")),
     });
 }
 
@@ -80,9 +82,9 @@ fn promtool(args: &[&str], metrics: &str) {
     tool.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut tool = tool.spawn().expect("scripts/install-needs installs promtool");
     tool.stdin.take().unwrap().write_all(metrics.as_bytes()).unwrap();
-    let ran = tool.wait_with_output().unwrap();
-    let said = [ran.stdout, ran.stderr].concat();
-    assert!(ran.status.success(), "{args:?}: {}", String::from_utf8_lossy(&said));
+    let output = tool.wait_with_output().unwrap();
+    let said = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&said));
 }
 
 /// A cluster whose managers serve their pages on these addresses.
@@ -214,9 +216,12 @@ fn locked_and_unreachable_managers_are_reported() {
         }
     });
     manager.stop(Signal::TERM);
-    let ran = manager.keyhole(["cluster", "status", "--check"]);
-    assert_eq!((ran.code, ran.stdout.as_str()), (2, ""), "{ran:?}");
-    assert!(ran.stderr.starts_with("keyhole: ") && ran.stderr.lines().count() == 1, "{ran:?}");
+    let output = manager.keyhole(["cluster", "status", "--check"]);
+    assert_eq!((output.code, output.stdout.as_str()), (2, ""), "{output:?}");
+    assert!(
+        output.stderr.starts_with("keyhole: ") && output.stderr.lines().count() == 1,
+        "{output:?}"
+    );
 
     // Somebody else has the address first.
     let taken = TcpListener::bind(address).unwrap();

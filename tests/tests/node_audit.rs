@@ -47,9 +47,9 @@ fn verify(machine: &Machine, more: &[&str]) -> CommandOutput {
 
 #[track_caller]
 fn assert_intact(machine: &Machine, more: &[&str]) -> String {
-    let ran = verify(machine, more);
-    assert_eq!(ran.code, 0, "{}{}", ran.stdout, ran.stderr);
-    ran.stdout
+    let output = verify(machine, more);
+    assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
+    output.stdout
 }
 
 /// Changes the lines of a file, verifies the audit log, and puts the file back. Returns the first
@@ -66,11 +66,11 @@ fn problem_after(
     let mut changed = lines(&path);
     change(&mut changed);
     write(&path, &changed);
-    let ran = verify(machine, more);
+    let output = verify(machine, more);
     fs::write(path, original).unwrap();
-    assert_eq!(ran.code, 1, "{}{}", ran.stdout, ran.stderr);
-    assert!(ran.stderr.contains("the audit of node "), "{}", ran.stderr);
-    ran.stdout.lines().find(|line| !line.starts_with("note:")).unwrap_or_default().to_owned()
+    assert_eq!(output.code, 1, "{}{}", output.stdout, output.stderr);
+    assert!(output.stderr.contains("the audit of node "), "{}", output.stderr);
+    output.stdout.lines().find(|line| !line.starts_with("note:")).unwrap_or_default().to_owned()
 }
 
 /// Continues the chain of a stopped node until its file is so long that the node begins a new one.

@@ -42,8 +42,8 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
     managers[0].resume();
     let ahead = "this manager has changes that the other managers lack";
     wait::until("the manager to stop", || match managers[0].keyhole(["cluster", "status"]) {
-        ran if ran.code == 1 && ran.stderr.contains(ahead) => Ok(()),
-        ran => Err(format!("{ran:?}")),
+        output if output.code == 1 && output.stderr.contains(ahead) => Ok(()),
+        output => Err(format!("{output:?}")),
     });
     let check = managers[0].keyhole(["cluster", "status", "--check"]);
     assert_eq!((check.code, check.stderr.contains(ahead)), (2, true), "{check:?}");
@@ -103,8 +103,8 @@ fn a_cloned_manager_does_not_displace_the_original() {
     let reason = format!("another copy of this manager runs at {real}");
     let host = format!("unix://{at}");
     wait::until("the copy to say what it is", || {
-        let ran = command_on(&[]).args(["--host", &host, "manager", "ls"]).output().unwrap();
-        match String::from_utf8_lossy(&ran.stderr) {
+        let output = command_on(&[]).args(["--host", &host, "manager", "ls"]).output().unwrap();
+        match String::from_utf8_lossy(&output.stderr) {
             said if said.contains(&reason) => Ok(()),
             said => Err(said.into_owned()),
         }

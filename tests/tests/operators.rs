@@ -67,16 +67,16 @@ impl RemoteOperator {
 
     #[track_caller]
     pub(super) fn ok_with(&self, args: &[&str], stdin: &[u8]) -> String {
-        let ran = self.keyhole(args, stdin);
-        assert_eq!(ran.code, 0, "{args:?}: {}", ran.stderr);
-        ran.stdout
+        let output = self.keyhole(args, stdin);
+        assert_eq!(output.code, 0, "{args:?}: {}", output.stderr);
+        output.stdout
     }
 
     #[track_caller]
     pub(super) fn refused(&self, args: &[&str], reason: &str) {
-        let ran = self.keyhole(args, b"value");
-        assert_eq!(ran.code, 1, "{args:?}: {}", ran.stdout);
-        assert!(ran.stderr.contains(reason), "{args:?}: {}", ran.stderr);
+        let output = self.keyhole(args, b"value");
+        assert_eq!(output.code, 1, "{args:?}: {}", output.stdout);
+        assert!(output.stderr.contains(reason), "{args:?}: {}", output.stderr);
     }
 
     fn id(&self) -> String {
@@ -235,8 +235,8 @@ fn a_context_fails_over_from_a_dead_or_hung_manager() {
     ann.ok_with(&["secret", "create", "pw", "-"], b"one");
     managers[0].manager().signal(Signal::STOP);
     let reads = || match ann.keyhole(&["secret", "ls", "--format", "{{.Name}}"], b"") {
-        ran if ran.code == 0 && ran.stdout == "pw\n" => Ok(()),
-        ran => Err(ran.stderr),
+        output if output.code == 0 && output.stdout == "pw\n" => Ok(()),
+        output => Err(output.stderr),
     };
     wait::until("an answer while the first is silent", reads);
     managers[0].stop(Signal::KILL);
@@ -313,8 +313,8 @@ fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
     managers[0].stop(Signal::KILL);
     wait::until("an answer of one that joined later", || {
         match ann.keyhole(&["secret", "ls"], b"") {
-            ran if ran.code == 0 => Ok(()),
-            ran => Err(ran.stderr),
+            output if output.code == 0 => Ok(()),
+            output => Err(output.stderr),
         }
     });
     // The learned addresses are only a hint. Without them, the context uses those of the operator's
@@ -333,11 +333,11 @@ fn a_context_discovers_managers_unless_its_addresses_are_pinned() {
 #[test]
 #[ignore = "needs root"]
 fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
-    let ground = Arc::new(TestEnv::new());
+    let test_env = Arc::new(TestEnv::new());
     // The fourth host is the operator's machine.
     let network = Network::new(4);
-    let clocks = [0, 1, 2].map(|host| Clock::new(ground.dir().join(format!("clock{host}"))));
-    let managers = Cluster::start_on_network(&ground, &network, &clocks);
+    let clocks = [0, 1, 2].map(|host| Clock::new(test_env.dir().join(format!("clock{host}"))));
+    let managers = Cluster::start_on_network(&test_env, &network, &clocks);
     let ann = RemoteOperator::new(&managers[0], "ann", &["--role", "admin"], None)
         .on_host(network.command_prefix(3));
     let audited = |target: &Cluster, action: &str| {
@@ -353,8 +353,8 @@ fn a_context_fails_over_from_a_partitioned_or_demoted_manager() {
     network.heal();
     // The first manager catches up with the others. After that, it is demoted.
     wait::until("the first to follow", || match managers[0].keyhole(["secret", "ls", "-q"]) {
-        ran if ran.code == 0 => Ok(()),
-        ran => Err(ran.stderr),
+        output if output.code == 0 => Ok(()),
+        output => Err(output.stderr),
     });
     managers[1].ok(["manager", "demote", &managers[0].address().to_string()]);
     let demoted = managers[0].keyhole(["secret", "ls"]);
@@ -418,14 +418,14 @@ fn a_context_certificate_expires_unless_renewed() {
         RemoteOperator::new(&machine, "bob", &["--role", "auditor", "--expiry", "10s"], None);
     short.ok(&["secret", "ls"]);
     wait::until("the end", || match short.keyhole(&["secret", "ls"], b"") {
-        ran if ran.code == 0 => Err("it holds still".to_owned()),
-        ran => {
+        output if output.code == 0 => Err("it holds still".to_owned()),
+        output => {
             assert!(
-                ran.stderr.contains("the certificate of context shop expired"),
+                output.stderr.contains("the certificate of context shop expired"),
                 "{}",
-                ran.stderr
+                output.stderr
             );
-            assert!(ran.stderr.contains("remove operator bob"), "{}", ran.stderr);
+            assert!(output.stderr.contains("remove operator bob"), "{}", output.stderr);
             Ok(())
         }
     });

@@ -43,8 +43,8 @@ fn next_package(to: &Path) {
 }
 
 /// Boots a distribution. The machine has one network, and other machines would be there.
-fn boot(ground: &TestEnv, disk: &SmallDisk, distribution: &str) -> Systemd {
-    let machine = Systemd::boot_distribution(ground, disk, &dir().join(distribution));
+fn boot(test_env: &TestEnv, disk: &SmallDisk, distribution: &str) -> Systemd {
+    let machine = Systemd::boot_distribution(test_env, disk, &dir().join(distribution));
     machine.ok("ip link add eth0 type veth peer name other && ip link set other up && ip addr add 10.0.0.1/24 dev eth0");
     machine.ok("ip link set eth0 up && ip route add default dev eth0");
     // The node runs in the same namespaces as all its tasks.
@@ -78,9 +78,9 @@ fn stop_reader(machine: &Systemd) {
 }
 
 fn first_use(distribution: &str) {
-    let ground = TestEnv::new();
-    let disk = ground.small_disk("disk", 2048);
-    let machine = boot(&ground, &disk, distribution);
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 2048);
+    let machine = boot(&test_env, &disk, distribution);
     machine.ok("! test -e /usr/sbin/dockerd");
     prepare_docker(&machine);
     std::fs::copy(package(), machine.dir().join(package().file_name().unwrap())).unwrap();
@@ -117,7 +117,7 @@ fn first_use(distribution: &str) {
 
     let cluster = machine.ok(FIND_ID);
     machine.power_off();
-    let machine = boot(&ground, &disk, distribution);
+    let machine = boot(&test_env, &disk, distribution);
     assert_eq!(machine.ok(FIND_ID), cluster);
     machine.wait_until("the engine", "docker version");
     let run = lines.text.lines().last().unwrap();
@@ -151,9 +151,9 @@ fn the_readme_quickstart_works_on_debian_13() {
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
 fn the_package_adopts_a_manual_installation() {
-    let ground = TestEnv::new();
-    let disk = ground.small_disk("disk", 2048);
-    let machine = boot(&ground, &disk, "bookworm");
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 2048);
+    let machine = boot(&test_env, &disk, "bookworm");
     prepare_docker(&machine);
     machine.ok("apt install -y docker.io");
     provide_image(&machine);
@@ -194,7 +194,7 @@ fn the_package_adopts_a_manual_installation() {
         "systemctl disable keyhole-manager && mv /var/lib/keyhole/manager /var/lib/keyhole/away",
     );
     machine.power_off();
-    let machine = boot(&ground, &disk, "bookworm");
+    let machine = boot(&test_env, &disk, "bookworm");
     machine.ok("mkdir /var/lib/keyhole/manager && systemctl enable --now keyhole-manager");
     machine.wait_until("some attempts", "[ $(systemctl show -P NRestarts keyhole-manager) -ge 6 ]");
     assert_eq!(machine.ok("ls -A /var/lib/keyhole/manager"), "");
@@ -218,9 +218,9 @@ fn released_package(to: &Path) {
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
 fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
-    let ground = TestEnv::new();
-    let disk = ground.small_disk("disk", 2048);
-    let machine = boot(&ground, &disk, "bookworm");
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("disk", 2048);
+    let machine = boot(&test_env, &disk, "bookworm");
     prepare_docker(&machine);
     released_package(machine.dir());
     std::fs::copy(package(), machine.dir().join("keyhole.deb")).unwrap();
@@ -248,7 +248,7 @@ fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
     assert_eq!(machine.ok(FIND_ID), cluster);
     machine.ok("cd /tmp/test && apt install ./keyhole.deb");
     machine.power_off();
-    let machine = boot(&ground, &disk, "bookworm");
+    let machine = boot(&test_env, &disk, "bookworm");
     assert_eq!(machine.ok(FIND_ID), cluster);
     assert_eq!(machine.ok(user), "keyhole-manager\n");
 }

@@ -43,13 +43,14 @@ impl Fixture {
     #[track_caller]
     fn wait_until_healthy(&self) {
         wait::until("all to be well", || {
-            let ran = self.machine.cluster.keyhole(["status", "--check"]);
+            let output = self.machine.cluster.keyhole(["status", "--check"]);
             let text = page(self.metrics, "/metrics")?.1;
             let mut counts = text.lines().filter(|line| line.starts_with("keyhole_problems{"));
-            let wait_until_healthy = ran.code == 0 && ran.stdout.ends_with("Nothing needs you\n");
+            let wait_until_healthy =
+                output.code == 0 && output.stdout.ends_with("Nothing needs you\n");
             (wait_until_healthy && counts.all(|line| line.ends_with(" 0")))
                 .then_some(())
-                .ok_or(ran.stdout)
+                .ok_or(output.stdout)
         });
     }
 
@@ -62,9 +63,9 @@ impl Fixture {
     /// Runs a command of the list, which has to succeed.
     #[track_caller]
     fn run_remedy(&self, command: &str) -> String {
-        let ran = self.machine.cluster.keyhole(command.split(' ').skip(1));
-        assert_eq!(ran.code, 0, "{command}: {}", ran.stderr);
-        ran.stdout
+        let output = self.machine.cluster.keyhole(command.split(' ').skip(1));
+        assert_eq!(output.code, 0, "{command}: {}", output.stderr);
+        output.stdout
     }
 }
 
@@ -83,10 +84,10 @@ fn wait_for_problem(
         let problems = status["Problems"].as_array().unwrap();
         let of_kind: Vec<_> = problems.iter().filter(|problem| problem["Kind"] == kind).collect();
         let command = of_kind.first().ok_or(json.stdout)?["Command"].as_str().unwrap();
-        let ran = manager.keyhole(["status", "--check"]);
-        let words = ran.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-        if ran.code != exit || !words.contains(line) || !ran.stdout.contains(command) {
-            return Err(format!("{ran:?}"));
+        let output = manager.keyhole(["status", "--check"]);
+        let words = output.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        if output.code != exit || !words.contains(line) || !output.stdout.contains(command) {
+            return Err(format!("{output:?}"));
         }
         let sample = format!("keyhole_problems{{kind=\"{kind}\"}} {}\n", of_kind.len());
         let text = page(metrics, "/metrics")?.1;
@@ -254,12 +255,12 @@ fn reports_overdue_rotations_a_missing_rotator_and_an_expiring_token() {
 #[test]
 #[ignore = "needs root"]
 fn reports_a_shred_that_needs_attention() {
-    let ground = std::sync::Arc::new(keyhole_tests::TestEnv::new());
-    let keys = ground.small_disk("keys", 1);
+    let test_env = std::sync::Arc::new(keyhole_tests::TestEnv::new());
+    let keys = test_env.small_disk("keys", 1);
     let metrics = free_address();
     let key = keys.mount_point().join("kek").display().to_string();
     let manager =
-        Cluster::start_with(ground, &["--metrics", &metrics.to_string(), "--kek-file", &key]);
+        Cluster::start_with(test_env, &["--metrics", &metrics.to_string(), "--kek-file", &key]);
     keys.make_read_only();
     manager.keyhole(["cluster", "shred"]);
     for (kind, line) in [("shred", "SHRED it is not finished"), ("store", "STORE")] {

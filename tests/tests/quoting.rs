@@ -82,9 +82,9 @@ fn passwords_round_trip_through_config_and_env_formats() {
         for reader in readers {
             let mut command = Command::new("dash");
             command.args(["-c", reader]).current_dir(dir);
-            let ran = run(command, b"");
-            let read: Value =
-                serde_json::from_str(&ran.stdout).unwrap_or_else(|_| panic!("{reader}: {ran:?}"));
+            let output = run(command, b"");
+            let read: Value = serde_json::from_str(&output.stdout)
+                .unwrap_or_else(|_| panic!("{reader}: {output:?}"));
             for number in numbers {
                 assert_eq!(read[format!("P{number}")], passwords[*number], "{reader}");
             }
@@ -179,13 +179,13 @@ fn psql_logs_in_with_each_password_from_a_url_and_from_pgpass() {
         {
             let mut psql = Command::new("psql");
             psql.args(["-wqtAc", "SELECT user", url]).env("PGPASSFILE", file);
-            let ran = run(psql, b"");
+            let output = run(psql, b"");
             assert_eq!(
-                ran.stdout,
+                output.stdout,
                 format!("u{number}\n"),
                 "{:?}: {}",
                 passwords[number],
-                ran.stderr
+                output.stderr
             );
         }
     }

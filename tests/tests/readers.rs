@@ -83,12 +83,12 @@ fn a_rotation_waits_for_the_last_reader() {
         job(&machine, "read x <pw; trap 'read x <pw' HUP; echo ready; while :; do sleep 0.1; done");
     wait_for_state(&machine, "current", "version 1");
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "1s", "pw", "-"];
-    let ran = machine.cluster.keyhole_with(rotate, b"two");
-    assert_eq!((ran.code, ran.stdout.as_str()), (1, "pw: version 2\n"));
+    let output = machine.cluster.keyhole_with(rotate, b"two");
+    assert_eq!((output.code, output.stdout.as_str()), (1, "pw: version 2\n"));
     assert!(
-        ran.stderr.contains(&format!("sh, pid {} has version 1", child.pid())),
+        output.stderr.contains(&format!("sh, pid {} has version 1", child.pid())),
         "{}",
-        ran.stderr
+        output.stderr
     );
 
     let mut waits =
@@ -117,9 +117,9 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_offline() {
     wait_for_state(&machine, "current", "version 1");
     machine.node.stop(Signal::TERM);
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "2s", "pw", "-"];
-    let ran = machine.cluster.keyhole_with(rotate, b"two");
-    assert_eq!(ran.code, 1);
-    assert!(ran.stderr.contains("no connection"), "{}", ran.stderr);
+    let output = machine.cluster.keyhole_with(rotate, b"two");
+    assert_eq!(output.code, 1);
+    assert!(output.stderr.contains("no connection"), "{}", output.stderr);
     assert_eq!(status(&machine), ["unreachable: not known"]);
     machine.node.resume();
     wait_for_state(&machine, "outdated", &format!("sh, pid {}", child.pid()));
@@ -195,10 +195,10 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
     let machine = machine();
     machine.service("nightly", &["source=pw,version=1"]);
     let rotate = ["secret", "rotate", "--wait=read", "pw", "-"];
-    let ran = machine.cluster.keyhole_with(rotate, b"two");
+    let output = machine.cluster.keyhole_with(rotate, b"two");
     let expected =
         "pw: no task has read version 2\npw: nightly pins version 1, so its tasks still get that\n";
-    assert_eq!((ran.code, ran.stderr.as_str()), (0, expected));
+    assert_eq!((output.code, output.stderr.as_str()), (0, expected));
     let scope = ["--role", "auditor", "--services", "jobs"];
     let auditor = RemoteOperator::new(&machine.cluster, "watch", &scope, None);
     let seen = auditor.keyhole(&["secret", "status", "pw"], b"").stderr;

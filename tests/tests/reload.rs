@@ -128,8 +128,8 @@ fn a_program_that_does_not_read_after_its_signal_is_reported() {
 fn invalid_on_rotate_values_are_reported() {
     let machine = Machine::start();
     for (how, word) in [("signal:HUB", "HUP, INT, QUIT"), ("reboot", "signal:HUP"), ("", "none")] {
-        let ran = machine.cluster.keyhole(["service", "create", "web", "--on-rotate", how]);
-        assert!(ran.code == 2 && ran.stderr.contains(word), "{how:?}: {}", ran.stderr);
+        let output = machine.cluster.keyhole(["service", "create", "web", "--on-rotate", how]);
+        assert!(output.code == 2 && output.stderr.contains(word), "{how:?}: {}", output.stderr);
     }
     let label =
         machine.cluster.refused(["service", "create", "web", "-l", "keyhole.on-rotate=HUB"]);
@@ -266,8 +266,8 @@ frontend site
 #[test]
 #[ignore = "needs root"]
 fn haproxy_in_a_unit_reloads_its_certificate_without_failed_requests() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("proxy.service", HAPROXY)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("proxy.service", HAPROXY)]);
     let dir = systemd.dir();
     for name in ["first", "second", "last"] {
         certificate(dir, name);
@@ -301,8 +301,8 @@ serve helper & sleep 0.1; serve main & echo $! >/run/app.pid"#;
 #[test]
 #[ignore = "needs root"]
 fn in_a_unit_the_signal_goes_to_the_main_process() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("app.service", FORKING)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("app.service", FORKING)]);
     std::fs::write(systemd.dir().join("start"), START).unwrap();
     systemd.start_manager("unused");
     systemd.ok("echo one | keyhole secret create token -");

@@ -23,8 +23,8 @@ const SHELL: &str = "[Service]
 ExecStart=/bin/sh -c 'keyhole run --service web -- sh /tmp/test/app /tmp/test/typed & wait'
 ";
 
-fn boot(ground: &TestEnv, units: &[(&str, &str)]) -> Systemd {
-    let systemd = Systemd::boot(ground, units);
+fn boot(test_env: &TestEnv, units: &[(&str, &str)]) -> Systemd {
+    let systemd = Systemd::boot(test_env, units);
     std::fs::write(systemd.dir().join("app"), APP).unwrap();
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart --update-monitor 1s");
@@ -43,9 +43,9 @@ fn wait_for_log(systemd: &Systemd, name: &str, lines: &str) {
 #[test]
 #[ignore = "needs root"]
 fn a_rolling_restart_of_units_halts_at_the_first_failure() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let systemd = boot(
-        &ground,
+        &test_env,
         &[("a.service", UNIT), ("b.service", WITH_CREDENTIAL), ("shell.service", SHELL)],
     );
     systemd.ok("systemctl start a b shell");
@@ -78,8 +78,8 @@ fn a_rolling_restart_of_units_halts_at_the_first_failure() {
 #[test]
 #[ignore = "needs root"]
 fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
-    let ground = TestEnv::new();
-    let systemd = boot(&ground, &[("a.service", UNIT)]);
+    let test_env = TestEnv::new();
+    let systemd = boot(&test_env, &[("a.service", UNIT)]);
     systemd.ok("echo '{{ secret `pw` -}}' | keyhole secret apply --template other -");
     systemd.ok("keyhole service update --wait web --secret-add other && systemctl start a");
     wait_for_log(&systemd, "log", "one");
@@ -90,8 +90,8 @@ fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
 #[test]
 #[ignore = "needs root"]
 fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
-    let ground = TestEnv::new();
-    let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);
+    let test_env = TestEnv::new();
+    let systemd = boot(&test_env, &[("dockerd.service", DOCKER)]);
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web");
     let run = "docker run -d --stop-timeout 3 --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh";
@@ -112,16 +112,16 @@ fn containers_restart_one_at_a_time_even_if_one_ignores_the_signal() {
 #[test]
 #[ignore = "needs root"]
 fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let picky = "[Service]\nLoadCredential=web:/run/keyhole/credentials.sock\nExecStart=/bin/sh /tmp/test/picky\n";
     let job = WITH_CREDENTIAL.replace("/log", "/job") + "Type=oneshot\n";
-    let systemd = boot(&ground, &[("picky.service", picky), ("job.service", &job)]);
+    let systemd = boot(&test_env, &[("picky.service", picky), ("job.service", &job)]);
     let script = "read -r value </run/secrets/pw; echo $value >>/tmp/test/log; [ $value != bad ] && exec sleep 999";
     std::fs::write(systemd.dir().join("picky"), script).unwrap();
     systemd.ok("systemctl start picky");
     wait_for_log(&systemd, "log", "one");
-    let ran = systemd.run("echo bad | keyhole secret rotate --canary pw -");
-    assert!(ran.code == 1 && ran.stderr.contains("the only task of web"), "{ran:?}");
+    let output = systemd.run("echo bad | keyhole secret rotate --canary pw -");
+    assert!(output.code == 1 && output.stderr.contains("the only task of web"), "{output:?}");
     wait_for_log(&systemd, "log", "one bad one");
 
     systemd.ok("systemctl start --no-block job");
@@ -141,12 +141,12 @@ fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
 #[test]
 #[ignore = "needs root"]
 fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let options = "--network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app";
     let unit = format!(
         "[Service]\nExecStart=/usr/bin/docker run --rm --name wrapped {options} /t/wrapped\nExecStop=/usr/bin/docker stop wrapped\n"
     );
-    let systemd = boot(&ground, &[("dockerd.service", DOCKER), ("wrapped.service", &unit)]);
+    let systemd = boot(&test_env, &[("dockerd.service", DOCKER), ("wrapped.service", &unit)]);
     // Many programs exit with an error when they are stopped.
     std::fs::write(systemd.dir().join("app"), APP.replace("exit' TERM", "exit 1' TERM")).unwrap();
     start_engine(&systemd);
@@ -170,8 +170,8 @@ fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() 
 #[test]
 #[ignore = "needs root"]
 fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
-    let ground = TestEnv::new();
-    let systemd = boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let systemd = boot(&test_env, &[]);
     keyhole_tests::engine::busybox(&systemd.dir().join("image"), &[]);
     systemd.ok(crate::boots::PODMAN);
     let run = "podman run -d --restart always --network none -v three:/run/secrets:ro -v /tmp/test:/t bb sh /t/app /t/log";

@@ -38,7 +38,7 @@ impl Site {
     fn start(platform: Platform) -> Self {
         let grounds = [(); 3].map(|()| TestEnv::new());
         let units = [("dockerd.service", DOCKER), ("web@.service", UNIT)];
-        let machines = grounds.each_ref().map(|ground| Systemd::boot(ground, &units));
+        let machines = grounds.each_ref().map(|test_env| Systemd::boot(test_env, &units));
         for (machine, number) in machines.iter().zip(1..) {
             machine.ok(&format!("hostname host{number}"));
             machine.attach_to_bridge(&machines[2], &number.to_string());
@@ -120,7 +120,7 @@ impl Site {
         let operator = &self.machines[(leader + 1) % 3];
         let version = "keyhole secret inspect -f '{{.CurrentVersion}}' pw";
         let before = operator.ok(version);
-        let ran = thread::scope(|scope| {
+        let output = thread::scope(|scope| {
             let shell = operator.command(command);
             let running = scope.spawn(|| keyhole_tests::run(shell, b""));
             if let Some((machine, kill)) = fault {
@@ -132,21 +132,22 @@ impl Site {
             }
             running.join().unwrap()
         });
-        println!("{command} with {fault:?} after {delay:?}: {ran:?}");
+        println!("{command} with {fault:?} after {delay:?}: {output:?}");
         self.machines[2].wait_until("the managers", "keyhole cluster status --check");
         for machine in &self.machines[..2] {
             machine.wait_until("the node", "keyhole node status --wait");
         }
-        (ran, fault.is_some())
+        (output, fault.is_some())
     }
 
     fn expect_success(&self, command: &str, value: &str, rng: &mut Rng) {
-        let (mut ran, had_fault) =
+        let (mut output, had_fault) =
             self.change(&format!("{command} --wait=read --wait-timeout 100s"), rng);
-        if ran.code != 0 && had_fault {
-            ran = self.machines[2].run("keyhole secret status pw --wait=read --wait-timeout 100s");
+        if output.code != 0 && had_fault {
+            output =
+                self.machines[2].run("keyhole secret status pw --wait=read --wait-timeout 100s");
         }
-        assert!(ran.code == 0 && ran.stderr.contains("stayed healthy for 3s"), "{ran:?}");
+        assert!(output.code == 0 && output.stderr.contains("stayed healthy for 3s"), "{output:?}");
         self.all_serve(value).unwrap();
     }
 
@@ -154,15 +155,15 @@ impl Site {
         let value = ["exit", "late", "hang"][rng.below(3)];
         // The rollout itself waits five minutes for a replica that hangs.
         let limit = if value == "hang" { "12s" } else { "100s" };
-        let (ran, had_fault) = self.change(
+        let (output, had_fault) = self.change(
             &format!(
                 "echo {value} | keyhole secret rotate pw - --wait=read --wait-timeout {limit}"
             ),
             rng,
         );
         assert!(
-            ran.code == 1 && (had_fault || value == "hang" || ran.stderr.contains("paused")),
-            "{ran:?}"
+            output.code == 1 && (had_fault || value == "hang" || output.stderr.contains("paused")),
+            "{output:?}"
         );
         let status = self.machines[2].run("keyhole status --check");
         assert!(

@@ -95,9 +95,9 @@ impl PostgresFixture {
     fn query(&self, file: &Path, service: &str, sql: &str) -> Result<String, String> {
         let mut command = Command::new("psql");
         command.env("PGSERVICEFILE", file).env("PGSERVICE", service).args(["-qtAc", sql]);
-        let ran = command.output().unwrap();
+        let output = command.output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
     pub(super) fn as_admin(&self, sql: &str) -> String {
@@ -320,9 +320,9 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     let works = |shop: &PostgresFixture, name: &str| {
         let file = shop.dir.join("now.conf");
         let read = ["run", "--service", "web", "--", "cat", &shop.machine.secret_path(name)];
-        let ran = shop.machine.node.keyhole(read);
-        fs::write(&file, ran.stdout).unwrap();
-        shop.query(&file, name, "SELECT session_user").map_err(|reason| reason + &ran.stderr)
+        let output = shop.machine.node.keyhole(read);
+        fs::write(&file, output.stdout).unwrap();
+        shop.query(&file, name, "SELECT session_user").map_err(|reason| reason + &output.stderr)
     };
     let both = |shop: &PostgresFixture| {
         for name in ["db", "api"] {
@@ -416,8 +416,11 @@ fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
 
     // The second rotation needs shop_a, whose session from its first turn proves nothing.
     for (old, role) in [(1, "shop_a\n"), (2, "shop_b\n")] {
-        let ran = cluster.keyhole(["secret", "rotate", "db"]);
-        assert!(ran.code == 0 && ran.stderr.contains("no login with it was seen"), "{ran:?}");
+        let output = cluster.keyhole(["secret", "rotate", "db"]);
+        assert!(
+            output.code == 0 && output.stderr.contains("no login with it was seen"),
+            "{output:?}"
+        );
         assert_eq!(shop.list("{{.Old}}"), role);
         let status = cluster.keyhole(["status", "--format", "json"]).stdout;
         assert!(
@@ -470,9 +473,9 @@ fn foreign_roles_and_secrets_require_adopt() {
     let theirs = shop.service("theirs", "shop_a", "theirs");
     let files = ["--file", &shop.at("rotator.toml"), "--operator", &shop.at("rotator.operator")];
     let check = |more: &[&str]| {
-        let ran = shop.machine.node.keyhole([&["rotator", "check"], &files[..], more].concat());
+        let output = shop.machine.node.keyhole([&["rotator", "check"], &files[..], more].concat());
         shop.query(&theirs, "theirs", "SELECT 1").unwrap();
-        (ran.code, ran.stdout + &ran.stderr)
+        (output.code, output.stdout + &output.stderr)
     };
     let (code, told) = check(&[]);
     assert!(code != 0 && told.contains("the role shop_a can log in"), "{told}");
@@ -507,13 +510,13 @@ fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
         (["--like=sh'op", "--sslmode=require"], "wrong --like"),
         (["--like=shop", "--sslrootcert=ca.pem"], "--sslrootcert is relative"),
     ] {
-        let ran = add(&wrong);
-        assert!(ran.code != 0 && ran.stderr.contains(wanted), "{}", ran.stderr);
+        let output = add(&wrong);
+        assert!(output.code != 0 && output.stderr.contains(wanted), "{}", output.stderr);
     }
     // `--adopt` keeps the login.
-    let ran = add(&["--like=shop", "--adopt"]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    shop.as_admin(&ran.stdout);
+    let output = add(&["--like=shop", "--adopt"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    shop.as_admin(&output.stdout);
     assert_eq!(shop.as_admin("SELECT rolconnlimit FROM pg_roles WHERE rolname = 'shop_b'"), "7");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\nwatch = 1\n").unwrap();
 
@@ -526,8 +529,8 @@ fn status_shows_the_login_of_the_old_role_until_it_is_revoked() {
     let again = add(&["--like=shop"]);
     assert!(again.code == 0 && again.stdout.contains("CREATE ROLE"), "{again:?}");
     // Nobody has run that SQL, and the rotator still logs in.
-    let ran = shop.machine.cluster.keyhole(["secret", "rotate", "--now", "db"]);
-    assert!(ran.code == 0 && ran.stderr.contains("the old role shop"), "{}", ran.stderr);
+    let output = shop.machine.cluster.keyhole(["secret", "rotate", "--now", "db"]);
+    assert!(output.code == 0 && output.stderr.contains("the old role shop"), "{}", output.stderr);
     wait::until("the reminder after a rotation", is_named);
     shop.as_admin("ALTER ROLE shop NOLOGIN");
     shop.machine.wait_until("the end of the reminder", || shop.list("{{.Problem}}") == "\n");
@@ -547,8 +550,8 @@ esac
 #[test]
 #[ignore = "needs root"]
 fn the_unit_runs_a_custom_source_with_a_secret() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[]);
     systemd.start_manager("admin");
     fs::write(systemd.dir().join("mine"), SOURCE).unwrap();
     systemd

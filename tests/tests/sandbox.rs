@@ -45,8 +45,8 @@ fn assert_refuses_to_start(machine: &Systemd, unit: &str, reason: &str) {
 #[test]
 #[ignore = "needs root"]
 fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     machine.ok("umask 077; keyhole cluster init");
     assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
     assert_low_exposure(&machine, "keyhole-manager");
@@ -78,8 +78,8 @@ fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
 #[test]
 #[ignore = "needs root"]
 fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     let option = |line: &str| {
         machine.ok(&format!("echo KEYHOLE_MANAGER_RUN_{line} >> /etc/default/keyhole"))
     };
@@ -111,8 +111,8 @@ fn a_custom_key_file_path_works_with_or_without_the_sandbox() {
 #[test]
 #[ignore = "needs root"]
 fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like";
     machine.ok(&format!(
         "umask 077; keyhole cluster init && {add} shop db && cp /etc/keyhole/rotator.operator /tmp/before"
@@ -139,8 +139,8 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
 #[test]
 #[ignore = "needs root"]
 fn the_user_of_a_unit_cannot_escalate_to_root() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like shop db";
     machine.ok(&format!("keyhole cluster init && {add} && systemctl start keyhole-rotator"));
     let as_user = |unit: &str, command: &str| {
@@ -166,8 +166,8 @@ fn the_user_of_a_unit_cannot_escalate_to_root() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_waits_for_a_tpm_that_is_late() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     machine.ok("keyhole cluster init && systemctl stop keyhole-manager");
     machine.ok("echo KEYHOLE_MANAGER_RUN_UNLOCK_WITH=tpm >> /etc/default/keyhole");
     // The unit's first step runs in a /dev of its own, where the device still belongs to root.

@@ -38,15 +38,15 @@ fn machine() -> Machine {
 fn apply_is_atomic_and_idempotent() {
     let machine = machine();
     let cluster = &machine.cluster;
-    let ran = apply(cluster, "a.toml", &FILE.replace("source=key", "source=kye"), &[]);
+    let output = apply(cluster, "a.toml", &FILE.replace("source=key", "source=kye"), &[]);
     assert!(
-        ran.code == 1 && ran.stderr.contains("a.toml, line 6: secret kye not found"),
-        "{ran:?}"
+        output.code == 1 && output.stderr.contains("a.toml, line 6: secret kye not found"),
+        "{output:?}"
     );
-    let ran = apply(cluster, "a.toml", FILE, &["--dry-run"]);
+    let output = apply(cluster, "a.toml", FILE, &["--dry-run"]);
     assert!(
-        ran.stdout.contains("web: would be created\n  granted key v1 as key, uid 33"),
-        "{ran:?}"
+        output.stdout.contains("web: would be created\n  granted key v1 as key, uid 33"),
+        "{output:?}"
     );
     assert_eq!(
         (names(cluster, "service"), names(cluster, "secret")),
@@ -71,9 +71,9 @@ fn apply_is_atomic_and_idempotent() {
     }
     assert_eq!(changes(), before);
 
-    let ran = apply(cluster, "a.toml", &FILE.replace(", \"key\"", ""), &["--wait"]);
+    let output = apply(cluster, "a.toml", &FILE.replace(", \"key\"", ""), &["--wait"]);
     assert_eq!(
-        ran.stdout,
+        output.stdout,
         "api: updated\n  revoked key as key, uid 0, mode 0444\nweb: unchanged\n"
     );
     assert!(task.text(machine.secret_path("key")).is_err());
@@ -91,16 +91,16 @@ fn prune_removes_only_this_files_services_and_a_field_can_move_between_services(
     // After the second update, `api` has the field not even in its previous spec.
     assert_eq!(apply(cluster, "a.toml", "#name\n[services.api]", &[]).code, 0);
     let moved = "#name\n[services.api]\nsecrets = ['key']\n[services.new]\nsecrets = ['source=db,field=user,target=user']";
-    let ran = apply(cluster, "a.toml", moved, &["--prune"]);
-    assert!(ran.stdout.ends_with("web: removed\n"), "{ran:?}");
+    let output = apply(cluster, "a.toml", moved, &["--prune"]);
+    assert!(output.stdout.ends_with("web: removed\n"), "{output:?}");
     assert_eq!(names(cluster, "service"), "api manual new other");
     assert_eq!(machine.task("new").text(machine.secret_path("user")).as_deref(), Ok("a"));
     assert_eq!(apply(cluster, "a.toml", "", &["--prune"]).code, 1);
     for words in ["service export", "service export api"] {
         let exported = cluster.ok(words.split(' '));
-        let ran = apply(cluster, "c.toml", &exported, &[]);
-        assert!(ran.code == 0 && !ran.stdout.contains("updated"), "{ran:?}");
-        let ran = apply(cluster, "c.toml", &exported, &["--prune"]);
-        assert!(ran.stderr.contains("give it name"), "{ran:?}");
+        let output = apply(cluster, "c.toml", &exported, &[]);
+        assert!(output.code == 0 && !output.stdout.contains("updated"), "{output:?}");
+        let output = apply(cluster, "c.toml", &exported, &["--prune"]);
+        assert!(output.stderr.contains("give it name"), "{output:?}");
     }
 }

@@ -57,8 +57,8 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_cluster() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     // Whoever needs no volumes turns their socket off. A unit in /etc cannot be masked.
     machine.ok("mv /etc/systemd/system/keyhole-plugin.socket /usr/lib/systemd/system");
     machine.ok("systemctl daemon-reload && systemctl mask keyhole-plugin.socket");
@@ -105,8 +105,8 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
 #[test]
 #[ignore = "needs root"]
 fn without_systemd_two_commands_start_the_new_cluster() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     machine.ok(
         "unshare -m sh -c 'mount -t tmpfs none /run/systemd && keyhole cluster init' > /tmp/test/said",
     );
@@ -152,8 +152,8 @@ fn a_manager_joins_with_an_expiring_token_by_a_hostname_whose_first_address_is_u
 #[test]
 #[ignore = "needs root"]
 fn settings_that_systemd_ignores_are_reported() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     machine.ok("cp /etc/default/keyhole /tmp/clean || touch /tmp/clean");
     let add_line = "echo export KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole";
     machine.ok(add_line);
@@ -172,8 +172,8 @@ fn settings_that_systemd_ignores_are_reported() {
 #[test]
 #[ignore = "needs root"]
 fn status_detects_settings_that_would_break_the_next_start() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     init(&machine);
     let shows = |text: &str| {
         machine.wait_until(text, &format!("keyhole status --format json | grep '{text}'"));
@@ -191,8 +191,8 @@ fn status_detects_settings_that_would_break_the_next_start() {
 #[test]
 #[ignore = "needs root"]
 fn init_honours_the_key_file_path() {
-    let ground = TestEnv::new();
-    let machine = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let machine = Systemd::boot(&test_env, &[]);
     let init = "cd /mnt && keyhole cluster init --kek-file 'my stick/kek'";
     let refused = machine.run(init);
     assert!(refused.stderr.contains("its directory does not exist"), "{refused:?}");

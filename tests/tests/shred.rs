@@ -147,8 +147,8 @@ fn the_current_unlock_key_cannot_decrypt_older_copies() {
     });
     let then = key();
     let copied = copies(&managers, "before");
-    let ran = cluster.keyhole(["cluster", "shred"]);
-    assert!(ran.code == 0 && ran.stderr.contains("unlock key changes too"), "{ran:?}");
+    let output = cluster.keyhole(["cluster", "shred"]);
+    assert!(output.code == 0 && output.stderr.contains("unlock key changes too"), "{output:?}");
     let status =
         |field: &str| cluster.ok(["cluster", "status", "-f", &format!("{{{{.{field}}}}}")]);
     wait::until("the new unlock key", || match status("UnlockKeyUnseen").trim() {
@@ -233,9 +233,9 @@ fn a_pending_key_is_not_reused_for_a_second_rotation() {
 #[test]
 #[ignore = "needs root"]
 fn a_database_rewrite_leaves_free_disk_space() {
-    let ground = Arc::new(TestEnv::new());
-    let disk = ground.small_disk("m", 40);
-    let cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("m", 40);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
     let free = || {
         let disk = rustix::fs::statvfs(disk.mount_point()).unwrap();
         disk.f_bavail * disk.f_frsize
@@ -260,9 +260,9 @@ fn a_database_rewrite_leaves_free_disk_space() {
 #[test]
 #[ignore = "needs root"]
 fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
-    let ground = Arc::new(TestEnv::new());
-    let _disk = ground.small_disk("m", 18);
-    let mut cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let _disk = test_env.small_disk("m", 18);
+    let mut cluster = Cluster::start_on(Arc::clone(&test_env));
     cluster.create_secrets((0..34).map(|number| format!("s{number}")), &[7; 500_000]);
     wait::until("the manager to say what is missing", || {
         let status = cluster.ok(["cluster", "status"]);
@@ -280,9 +280,9 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
 #[test]
 #[ignore = "needs root"]
 fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
-    let ground = Arc::new(TestEnv::new());
-    let disk = ground.small_disk("m", 96);
-    let cluster = Cluster::start_on(Arc::clone(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = test_env.small_disk("m", 96);
+    let cluster = Cluster::start_on(Arc::clone(&test_env));
     let free = || {
         rustix::fs::statvfs(disk.mount_point())
             .map(|stat| (stat.f_bavail * stat.f_frsize) >> 20)
@@ -305,14 +305,14 @@ fn removing_secrets_frees_a_log_that_has_grown_into_the_reserve() {
 #[test]
 #[ignore = "needs root"]
 fn a_bind_mounted_key_file_is_left_unchanged() {
-    let ground = Arc::new(TestEnv::new());
-    let [real, place] = ["real", "kek"].map(|name| ground.dir().join(name));
+    let test_env = Arc::new(TestEnv::new());
+    let [real, place] = ["real", "kek"].map(|name| test_env.dir().join(name));
     drop(Kek::create(&real).unwrap());
     fs::write(&place, "").unwrap();
     let mut mount = Command::new("mount");
     assert!(mount.arg("--bind").args([&real, &place]).status().unwrap().success());
     let before = fs::read(&real).unwrap();
-    let cluster = Cluster::start_with(ground, &["--kek-file", place.to_str().unwrap()]);
+    let cluster = Cluster::start_with(test_env, &["--kek-file", place.to_str().unwrap()]);
     cluster.ok(["cluster", "rotate-store-keys"]);
     wait::until("the manager to say why it can't", || {
         let status = cluster.ok(["cluster", "status"]);

@@ -122,8 +122,8 @@ fn any_manager_reports_unreachable_peers() {
     let one = &managers[(leader + 1) % 3];
     // The new leader knows the time after its first call without an answer.
     let away = wait::until("a new leader that misses the old one", || {
-        let ran = one.keyhole(["status", "--format", "json"]);
-        let status: Value = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
+        let output = one.keyhole(["status", "--format", "json"]);
+        let status: Value = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
         // `Since` is also set during the election. So wait until the health shows that there is a leader.
         let is_elected =
             status["Health"].as_str().is_some_and(|health| health.starts_with("voting"));
@@ -163,9 +163,9 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
         run(command, b"")
     };
     assert_eq!(ci(&["context", "create", "shop", "--from", file]).code, 0);
-    let ran = ci(&["--context", "shop", "status"]);
+    let output = ci(&["--context", "shop", "status"]);
     assert_eq!(
-        (ran.code, ran.stdout.as_str()),
+        (output.code, output.stdout.as_str()),
         (
             0,
             "0 nodes\nNOT USED       web-tls: you see no service that has it:\n\
@@ -173,6 +173,6 @@ fn a_scoped_operator_is_told_that_the_output_is_filtered() {
              There is more that your role or scope does not show\n"
         ),
         "{}",
-        ran.stderr
+        output.stderr
     );
 }

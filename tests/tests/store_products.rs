@@ -18,9 +18,9 @@ fn command(shop: &SyncFixture, script: &str) -> Command {
 
 #[track_caller]
 fn shell(shop: &SyncFixture, script: &str) -> String {
-    let ran = run(command(shop, script), b"");
-    assert_eq!(ran.code, 0, "{script}: {ran:?}");
-    ran.stdout
+    let output = run(command(shop, script), b"");
+    assert_eq!(output.code, 0, "{script}: {output:?}");
+    output.stdout
 }
 
 fn server(shop: &SyncFixture, script: &str, probe: &str) -> Daemon {
@@ -31,7 +31,7 @@ fn server(shop: &SyncFixture, script: &str, probe: &str) -> Daemon {
     );
     wait::until_started(probe, || match run(command(shop, probe), b"") {
         CommandOutput { code: 0, .. } => Ok(()),
-        ran => Err(ran.stderr),
+        output => Err(output.stderr),
     });
     server
 }
@@ -46,10 +46,10 @@ fn import(shop: &SyncFixture, args: &str) -> CommandOutput {
 }
 
 #[track_caller]
-fn assert_output(ran: &CommandOutput, code: i32, text: &str) {
+fn assert_output(output: &CommandOutput, code: i32, text: &str) {
     assert!(
-        ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
-        "{ran:?}"
+        output.code == code && (output.stderr.contains(text) || output.stdout.contains(text)),
+        "{output:?}"
     );
 }
 
@@ -164,8 +164,8 @@ fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
         0,
         "once.gcp: unchanged",
     );
-    let ran = import(&shop, "vault item=secret/shop/app");
-    assert_eq!(ran.stdout + &ran.stderr, "once.KEY: created, version 1\n");
+    let output = import(&shop, "vault item=secret/shop/app");
+    assert_eq!(output.stdout + &output.stderr, "once.KEY: created, version 1\n");
 }
 
 #[test]
@@ -188,11 +188,11 @@ fn only_a_token_that_cannot_be_renewed_gets_a_warning() {
             vault auth tune -default-lease-ttl=1h -max-lease-ttl={max_ttl} token/"
             ),
         );
-        let ran = shop.run_rotator(&["check"]);
+        let output = shop.run_rotator(&["check"]);
         assert_eq!(
-            (ran.code, ran.stderr.contains("cannot be renewed")),
+            (output.code, output.stderr.contains("cannot be renewed")),
             (0, is_expiring),
-            "{options}: {ran:?}"
+            "{options}: {output:?}"
         );
     }
 }
@@ -381,9 +381,9 @@ fn aws_returns_the_current_values_under_exactly_one_prefix() {
         make CreateSecret '{"Name": "prod/raw", "SecretBinary": "eA=="}'
         make CreateSecret '{"Name": "prod/none"}'; make CreateSecret '{"Name": "production/db", "SecretString": "no"}'"#,
     );
-    let ran = import(&shop, &format!("aws path=prod endpoint=http://{address}"));
-    assert_output(&ran, 1, "item none: it has no current value");
-    assert_eq!(ran.stdout.lines().count(), 103, "{ran:?}");
+    let output = import(&shop, &format!("aws path=prod endpoint=http://{address}"));
+    assert_output(&output, 1, "item none: it has no current value");
+    assert_eq!(output.stdout.lines().count(), 103, "{output:?}");
     assert_eq!(shop.value("once.db.user").unwrap() + &shop.value("once.raw").unwrap(), "ax");
     assert_output(
         &import(&shop, &format!("aws path=prod/db endpoint=http://{address}")),

@@ -86,7 +86,7 @@ impl SyncFixture {
         let cluster = &self.machine.cluster;
         let service = format!("of-{}", secret.replace('.', "-"));
         cluster.keyhole(["service", "create", &service, "--secret", secret]);
-        let ran = self.machine.node.keyhole([
+        let output = self.machine.node.keyhole([
             "run",
             "--service",
             &service,
@@ -94,7 +94,7 @@ impl SyncFixture {
             "cat",
             &self.machine.secret_path(secret),
         ]);
-        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+        if output.code == 0 { Ok(output.stdout) } else { Err(output.stderr) }
     }
 
     #[track_caller]
@@ -306,8 +306,8 @@ fn a_rotator_stays_within_its_scope() {
     let shop = SyncFixture::new();
     shop.write("rotator.toml", "['sho*']\nsource = 'own'");
     shop.offer(&[item("e", "1", &[("", "1")])]);
-    let ran = shop.run_rotator(&["check", "--adopt", "sho*"]);
-    assert!(ran.code == 1 && ran.stderr.contains("not all in your scope"), "{ran:?}");
+    let output = shop.run_rotator(&["check", "--adopt", "sho*"]);
+    assert!(output.code == 1 && output.stderr.contains("not all in your scope"), "{output:?}");
     assert_eq!(shop.versions(), "");
 }
 
@@ -327,20 +327,20 @@ fn an_import_creates_ordinary_secrets_and_replaces_only_with_force() {
         "shop.A: would be created\nshop.B: would be created\n"
     );
     assert_eq!(shop.versions(), "");
-    let ran = import("", file);
+    let output = import("", file);
     assert_eq!(
-        (ran.code, ran.stdout.as_str()),
+        (output.code, output.stdout.as_str()),
         (0, "shop.A: created, version 1\nshop.B: created, version 1\n")
     );
-    assert_eq!(ran.stderr, "keyhole: warning: -, line 2: DSN is empty, and was left out\n");
+    assert_eq!(output.stderr, "keyhole: warning: -, line 2: DSN is empty, and was left out\n");
     assert_eq!(shop.value("shop.B").unwrap(), "1\n2");
-    let ran = import("", "C=1\nA=pa$word");
+    let output = import("", "C=1\nA=pa$word");
     assert!(
-        ran.code == 1 && ran.stderr.contains("line 2") && !ran.stderr.contains("word"),
-        "{ran:?}"
+        output.code == 1 && output.stderr.contains("line 2") && !output.stderr.contains("word"),
+        "{output:?}"
     );
-    let ran = import("--literal", "A=pa$word\nC=1");
-    assert!(ran.code == 1 && ran.stderr.contains("--force"), "{ran:?}");
+    let output = import("--literal", "A=pa$word\nC=1");
+    assert!(output.code == 1 && output.stderr.contains("--force"), "{output:?}");
     assert_eq!(shop.versions(), "shop.A 1, shop.B 1, shop.C 1");
     assert_eq!(import("--literal --force", "A=pa$word").stdout, "shop.A: rotated, version 2\n");
     shop.machine.rotate("shop.A", "by hand");
@@ -363,8 +363,11 @@ fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks(
 
     shop.offer(&plain_items([("user", "b"), ("key", "it's"), ("pw", "pw-b")]));
     let before = shop.versions();
-    let ran = shop.run_rotator(&["check"]);
-    assert!(ran.code == 1 && ran.stderr.contains("item key: shop.key: a template"), "{ran:?}");
+    let output = shop.run_rotator(&["check"]);
+    assert!(
+        output.code == 1 && output.stderr.contains("item key: shop.key: a template"),
+        "{output:?}"
+    );
     assert_eq!(shop.versions(), before);
 
     let _rotator = shop.start();
@@ -374,7 +377,7 @@ fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks(
     let rollback = cluster.keyhole(["secret", "rollback", "shop.pw"]);
     assert!(rollback.stderr.contains("together with shop.user"), "{rollback:?}");
     assert!(shop.status().contains("the template forgotten blocks a change"));
-    assert!(!format!("{ran:?} {:?}", shop.run_rotator(&["ls"])).contains("forgotten"));
+    assert!(!format!("{output:?} {:?}", shop.run_rotator(&["ls"])).contains("forgotten"));
 }
 
 #[test]
@@ -408,8 +411,11 @@ fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
         let text = format!("{{{{ secret `shop.{name}` }}}}");
         templates::write(&shop.machine.cluster, &format!("copy{number}"), &text);
     }
-    let ran = adopt(&"2".repeat(500_000));
-    assert!(ran.code == 0 && ran.stderr.contains("do not fit into one command"), "{ran:?}");
+    let output = adopt(&"2".repeat(500_000));
+    assert!(
+        output.code == 0 && output.stderr.contains("do not fit into one command"),
+        "{output:?}"
+    );
     assert!(shop.versions().ends_with("shop.a 2, shop.b 2"));
 }
 
@@ -422,8 +428,8 @@ fn an_import_replaces_all_values_of_a_file_in_one_command() {
     cluster.ok_with(import, b"USER=a\nKEY=k\nPW=pw-a");
     templates::write(cluster, "url", "{{ secret `USER` }}:{{ secret `PW` }}");
     templates::write(cluster, "strict", "{{ secret `KEY` | dotenv }}");
-    let ran = cluster.keyhole_with(import, b"USER=b\nKEY=\"it's\"\nPW=pw-b");
-    assert!(ran.code == 1 && ran.stderr.contains("template strict"), "{ran:?}");
+    let output = cluster.keyhole_with(import, b"USER=b\nKEY=\"it's\"\nPW=pw-b");
+    assert!(output.code == 1 && output.stderr.contains("template strict"), "{output:?}");
     assert_eq!(shop.value("url").unwrap(), "b:pw-b");
     assert!(shop.versions().contains("url 2"));
 }
@@ -436,8 +442,8 @@ fn another_path_needs_adopt_and_another_address_only_warns() {
     shop.offer(&plain_items([("pw", "old")]));
     assert_eq!(shop.run_rotator(&["check", "--adopt", "shop.*"]).code, 0);
     shop.configure("source = 'own'\npath = 'old/'\naddress = 'two'");
-    let ran = shop.run_rotator(&["check"]);
-    assert!(ran.code == 0 && ran.stderr.contains(r#"came from "one""#), "{ran:?}");
+    let output = shop.run_rotator(&["check"]);
+    assert!(output.code == 0 && output.stderr.contains(r#"came from "one""#), "{output:?}");
 
     shop.configure("source = 'own'\npath = 'new'");
     shop.offer(&plain_items([("pw", "new")]));

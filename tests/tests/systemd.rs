@@ -66,8 +66,8 @@ const PLUGIN: &str = "/run/docker/plugins/keyhole.sock";
 #[test]
 #[ignore = "needs root"]
 fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("dockerd.service", DOCKER)]);
     systemd.start_manager("one");
     let state = |unit: &str| systemd.run(&format!("systemctl is-active {unit}")).stdout;
 
@@ -106,8 +106,8 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
 #[test]
 #[ignore = "needs root"]
 fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("dockerd.service", DOCKER)]);
     systemd.start_manager("one");
     systemd.ok("systemctl start keyhole-node");
     start_engine(&systemd);
@@ -149,8 +149,8 @@ echo ready; while :; do sleep 0.1; done
 #[test]
 #[ignore = "needs root"]
 fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("last.service", LAST), ("dockerd.service", DOCKER)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("last.service", LAST), ("dockerd.service", DOCKER)]);
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node last");
     start_engine(&systemd);
@@ -170,8 +170,8 @@ fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_that_cannot_start_blocks_no_other_unit() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[]);
     systemd.start_manager("one");
     // While no manager answers, a new node waits, but the units after it start.
     systemd.ok("systemctl stop keyhole-manager && systemctl start keyhole-node");
@@ -184,8 +184,8 @@ fn a_node_that_cannot_start_blocks_no_other_unit() {
     systemd.ok("systemctl daemon-reload; cp /etc/default/keyhole /run/options");
     systemd.ok("echo 'KEYHOLE_NODE_RUN_OFFLINE_GRACE=1 hour please' >> /etc/default/keyhole");
     assert_ne!(systemd.run("systemctl restart keyhole-node").code, 0);
-    let ran = systemd.run("timeout 20 ls /run/secrets");
-    assert_eq!(ran.code, 2, "it ends with an error: {ran:?}");
+    let output = systemd.run("timeout 20 ls /run/secrets");
+    assert_eq!(output.code, 2, "it ends with an error: {output:?}");
     assert_ne!(systemd.run(&format!("ls {PLUGIN}")).code, 0, "engines would wait");
     systemd.ok("cp /run/options /etc/default/keyhole; systemctl reset-failed keyhole-node");
     systemd.wait_until("the node", "keyhole node status");
@@ -195,8 +195,8 @@ fn a_node_that_cannot_start_blocks_no_other_unit() {
 #[test]
 #[ignore = "needs root"]
 fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
-    let ground = TestEnv::new();
-    let systemd = Systemd::boot(&ground, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
+    let test_env = TestEnv::new();
+    let systemd = Systemd::boot(&test_env, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
     std::fs::write(systemd.dir().join("reader"), READER).unwrap();
     std::fs::copy(keyhole_binary(), systemd.dir().join("new")).unwrap();
     systemd.start_manager("one\\n");
@@ -238,7 +238,7 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
 #[test]
 #[ignore = "needs root"]
 fn a_unit_has_its_secrets_before_its_program_starts() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let units = [
         ("web@.service", WEB),
         ("commands.service", COMMANDS),
@@ -246,7 +246,7 @@ fn a_unit_has_its_secrets_before_its_program_starts() {
         ("two.service", TWO),
         ("run.service", RUN),
     ];
-    let systemd = Systemd::boot(&ground, &units);
+    let systemd = Systemd::boot(&test_env, &units);
     let written = |name: &str| std::fs::read_to_string(systemd.dir().join(name));
     systemd.start_manager("one");
     for turn in 1..=if is_soak() { 200 } else { 5 } {

@@ -33,10 +33,10 @@ pub(super) fn write(cluster: &Cluster, name: &str, text: &str) -> String {
 #[track_caller]
 fn failed_wait(cluster: &Cluster, secret: &str, value: &str) -> String {
     let words = ["secret", "rotate", "--wait=read", "--wait-timeout=1s", secret, "-"];
-    let ran = cluster.keyhole_with(words, value.as_bytes());
-    assert_eq!(ran.code, 1, "{}", ran.stderr);
-    assert!(ran.stderr.contains("old versions are still in use"), "{}", ran.stderr);
-    ran.stderr
+    let output = cluster.keyhole_with(words, value.as_bytes());
+    assert_eq!(output.code, 1, "{}", output.stderr);
+    assert!(output.stderr.contains("old versions are still in use"), "{}", output.stderr);
+    output.stderr
 }
 
 fn versions(cluster: &Cluster) -> String {
@@ -130,12 +130,12 @@ fn a_refused_command_changes_nothing() {
         assert!(refusal.contains(reason) && !refusal.contains("hunter2"), "{words}: {refusal}");
         assert_eq!(versions(cluster), "app.env:1 db:1 key:1 ", "{words}");
     }
-    let ran = cluster
+    let output = cluster
         .keyhole_with(["secret", "apply", "--template", "url", "-"], b"a:{{ secret `key` }}@b");
     assert!(
-        ran.stderr.contains("key: template url, line 1: the value ends with a newline"),
+        output.stderr.contains("key: template url, line 1: the value ends with a newline"),
         "{}",
-        ran.stderr
+        output.stderr
     );
 }
 
@@ -235,9 +235,9 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
         (&["secret", "inspect", "db"], 0, r#""Name": "db""#),
         (&["secret", "status", "db"], 0, "db: version 2"),
     ] {
-        let ran = dba.keyhole(words, b"{}");
-        let output = ran.stdout + &ran.stderr;
-        assert!(ran.code == code && output.contains(expected), "{words:?}: {output}");
+        let finished = dba.keyhole(words, b"{}");
+        let output = finished.stdout + &finished.stderr;
+        assert!(finished.code == code && output.contains(expected), "{words:?}: {output}");
         assert!(!output.contains("app.env"), "{words:?}: {output}");
     }
     dba.ok(&["service", "create", "own", "--secret", "source=db,field=user"]);
@@ -249,8 +249,8 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
         ("app.new", ENV, "secret db not found"),
         ("app.env", "{{ secret `key` }}", "a secret that app.env is made from"),
     ] {
-        let ran = team.keyhole(&["secret", "apply", "--template", name, "-"], text.as_bytes());
-        assert!(ran.code == 1 && ran.stderr.contains(reason), "{}", ran.stderr);
+        let finished = team.keyhole(&["secret", "apply", "--template", name, "-"], text.as_bytes());
+        assert!(finished.code == 1 && finished.stderr.contains(reason), "{}", finished.stderr);
     }
     team.refused(
         &["service", "create", "own", "--secret", "source=db,field=password"],
@@ -329,8 +329,8 @@ fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it
             script,
         ])
     };
-    let ran = keyhole_tests::run(run("nosuch", "true"), b"");
-    assert!(ran.code == 125 && ran.stderr.contains("has no such file"), "{}", ran.stderr);
+    let output = keyhole_tests::run(run("nosuch", "true"), b"");
+    assert!(output.code == 125 && output.stderr.contains("has no such file"), "{}", output.stderr);
     machine.update("web", &["--on-rotate", "restart"]);
     let mut app = Daemon::start(
         machine.node.test_env(),
@@ -411,10 +411,10 @@ fn a_dry_run_reports_what_the_real_command_would() {
         ("key", "next", 0, "key: would be rotated\napp.env: would change"),
     ] {
         let words = format!("secret apply --dry-run {words} -");
-        let ran = cluster.keyhole_with(words.split(' '), input.as_bytes());
+        let output = cluster.keyhole_with(words.split(' '), input.as_bytes());
         assert!(
-            ran.code == code && (ran.stdout.contains(said) || ran.stderr.contains(said)),
-            "{ran:?}"
+            output.code == code && (output.stdout.contains(said) || output.stderr.contains(said)),
+            "{output:?}"
         );
         assert_eq!(versions(cluster), before);
     }
@@ -422,9 +422,9 @@ fn a_dry_run_reports_what_the_real_command_would() {
         [("typo", 1, "line 2: db: the value has no field"), ("user", 0, "has no constraint")]
     {
         let file = format!("[services.api]\nsecrets = ['source=db,field={field}']");
-        let ran =
+        let output =
             cluster.keyhole_with(["service", "apply", "--dry-run", "-f", "-"], file.as_bytes());
-        assert!(ran.code == code && ran.stderr.contains(said), "{ran:?}");
+        assert!(output.code == code && output.stderr.contains(said), "{output:?}");
         assert_eq!(versions(cluster), before);
     }
 }
@@ -445,7 +445,7 @@ fn a_field_is_validated_like_a_whole_value() {
         ("secret rotate db -", r#"{"pw": "", "none": ""}"#, 1, r#""pw" of db would become empty"#),
         ("secret rotate --allow-empty db -", r#"{"pw": "", "none": ""}"#, 0, "is empty"),
     ] {
-        let ran = machine.cluster.keyhole_with(words.split(' '), input.as_bytes());
-        assert!(ran.code == code && ran.stderr.contains(said), "{words}: {ran:?}");
+        let output = machine.cluster.keyhole_with(words.split(' '), input.as_bytes());
+        assert!(output.code == code && output.stderr.contains(said), "{words}: {output:?}");
     }
 }

@@ -115,9 +115,9 @@ fn clock_skew_is_reported() {
 #[ignore = "needs root"]
 fn a_slow_disk_is_reported() {
     let shim = Shim::build();
-    let ground = Arc::new(TestEnv::new());
-    let disk = WatchedDir::new(&shim, &ground, &ground.dir().join("m"));
-    let first = Cluster::start_with_vars(ground, &[], disk.environment(None));
+    let test_env = Arc::new(TestEnv::new());
+    let disk = WatchedDir::new(&shim, &test_env, &test_env.dir().join("m"));
+    let first = Cluster::start_with_vars(test_env, &[], disk.environment(None));
     let others = [first.join(), first.join()];
     wait_for_health(&first, "ok");
     disk.delay_syncs(Duration::from_millis(1400));
@@ -125,9 +125,9 @@ fn a_slow_disk_is_reported() {
     wait_for_health(&first, "the disk of manager 1 is slow: a write takes");
     wait_for_problem(&others[0], &["its disk is slow: a write takes "]);
     wait::until("another leader", || {
-        let ran =
+        let output =
             others[0].keyhole(["manager", "transfer-leader", &others[0].address().to_string()]);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     wait_for_health(&others[0], "the disk of manager 1 is slow: a write takes");
     wait_for_problem(&others[0], &["its disk is slow: a write takes "]);

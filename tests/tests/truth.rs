@@ -219,9 +219,9 @@ impl Run {
     }
 
     fn reports_no_holder(&mut self) -> bool {
-        let ran = self.machine.cluster.keyhole(["secret", "status", "pw"]);
-        assert_eq!(ran.code, 0, "{}", ran.stderr);
-        let text = ran.stderr + &ran.stdout;
+        let output = self.machine.cluster.keyhole(["secret", "status", "pw"]);
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        let text = output.stderr + &output.stdout;
         self.transcript.push(format!("  {}", text.replace('\n', "\n  ")));
         ["nobody uses", "no task has it", " current "].iter().any(|good| text.contains(good))
     }

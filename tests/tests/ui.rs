@@ -18,8 +18,8 @@ struct Ui {
 }
 
 impl Ui {
-    fn start(ground: &TestEnv, command: Command) -> Self {
-        let mut daemon = Daemon::start(ground, "ui", command);
+    fn start(test_env: &TestEnv, command: Command) -> Self {
+        let mut daemon = Daemon::start(test_env, "ui", command);
         let line = daemon.wait_for_word("http");
         let (host, rest) = line.split_once("http://").unwrap().1.split_once('/').unwrap();
         Self {
@@ -306,9 +306,9 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
 #[test]
 #[ignore = "needs root"]
 fn dev_serves_the_web_ui_for_its_cluster() {
-    let ground = TestEnv::new();
+    let test_env = TestEnv::new();
     let mut command = plain_command();
     command.args(["dev", "--ui"]);
-    let ui = Ui::start(&ground, command);
+    let ui = Ui::start(&test_env, command);
     assert!(ui.get("/export?service=dev", &ui.host, &ui.token).contains("service.create"));
 }

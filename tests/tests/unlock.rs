@@ -20,16 +20,16 @@ fn packaged(name: &str) -> String {
 fn shell(script: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-ec", script]);
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 0, "{script}: {}", ran.stderr);
-    ran.stdout
+    let output = run(command, b"");
+    assert_eq!(output.code, 0, "{script}: {}", output.stderr);
+    output.stdout
 }
 
 /// A program that runs `script`, which the test may replace.
-fn write_program(ground: &TestEnv, script: &str) -> String {
-    let file = ground.dir().join("program");
+fn write_program(test_env: &TestEnv, script: &str) -> String {
+    let file = test_env.dir().join("program");
     // Another thread's child could still have the file open for writing, so this process must not write it.
-    let draft = ground.dir().join("draft");
+    let draft = test_env.dir().join("draft");
     fs::write(&draft, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&draft, fs::Permissions::from_mode(0o755)).unwrap();
     shell(&format!("cp {0} {0}.new && mv {0}.new {1}", draft.display(), file.display()));
@@ -37,8 +37,8 @@ fn write_program(ground: &TestEnv, script: &str) -> String {
 }
 
 /// Starts the TPM whose memory is in the directory `chip`, as that of the manager with the data directory `data`.
-fn start_tpm(ground: &TestEnv, data: &Path, chip: &str) -> Daemon {
-    let state = ground.dir().join(chip);
+fn start_tpm(test_env: &TestEnv, data: &Path, chip: &str) -> Daemon {
+    let state = test_env.dir().join(chip);
     fs::create_dir_all(&state).unwrap();
     let socket = data.with_extension("tpm").display().to_string();
     let mut command = Command::new("swtpm");
@@ -46,7 +46,7 @@ fn start_tpm(ground: &TestEnv, data: &Path, chip: &str) -> Daemon {
     command.arg(format!("--tpmstate=dir={}", state.display()));
     command.arg(format!("--server=type=unixio,path={socket}"));
     command.arg(format!("--ctrl=type=unixio,path={socket}.ctrl"));
-    let daemon = Daemon::start(ground, "swtpm", command);
+    let daemon = Daemon::start(test_env, "swtpm", command);
     wait::until("the TPM", || {
         std::os::unix::net::UnixStream::connect(&socket).map_err(|error| error.to_string())
     });
@@ -54,10 +54,10 @@ fn start_tpm(ground: &TestEnv, data: &Path, chip: &str) -> Daemon {
 }
 
 /// The package's script, with the TPM that belongs to the calling manager's data directory.
-fn tpm_program(ground: &TestEnv) -> String {
+fn tpm_program(test_env: &TestEnv) -> String {
     let data = r"$(tr '\0' '\n' </proc/$PPID/cmdline | grep -A1 -x -e --data-dir | tail -1)";
     write_program(
-        ground,
+        test_env,
         &format!("TPM2TOOLS_TCTI=swtpm:path={data}.tpm exec {} $1", packaged("tpm")),
     )
 }
@@ -69,14 +69,14 @@ struct TangServer {
 
 impl TangServer {
     /// Also returns the program that uses this server.
-    fn new(ground: &TestEnv) -> (Self, String) {
-        let keys = ground.dir().join("tang");
+    fn new(test_env: &TestEnv) -> (Self, String) {
+        let keys = test_env.dir().join("tang");
         let address = free_address();
         let thumbprint = shell(&format!(
             "mkdir {0}; /usr/libexec/tangd-keygen {0}; jose jwk thp -i $(grep -l '\"sign\"' {0}/*)",
             keys.display()
         ));
-        let settings = ground.dir().join("tang.json");
+        let settings = test_env.dir().join("tang.json");
         let json =
             serde_json::json!({"url": format!("http://{address}"), "thp": thumbprint.trim()});
         fs::write(&settings, json.to_string()).unwrap();
@@ -86,21 +86,21 @@ impl TangServer {
             settings.display(),
             packaged("tang")
         );
-        (Self { keys, address }, write_program(ground, &script))
+        (Self { keys, address }, write_program(test_env, &script))
     }
 
-    fn start(&self, ground: &TestEnv) -> Daemon {
+    fn start(&self, test_env: &TestEnv) -> Daemon {
         let mut command = Command::new("systemd-socket-activate");
         command.args(["--inetd", "--accept", "--listen", &self.address.to_string()]);
         command.arg("/usr/libexec/tangd").arg(&self.keys);
-        let daemon = Daemon::start(ground, "tang", command);
+        let daemon = Daemon::start(test_env, "tang", command);
         wait::until("Tang", || TcpStream::connect(self.address).map_err(|error| error.to_string()));
         daemon
     }
 }
 
-fn three_managers(ground: &Arc<TestEnv>, program: &str) -> Vec<Cluster> {
-    let first = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
+fn three_managers(test_env: &Arc<TestEnv>, program: &str) -> Vec<Cluster> {
+    let first = Cluster::start_with(test_env.clone(), &["--unlock-with", program]);
     let others = [first.join(), first.join()];
     first.ok(["manager", "ls", "--wait", "3"]);
     wait_for_health(&first, "has --unlock-with, but keeps a key file");
@@ -159,12 +159,12 @@ fn assert_auto_unlock_after_key_changes(managers: &mut [Cluster], mut cut_power:
 #[test]
 #[ignore = "needs root"]
 fn three_managers_auto_unlock_with_tpms() {
-    let ground = Arc::new(TestEnv::new());
-    let mut managers = three_managers(&ground, &tpm_program(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let mut managers = three_managers(&test_env, &tpm_program(&test_env));
     let dirs = Vec::from_iter(managers.iter().map(|manager| manager.data().to_owned()));
     let start = || {
         let chips = dirs.iter().zip(["a", "b", "c"]);
-        Vec::from_iter(chips.map(|(data, chip)| start_tpm(&ground, data, chip)))
+        Vec::from_iter(chips.map(|(data, chip)| start_tpm(&test_env, data, chip)))
     };
     let mut tpms = start();
     assert_auto_unlock_after_key_changes(&mut managers, || {
@@ -176,18 +176,18 @@ fn three_managers_auto_unlock_with_tpms() {
 #[test]
 #[ignore = "needs root"]
 fn three_managers_auto_unlock_with_tang() {
-    let ground = Arc::new(TestEnv::new());
-    let (tang, program) = TangServer::new(&ground);
-    let mut server = tang.start(&ground);
-    assert_auto_unlock_after_key_changes(&mut three_managers(&ground, &program), || {
+    let test_env = Arc::new(TestEnv::new());
+    let (tang, program) = TangServer::new(&test_env);
+    let mut server = tang.start(&test_env);
+    assert_auto_unlock_after_key_changes(&mut three_managers(&test_env, &program), || {
         server.kill();
-        server = tang.start(&ground);
+        server = tang.start(&test_env);
     });
 }
 
 /// A manager whose store is locked, and its unlock key.
-fn single_manager(ground: &Arc<TestEnv>, program: &str) -> (Cluster, String) {
-    let cluster = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
+fn single_manager(test_env: &Arc<TestEnv>, program: &str) -> (Cluster, String) {
+    let cluster = Cluster::start_with(test_env.clone(), &["--unlock-with", program]);
     let key = lock(&cluster);
     wait_for_new_keys(&cluster);
     (cluster, key)
@@ -196,13 +196,13 @@ fn single_manager(ground: &Arc<TestEnv>, program: &str) -> (Cluster, String) {
 #[test]
 #[ignore = "needs root"]
 fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
-    let ground = Arc::new(TestEnv::new());
-    let data = ground.dir().join("m");
-    let mut tpm = start_tpm(&ground, &data, "first");
-    let (mut cluster, key) = single_manager(&ground, &tpm_program(&ground));
+    let test_env = Arc::new(TestEnv::new());
+    let data = test_env.dir().join("m");
+    let mut tpm = start_tpm(&test_env, &data, "first");
+    let (mut cluster, key) = single_manager(&test_env, &tpm_program(&test_env));
     cluster.stop(Signal::KILL);
     tpm.kill();
-    let mut other = start_tpm(&ground, &data, "second");
+    let mut other = start_tpm(&test_env, &data, "second");
     cluster.resume_locked();
     wait_for_health(&cluster, "unwrap' failed: the TPM cannot open the key");
     unlock(&cluster, &key);
@@ -218,13 +218,13 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_waits_for_an_unresponsive_or_late_server() {
-    let ground = Arc::new(TestEnv::new());
-    let (tang, program) = TangServer::new(&ground);
-    let mut server = tang.start(&ground);
-    let clock = Clock::new(ground.dir().join("clock"));
+    let test_env = Arc::new(TestEnv::new());
+    let (tang, program) = TangServer::new(&test_env);
+    let mut server = tang.start(&test_env);
+    let clock = Clock::new(test_env.dir().join("clock"));
     let args = ["--unlock-with", &program];
     let mut cluster =
-        Cluster::start_with_vars(ground.clone(), &args, clock.environment_with_timers());
+        Cluster::start_with_vars(test_env.clone(), &args, clock.environment_with_timers());
     lock(&cluster);
     wait_for_new_keys(&cluster);
     cluster.stop(Signal::KILL);
@@ -244,33 +244,33 @@ fn a_manager_waits_for_an_unresponsive_or_late_server() {
     if std::env::var_os("KEYHOLE_SOAK").is_some() {
         std::thread::sleep(Duration::from_secs(60));
     }
-    let _late = tang.start(&ground);
+    let _late = tang.start(&test_env);
     wait_for_health(&cluster, "ok");
 }
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
 fn the_manuals_program_for_vault_unlocks_a_manager() {
-    let ground = Arc::new(TestEnv::new());
+    let test_env = Arc::new(TestEnv::new());
     let address = free_address();
     let mut server = Command::new("vault");
     server.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=test"]);
     server.arg(format!("-dev-listen-address={address}"));
-    let server = Daemon::start(&ground, "vault", server);
+    let server = Daemon::start(&test_env, "vault", server);
     let variables = format!("export VAULT_ADDR=http://{address} VAULT_TOKEN=test");
     shell(&format!(
         "{variables}; until vault secrets enable transit; do sleep 0.2; done; vault write -f transit/keys/keyhole"
     ));
     let blocks = keyhole_tests::transcript::blocks(include_str!("../../docs/UNLOCK.md"));
-    let script = ground.dir().join("vault");
+    let script = test_env.dir().join("vault");
     fs::write(
         &script,
         &blocks.iter().find(|block| block.language.ends_with("/vault")).unwrap().text,
     )
     .unwrap();
     let program =
-        write_program(&ground, &format!("{variables}; exec bash {} $1", script.display()));
-    let (mut cluster, key) = single_manager(&ground, &program);
+        write_program(&test_env, &format!("{variables}; exec bash {} $1", script.display()));
+    let (mut cluster, key) = single_manager(&test_env, &program);
     cluster.restart(Signal::KILL);
     wait_for_health(&cluster, "ok");
 
@@ -285,9 +285,9 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
 #[test]
 #[ignore = "needs root"]
 fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
-    let ground = Arc::new(TestEnv::new());
-    let program = write_program(&ground, "exec rev");
-    let (mut cluster, key) = single_manager(&ground, &program);
+    let test_env = Arc::new(TestEnv::new());
+    let program = write_program(&test_env, "exec rev");
+    let (mut cluster, key) = single_manager(&test_env, &program);
     for (script, reason) in [
         ("echo rubbish", "unwrap' printed no unlock key"),
         ("exec yes", "unwrap' printed more than 64 KiB"),
@@ -299,25 +299,25 @@ fn a_broken_program_is_reported_and_the_unlock_key_still_works() {
         ("exec sleep 100", "unwrap' has not answered yet"),
     ] {
         cluster.stop(Signal::KILL);
-        write_program(&ground, script);
+        write_program(&test_env, script);
         cluster.resume_locked();
         wait_for_health(&cluster, reason);
         unlock(&cluster, &key);
         wait_for_health(&cluster, "stay locked after a restart");
         assert_ne!(cluster.keyhole(["cluster", "status", "--check"]).code, 0);
     }
-    assert!(!ground.logs().contains(&key) && !ground.logs().contains("swordfish"));
+    assert!(!test_env.logs().contains(&key) && !test_env.logs().contains("swordfish"));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
-    let ground = Arc::new(TestEnv::new());
-    let (mut cluster, _) = single_manager(&ground, &write_program(&ground, "exec rev"));
+    let test_env = Arc::new(TestEnv::new());
+    let (mut cluster, _) = single_manager(&test_env, &write_program(&test_env, "exec rev"));
     for (wrap, reason) in
         [("cat", "printed the key in clear"), ("rev | cut -c2-", "printed no unlock key")]
     {
-        write_program(&ground, &format!("if [ $1 = wrap ]; then {wrap}; else rev; fi"));
+        write_program(&test_env, &format!("if [ $1 = wrap ]; then {wrap}; else rev; fi"));
         cluster.ok(["cluster", "unlock-key", "--rotate"]);
         wait::until("the status", || {
             let told = cluster.keyhole(["status", "--format", "json"]).stdout;
@@ -327,7 +327,7 @@ fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
         });
         cluster.restart(Signal::KILL);
     }
-    write_program(&ground, "exec rev");
+    write_program(&test_env, "exec rev");
     wait_for_new_keys(&cluster);
     cluster.restart(Signal::KILL);
     cluster.ok(["cluster", "update", "--autolock=false"]);
@@ -338,8 +338,8 @@ fn a_key_is_not_used_unless_the_program_can_unwrap_it() {
 #[test]
 #[ignore = "needs root"]
 fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
-    let ground = Arc::new(TestEnv::new());
-    let (mut cluster, _) = single_manager(&ground, &write_program(&ground, "exec rev"));
+    let test_env = Arc::new(TestEnv::new());
+    let (mut cluster, _) = single_manager(&test_env, &write_program(&test_env, "exec rev"));
     fs::remove_file(cluster.data().join("wrapped-key-1")).unwrap();
     wait::until("a new wrapped key", || {
         let size = fs::metadata(cluster.data().join("wrapped-key-1")).map_or(0, |file| file.len());
@@ -358,12 +358,12 @@ fn a_lost_wrapped_key_is_rewritten_and_a_missing_program_is_reported() {
 #[test]
 #[ignore = "needs root"]
 fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
-    let ground = Arc::new(TestEnv::new());
-    let program = write_program(&ground, "exec rev");
-    let (mut cluster, _) = single_manager(&ground, &program);
+    let test_env = Arc::new(TestEnv::new());
+    let program = write_program(&test_env, "exec rev");
+    let (mut cluster, _) = single_manager(&test_env, &program);
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let [phrase, backup] =
-        ["phrase", "backup"].map(|name| ground.dir().join(name).display().to_string());
+        ["phrase", "backup"].map(|name| test_env.dir().join(name).display().to_string());
     fs::write(&phrase, "a long passphrase for the test").unwrap();
     cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
     let data = cluster.data().display().to_string();
@@ -380,9 +380,9 @@ fn a_restore_keeps_autolock_or_reports_that_it_is_off() {
             "--data-dir",
             &data,
         ];
-        let ran = cluster.keyhole(words.iter().chain(options));
-        assert_eq!(ran.code, 0, "{ran:?}");
-        ran
+        let output = cluster.keyhole(words.iter().chain(options));
+        assert_eq!(output.code, 0, "{output:?}");
+        output
     };
 
     let restored = restore(&mut cluster, &["--unlock-with", &program]);

@@ -27,9 +27,9 @@ fn wait_for_log(shop: &ComposeProject, expected: &str) {
 
 fn rotate(shop: &ComposeProject, secret: &str, value: &str) -> String {
     let words = ["secret", "rotate", "--wait=read", "--wait-timeout", "60s", secret, "-"];
-    let ran = run(shop.machine.cluster.command(words), value.as_bytes());
-    assert_eq!(ran.code, 0, "{ran:?}");
-    ran.stderr
+    let output = run(shop.machine.cluster.command(words), value.as_bytes());
+    assert_eq!(output.code, 0, "{output:?}");
+    output.stderr
 }
 
 #[test]
@@ -59,9 +59,9 @@ fn the_launcher_starts_nothing_unless_it_can_set_every_variable() {
     ] {
         let mut command = Command::new(directory.path().join("keyhole-launch"));
         command.current_dir(&directory).arg("--directory=.").args(line.split(' '));
-        let ran = run(command, b"");
-        let output = ran.stdout + &ran.stderr;
-        assert!(ran.code == code && output.contains(said), "{line}: {output}");
+        let finished = run(command, b"");
+        let output = finished.stdout + &finished.stderr;
+        assert!(finished.code == code && output.contains(said), "{line}: {output}");
         assert!(!output.contains("hunter2") && !output.contains("started"), "{line}: {output}");
     }
 }
@@ -152,10 +152,12 @@ fn a_compose_file_supports_every_grant_option_and_errors_change_nothing() {
             (json!({"secrets": ["env"]}), "it needs db"),
         ] {
             write_project(&shop, web, secrets.clone());
-            let ran = shop.run("up -d", b"");
+            let output = shop.run("up -d", b"");
             assert!(
-                ran.code != 0 && ran.stderr.contains(error) && !ran.stderr.contains("hunter2"),
-                "{ran:?}"
+                output.code != 0
+                    && output.stderr.contains(error)
+                    && !output.stderr.contains("hunter2"),
+                "{output:?}"
             );
         }
         let stack = run(shop.command("stack deploy -c compose.yaml shop"), b"");
@@ -230,15 +232,19 @@ fn docker_run_accepts_podmans_option_and_leaves_no_service() {
             command.args(["echo $PW $pw $0 $(cat /run/secrets/*); exit 3", "--secret"]);
             run(command, b"")
         };
-        let ran =
+        let output =
             start("--rm -u 9 --secret pw,type=env,target=PW --secret=pw,type=env --secret pw");
-        assert_eq!((ran.code, ran.stdout.as_str()), (3, "one one --secret one\n"), "{ran:?}");
-        let ran = start("--name app -u 9 --secret pw,type=env,target=PW,mode=0400");
+        assert_eq!(
+            (output.code, output.stdout.as_str()),
+            (3, "one one --secret one\n"),
+            "{output:?}"
+        );
+        let output = start("--name app -u 9 --secret pw,type=env,target=PW,mode=0400");
         assert!(
-            ran.code == 125
-                && ran.stdout.is_empty()
-                && ran.stderr.contains("variable PW: this user"),
-            "{ran:?}"
+            output.code == 125
+                && output.stdout.is_empty()
+                && output.stderr.contains("variable PW: this user"),
+            "{output:?}"
         );
         assert!(start("--secret nosuch").stderr.contains("secret nosuch not found"));
         assert_eq!(run(shop.command("rm app"), b"").code, 0);

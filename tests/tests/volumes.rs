@@ -55,8 +55,8 @@ impl Volumes {
     /// shared, but not with the machine.
     fn container(&self, id: &str) -> (Probe, PathBuf) {
         let volume = self.mount(id);
-        let ground = self.machine.node.test_env();
-        let at = ground.dir().join(id);
+        let test_env = self.machine.node.test_env();
+        let at = test_env.dir().join(id);
         std::fs::create_dir(&at).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", "sh", "-c"]);
@@ -64,7 +64,7 @@ impl Volumes {
             .arg("mount --make-rshared / && mount --bind \"$1\" \"$2\" && exec \"$3\"")
             .arg("sh");
         command.args([&volume, &at]).arg(probe_binary());
-        (Probe::start(ground, id, command).unwrap(), at)
+        (Probe::start(test_env, id, command).unwrap(), at)
     }
 
     fn tasks(&self) -> usize {

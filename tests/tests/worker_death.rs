@@ -110,9 +110,9 @@ fn a_hundred_readers_notice_no_worker_crash() {
 #[test]
 #[ignore = "needs root"]
 fn a_worker_is_replaced_long_after_certificate_expiry_and_tasks_keep_reading() {
-    let ground = Arc::new(TestEnv::new());
-    let clock = Clock::new(ground.dir().join("clock"));
-    let mut cluster = Cluster::start_on(ground);
+    let test_env = Arc::new(TestEnv::new());
+    let clock = Clock::new(test_env.dir().join("clock"));
+    let mut cluster = Cluster::start_on(test_env);
     let env = clock.environment();
     let node = cluster.node_with(NodeOptions { env, ..NodeOptions::default() });
     cluster.ok_with(["secret", "create", "pw", "-"], b"kept");

@@ -20,7 +20,7 @@ pub type Secrets = BTreeMap<String, u64>;
 #[derive(Debug)]
 pub struct Case {
     /// The directory, cgroup and logs of the case.
-    pub ground: TestEnv,
+    pub test_env: TestEnv,
     /// The data directory of the manager.
     pub data: PathBuf,
     /// The address where the manager listens.
@@ -33,19 +33,19 @@ pub struct Case {
 impl Case {
     /// Makes a case for the test file `test`. The manager runs with the options `args`.
     pub fn new(test: &str, address: SocketAddr, what: &str, args: &[&str]) -> Self {
-        let ground = TestEnv::new();
-        let data = ground.dir().join("m");
+        let test_env = TestEnv::new();
+        let data = test_env.dir().join("m");
         let soak = if is_soak() { "KEYHOLE_SOAK=1 " } else { "" };
         let what = format!(
             "{what} (replay: {soak}KEYHOLE_FAULT='{what}' scripts/test --test system {test}::)"
         );
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-        Self { ground, data, address, what, args }
+        Self { test_env, data, address, what, args }
     }
 
     /// The path of the operator socket.
     pub fn socket(&self) -> PathBuf {
-        self.ground.dir().join("m.sock")
+        self.test_env.dir().join("m.sock")
     }
 
     /// Starts the manager and waits until it is ready. If the manager exits before that, the error
@@ -55,7 +55,7 @@ impl Case {
         command.args(["manager", "run", "--data-dir"]).arg(&self.data).args(&self.args);
         command.arg("--listen").arg(self.address.to_string());
         command.arg("--socket").arg(self.socket()).envs(environment);
-        let mut manager = Daemon::start(&self.ground, "manager", command);
+        let mut manager = Daemon::start(&self.test_env, "manager", command);
         let ready = manager.wait_until_ready();
         (manager, ready)
     }

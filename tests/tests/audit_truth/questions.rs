@@ -67,31 +67,33 @@ impl Viewer<'_> {
     }
 
     fn keyhole(&self, args: &[&str]) -> CommandOutput {
-        let ran = match &self.person {
+        let output = match &self.person {
             Some(person) => person.keyhole(args, b""),
             None => self.run.cluster.keyhole(args),
         };
         let secrets = PLAIN.iter().chain(&RESULTS).filter(|name| !self.sees_secret(name));
         let hidden = secrets.chain(SERVICES.iter().filter(|name| !self.sees_service(name)));
         // An error repeats the name that was typed.
-        for name in hidden.filter(|name| ran.code == 0 || !args.contains(name)) {
-            let is_shown = ran.stdout.contains(name) || ran.stderr.contains(name);
-            self.assert(!is_shown, || format!("{args:?} shows {name}: {ran:?}"));
+        for name in hidden.filter(|name| output.code == 0 || !args.contains(name)) {
+            let is_shown = output.stdout.contains(name) || output.stderr.contains(name);
+            self.assert(!is_shown, || format!("{args:?} shows {name}: {output:?}"));
         }
-        ran
+        output
     }
 
     /// The rows of an answer, with `|` between the fields.
     fn query(&self, query: &str, format: &str) -> Vec<Vec<String>> {
         let words: Vec<&str> = query.split(' ').chain(["--format", format]).collect();
-        let ran = self.keyhole(&words);
+        let output = self.keyhole(&words);
         // The history has no gaps. But even an incomplete answer has to contain what the scope shows.
         let is_limited = !self.secrets.is_empty() || !self.services.is_empty();
         let is_excused = (!self.services.is_empty()
-            && ran.stderr.contains("services outside your scope"))
-            || (is_limited && ran.stderr.contains("your scope hides the operators"));
-        self.assert(ran.code == 0 || ran.code == 1 && is_excused, || format!("{query}: {ran:?}"));
-        ran.stdout.lines().map(|row| row.split('|').map(str::to_owned).collect()).collect()
+            && output.stderr.contains("services outside your scope"))
+            || (is_limited && output.stderr.contains("your scope hides the operators"));
+        self.assert(output.code == 0 || output.code == 1 && is_excused, || {
+            format!("{query}: {output:?}")
+        });
+        output.stdout.lines().map(|row| row.split('|').map(str::to_owned).collect()).collect()
     }
 
     fn check_all(&self) {
@@ -132,7 +134,7 @@ impl Viewer<'_> {
         self.query("audit changes", "{{.Change}}");
         self.query("audit changes --node node0", "{{.Change}}");
         let tail = self.person.as_ref().map(|_| self.keyhole(&["audit", "tail", "-n", "9999"]));
-        self.assert(tail.is_none_or(|ran| ran.stdout.contains("tick")), || {
+        self.assert(tail.is_none_or(|output| output.stdout.contains("tick")), || {
             "audit tail is empty".into()
         });
     }
@@ -162,8 +164,8 @@ impl Viewer<'_> {
     fn check_hidden(&self, option: &str, name: &str) {
         for query in ["changes", "reads"] {
             let [hidden, unknown] = [name, "never-used"].map(|name| {
-                let ran = self.keyhole(&["audit", query, option, name]);
-                (ran.code, ran.stdout, ran.stderr.replace(name, "NAME"))
+                let output = self.keyhole(&["audit", query, option, name]);
+                (output.code, output.stdout, output.stderr.replace(name, "NAME"))
             });
             self.assert(hidden == unknown && hidden.0 == 1, || format!("{hidden:?} {unknown:?}"));
         }

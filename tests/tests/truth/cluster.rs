@@ -77,18 +77,21 @@ fn run_with_retries(socket: &Path, command: &str, stdin: &[u8]) -> CommandOutput
     wait::until_within(TIMEOUT, command, || {
         let mut keyhole = plain_command();
         keyhole.arg(format!("--host=unix://{}", socket.display())).args(command.split(' '));
-        let ran = keyhole_tests::run(keyhole, stdin);
-        if ran.code == 0 || !ran.stdout.is_empty() { Ok(ran) } else { Err(ran.stderr) }
+        let output = keyhole_tests::run(keyhole, stdin);
+        if output.code == 0 || !output.stdout.is_empty() { Ok(output) } else { Err(output.stderr) }
     })
 }
 
 impl Run {
     fn start(seed: u64) -> Self {
         let network = Network::new(MANAGERS + NODES);
-        let ground = Arc::new(TestEnv::new());
-        let clock = |host| Clock::new(ground.dir().join(format!("clock{host}")));
-        let managers =
-            Cluster::start_on_network(&ground, &network, &Vec::from_iter((0..MANAGERS).map(clock)));
+        let test_env = Arc::new(TestEnv::new());
+        let clock = |host| Clock::new(test_env.dir().join(format!("clock{host}")));
+        let managers = Cluster::start_on_network(
+            &test_env,
+            &network,
+            &Vec::from_iter((0..MANAGERS).map(clock)),
+        );
         let join = |node| {
             let args = vec!["--hostname".to_owned(), hostname(node)];
             managers[0].node_with(NodeOptions {
@@ -160,17 +163,17 @@ impl Run {
             "pin" => section(SERVICES[changed], &format!(",version={}", self.version)),
             _ => String::new(),
         };
-        let ran = self.apply_services(
+        let output = self.apply_services(
             &(text + &section(SERVICES[1 - changed], "")),
             "--wait --wait-timeout 1s",
         );
-        self.transcript.push(format!("  {how} {service}: {ran:?}"));
+        self.transcript.push(format!("  {how} {service}: {output:?}"));
         let is_changed = ["updated", "removed"]
             .iter()
-            .any(|change| ran.stdout.contains(&format!("{service}: {change}")));
+            .any(|change| output.stdout.contains(&format!("{service}: {change}")));
         if how == "pin" {
             self.pinned = Some(service);
-        } else if ran.code == 0 && is_changed {
+        } else if output.code == 0 && is_changed {
             let is_lost = |held: &Holding| {
                 held.is_file && held.service == service && (how != "constrain" || held.node == node)
             };
@@ -185,17 +188,17 @@ impl Run {
         self.version += 1;
         // Unlike `rotate`, `apply` can be repeated.
         let command = format!("secret apply {wait} pw -");
-        let ran = run_with_retries(
+        let output = run_with_retries(
             self.managers[0].socket(),
             &command,
             "x".repeat(self.version).as_bytes(),
         );
-        self.assert(ran.stdout.contains(&format!("version {}", self.version)), &ran.stderr);
-        ran
+        self.assert(output.stdout.contains(&format!("version {}", self.version)), &output.stderr);
+        output
     }
 
     fn rotate_and_wait(&mut self) {
-        let ran = self.rotate("--wait --wait-timeout 1s");
+        let output = self.rotate("--wait --wait-timeout 1s");
         // A task that an offline node has started from its cache does not delay the `--wait` of a rotation.
         let is_late = |held: &Holding| {
             held.is_file
@@ -204,7 +207,7 @@ impl Run {
                 && Some(held.node) != self.offline
         };
         self.assert(
-            ran.code != 0 || !self.holdings().iter().any(is_late),
+            output.code != 0 || !self.holdings().iter().any(is_late),
             "--wait has succeeded too early",
         );
     }

@@ -109,9 +109,9 @@ fn observe(shop: &ComposeProject, project: &str) -> Vec<String> {
             shop.docker.command(args.split(' '))
         };
         command.current_dir(&shop.dir);
-        let ran = run(command, b"input");
-        assert_eq!(ran.code, code, "{args}: {ran:?}");
-        ran.stdout
+        let output = run(command, b"input");
+        assert_eq!(output.code, code, "{args}: {output:?}");
+        output.stdout
     };
     let container = format!("{project}-web-1");
     let state = || -> Value {

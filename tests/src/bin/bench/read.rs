@@ -38,8 +38,8 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 /// The cost of the kernel alone, and whether a thread on each CPU avoids cross-CPU wakeups.
 fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
-    let ground = TestEnv::new();
-    let disk = ground.small_disk("tmpfs", 8);
+    let test_env = TestEnv::new();
+    let disk = test_env.small_disk("tmpfs", 8);
     let reference = disk.mount_point().join("file");
     fs::write(&reference, [b'k'; bare::BYTES]).expect("the disk is ours");
     let all = sched_getaffinity(None).expect("our own");
@@ -50,7 +50,7 @@ fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
         ("unpinned, a thread on each CPU", None, &each),
     ];
     let figures = placements.map(|(name, cpu, threads)| {
-        let mount = BareMount::start(&ground.dir().join(name), threads, name_seconds);
+        let mount = BareMount::start(&test_env.dir().join(name), threads, name_seconds);
         let spec = CycleSpec {
             files: vec![mount.file(), reference.clone()],
             cpu,
@@ -143,9 +143,9 @@ fn in_task(machine: &Machine, spec: &CycleSpec) -> Times {
 fn cycles(mut command: Command, spec: &CycleSpec) -> Times {
     let exe = std::env::current_exe().expect("this executable has a path");
     command.arg(exe).arg("cycle").arg(serde_json::to_string(spec).expect("plain data"));
-    let ran = run(command, b"");
-    assert_eq!(ran.code, 0, "the task failed: {}", ran.stderr);
-    serde_json::from_str(&ran.stdout).expect("the task says its times")
+    let output = run(command, b"");
+    assert_eq!(output.code, 0, "the task failed: {}", output.stderr);
+    serde_json::from_str(&output.stdout).expect("the task says its times")
 }
 
 /// Moves all threads of the worker to one CPU, or lets them run on all CPUs.

@@ -17,11 +17,11 @@ fn value() -> String {
 }
 
 /// Starts an engine and makes it a swarm. `None` if Docker is not installed.
-pub(crate) fn start(ground: &TestEnv) -> Option<Docker> {
+pub(crate) fn start(test_env: &TestEnv) -> Option<Docker> {
     if !Path::new("/usr/sbin/dockerd").exists() {
         return None;
     }
-    let engine = Docker::start(ground);
+    let engine = Docker::start(test_env);
     let address = free_address().to_string();
     engine.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);
     Some(engine)

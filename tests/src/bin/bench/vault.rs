@@ -35,7 +35,7 @@ struct Server {
 }
 
 struct Vault<'a> {
-    ground: &'a TestEnv,
+    test_env: &'a TestEnv,
     servers: Vec<Server>,
     token: String,
     unseal_key: String,
@@ -47,9 +47,9 @@ pub(crate) fn measure() -> Vec<Figure> {
         return Vec::new();
     }
     let mut machine = Machine::start();
-    let ground = machine.node.test_env().clone();
+    let test_env = machine.node.test_env().clone();
     let runtime = Runtime::new().expect("a runtime");
-    let mut vault = Vault::start(&ground);
+    let mut vault = Vault::start(&test_env);
     let mut figures = deliveries(&mut machine, &vault, &runtime);
     figures.extend([1, 16].map(|callers| runtime.block_on(writes(&machine, &vault, callers))));
     drop(machine);
@@ -63,7 +63,7 @@ fn ratio(name: &str, times: f64, [keyhole, vault]: [f64; 2]) -> Figure {
 
 fn deliveries(machine: &mut Machine, vault: &Vault<'_>, runtime: &Runtime) -> Vec<Figure> {
     let task = machine.web("first");
-    let disk = vault.ground.small_disk("agent", 1);
+    let disk = vault.test_env.small_disk("agent", 1);
     let file = disk.mount_point().join("pw");
     let agent = vault.agent(&file);
     let operator =
@@ -177,9 +177,9 @@ async fn put(connection: &mut BufReader<TcpStream>, token: &str, name: &str, val
 }
 
 impl<'a> Vault<'a> {
-    fn start(ground: &'a TestEnv) -> Self {
+    fn start(test_env: &'a TestEnv) -> Self {
         let mut vault =
-            Self { ground, servers: Vec::new(), token: String::new(), unseal_key: String::new() };
+            Self { test_env, servers: Vec::new(), token: String::new(), unseal_key: String::new() };
         vault.add_server();
         let keys = vault.ok(0, &["operator", "init", "-key-shares=1", "-key-threshold=1"]);
         let text = |value: &Value| value.as_str().expect("a text").to_owned();
@@ -192,7 +192,7 @@ impl<'a> Vault<'a> {
                 "audit",
                 "enable",
                 "file",
-                &format!("file_path={}/vault.audit", ground.dir().display()),
+                &format!("file_path={}/vault.audit", test_env.dir().display()),
             ],
         );
         vault.ok(0, &["secrets", "enable", "-path=secret", "kv-v2"]);
@@ -208,7 +208,7 @@ impl<'a> Vault<'a> {
         let mut command = Command::new("vault");
         command
             .args(args)
-            .env("HOME", self.ground.dir())
+            .env("HOME", self.test_env.dir())
             .env("DBUS_SESSION_BUS_ADDRESS", "/dev/null");
         command.env("VAULT_ADDR", format!("http://{}", self.servers[server].address));
         command.envs([
@@ -222,14 +222,16 @@ impl<'a> Vault<'a> {
     /// Repeats a command until the server is ready for it.
     fn ok(&self, server: usize, args: &[&str]) -> Value {
         wait::until_within(VAULT_TIMEOUT, args[0], || match run(self.command(server, args), b"") {
-            ran if ran.code == 0 => Ok(serde_json::from_str(&ran.stdout).unwrap_or_default()),
-            ran => Err(ran.stderr),
+            output if output.code == 0 => {
+                Ok(serde_json::from_str(&output.stdout).unwrap_or_default())
+            }
+            output => Err(output.stderr),
         })
     }
 
     fn add_server(&mut self) {
         let number = self.servers.len();
-        let dir = self.ground.dir().join(format!("vault-{number}"));
+        let dir = self.test_env.dir().join(format!("vault-{number}"));
         fs::create_dir(&dir).expect("the folder is ours");
         let [address, peers] = [(); 2].map(|()| free_address());
         let text = json!({
@@ -250,7 +252,7 @@ impl<'a> Vault<'a> {
             number,
             &["server", &format!("-config={}", self.servers[number].settings.display())],
         );
-        self.servers[number].daemon = Some(Daemon::start(self.ground, "vault", command));
+        self.servers[number].daemon = Some(Daemon::start(self.test_env, "vault", command));
     }
 
     fn unseal(&self, server: usize) {
@@ -277,17 +279,17 @@ impl<'a> Vault<'a> {
     }
 
     fn agent(&self, file: &std::path::Path) -> Daemon {
-        let token = self.ground.dir().join("token");
+        let token = self.test_env.dir().join("token");
         fs::write(&token, &self.token).expect("the folder is ours");
         let text = format!(
             "auto_auth {{ method \"token_file\" {{ config = {{ token_file_path = {token:?} }} }} }}\n\
              template_config {{ static_secret_render_interval = \"1s\" }}\n\
              template {{\n destination = {file:?}\n contents = \"{{{{ with secret \\\"secret/data/pw\\\" }}}}{{{{ .Data.data.value }}}}{{{{ end }}}}\"\n}}\n"
         );
-        let settings = self.ground.dir().join("agent.hcl");
+        let settings = self.test_env.dir().join("agent.hcl");
         fs::write(&settings, text).expect("the folder is ours");
         let agent = Daemon::start(
-            self.ground,
+            self.test_env,
             "agent",
             self.command(0, &["agent", &format!("-config={}", settings.display())]),
         );
