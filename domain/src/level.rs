@@ -10,3 +10,11 @@
 /// | 2 | 0.3 | the field `reads` of a grant; grants that running tasks retain; constraints with `in`; empty values; a version that was imported from a file stays stored; the warnings of a revoked credential |
 /// | 3 | 0.4 | records of revocations, forced removals and mismatched certificates; typed audit events; rollouts and their settings; rollbacks of several secrets |
 pub const NEWEST_LEVEL: u32 = 3;
+
+/// The first release that supports each level, starting at level 1.
+const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4"];
+
+pub fn first_release(level: u32) -> &'static str {
+    let index = usize::try_from(level).unwrap_or(usize::MAX).saturating_sub(1);
+    RELEASES.get(index).copied().unwrap_or("this one")
+}

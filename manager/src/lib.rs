@@ -33,6 +33,4 @@ pub mod unlock;
 // Tests call this with any bytes.
 pub use certificates::certificate_expiry;
 pub use keyhole_state::problems;
-// The CLI filters lists with the patterns of operators' scopes.
-pub use keyhole_state::Pattern;
 pub use keyhole_store::{self as store, codec, keys};

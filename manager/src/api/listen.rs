@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::FutureExt;
+use keyhole_domain::MAX_REQUEST_BYTES;
 use keyhole_proto::v1::ca_server::CaServer;
 use keyhole_proto::v1::dispatch_server::DispatchServer;
 use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
@@ -39,9 +40,6 @@ use socket::ConnectionCount;
 pub use socket::{OperatorSocket, SocketError};
 use timing::TimingLayer;
 
-/// The largest request of an operator, in bytes. It has room for sixteen values of the largest
-/// size.
-pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// The largest request to join or to renew a certificate, in bytes.
 const MAX_JOIN: usize = 4 << 10;
 const MAX_STREAMS: u32 = 256;

@@ -10,20 +10,12 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern, UpdateConfig};
+use keyhole_domain::{NodeId, ReadPattern, UpdateConfig, first_release};
 
 use crate::{
     Command, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest, SourceStep,
     State, apply::CommandEffects,
 };
-
-/// The first release that supports each level, starting at level 1.
-const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4"];
-
-pub(crate) fn first_release(level: u32) -> &'static str {
-    let index = usize::try_from(level).unwrap_or(usize::MAX).saturating_sub(1);
-    RELEASES.get(index).copied().unwrap_or("this one")
-}
 
 /// The level that a command requires, and the feature that requires it. `None` if every release
 /// supports the command.

@@ -3,10 +3,9 @@
 
 use keyhole_domain::{
     ClusterId, LabelsError, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS, NodeId,
-    SHORT_ID_LEN, Target, Version,
+    SHORT_ID_LEN, Target, Version, first_release,
 };
 
-use crate::level::first_release;
 use crate::{LookupIntent, Role};
 
 /// The kind of a refusal. It decides the gRPC status code.

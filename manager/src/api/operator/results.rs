@@ -6,6 +6,7 @@ use std::fmt::Display;
 use keyhole_domain::{MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
+use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::plan::results::{PendingResult, StoredTemplate, affected_templates};
 use keyhole_state::{Rejection, RenderedResult, RotateItem, State};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -19,8 +20,6 @@ use crate::authz::Authorized;
 use crate::fill::{RenderedTemplate, TemplateRenderError, is_single_line, render_template};
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
-
-pub(super) use keyhole_state::plan::results::RenderBudget;
 
 /// Why a result was not rendered.
 #[derive(Debug)]

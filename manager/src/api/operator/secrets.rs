@@ -14,9 +14,12 @@ use keyhole_state::{
 };
 use tonic::Status;
 
+use super::expiries::record_expiries;
 use super::expiries::{ExpiringVersion, initial_labels};
 use super::key_pairs::KeyPairs;
 use super::replies::secret_changed;
+use super::replies::{ValueWarnings, secrets_changed};
+use super::values::EmptyValue;
 use super::values::{SealingKey, open_sent, seal_info};
 use super::{OperatorAction, canaries, results, to_status};
 use crate::authz::{Authorized, act};
@@ -25,10 +28,6 @@ use crate::labels::expiry::VersionExpiries;
 use crate::manager::{CommandRefusal, LIST_PAGE_SIZE, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
-
-pub(super) use super::expiries::record_expiries;
-pub(super) use super::replies::{ValueWarnings, secrets_changed};
-pub(super) use super::values::{EmptyValue, open_stored};
 
 type Reply<T> = Result<T, Status>;
 

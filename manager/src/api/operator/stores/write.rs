@@ -10,14 +10,17 @@ use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_reply::Refusal;
 use keyhole_proto::v1::follow_store_request::Write;
+use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::{Command, Mismatch, RenderedResult, RotateItem, State, SyncedSecrets};
 use tonic::Code;
 
 use super::compare::{ComparedItem, compare};
 use super::{By, Reply};
+use crate::api::operator::expiries::record_expiries;
 use crate::api::operator::key_pairs::KeyPairs;
-use crate::api::operator::results::{self, RenderBudget, RenderError, ResultReport};
-use crate::api::operator::secrets::{self, EmptyValue, ValueWarnings};
+use crate::api::operator::replies::{ValueWarnings, secrets_changed};
+use crate::api::operator::results::{self, RenderError, ResultReport};
+use crate::api::operator::values::{EmptyValue, open_stored};
 use crate::authz::{Action, Authorized, act};
 use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager};
 use crate::status::{internal, rejected};
@@ -29,7 +32,7 @@ pub(super) async fn write_items(
 ) -> Reply<v1::FollowStoreReply> {
     let mut attempt = 1;
     loop {
-        let _turn = results::retry_lock(manager, attempt).await;
+        let _guard = results::retry_lock(manager, attempt).await;
         let mut plan = results::run_blocking(|| SyncPlan::new(manager, by, writes))?;
         if plan.items.is_empty() {
             return Ok(plan.reply(Vec::new()));
@@ -54,9 +57,8 @@ pub(super) async fn write_items(
             Ok(done) => {
                 // The role `rotator` may not change labels.
                 let own = Authorized::for_own_work(manager.own.member);
-                secrets::record_expiries(manager, &own, expiring.into_iter().flatten().collect())
-                    .await;
-                return Ok(plan.reply(secrets::secrets_changed(manager, by, &done)?));
+                record_expiries(manager, &own, expiring.into_iter().flatten().collect()).await;
+                return Ok(plan.reply(secrets_changed(manager, by, &done)?));
             }
             Err(CommandRefusal::Rejected(why))
                 if results::lost_race(&why) && attempt < MAX_PROPOSE_ATTEMPTS =>
@@ -163,7 +165,7 @@ impl SyncPlan {
         for &RotateItem { id, version, ref value } in self.changed() {
             pairs.add_value(
                 id,
-                &secrets::open_stored(manager, by, ValueKey { secret: id, version }, value)?,
+                &open_stored(manager, by, ValueKey { secret: id, version }, value)?,
             )?;
         }
         // A mismatch is no refusal, because the other half may reach the store a moment later.
