@@ -14,7 +14,6 @@ pub mod backup;
 pub mod ca;
 mod certificates;
 mod clock;
-pub mod fill;
 pub mod key_file;
 pub mod kubernetes;
 mod labels;

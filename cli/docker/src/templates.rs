@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use keyhole_client::secrets::apply;
 use keyhole_domain::{ParsedTemplate, TemplatePart};
-use keyhole_manager::fill::{TemplateRenderError, render_template};
 use keyhole_proto::v1;
+use keyhole_render::{TemplateRenderError, render_template};
 use keyhole_secmem::SecretBytes;
 use keyhole_terminal::failure::Failure;
 use serde_json::Value;

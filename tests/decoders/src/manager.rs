@@ -199,7 +199,7 @@ pub(crate) fn template(bytes: &[u8]) {
         return;
     };
     let value = parts.next().unwrap_or_default();
-    if let Ok(rendered) = keyhole_manager::fill::render_template(&template, |_| {
+    if let Ok(rendered) = keyhole_render::render_template(&template, |_| {
         keyhole_secmem::SecretBytes::concat(&[value])
     }) {
         assert!(rendered.value.len() <= keyhole_domain::MAX_SECRET_BYTES);

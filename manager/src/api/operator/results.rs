@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use keyhole_domain::{MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version};
 use keyhole_proto::v1;
+use keyhole_render::{RenderedTemplate, TemplateRenderError, is_single_line, render_template};
 use keyhole_secmem::SecretBytes;
 use keyhole_state::plan::results::RenderBudget;
 use keyhole_state::plan::results::{PendingResult, StoredTemplate, affected_templates};
@@ -17,7 +18,6 @@ use tonic::Status;
 use super::values::{EmptyValue, SealingKey, open_stored};
 use super::{OperatorAction, to_status};
 use crate::authz::Authorized;
-use crate::fill::{RenderedTemplate, TemplateRenderError, is_single_line, render_template};
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
 

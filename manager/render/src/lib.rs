@@ -103,7 +103,7 @@ fn literal<'a>(part: &'a TemplatePart<'a>) -> Option<&'a [u8]> {
 
 /// Whether `value` is a single line with a trailing newline, as `echo` and editors write a password.
 /// A certificate has several lines.
-pub(crate) fn is_single_line(value: &SecretBytes) -> bool {
+pub fn is_single_line(value: &SecretBytes) -> bool {
     value.as_slice().strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n'))
 }
 
