@@ -30,7 +30,7 @@ ALLOWED = {
     "rotator": {"domain", "proto", "secmem", "wire"},
     "terminal": {"domain", "proto", "secmem", "state", "wire"},
     "client": {"domain", "proto", "rotator", "secmem", "terminal", "wire"},
-    "docker": {"client", "domain", "launcher", "node-fs", "proto", "render", "rotator", "secmem", "terminal", "wire"},
+    "docker": {"client", "domain", "launcher", "proto", "render", "rotator", "secmem", "terminal", "wire"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher", "terminal", "client",
             "docker"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",

@@ -12,6 +12,7 @@ pub mod http1;
 pub mod http2;
 pub mod metrics;
 pub mod pem;
+pub mod private_socket;
 pub mod records;
 pub mod status;
 pub mod tls;

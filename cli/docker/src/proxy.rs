@@ -8,8 +8,8 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::Response;
-use keyhole_node_fs::process::supervisor::listener;
 use keyhole_terminal::failure::Failure;
+use keyhole_wire::private_socket::{ListenerError, listen};
 use serde_json::json;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
@@ -42,8 +42,8 @@ impl Proxy {
         let failed = |error: &dyn std::fmt::Display| {
             Failure::new(format!("cannot listen on {}: {error}", path.display()))
         };
-        let listener = listener::listen(path).map_err(|error| match error {
-            listener::ListenerError::InUse { .. } => failed(&"another process listens there"),
+        let listener = listen(path).map_err(|error| match error {
+            ListenerError::InUse { .. } => failed(&"another process listens there"),
             other => Failure::new(other),
         })?;
         listener.set_nonblocking(true).map_err(|error| failed(&error))?;

@@ -14,13 +14,13 @@ use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use keyhole_wire::private_socket::{ListenerError, listen};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
 use rustix::process::{Pid, PidfdFlags, Signal};
 
 use super::fd_passing::{OwnedFds, receive, send};
 use super::inheritance::{InheritGuard, NamedFds};
-use super::supervisor::listener::{ListenerError, listen};
 use super::supervisor::upgrade::{KEEPER, StartCommand};
 use super::supervisor::{HAND_OVER, RestartThrottle};
 use crate::kernel::sys;

@@ -12,7 +12,7 @@
 
 mod connection;
 mod inherited_fds;
-pub mod listener;
+mod listener;
 mod systemd;
 mod throttle;
 pub mod upgrade;
@@ -72,7 +72,7 @@ pub enum SupervisorError {
     Mount(#[from] MountError),
     /// The control socket could not be created.
     #[error(transparent)]
-    Listener(#[from] listener::ListenerError),
+    Listener(#[from] keyhole_wire::private_socket::ListenerError),
     /// The key for the sealed state and values could not be created.
     #[error(transparent)]
     Key(#[from] keyhole_secmem::SecretFdError),

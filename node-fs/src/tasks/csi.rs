@@ -14,6 +14,7 @@ use std::sync::Arc;
 use futures::TryStreamExt;
 use keyhole_domain::KUBERNETES_NAME;
 use keyhole_proto::{csi, registration};
+use keyhole_wire::private_socket::listen;
 use parking_lot::Mutex;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -23,7 +24,6 @@ use self::request::{PodVolume, target};
 use crate::evidence::members::pod_of;
 use crate::kernel::processes;
 use crate::memory::registry::Task;
-use crate::process::supervisor::listener::listen;
 use crate::tasks::control::{TaskControl, TaskError};
 use crate::tasks::servers::ShutdownSignal;
 

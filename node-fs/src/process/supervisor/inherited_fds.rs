@@ -8,8 +8,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use keyhole_secmem::SecretFd;
+use keyhole_wire::private_socket::ListenerError;
 
-use super::listener::{ControlListener, ListenerError};
+use super::listener::ControlListener;
 use super::upgrade::ReceivedFds;
 use super::{SupervisorError, failed};
 use crate::process::inheritance::{
