@@ -71,15 +71,6 @@ LAYERS["node-fs"] = [
     {"kernel"},
 ]
 LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"options"}]
-# The folders whose modules must not import each other in a cycle.
-ACYCLIC = {
-    "cli": ["parse", "commands", "options"],
-    "client": [""],
-    "docker": ["compose", "database", "plan"],
-    "terminal": ["", "render", "render/template"],
-    "manager": ["", "raft"],
-    "node-fs": [""],
-}
 
 # The modules of `keyhole docker`, the highest first.
 DOCKER = """client proxy compose database run launcher services secrets templates spec retire reconcile session
@@ -106,7 +97,7 @@ def product_code(source: pathlib.Path) -> str:
 
 
 def sibling_imports(source: pathlib.Path, root: pathlib.Path, path: str) -> set[str]:
-    """The modules of the folder `root` that a file below it imports. `path` names `root` in Rust."""
+    """The modules of the directory `root` that a file below it imports. `path` names `root` in Rust."""
     code = product_code(source)
     up = "super::" * len(source.relative_to(root).parts)
     code = re.sub(rf"(?<!:)\b{up}(?!super)", path, code)
@@ -114,19 +105,18 @@ def sibling_imports(source: pathlib.Path, root: pathlib.Path, path: str) -> set[
     return imported(code)
 
 
-def cycles(src: pathlib.Path, folder: str) -> list[str]:
-    """One import cycle between the modules of a folder, if there is any."""
-    root = src / folder
+def cycles(src: pathlib.Path, root: pathlib.Path) -> list[str]:
+    """One import cycle between the modules of a directory, if there is any."""
+    path = "::".join(["crate", *root.relative_to(src).parts, ""])
     uses: dict[str, set[str]] = {}
     for source in root.rglob("*.rs"):
         module = source.relative_to(root).parts[0].removesuffix(".rs")
-        if module not in ("lib", "mod"):
-            path = f"crate::{folder.replace('/', '::')}::" if folder else "crate::"
+        if module not in ("lib", "main", "mod"):
             uses.setdefault(module, set()).update(sibling_imports(source, root, path) - {module})
     try:
         graphlib.TopologicalSorter(uses).prepare()
     except graphlib.CycleError as error:
-        return [f"{root}: these modules import each other in a circle: {' <- '.join(error.args[1])}"]
+        return [f"{root}: these modules import each other in a cycle: {' <- '.join(error.args[1])}"]
     return []
 
 
@@ -176,8 +166,8 @@ for member in members:
         for source in (root / "src").rglob("*.rs"):
             if re.search(r"\bkeyhole_terminal::(console(?!::OutputFormat)|prompt|value)\b|\be?println!", product_code(source)):
                 violations.append(f"{source}: the client must not print or ask; return what a command can show")
-    for folder in ACYCLIC.get(name, []):
-        violations += cycles(root / "src", folder)
+    for directory in sorted({source.parent for source in (root / "src").rglob("*.rs")}):
+        violations += cycles(root / "src", directory)
     if name in PURE:
         for source in (root / "src").rglob("*.rs"):
             for number, line in enumerate(source.read_text().splitlines(), 1):
