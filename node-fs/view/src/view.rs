@@ -138,7 +138,7 @@ impl View {
     }
 
     /// The same view, in which the directories of these tasks are volumes. Every process can list a
-    /// volume. Who may open its files is decided by [`mounted_for`](crate::mounted_for).
+    /// volume. Who may open its files is decided by [`task_for_container_mount`](crate::task_for_container_mount).
     pub fn with_volumes(mut self, tasks: VolumeTasks) -> Self {
         if tasks == self.volumes.tasks {
             return self;
