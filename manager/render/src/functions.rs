@@ -41,8 +41,7 @@ fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(
                 out(&symbols[..length]);
             }
         }
-        TemplateFunction::Base64Decode => decode_base64(value, out)
-            .ok_or(ValueError::Unsupported("is not Base64, which base64decode needs"))?,
+        TemplateFunction::Base64Decode => decode_base64(value, out)?,
         TemplateFunction::Properties => {
             let text = str::from_utf8(value).map_err(|_| {
                 ValueError::Unsupported(
@@ -122,9 +121,13 @@ fn escape_single_quotes(text: &[u8], out: Output<'_>) {
     }
 }
 
-/// Accepts both alphabets, line breaks and missing padding.
-fn decode_base64(text: &[u8], out: Output<'_>) -> Option<()> {
-    let end = text.iter().rposition(|byte| *byte != b'=' && !byte.is_ascii_whitespace())?;
+/// Decodes Base64. Accepts both alphabets, line breaks and missing padding.
+fn decode_base64(text: &[u8], out: Output<'_>) -> Result<(), ValueError> {
+    let not_base64 = || ValueError::Unsupported("is not Base64, which base64decode needs");
+    let end = text
+        .iter()
+        .rposition(|byte| *byte != b'=' && !byte.is_ascii_whitespace())
+        .ok_or_else(not_base64)?;
     let mut symbols = text[..=end].iter().filter(|byte| !byte.is_ascii_whitespace()).peekable();
     while symbols.peek().is_some() {
         let mut group = [0; 4];
@@ -138,10 +141,11 @@ fn decode_base64(text: &[u8], out: Output<'_>) -> Option<()> {
             count += 1;
         }
         let mut bytes = [0; 3];
-        let length = STANDARD_NO_PAD.decode_slice(&group[..count], &mut bytes).ok()?;
+        let length =
+            STANDARD_NO_PAD.decode_slice(&group[..count], &mut bytes).map_err(|_| not_base64())?;
         out(&bytes[..length]);
     }
-    Some(())
+    Ok(())
 }
 
 /// Writes only ASCII, because some programs read these files as Latin-1 and others as UTF-8.
@@ -160,9 +164,7 @@ fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
         fields(value).ok_or(ValueError::Unsupported("is not a JSON object, which env needs"))?;
     let mut separator = "";
     for (key, json) in fields {
-        if !key.starts_with(|first: char| !first.is_ascii_digit())
-            || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-        {
+        if !is_variable_name(&key) {
             return Err(ValueError::Unsupported(
                 "has a key that is no name for a variable: for env, use only letters, digits and _, and no digit first",
             ));
@@ -184,6 +186,11 @@ fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueError> {
         separator = "\n";
     }
     Ok(())
+}
+
+fn is_variable_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 fn unicode_escape(number: u32, out: Output<'_>) {
@@ -238,38 +245,42 @@ fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
 
 /// Writes a string unescaped, and anything else as raw JSON, so that a number keeps all its digits.
 fn field_content(json: &RawValue, out: Output<'_>) -> Result<(), ValueError> {
-    let found = json.get();
-    match found.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
-        Some(text) => unescape(text, out)
-            .ok_or(ValueError::Unsupported("has half of a character in this field")),
-        None => {
-            out(found.as_bytes());
-            Ok(())
-        }
+    let raw = json.get();
+    match raw.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+        Some(text) => unescape(text, out)?,
+        None => out(raw.as_bytes()),
     }
+    Ok(())
 }
 
-fn unescape(mut text: &str, out: Output<'_>) -> Option<()> {
-    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
+fn unescape(mut text: &str, out: Output<'_>) -> Result<(), ValueError> {
     while let Some(at) = text.find('\\') {
         out(&text.as_bytes()[..at]);
-        text = &text[at..];
-        let (ch, length) = match text[1..].chars().next()? {
-            'b' => ('\x08', 2),
-            'f' => ('\x0c', 2),
-            'n' => ('\n', 2),
-            'r' => ('\r', 2),
-            't' => ('\t', 2),
-            'u' => {
-                let units = [unit(text), text.get(6..).and_then(unit)];
-                let ch = char::decode_utf16(units.into_iter().flatten()).next()?.ok()?;
-                (ch, 6 * ch.len_utf16())
-            }
-            same => (same, 2),
-        };
+        let (ch, rest) = split_escape(&text[at..])
+            .ok_or(ValueError::Unsupported("has half of a character in this field"))?;
         out(ch.encode_utf8(&mut [0; 4]).as_bytes());
-        text = text.get(length..)?;
+        text = rest;
     }
     out(text.as_bytes());
-    Some(())
+    Ok(())
+}
+
+/// Decodes the JSON escape at the start of `text`. Returns its character and the remaining text.
+fn split_escape(text: &str) -> Option<(char, &str)> {
+    const UNIT_LEN: usize = r"\uXXXX".len();
+    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
+    let (ch, length) = match text[1..].chars().next()? {
+        'b' => ('\x08', 2),
+        'f' => ('\x0c', 2),
+        'n' => ('\n', 2),
+        'r' => ('\r', 2),
+        't' => ('\t', 2),
+        'u' => {
+            let units = [unit(text), text.get(UNIT_LEN..).and_then(unit)];
+            let ch = char::decode_utf16(units.into_iter().flatten()).next()?.ok()?;
+            (ch, UNIT_LEN * ch.len_utf16())
+        }
+        literal => (literal, 2),
+    };
+    Some((ch, text.get(length..)?))
 }

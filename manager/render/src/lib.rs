@@ -58,24 +58,12 @@ pub fn render_template<'a, E>(
     let mut empty_fields = Vec::new();
     for part in &template.parts {
         let TemplatePart::Value(placeholder) = part else { continue };
-        let mut value = open_input(placeholder.input).map_err(TemplateRenderError::Input)?;
-        let mut encodes_newline = false;
-        for function in &placeholder.functions {
-            let is_encoding = !matches!(
-                function,
-                TemplateFunction::Field(_)
-                    | TemplateFunction::Trim
-                    | TemplateFunction::Base64Decode
-                    | TemplateFunction::Env
-            );
-            encodes_newline |= is_encoding && is_single_line(&value);
-            value = functions::apply(function, value.as_slice())
-                .map_err(|fault| TemplateRenderError::Value(placeholder, fault))?;
-            if value.is_empty() && matches!(function, TemplateFunction::Field(_)) {
-                empty_fields.push(placeholder);
-            }
-        }
-        if encodes_newline || (!placeholder.is_alone && is_single_line(&value)) {
+        let input = open_input(placeholder.input).map_err(TemplateRenderError::Input)?;
+        let RenderedPlaceholder { value, has_stray_newline, empty_field_count } =
+            render_placeholder(placeholder, input)
+                .map_err(|error| TemplateRenderError::Value(placeholder, error))?;
+        empty_fields.extend(std::iter::repeat_n(placeholder, empty_field_count));
+        if has_stray_newline {
             newlines.push(placeholder);
         }
         size += value.len();
@@ -84,6 +72,7 @@ pub fn render_template<'a, E>(
         }
         values.push(value);
     }
+
     let mut values = values.iter().map(SecretBytes::as_slice);
     let pieces: Vec<&[u8]> =
         template.parts.iter().filter_map(|part| literal(part).or_else(|| values.next())).collect();
@@ -92,6 +81,42 @@ pub fn render_template<'a, E>(
         newlines,
         empty_fields,
     })
+}
+
+struct RenderedPlaceholder {
+    value: SecretBytes,
+    /// Whether a trailing newline was encoded, or ends up inside a line.
+    has_stray_newline: bool,
+    /// How many calls of `field` returned an empty string.
+    empty_field_count: usize,
+}
+
+/// Passes `value` through the functions of `placeholder`.
+fn render_placeholder(
+    placeholder: &Placeholder,
+    mut value: SecretBytes,
+) -> Result<RenderedPlaceholder, ValueError> {
+    let mut has_stray_newline = false;
+    let mut empty_field_count = 0;
+    for function in &placeholder.functions {
+        has_stray_newline |= is_encoding(function) && is_single_line(&value);
+        value = functions::apply(function, value.as_slice())?;
+        if value.is_empty() && matches!(function, TemplateFunction::Field(_)) {
+            empty_field_count += 1;
+        }
+    }
+    has_stray_newline |= !placeholder.is_alone && is_single_line(&value);
+    Ok(RenderedPlaceholder { value, has_stray_newline, empty_field_count })
+}
+
+fn is_encoding(function: &TemplateFunction) -> bool {
+    !matches!(
+        function,
+        TemplateFunction::Field(_)
+            | TemplateFunction::Trim
+            | TemplateFunction::Base64Decode
+            | TemplateFunction::Env
+    )
 }
 
 fn literal<'a>(part: &'a TemplatePart<'a>) -> Option<&'a [u8]> {
