@@ -128,14 +128,7 @@ async fn join(
             issue_certificate(manager, by, CertificateHolder { id, role: Role::Node }, &request.csr)
         }
         (TokenRole::Manager, false) => {
-            let needed = manager.view(by, State::level);
-            if level < needed {
-                return Err(Status::failed_precondition(format!(
-                    "the cluster is at level {needed}, and your keyhole knows levels up to {level}; install the \
-                     version of the other managers, {}",
-                    env!("CARGO_PKG_VERSION")
-                )));
-            }
+            check_manager_level(manager, by, level)?;
             let seal_key = <[u8; 32]>::try_from(request.seal_key.as_ref())
                 .map_err(|_| invalid("the X25519 key of a joining manager must have 32 bytes"))?;
             let member = add_member(manager, by, &hostname, &request.address, seal_key).await?;
@@ -144,6 +137,23 @@ async fn join(
             Ok(v1::Certificate { member: member.id, ..issued })
         }
     }
+}
+
+/// Fails if a joining manager, which supports levels up to `level`, is too old for the cluster.
+fn check_manager_level(
+    manager: &Manager,
+    by: &Authorized<act::Join>,
+    level: u32,
+) -> Result<(), Status> {
+    let needed = manager.view(by, State::level);
+    if level < needed {
+        return Err(Status::failed_precondition(format!(
+            "the cluster is at level {needed}, and your keyhole knows levels up to {level}; install the \
+             version of the other managers, {}",
+            env!("CARGO_PKG_VERSION")
+        )));
+    }
+    Ok(())
 }
 
 /// Adds a manager to the cluster. The new manager gets the next Raft id. The cluster's keys are

@@ -74,35 +74,13 @@ pub(super) async fn apply(
     by: &By,
     request: v1::ApplySecretsRequest,
 ) -> Result<v1::SecretsApplied, Status> {
-    let items = &request.items;
-    if items.is_empty() {
-        return Err(invalid("no secret to apply was named"));
-    }
-    let mut names = BTreeSet::new();
-    for item in items {
-        let _: SecretName = item.secret.parse().map_err(invalid)?;
-        if !names.insert(&item.secret) {
-            return Err(rejected(&Rejection::DuplicateSecret { name: item.secret.clone() }));
-        }
-    }
+    validate_names(&request.items)?;
     let labels = labels::parse(request.labels.clone())?;
     if !request.origin.is_empty() && !ImportedVersions::is_valid_origin(&request.origin) {
         return Err(invalid("an origin has at most 255 printable ASCII characters, and no space"));
     }
     let empty = EmptyValue::policy(manager, by, request.allow_empty);
-    // Open all values before comparing any. Otherwise, a corrupt value could abort the request after a
-    // comparison, and the timing would confirm a guess without an audit event.
-    let info = seal_info(manager, by);
-    let mut opener = InputOpener::new(&manager.input_key, &info);
-    for item in items {
-        drop(open_sent(
-            &mut opener,
-            InputPurpose::Apply,
-            &item.secret,
-            item.value.as_ref(),
-            empty,
-        )?);
-    }
+    validate_values(manager, by, &request.items, empty)?;
     if request.trial.is_some() && (request.template || !request.origin.is_empty()) {
         return Err(invalid("only values can go on trial, and no templates or files of a project"));
     }
@@ -115,7 +93,7 @@ pub(super) async fn apply(
         request: &request,
         labels,
         empty,
-        done: vec![Applied::default(); items.len()],
+        done: vec![Applied::default(); request.items.len()],
         warnings: ValueWarnings::default(),
     };
     let mut attempt = 1;
@@ -130,6 +108,37 @@ pub(super) async fn apply(
             Err(AttemptError::Failed(status)) => return Err(run.report_partial_failure(status)),
         }
     }
+}
+
+fn validate_names(items: &[Item]) -> Result<(), Status> {
+    if items.is_empty() {
+        return Err(invalid("no secret to apply was named"));
+    }
+    let mut names = BTreeSet::new();
+    for item in items {
+        let _: SecretName = item.secret.parse().map_err(invalid)?;
+        if !names.insert(&item.secret) {
+            return Err(rejected(&Rejection::DuplicateSecret { name: item.secret.clone() }));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that all values open, before any is compared. Otherwise, a corrupt value could abort the
+/// request after a comparison, and the timing would confirm a guess without an audit event.
+fn validate_values(
+    manager: &Manager,
+    by: &By,
+    items: &[Item],
+    empty: EmptyValue,
+) -> Result<(), Status> {
+    let info = seal_info(manager, by);
+    let mut opener = InputOpener::new(&manager.input_key, &info);
+    for item in items {
+        let _value =
+            open_sent(&mut opener, InputPurpose::Apply, &item.secret, item.value.as_ref(), empty)?;
+    }
+    Ok(())
 }
 
 struct ApplyRun<'a> {

@@ -42,16 +42,7 @@ pub(super) async fn start(
         confirm_stored(&manager, &by, Timestamp(request.stored)).await?;
         return Ok(ReceiverStream::new(receiver));
     }
-    let allowed = manager.view(&by, |state| match by.subject().id() {
-        Some(id) => {
-            state.admit_operator(id, ActionKind::Backup)?.check_recipients(&request.recipients)
-        }
-        None => Ok(()),
-    });
-    if let Err(rejection) = allowed {
-        manager.audit.refused(by.actor(), act::Backup::NAME, &rejection.to_string());
-        return Err(rejected(&rejection));
-    }
+    authorize_recipients(&manager, &by, &request.recipients)?;
     let to = encryption_target(&manager, &by, &request)?;
     let v1::BackupRequest { recipients, confirms, .. } = request;
     let at = clock::now();
@@ -78,13 +69,7 @@ pub(super) async fn start(
             backup.write(encryptor, &mut out)
         });
         match written {
-            Ok(()) if confirms => {
-                let mut unconfirmed = manager.unconfirmed_backups();
-                unconfirmed.insert(at, recipients);
-                if unconfirmed.len() > MAX_UNCONFIRMED {
-                    unconfirmed.pop_first();
-                }
-            }
+            Ok(()) if confirms => remember_unconfirmed(&manager, at, recipients),
             Ok(()) => {}
             // A client that has disconnected needs no answer.
             Err(error) => {
@@ -93,6 +78,31 @@ pub(super) async fn start(
         }
     });
     Ok(ReceiverStream::new(receiver))
+}
+
+/// Checks that the caller may encrypt a backup to `recipients`, and audits a refusal.
+fn authorize_recipients(
+    manager: &Manager,
+    by: &Authorized<act::Backup>,
+    recipients: &[String],
+) -> Result<(), Status> {
+    let allowed = manager.view(by, |state| match by.subject().id() {
+        Some(id) => state.admit_operator(id, ActionKind::Backup)?.check_recipients(recipients),
+        None => Ok(()),
+    });
+    if let Err(rejection) = allowed {
+        manager.audit.refused(by.actor(), act::Backup::NAME, &rejection.to_string());
+        return Err(rejected(&rejection));
+    }
+    Ok(())
+}
+
+fn remember_unconfirmed(manager: &Manager, at: Timestamp, recipients: Vec<String>) {
+    let mut unconfirmed = manager.unconfirmed_backups();
+    unconfirmed.insert(at, recipients);
+    if unconfirmed.len() > MAX_UNCONFIRMED {
+        unconfirmed.pop_first();
+    }
 }
 
 /// The client has stored the backup that began at `at`. So this is the cluster's last backup now.

@@ -10,6 +10,7 @@ use keyhole_proto::v1;
 use keyhole_state::{Command, Member, Rejection, State};
 use tonic::Status;
 
+use super::non_empty;
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
@@ -275,7 +276,7 @@ impl ManagerFacts<'_> {
             voter_wanted: member.voter,
             reached,
             behind,
-            trouble: self.trouble(member, reached, behind),
+            trouble: self.trouble(member, reached, behind).unwrap_or_default(),
             store_number: store.under.number,
             store_locked: store.under.locked,
             store_written_at: store.at.0,
@@ -310,47 +311,74 @@ impl ManagerFacts<'_> {
             .or_else(|| Some(self.failures.get(&member.id)?.since.elapsed()))
     }
 
-    /// What is wrong with a manager. Empty if nothing is.
-    fn trouble(&self, member: &Member, reached: bool, behind: u64) -> String {
-        let voter = self.raft.voters.contains(&member.id);
-        let progress = self.progress.as_ref().map(|(_, others)| others.get(&member.id));
-        let slow = self.sessions.map_or("", |sessions| sessions.slow_disk(member.id));
-        let text = match progress {
-            Some(Some(progress)) if progress.log_reverted => {
-                "its disk was restored from an old copy: remove it, empty its folder and join it again"
-            }
-            // A manager with a slow disk may answer the leader too late.
-            _ if !slow.is_empty() => return format!("its disk is slow: {slow}"),
-            Some(Some(FollowerProgress { stall: Some(Stall::CannotReplicate), .. })) => {
-                "it answers heartbeats, but changes do not reach it: check the MTU and the bandwidth between the managers"
-            }
-            Some(Some(FollowerProgress { stall: Some(Stall::CannotCallLeader), .. })) => {
-                "it answers heartbeats, but its calls do not reach the leader: check the MTU, the firewall and the \
-                 leader's address"
-            }
-            None => match self.failures.get(&member.id) {
-                Some(failure) => {
-                    return format!(
-                        "no leader is in reach, and the manager that was asked does not reach this one: {}",
-                        failure.reason
-                    );
+    /// Describes the most important problem of a manager, if it has any.
+    fn trouble(&self, member: &Member, reached: bool, behind: u64) -> Option<String> {
+        let progress = self.progress.as_ref().and_then(|(_, others)| others.get(&member.id));
+        // The disk comes first, because a manager with a slow disk may answer the leader too late.
+        self.disk_trouble(member, progress)
+            .or_else(|| self.network_trouble(member, progress, reached))
+            .or_else(|| self.membership_trouble(member, behind).map(str::to_owned))
+            .or_else(|| {
+                let problem = self.problems(member).iter().find(|problem| problem.exit_code > 0)?;
+                Some(problem.text.clone())
+            })
+    }
+
+    fn disk_trouble(&self, member: &Member, progress: Option<&FollowerProgress>) -> Option<String> {
+        if progress.is_some_and(|progress| progress.log_reverted) {
+            let text = "its disk was restored from an old copy: remove it, empty its folder and join it again";
+            return Some(text.to_owned());
+        }
+        let slow = non_empty(self.sessions?.slow_disk(member.id))?;
+        Some(format!("its disk is slow: {slow}"))
+    }
+
+    fn network_trouble(
+        &self,
+        member: &Member,
+        progress: Option<&FollowerProgress>,
+        reached: bool,
+    ) -> Option<String> {
+        if self.progress.is_none() {
+            return Some(match self.failures.get(&member.id) {
+                Some(failure) => format!(
+                    "no leader is in reach, and the manager that was asked does not reach this one: {}",
+                    failure.reason
+                ),
+                None => "no leader is in reach of the manager that was asked".to_owned(),
+            });
+        }
+        if let Some(FollowerProgress { stall: Some(stall), .. }) = progress {
+            let text = match stall {
+                Stall::CannotReplicate => {
+                    "it answers heartbeats, but changes do not reach it: check the MTU and the bandwidth between the managers"
                 }
-                None => "no leader is in reach of the manager that was asked",
-            },
-            Some(Some(progress)) if !reached && !progress.failure.is_empty() => {
-                return format!("the leader does not reach it: {}", progress.failure);
-            }
-            _ if !reached => "the leader does not reach it",
-            _ if behind > CATCHING_UP_ENTRIES => "it is catching up",
-            _ if voter != member.voter && member.voter => {
-                "it votes once it has caught up and all other voters are in reach"
-            }
-            _ if voter != member.voter => "it votes until the change is committed",
-            _ => {
-                let problem = self.problems(member).iter().find(|problem| problem.exit_code > 0);
-                problem.map_or("", |problem| &problem.text)
-            }
-        };
-        text.to_owned()
+                Stall::CannotCallLeader => {
+                    "it answers heartbeats, but its calls do not reach the leader: check the MTU, the firewall and the \
+                     leader's address"
+                }
+            };
+            return Some(text.to_owned());
+        }
+        if reached {
+            return None;
+        }
+        Some(match progress.and_then(|progress| non_empty(&progress.failure)) {
+            Some(failure) => format!("the leader does not reach it: {failure}"),
+            None => "the leader does not reach it".to_owned(),
+        })
+    }
+
+    fn membership_trouble(&self, member: &Member, behind: u64) -> Option<&'static str> {
+        let votes_now = self.raft.voters.contains(&member.id);
+        if behind > CATCHING_UP_ENTRIES {
+            Some("it is catching up")
+        } else if votes_now == member.voter {
+            None
+        } else if member.voter {
+            Some("it votes once it has caught up and all other voters are in reach")
+        } else {
+            Some("it votes until the change is committed")
+        }
     }
 }

@@ -50,26 +50,46 @@ pub(super) async fn shred(
     describe(manager, by).await
 }
 
-/// Returns the unlock key, sealed for the process that asks. With `rotate`, a new unlock key is
-/// generated first. In a second call (`seen`), the CLI confirms that it has received the key.
+/// Serves both calls of the CLI: the first fetches the unlock key, and the second (with `seen`)
+/// confirms that it has arrived.
 ///
-/// No store is written under a new unlock key before this confirmation. The reason is that the
-/// first answer may be lost. Then nobody would have the key that opens such a store.
+/// No store is written under a new unlock key before this confirmation: if the first reply were
+/// lost, nobody could open that store.
 pub(super) async fn unlock_key(
     manager: &Manager,
     by: &Authorized<act::UnlockKey>,
     request: v1::UnlockKeyRequest,
 ) -> Reply<v1::UnlockKeyReply> {
-    let v1::UnlockKeyRequest { rotate, reply_key, seen } = request;
-    if seen != 0 {
-        manager.propose(by, Command::NoteUnlockKey { number: seen }).await?;
-        return Ok(v1::UnlockKeyReply { key: None, number: seen });
+    if request.seen == 0 {
+        reveal_unlock_key(manager, by, request).await
+    } else {
+        confirm_unlock_key(manager, by, request.seen).await
     }
+}
+
+/// Records that the CLI has received the unlock key with this number.
+async fn confirm_unlock_key(
+    manager: &Manager,
+    by: &Authorized<act::UnlockKey>,
+    number: u64,
+) -> Reply<v1::UnlockKeyReply> {
+    manager.propose(by, Command::NoteUnlockKey { number }).await?;
+    Ok(v1::UnlockKeyReply { key: None, number })
+}
+
+/// Returns the unlock key, sealed for the calling process. With `rotate`, generates a new one first.
+async fn reveal_unlock_key(
+    manager: &Manager,
+    by: &Authorized<act::UnlockKey>,
+    request: v1::UnlockKeyRequest,
+) -> Reply<v1::UnlockKeyReply> {
+    let v1::UnlockKeyRequest { rotate, reply_key, .. } = request;
     let recipient = EdgePublicKey::try_from(reply_key.as_ref()).map_err(invalid)?;
     if rotate {
         renew(manager, by, RenewalReason::UnlockKey).await?;
     }
     manager.propose(by, Command::ShowUnlockKey).await?;
+
     let failed = |error: &dyn std::fmt::Display| internal("cannot open the unlock key", error);
     let (key, number) = manager.view_cluster(by, |_, cluster| {
         let key = open_unlock_key(manager, cluster).map_err(|error| failed(&error))?;

@@ -25,6 +25,8 @@ use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 type AppliedItem = v1::secrets_applied::Item;
+/// The replies for templates, by their index in the request.
+type Replies = BTreeMap<usize, AppliedItem>;
 
 /// The caller has already validated the names in the request.
 pub(super) async fn apply(
@@ -35,48 +37,77 @@ pub(super) async fn apply(
     if request.expires_at != 0 || !request.origin.is_empty() {
         return Err(invalid("a template has no --expires: give it to its inputs"));
     }
-    let mut done: BTreeMap<usize, AppliedItem> = BTreeMap::new();
-    let mut attempt = 0;
-    'attempts: loop {
-        attempt += 1;
+
+    let mut done = Replies::new();
+    for attempt in 1.. {
         let _turn = results::retry_lock(manager, attempt).await;
-        let info = seal_info(manager, by);
-        let mut opener = InputOpener::new(&manager.input_key, &info);
-        let mut pending = Vec::new();
-        for (index, item) in request.items.iter().enumerate() {
-            let text = open_sent(
-                &mut opener,
-                InputPurpose::Apply,
-                &item.secret,
-                item.value.as_ref(),
-                EmptyValue::Refused,
-            )?;
-            match plan_template(manager, by, request, &item.secret, text)? {
-                _ if done.contains_key(&index) => {}
-                (reply, None) => drop(done.insert(index, reply)),
-                (reply, Some(command)) => pending.push(((index, reply), command)),
-            }
-        }
-        let (replies, commands): (Vec<_>, Vec<_>) = pending.into_iter().unzip();
+        let (replies, commands) = plan_writes(manager, by, request, &mut done)?;
         let commands = match manager.check_batch(by, commands) {
+            Ok(commands) => commands,
             Err(refused) if should_retry(&refused, attempt) => continue,
-            checked => checked?,
+            Err(refused) => return Err(refused.into()),
         };
-        for ((index, mut reply), command) in replies.into_iter().zip(commands) {
-            if !request.dry_run {
-                let written = match manager.propose(by, command).await {
-                    Err(refused) if should_retry(&refused, attempt) => continue 'attempts,
-                    written => {
-                        written.map_err(|refused| report_partial_failure(refused.into(), &done))?
-                    }
-                };
-                reply.secret.get_or_insert_default().revision =
-                    Some(revision_out(written.revision));
-            }
+        if request.dry_run {
+            done.extend(replies);
+            break;
+        }
+        match propose_writes(manager, by, replies, commands, &mut done).await {
+            Ok(()) => break,
+            Err(refused) if should_retry(&refused, attempt) => continue,
+            Err(refused) => return Err(report_partial_failure(refused.into(), &done)),
+        }
+    }
+    Ok(v1::SecretsApplied { items: done.into_values().collect() })
+}
+
+/// Returns the replies and commands for the templates that still have to be written, in the same
+/// order. Adds the templates that are up to date to `done`.
+fn plan_writes(
+    manager: &Manager,
+    by: &Authorized<act::ApplySecrets>,
+    request: &v1::ApplySecretsRequest,
+    done: &mut Replies,
+) -> Reply<(Replies, Vec<Command>)> {
+    let info = seal_info(manager, by);
+    let mut opener = InputOpener::new(&manager.input_key, &info);
+    let mut replies = Replies::new();
+    let mut commands = Vec::new();
+    for (index, item) in request.items.iter().enumerate() {
+        let text = open_sent(
+            &mut opener,
+            InputPurpose::Apply,
+            &item.secret,
+            item.value.as_ref(),
+            EmptyValue::Refused,
+        )?;
+        let (reply, command) = plan_template(manager, by, request, &item.secret, text)?;
+        if done.contains_key(&index) {
+            continue;
+        }
+        if let Some(command) = command {
+            replies.insert(index, reply);
+            commands.push(command);
+        } else {
             done.insert(index, reply);
         }
-        return Ok(v1::SecretsApplied { items: done.into_values().collect() });
     }
+    Ok((replies, commands))
+}
+
+/// Proposes the commands one by one, and moves the reply for each success to `done`.
+async fn propose_writes(
+    manager: &Manager,
+    by: &Authorized<act::ApplySecrets>,
+    replies: Replies,
+    commands: Vec<Command>,
+    done: &mut Replies,
+) -> Result<(), CommandRefusal> {
+    for ((index, mut reply), command) in replies.into_iter().zip(commands) {
+        let applied = manager.propose(by, command).await?;
+        reply.secret.get_or_insert_default().revision = Some(revision_out(applied.revision));
+        done.insert(index, reply);
+    }
+    Ok(())
 }
 
 fn should_retry(refused: &CommandRefusal, attempt: usize) -> bool {
