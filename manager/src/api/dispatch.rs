@@ -281,8 +281,12 @@ async fn catch_up(
             own.incarnation, last.incarnation
         )));
     }
-    let behind = last.incarnation == own.incarnation && last.index > own.index;
-    if behind && !manager.wait_applied(by, last.index, CATCH_UP_TIMEOUT).await {
+    let is_behind = last.incarnation == own.incarnation && last.index > own.index;
+    if !is_behind {
+        return Ok(());
+    }
+    let has_caught_up = manager.wait_applied(by, last.index, CATCH_UP_TIMEOUT).await;
+    if !has_caught_up {
         return Err(Status::unavailable(format!(
             "this manager is at revision {own} and has not caught up with the node's {last}; try again, or connect to \
              another manager"
@@ -362,9 +366,9 @@ fn find_service(
     text: &str,
 ) -> Result<ServiceId, Status> {
     let found = manager.view(by, |state| {
-        state.find_service(text, LookupIntent::Grant).map(|service| service.id).map_err(drop)
+        state.find_service(text, LookupIntent::Grant).ok().map(|service| service.id)
     });
-    found.map_err(|()| {
+    found.ok_or_else(|| {
         rejected(&Rejection::NotFound { kind: "service", name: text.chars().take(80).collect() })
     })
 }

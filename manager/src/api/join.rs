@@ -116,7 +116,8 @@ async fn join(
     };
     // Only a joining manager sends a seal key. If a manager sends a worker token, refuse the
     // request. Otherwise the manager would be registered as a node that never connects.
-    match (role, request.seal_key.is_empty()) {
+    let is_node = request.seal_key.is_empty();
+    match (role, is_node) {
         (TokenRole::Worker, false) => Err(Status::permission_denied(
             "the token is for nodes; get a token for managers with 'keyhole cluster join-token manager'",
         )),
@@ -191,7 +192,7 @@ async fn add_member(
             // and the current keys.
             Err(CommandRefusal::Rejected(
                 Rejection::IdTaken { .. } | Rejection::KeysRaced { .. },
-            )) => {}
+            )) => continue,
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -302,14 +303,15 @@ async fn admit_pod(
         TokenError::Refused(_) => refuse(error.to_string()),
         TokenError::Unchecked(_) => error.into(),
     })?;
-    match (api.join_role(&holder.pod), request.seal_key.is_empty()) {
+    let is_node = request.seal_key.is_empty();
+    match (api.join_role(&holder.pod), is_node) {
         (Some(role @ TokenRole::Worker), true) => {
             Ok(Admission { role, hostname: holder.machine_name, machine: Some(holder.machine_uid) })
         }
         (Some(role @ TokenRole::Manager), false) => {
             Ok(Admission { role, hostname: holder.pod.name, machine: None })
         }
-        (_, is_node) => Err(refuse(format!(
+        _ => Err(refuse(format!(
             "the service account {} may not join as a {}",
             holder.pod.full_account(),
             if is_node { "node" } else { "manager" }
@@ -361,7 +363,7 @@ async fn add_node(
         let machine = machine.unwrap_or_default().to_owned();
         match manager.propose(by, Command::JoinNode { id, hostname, machine }).await {
             Ok(_) => return Ok(id),
-            Err(CommandRefusal::Rejected(Rejection::IdTaken { .. })) => {}
+            Err(CommandRefusal::Rejected(Rejection::IdTaken { .. })) => continue,
             Err(refused) => return Err(refused.into()),
         }
     }

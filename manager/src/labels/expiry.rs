@@ -14,17 +14,19 @@ use keyhole_state::plan::labels::{EXPIRY_LABEL, edit_labels};
 
 use crate::certificates::certificate_expiry;
 
-/// One second in nanoseconds.
-const SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// When a value expires. `explicit` is the protobuf field for `--expires`, which overrides the dates of
-/// certificates unless it is 0.
-pub(crate) fn value_expiry(value: &[u8], explicit: u64) -> Option<Timestamp> {
-    if explicit == 0 {
+/// The protobuf field `expires_at` without a time.
+pub(crate) const UNSET: u64 = 0;
+
+/// Returns when a value expires: at the request's `expires_at` (from `--expires`) if that is set,
+/// or else when its certificates do.
+pub(crate) fn value_expiry(value: &[u8], expires_at_nanos: u64) -> Option<Timestamp> {
+    if expires_at_nanos == UNSET {
         return certificate_expiry(value);
     }
     // The label has no fractions of a second.
-    Some(Timestamp(explicit / SECOND * SECOND))
+    Some(Timestamp(expires_at_nanos / NANOS_PER_SECOND * NANOS_PER_SECOND))
 }
 
 /// When the versions of one secret expire. Versions without a time are left out.
@@ -39,9 +41,14 @@ impl VersionExpiries {
         all
     }
 
-    /// When a version expires, in nanoseconds since 1970. 0 if this is unknown.
+    /// Returns when a version expires, if that is known. A stored time of 0 counts as unknown.
+    pub(crate) fn get(&self, version: Version) -> Option<Timestamp> {
+        self.0.get(&version).copied().filter(|at| at.0 != 0)
+    }
+
+    /// Encodes [`Self::get`] as the protobuf field `expires_at`.
     pub(crate) fn at(&self, version: Version) -> u64 {
-        self.0.get(&version).map_or(0, |at| at.0)
+        self.get(version).map_or(UNSET, |at| at.0)
     }
 
     pub(crate) fn all(self) -> impl Iterator<Item = (Version, Timestamp)> {

@@ -124,7 +124,8 @@ impl NodeStream {
         let before = self.sent.as_deref();
         let mut change = self.manager.view_cluster(&self.by, |state, cluster| {
             let mut change = AssignmentChange::read(state, cluster, node, before);
-            if self.ca.replace(cluster.ca_number) != Some(cluster.ca_number) {
+            if self.ca != Some(cluster.ca_number) {
+                self.ca = Some(cluster.ca_number);
                 change.ca = Some(key_id(&cluster.ca_certificate)).filter(|id| !id.is_empty());
             }
             Ok(change)

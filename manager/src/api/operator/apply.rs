@@ -501,10 +501,7 @@ impl Changes {
 }
 
 fn current_expiry(secret: &Secret) -> Option<Timestamp> {
-    match VersionExpiries::from_secret(secret).at(secret.current) {
-        0 => None,
-        nanos => Some(Timestamp(nanos)),
-    }
+    VersionExpiries::from_secret(secret).get(secret.current)
 }
 
 fn unchanged_reply(secret: &ExistingSecret) -> v1::SecretChanged {

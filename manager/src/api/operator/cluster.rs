@@ -117,7 +117,10 @@ pub(super) async fn rotate_keys(
         match manager.propose(by, Command::RotateKeyring(Box::new(new))).await {
             Ok(_) => break,
             Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. }))
-                if attempt < MAX_PROPOSE_ATTEMPTS => {}
+                if attempt < MAX_PROPOSE_ATTEMPTS =>
+            {
+                continue;
+            }
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -149,7 +152,10 @@ pub(super) async fn rotate_ca(
         match manager.propose(by, Command::RotateCa(Box::new(new))).await {
             Ok(_) => break,
             Err(CommandRefusal::Rejected(Rejection::CaRaced { .. }))
-                if attempt < MAX_PROPOSE_ATTEMPTS => {}
+                if attempt < MAX_PROPOSE_ATTEMPTS =>
+            {
+                continue;
+            }
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -229,7 +235,10 @@ async fn rotate_token(
         match manager.propose(by, Command::RotateToken { role, token }).await {
             Ok(_) => break,
             Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. }))
-                if attempt < MAX_PROPOSE_ATTEMPTS => {}
+                if attempt < MAX_PROPOSE_ATTEMPTS =>
+            {
+                continue;
+            }
             Err(refused) => return Err(refused.into()),
         }
     }

@@ -109,7 +109,7 @@ async fn stream_progress(
             checked_at = now;
             total = delivered + pending.len();
         }
-        let names = |connected| {
+        let hostnames = |connected| {
             pending
                 .iter()
                 .filter(|(node, _)| has_revision(*node).is_some() == connected)
@@ -119,8 +119,8 @@ async fn stream_progress(
         let progress = v1::DeliveryProgress {
             nodes: saturating_u32(total),
             delivered: saturating_u32(total - pending.len()),
-            waiting: names(true),
-            unreachable: names(false),
+            waiting: hostnames(/* connected */ true),
+            unreachable: hostnames(/* connected */ false),
         };
         // Other managers may still report nodes that are connected to them. And a node that has just
         // lost its manager soon connects to another one.

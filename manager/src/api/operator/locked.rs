@@ -148,7 +148,9 @@ impl LockedApi {
     /// Sets the program's error for the status. Returns whether it has changed.
     pub(crate) fn set_program_error(&self, reason: String) -> bool {
         let mut program_error = self.0.program_error.lock();
-        program_error.replace(reason) != *program_error
+        let has_changed = program_error.as_deref() != Some(reason.as_str());
+        *program_error = Some(reason);
+        has_changed
     }
 
     fn accept(&self, slot: &mut Option<Kek>, kek: Kek, by: &Actor, program: Option<&str>) {

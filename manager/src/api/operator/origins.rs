@@ -29,6 +29,6 @@ pub(super) async fn record_import(
                 Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
             })
         })
-        .await
-        .map(drop)
+        .await?;
+    Ok(())
 }

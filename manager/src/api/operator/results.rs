@@ -85,13 +85,15 @@ pub(super) fn render_one<A: OperatorAction>(
 
 fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<String> {
     if let Some(field) = pending.field_label() {
-        return match &rendered.value {
-            value if value.is_empty() => vec![format!("{field} is empty")],
-            value if is_single_line(value) => vec![format!(
+        if rendered.value.is_empty() {
+            return vec![format!("{field} is empty")];
+        }
+        if is_single_line(&rendered.value) {
+            return vec![format!(
                 "{field} ends with a newline, which programs get as a part of the value"
-            )],
-            _ => Vec::new(),
-        };
+            )];
+        }
+        return Vec::new();
     }
     // A rotation does not repeat what was said about the other inputs.
     let is_rotation = pending.inputs.iter().any(|input| input.is_new);

@@ -50,7 +50,8 @@ pub(super) async fn rollback_many(
     }
     let mut requested = Vec::new();
     for item in &request.items {
-        requested.push((find(manager, by, &item.secret)?.0, Version::new(item.to)));
+        let (id, _) = find(manager, by, &item.secret)?;
+        requested.push((id, Version::new(item.to)));
     }
     Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &requested, request.force).await? })
 }

@@ -125,8 +125,8 @@ fn add_exits(
                 version: status.current,
                 ..exit
             });
-        } else {
-            status.hidden += u32::from(exit.ran_before);
+        } else if exit.ran_before {
+            status.hidden += 1;
         }
     }
     for task in recently_ended(state, carrier) {

@@ -287,12 +287,13 @@ pub(super) fn info(scoped: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         version: version.get(),
         created_at: stored.created_at.0,
         author: stored.author.to_string(),
-        trial: match &secret.canary {
-            Some(trial) if trial.version == version => "on trial",
-            _ if stored.has_failed => "failed",
-            _ => "",
-        }
-        .to_owned(),
+        trial: if secret.canary.as_ref().is_some_and(|canary| canary.version == version) {
+            "on trial".to_owned()
+        } else if stored.has_failed {
+            "failed".to_owned()
+        } else {
+            String::new()
+        },
         size: stored.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),

@@ -118,7 +118,10 @@ async fn renew<A: Action>(
         match manager.propose(by, Command::RenewStoreKeys(Box::new(new))).await {
             Ok(_) => break,
             Err(CommandRefusal::Rejected(Rejection::StoreKeysRaced { .. }))
-                if attempt < MAX_PROPOSE_ATTEMPTS => {}
+                if attempt < MAX_PROPOSE_ATTEMPTS =>
+            {
+                continue;
+            }
             Err(refused) => return Err(refused.into()),
         }
     }

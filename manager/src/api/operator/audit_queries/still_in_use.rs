@@ -67,11 +67,11 @@ pub(super) async fn complete(
 async fn holders_of(manager: &Manager, by: &By, id: SecretId) -> Vec<Holder> {
     let questions = manager.view(by, |state| nodes_to_poll(state, id));
     // After a backup, most secrets are on no node.
-    let mut inquiry = None;
-    if !questions.is_empty() {
-        inquiry =
-            Some(HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await);
-    }
+    let inquiry = if questions.is_empty() {
+        None
+    } else {
+        Some(HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await)
+    };
     manager.view(by, |state| match (state.secrets().get(&id), &inquiry) {
         (None, _) => Vec::new(),
         (Some(secret), Some(inquiry)) => inquiry.holders(state, secret),

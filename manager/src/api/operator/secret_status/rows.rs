@@ -152,11 +152,14 @@ impl<'a> Rows<'a> {
 
     fn base_row(&self, key: RowKey<'_>) -> v1::TaskDelivery {
         let state = self.scoped.state;
-        let template = match self.scoped.secret(key.carrier) {
-            _ if key.carrier == self.secret.id => String::new(),
-            Some(result) => result.name.to_string(),
-            None if state.secrets().contains_key(&key.carrier) => "outside your scope".to_owned(),
-            None => "removed".to_owned(),
+        let template = if key.carrier == self.secret.id {
+            String::new()
+        } else if let Some(result) = self.scoped.secret(key.carrier) {
+            result.name.to_string()
+        } else if state.secrets().contains_key(&key.carrier) {
+            "outside your scope".to_owned()
+        } else {
+            "removed".to_owned()
         };
         let pod = key.task.and_then(|task| state.tasks().get(&task)?.pod.as_ref());
         v1::TaskDelivery {

@@ -12,6 +12,7 @@ use crate::api::operator::expiries::ExpiringVersion;
 use crate::api::operator::replies::ValueWarnings;
 use crate::api::operator::to_status;
 use crate::api::operator::values::{EmptyValue, SealingKey, is_stored_as, open_sent, seal_info};
+use crate::labels::expiry;
 use crate::manager::{Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
@@ -73,7 +74,7 @@ pub(super) fn compare(
                 (known.id, known.next)
             }
         };
-        let expires = warnings.check_expiry(id, &field.secret, &value, 0);
+        let expires = warnings.check_expiry(id, &field.secret, &value, expiry::UNSET);
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         if known.is_some() {

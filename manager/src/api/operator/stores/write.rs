@@ -154,10 +154,9 @@ impl SyncPlan {
         let position = self
             .items
             .iter()
-            .position(|item| item.sync.changed.iter().any(|next| next.id == secret));
-        Ok(self
-            .items
-            .remove(position.ok_or_else(|| internal("no item changes the input", secret))?))
+            .position(|item| item.sync.changed.iter().any(|next| next.id == secret))
+            .ok_or_else(|| internal("no item changes the input", secret))?;
+        Ok(self.items.remove(position))
     }
 
     fn check_key_pairs(&mut self, manager: &Manager, by: &By) -> Reply<()> {
@@ -169,7 +168,8 @@ impl SyncPlan {
             )?;
         }
         // A mismatch is no refusal, because the other half may reach the store a moment later.
-        let broken = pairs.check(self.changed(), true)?;
+        let force = true;
+        let broken = pairs.check(self.changed(), force)?;
         self.warnings.extend(broken.warnings);
         self.mismatches = broken
             .mismatches
