@@ -148,7 +148,8 @@ fn decode_base64(text: &[u8], out: Output<'_>) -> Result<(), ValueError> {
     Ok(())
 }
 
-/// Writes only ASCII, because some programs read these files as Latin-1 and others as UTF-8.
+/// Escapes `text` for a Java properties file. Writes only ASCII, because some programs read these
+/// files as Latin-1 and others as UTF-8.
 fn properties(text: &str, out: Output<'_>) {
     for unit in text.encode_utf16() {
         match u8::try_from(unit) {
@@ -198,13 +199,13 @@ fn unicode_escape(number: u32, out: Output<'_>) {
     out(&[3, 2, 1, 0].map(|position| hex_digit(number, position)));
 }
 
-/// `position` counts from the least significant digit.
+/// Returns one hex digit of `number`. `position` counts from the least significant digit.
 fn hex_digit(number: u32, position: u32) -> u8 {
     b"0123456789ABCDEF"[(number >> (4 * position) & 15) as usize]
 }
 
-/// Escapes more than JSON requires: YAML and TOML reject some characters, and YAML treats others as
-/// line breaks.
+/// Writes `text` as a JSON string. Escapes more than JSON requires: YAML and TOML reject some
+/// characters, and YAML treats others as line breaks.
 fn json(text: &str, out: Output<'_>) {
     out(b"\"");
     for ch in text.chars() {

@@ -1,5 +1,7 @@
 //! Renders templates.
 //!
+//! A template's *inputs* are the secrets that it refers to, and its *result* is the rendered text.
+//!
 //! Invariants: values and everything derived from them stay in locked memory, and no error contains
 //! any part of them.
 

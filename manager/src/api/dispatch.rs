@@ -35,8 +35,7 @@ use stream::{NodeStream, record_level};
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// A node may already have seen a newer revision than this manager has. Then the node waits at most
-/// this long for the manager to catch up.
+/// How long a node that has seen a newer revision waits for this manager to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A certificate that was issued within this time after a node's join is its first one.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,6 +100,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         if revision > now {
             return Err(invalid(format!("revision {revision} is ahead of this cluster's {now}")));
         }
+
         let node = by.subject().id();
         if let Some(last) = request.audit_head {
             let hash = last
@@ -117,6 +117,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         if confirms {
             self.0.propose(&by, Command::ConfirmRevocations { node, revision }).await?;
         }
+
         let has_reads = reads::write(&self.0, &by, request.reads, request.lost_reads).await?;
         Ok(Response::new(v1::ReportReply { has_reads }))
     }
@@ -151,11 +152,13 @@ async fn open_stream(
     let live: Vec<TaskId> =
         request.live.iter().map(|id| id.parse()).collect::<Result<_, _>>().map_err(invalid)?;
     let last = revision_in(request.last);
+
     catch_up(manager, &by, last).await?;
     let run =
         v1::NodeRun { node: node.to_string(), run: request.run, suspected: request.suspected };
     refuse_clone(manager, &by, run, &live, last).await?;
     refuse_old_key(manager, &by)?;
+
     let ca_number = manager.view_cluster(&by, |_, cluster| {
         Ok(ca::ca_number_for_authority(cluster, by.subject().authority()))
     })?;
@@ -169,6 +172,7 @@ async fn open_stream(
     // Only now does this manager certainly know of all earlier streams.
     refuse_old_key(manager, &by)?;
     record_certificate(manager, &by).await?;
+
     let own = &manager.own;
     let exporter = by.subject().exporter();
     let info = stream_info(&own.cluster, own.manager.as_str(), node.as_str(), exporter);

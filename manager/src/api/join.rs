@@ -67,6 +67,7 @@ impl v1::ca_server::Ca for CaApi {
             // A lagging manager would mistake a replaced key for the current one.
             by = self.0.authorize_latest(&request).await?;
         }
+
         let holder = CertificateHolder { id: by.subject().id(), role: by.subject().role() };
         let issues_its_own = self.0.view_cluster(&by, |state, cluster| {
             Ok(state.must_self_issue(
@@ -80,6 +81,7 @@ impl v1::ca_server::Ca for CaApi {
             self.0.audit.refused(by.actor(), act::Renew::NAME, reason);
             return Err(Status::permission_denied(reason));
         }
+
         let csr = request.into_inner().csr;
         // If a clock was set back, the new certificate begins earlier than the one that the state knows.
         let not_before = clock::unix_seconds().saturating_sub(BACKDATE_INTERVAL.as_secs());
@@ -114,6 +116,7 @@ async fn join(
             machine: None,
         },
     };
+
     // Only a joining manager sends a seal key. If a manager sends a worker token, refuse the
     // request. Otherwise the manager would be registered as a node that never connects.
     let is_node = request.seal_key.is_empty();
@@ -207,9 +210,9 @@ fn is_host_and_port(address: &str) -> bool {
         && !address.contains(|c: char| c.is_whitespace() || c.is_control())
 }
 
-/// If a manager comes back with an empty data directory, it joins as a new manager, and its former
-/// identity never answers again. This removes the former identity. Otherwise, its vote would still
-/// count, and after a second time, the cluster would have no quorum.
+/// Removes the member that had this address before. A manager that returns with an empty data
+/// directory joins under a new identity. Its former vote would otherwise still count, and after a
+/// second such return, the cluster would have no quorum.
 ///
 /// Fails if the manager at this address still answers, because then the address is wrong.
 async fn remove_former_member(

@@ -30,7 +30,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// After this time, a list of problems is stale.
 const PROBLEM_LIST_TIMEOUT: Duration = Duration::from_secs(300);
-/// A list polls all nodes. So the next one waits this many times as long as the last one took.
+/// The pause between two lists, as a multiple of the time that the last one took. Each list polls
+/// all nodes.
 const PROBLEMS_PAUSE_FACTOR: u32 = 20;
 
 /// How long gRPC requests have taken, by method and code.
@@ -173,6 +174,7 @@ impl DaemonReport for ServingReport {
             let help = "When a rotator has last gone through the whole external store of a section; 0: not known";
             page.gauges("sync_last_success_timestamp_seconds", help, "section", last);
         }
+
         let replica = manager.own_replica(by);
         let help = "How often this manager has got a new leader";
         page.counter("raft_leader_changes", help, replica.leader_changes());
@@ -186,6 +188,7 @@ impl DaemonReport for ServingReport {
         page.counter("audit_lost_lines", help, manager.audit.lost_lines());
         let help = "Managers whose secrets or settings differ from those of the leader";
         page.gauge("state_digest_mismatch", help, manager.diverged_peers.load(Relaxed) as f64);
+
         let joined = manager.view(by, |state| {
             if let Some(known) = state.cluster() {
                 report_cluster(page, state, known);
@@ -196,6 +199,7 @@ impl DaemonReport for ServingReport {
         let help =
             "Nodes that have joined the cluster, and nodes that are connected to this manager";
         page.gauges("nodes", help, "state", nodes.map(|(state, count)| (state, count as f64)));
+
         let ca = manager.view(by, |state| Some(ca::expires_at(&state.cluster()?.ca_certificate)));
         let own = manager.tls.identity().map(|own| own.subject().not_after);
         let known = [("ca", ca), ("manager", own)].into_iter();

@@ -74,9 +74,9 @@ impl OperatorApi {
         }
     }
 
-    /// For the requests that show why there is no quorum. A local caller gets an answer without one, but a
-    /// remote caller may have been removed through another manager. Also returns whether this manager has
-    /// the latest state.
+    /// Authorizes a request that shows why there is no quorum. Only a local caller gets an answer
+    /// without one, because a remote caller may have been removed through another manager. Also
+    /// returns whether this manager has the latest state.
     async fn authorize_without_quorum<A: OperatorAction, T: Send + Sync>(
         &self,
         request: &Request<T>,
@@ -103,7 +103,7 @@ fn to_status(error: PlanError) -> Status {
     }
 }
 
-/// Protobuf encodes an absent string as an empty one.
+/// Returns `None` for an empty string, which is how protobuf encodes an absent one.
 fn non_empty(text: &str) -> Option<&str> {
     if text.is_empty() { None } else { Some(text) }
 }

@@ -52,9 +52,9 @@ impl PeerApi {
         Self { manager, promotions: Arc::default() }
     }
 
-    /// Raft would follow any caller with a higher term. A demoted manager may still lead or vote until
-    /// Raft's membership has changed. If this manager has missed a later promotion, only a voter can
-    /// confirm it.
+    /// Refuses Raft calls from a demoted manager, because Raft would follow any caller with a higher
+    /// term. That manager may still lead or vote until Raft's membership has changed. A refusal also
+    /// polls the voters, since only they can confirm a promotion that this manager has missed.
     fn refuse_demoted(&self, by: Authorized<act::Raft>) -> Result<(), Status> {
         let Some(member) = by.subject().demoted() else { return Ok(()) };
         let status = self.manager.replica_status(&by);

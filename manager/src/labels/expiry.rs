@@ -1,7 +1,7 @@
 //! When the versions of a secret expire, for example because the value is a certificate.
 //!
-//! A secret keeps these times in one of its labels, because managers of all versions know labels.
-//! Operators see the times, but not the label. So it changes no list of labels that they compare.
+//! A secret keeps these times in one of its labels, because managers of all releases know labels.
+//! The label is hidden from operators, who see only the labels that they have set.
 //!
 //! Invariant: each time belongs to one version. A later version has no time until it gets its own.
 
@@ -55,7 +55,7 @@ impl VersionExpiries {
         self.0.into_iter()
     }
 
-    /// The labels with these times and the time of one more version.
+    /// Adds the time of `version`, and returns `labels` with all times in the expiry label.
     pub(crate) fn with(mut self, version: Version, at: Timestamp, labels: &Labels) -> Labels {
         self.0.insert(version, at);
         let times = self.0.iter().map(|(version, at)| {

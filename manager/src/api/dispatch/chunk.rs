@@ -125,6 +125,7 @@ impl AssignmentChunks {
                 .collect(),
             ..v1::AssignmentPart::default()
         };
+
         let mut bytes = 0;
         while bytes < CHUNK_BYTES
             && let Some(revoked) = self.change.revoked.pop_front()
@@ -151,6 +152,7 @@ impl AssignmentChunks {
             bytes += record.ciphertext.len();
             chunk.values.push(record);
         }
+
         chunk.more = !self.change.revoked.is_empty()
             || !self.tasks.is_empty()
             || !self.grants.is_empty()

@@ -120,6 +120,7 @@ impl NodeStream {
             let reason = "another stream of this node has replaced this stream";
             return Err(StreamEnd::Closed(Status::aborted(reason)));
         };
+
         record_level(&self.manager, &self.by, node, self.level).await?;
         let before = self.sent.as_deref();
         let mut change = self.manager.view_cluster(&self.by, |state, cluster| {
@@ -136,6 +137,7 @@ impl NodeStream {
         } else {
             self.managers.clone_from(&change.managers);
         }
+
         if change.delta.is_empty()
             && change.revoked.is_empty()
             && change.managers.is_empty()
@@ -144,6 +146,7 @@ impl NodeStream {
             self.ticket.finish(wanted, revision, None);
             return Ok(());
         }
+
         let assignment = change.assignment.clone();
         self.send(sender, change).await?;
         self.sent = Some(assignment.clone());

@@ -84,6 +84,7 @@ pub(super) async fn apply(
     if request.trial.is_some() && (request.template || !request.origin.is_empty()) {
         return Err(invalid("only values can go on trial, and no templates or files of a project"));
     }
+
     if request.template {
         return templates::apply(manager, by, &request).await;
     }
@@ -197,6 +198,7 @@ impl ApplyRun<'_> {
             manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &equal.versions);
         }
         let mut changes = changes?;
+
         let planned = changes.planned_versions();
         let (rotated, items): (Vec<usize>, Vec<RotateItem>) = changes.rotations.into_iter().unzip();
         changes.imports.extend(items.iter().map(|item| (item.id, item.version)));
@@ -241,6 +243,7 @@ impl ApplyRun<'_> {
         for (index, secret) in changes.unchanged {
             self.done[index].secret = Some(secret);
         }
+
         if let Some(rotation) = rotation {
             let done = manager.propose(by, rotation).await?;
             record_expiries(manager, by, changes.expiring).await;
@@ -249,6 +252,7 @@ impl ApplyRun<'_> {
                 self.done[index].rotated = true;
             }
         }
+
         if let Some(origin) = self.origin() {
             let records = changes
                 .imports
@@ -396,6 +400,7 @@ impl ApplyRun<'_> {
                 }
                 continue;
             };
+
             let action = secret.action(|version| {
                 is_stored_as(manager, by, ValueKey { secret: id, version }, &value)
             })?;
@@ -438,6 +443,7 @@ impl ApplyRun<'_> {
                 }
             }
         }
+
         let broken = pairs.check(changes.rotations.iter().map(|(_, item)| item), request.force)?;
         changes.warnings.extend(broken.warnings);
         changes.mismatches = broken.mismatches;

@@ -42,6 +42,7 @@ pub(super) async fn query(
         }
         _ => {}
     }
+
     let unknown = manager.read_scoped(by, |scoped| resolve_names(scoped, &mut query));
     let mut answer = audit_query::query_cluster(manager, by, &query, by.scope()).await?;
     // The rows for `unused_grants` are about all secrets.
@@ -57,6 +58,7 @@ pub(super) async fn query(
             gap.unwrap_or_default()
         )));
     }
+
     match query.kind() {
         AuditKind::Unused => return Ok(unused_grants(manager, by, &query, answer).await),
         AuditKind::Exposed => {
@@ -91,6 +93,7 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
         AuditKind::Unused => ("service", is_service),
         _ => ("operator", state.find_operator(actor).is_ok() || is_node(actor) || is_uid),
     };
+
     let names = [
         ("secret", query.secret.as_str(), secret.is_ok()),
         ("service", &query.service, service.is_ok()),
@@ -103,6 +106,7 @@ fn resolve_names(scoped: ScopedState<'_>, query: &mut v1::AuditQuestion) -> Opti
             _ => format!("{kind} {name}"),
         },
     );
+
     if let Ok(secret) = secret
         && secret.id.as_str() == query.secret
     {
@@ -128,6 +132,7 @@ async fn unused_grants(
         .map(|row| (row.service, row.secret))
         .collect();
     let unread = manager.read_scoped(by, |scoped| unread_grants(scoped, query, &used));
+
     let mut polls = BTreeMap::<SecretId, BTreeSet<NodeId>>::new();
     for grant in unread.values() {
         polls.entry(grant.secret).or_default().extend(grant.tasks.iter().map(|(_, node)| *node));
@@ -137,6 +142,7 @@ async fn unused_grants(
         node_reports::poll_per_secret(manager, &request, polls.into_iter().collect()).await;
     let answers: BTreeMap<_, _> =
         answers.into_iter().map(|(id, _, answers)| (id, answers)).collect();
+
     let mut unanswered = 0;
     for ((service, secret), UnreadGrant { secret: id, tasks }) in unread {
         let held: Option<Vec<bool>> = tasks
@@ -208,7 +214,7 @@ fn may_hold(answer: &v1::ReadsAnswer, task: TaskId) -> Option<bool> {
     )
 }
 
-/// With `--since`, the answer also lists the services that have lost the secret since then.
+/// Lists who has access to a secret. With `--since`, includes the services that have since lost it.
 async fn access(
     manager: &Manager,
     by: &By,
@@ -220,6 +226,7 @@ async fn access(
         secret.map(|secret| nodes_to_poll(scoped.state, secret.id)).unwrap_or_default()
     });
     let inquiry = HolderReports::gather(manager, &v1::ReadsQuestion::default(), questions).await;
+
     let mut rows = manager.read_scoped(by, |scoped| {
         let secret =
             scoped.find_secret(&query.secret, LookupIntent::Show).map_err(|e| rejected(&e))?;
@@ -234,6 +241,7 @@ async fn access(
         let rows = current_access(scoped.state, by.scope(), secret.id, &holders);
         Ok::<Vec<_>, Status>(rows.into_iter().map(audit_query::access_row).collect())
     })?;
+
     let mut gaps = Vec::new();
     if query.since != 0 {
         let lost = audit_query::query_cluster(manager, by, &query, by.scope()).await?;

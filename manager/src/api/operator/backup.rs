@@ -45,6 +45,7 @@ pub(super) async fn start(
     authorize_recipients(&manager, &by, &request.recipients)?;
     let to = encryption_target(&manager, &by, &request)?;
     let v1::BackupRequest { recipients, confirms, .. } = request;
+
     let at = clock::now();
     if confirms {
         manager.audit.backup_started(by.actor(), &recipients);
@@ -52,6 +53,7 @@ pub(super) async fn start(
         let command = Command::NoteBackup { recipients: recipients.clone() };
         manager.propose_at(&by, at, command).await?;
     }
+
     // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
     let encryptor = tokio::task::spawn_blocking(move || to.encryptor())
         .await
@@ -105,7 +107,7 @@ fn remember_unconfirmed(manager: &Manager, at: Timestamp, recipients: Vec<String
     }
 }
 
-/// The client has stored the backup that began at `at`. So this is the cluster's last backup now.
+/// Records the backup that began at `at`, which the client has stored, as the cluster's last one.
 async fn confirm_stored(
     manager: &Manager,
     by: &Authorized<act::Backup>,

@@ -8,7 +8,7 @@ use crate::authz::{Authorized, act};
 use crate::manager::Manager;
 use crate::node_reports::HolderReports;
 
-/// `needed_by` in the reply lists the [`revocation_blockers`].
+/// Reports who still uses a credential. `needed_by` in the reply lists the [`revocation_blockers`].
 pub(super) async fn usage(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,

@@ -97,6 +97,7 @@ async fn stream_progress(
             let _ = sender.send(Err(rejected(&removed))).await;
             return;
         }
+
         let has_revision = |node| {
             manager.sessions.has_revision(node, revision).or_else(|| remote.is_delivered(node))
         };
@@ -122,6 +123,7 @@ async fn stream_progress(
             waiting: hostnames(/* connected */ true),
             unreachable: hostnames(/* connected */ false),
         };
+
         // Other managers may still report nodes that are connected to them. And a node that has just
         // lost its manager soon connects to another one.
         let awaits_reconnect =
@@ -140,6 +142,7 @@ async fn stream_progress(
         if is_complete {
             return;
         }
+
         sessions::throttle(pending.len()).await;
         tokio::select! {
             changed = session_changes.changed() => if changed.is_err() { return },

@@ -23,7 +23,8 @@ pub(super) struct ExpiringVersion {
     pub(super) at: Timestamp,
 }
 
-/// The versions already exist, so a failure is only logged. The reply then has no expiry date.
+/// Stores the expiry dates in labels. The versions already exist, so a failure is only logged, and
+/// the reply then has no expiry date.
 pub(super) async fn record_expiries<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,

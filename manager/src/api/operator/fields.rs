@@ -125,7 +125,7 @@ pub(super) fn plan_field<A: OperatorAction>(
     Ok(FieldPlan::New { template: Box::new(template), warnings })
 }
 
-/// `SOURCE.field.KEY`. If that name is invalid or in use, a random suffix replaces the key.
+/// Returns the name `SOURCE.field.KEY`. If it is invalid or in use, a random suffix replaces the key.
 fn field_name(scoped: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
     if let Ok(name) = format!("{}.field.{key}", source.name).parse()
         && scoped.state.secret_id(&name).is_none()

@@ -56,8 +56,8 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         Ok(())
     }
 
-    /// `items` are the versions that the command makes current. It is an error if the command itself contains a
-    /// certificate and a key that do not match, unless `force` is set.
+    /// Returns the pairs that are broken once `items` are current. Fails if the command itself
+    /// contains a certificate and a key that do not match, unless `force` is set.
     pub(super) fn check<'i>(
         mut self,
         items: impl IntoIterator<Item = &'i RotateItem>,
@@ -122,6 +122,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         if first.matches_key(second) {
             return Ok(None);
         }
+
         let name = |id| {
             let name = self
                 .manager
@@ -150,6 +151,7 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
                 name(certificate)
             )));
         }
+
         let changed = if self.after.contains_key(&certificate) { certificate } else { key };
         let warning =
             format!("{pair} no longer match, so TLS fails with them; change the other one, too");

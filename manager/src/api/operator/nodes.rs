@@ -84,7 +84,8 @@ pub(super) async fn update(
     })
 }
 
-/// `None` if the request is invalid. The update itself then reports the error.
+/// Counts the tasks that would lose their files with the new labels. Returns `None` if the request
+/// is invalid, which the update itself then reports.
 fn tasks_losing_files(state: &State, request: &v1::UpdateNodeRequest) -> Option<u32> {
     let node = state.find_node(&request.node, LookupIntent::Change).ok()?;
     let labels = edit_labels(&node.labels, &request.label_rm, &request.label_add).ok()?;

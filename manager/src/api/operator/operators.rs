@@ -24,7 +24,7 @@ use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
-/// A pod logs in for each connection. Its certificate outlasts the pod by at most this time.
+/// The lifetime of a pod's certificate, which may outlast the pod. A pod logs in for each connection.
 const POD_CERTIFICATE_SECONDS: u64 = 60 * 60;
 
 pub(super) async fn create(
@@ -60,6 +60,7 @@ pub(super) async fn create(
         manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
         return Ok(v1::OperatorCertificate { operator: Some(created), ..Default::default() });
     }
+
     ca::check_lifetime(request.seconds).map_err(invalid)?;
     operator.public_key = public_key_digest(&csr_public_key(&request.csr).map_err(invalid)?);
     operator.seconds = request.seconds;

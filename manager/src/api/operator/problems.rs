@@ -55,6 +55,7 @@ pub(crate) async fn list<A: Action>(
         node_reports::poll_nodes(manager, question, &nodes)
     );
     let cluster = cluster?;
+
     let mut facts = ProblemFacts {
         now: clock::now(),
         cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
@@ -81,6 +82,7 @@ pub(crate) async fn list<A: Action>(
     }
     add_secrets(manager, by, viewer.scope, &mut facts).await;
     let sections = add_sections(&sessions, viewer.scope, &mut facts);
+
     let problems = manager.view(by, |state| {
         add_answers(state, &answers, &mut facts);
         problems(state.scoped_to(viewer.scope), &facts)
@@ -94,7 +96,8 @@ pub(crate) async fn list<A: Action>(
     })
 }
 
-/// Call this after [`add_secrets`]. A section that has neither secrets nor a rotator is forgotten.
+/// Adds the sections of external stores to `facts` and returns their reports, except for sections
+/// with neither secrets nor a rotator. Call this after [`add_secrets`].
 fn add_sections(
     sessions: &ClusterSessions,
     scope: &Scope,

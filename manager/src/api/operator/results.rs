@@ -1,4 +1,7 @@
 //! Renders the results of templates, for a command that changes their inputs or their texts.
+//!
+//! A template's *inputs* are the secrets that it refers to. Its *result* is the secret that holds
+//! the rendered text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -95,6 +98,7 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
         }
         return Vec::new();
     }
+
     // A rotation does not repeat what was said about the other inputs.
     let is_rotation = pending.inputs.iter().any(|input| input.is_new);
     let newline =
@@ -111,7 +115,8 @@ fn warnings(pending: &PendingResult, rendered: &RenderedTemplate<'_>) -> Vec<Str
     warnings
 }
 
-/// A granted field is a file of its own, so it may become empty only if a whole value may.
+/// Fails if the empty result is a granted field. Such a field is a file of its own, so it may become
+/// empty only if a whole value may.
 fn refuse_empty_field(pending: &PendingResult) -> Result<(), RenderError> {
     let Some((field, input)) = pending.field_label().zip(pending.inputs.first()) else {
         return Ok(());
@@ -209,6 +214,7 @@ fn render_all<A: OperatorAction>(
             results.push(RenderedResult::Unchanged(pending.key));
             continue;
         }
+
         let result = seal(&pending, &SealingKey::current(manager, by)?, value)?;
         size += result.value.size();
         if size > MAX_RESULTS_BYTES {

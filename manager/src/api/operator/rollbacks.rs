@@ -80,12 +80,14 @@ async fn roll_back(
         warnings.extend(manager.read_scoped(by, |scoped| split_item_warnings(scoped, &plan.items)));
         let broken = pairs.check(&plan.items, force)?;
         warnings.extend(broken.warnings);
+
         let (results, mut report) =
             results::render_results(manager, by, &plan.items, EmptyValue::Allowed)?;
         let level = manager.view(by, State::level);
         let Some(command) = plan.command(level, results, broken.mismatches) else {
             return secrets_changed(manager, by, &unchanged(manager, by, &plan.targets));
         };
+
         match manager.propose(by, command).await {
             Ok(applied) => {
                 let secrets = secrets_changed(manager, by, &applied)?.into_iter();

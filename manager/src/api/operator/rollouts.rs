@@ -1,5 +1,7 @@
 //! Shows the health of services after a change. It polls the nodes, because the leader's record may be
 //! seconds old.
+//!
+//! The *carriers* of a secret are the secret itself and the secrets rendered from it by templates.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -271,6 +271,7 @@ async fn deliver(
             let expires = expiry::value_expiry(value.as_slice(), delivery.expires_at);
             (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
         };
+
         let credential = delivery.credential.clone();
         let item = keyhole_state::RotateItem { id, version: next, value };
         let (results, mut report) =

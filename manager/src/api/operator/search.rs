@@ -92,7 +92,7 @@ fn service_hit(
     Some(services::info(scoped, service))
 }
 
-/// The keys include the id, because two nodes can have the same name.
+/// Returns the matching nodes by their cursor. It includes the id, because names are not unique.
 fn matching_nodes<'a>(state: &'a State, after: &str, needle: &str) -> BTreeMap<String, &'a Node> {
     state
         .nodes()

@@ -1,5 +1,7 @@
 //! Shows which version of a secret each task has, and who else may have one.
 //!
+//! The *carriers* of a secret are the secret itself and the secrets rendered from it by templates.
+//!
 //! Invariant: each holder that blocks `--wait=read` has an entry among the tasks, or counts as hidden. So
 //! the CLIs of older releases wait for it, too.
 
@@ -42,6 +44,7 @@ pub(super) async fn secret_status(
             scoped.state.rotations().contains_key(&secret.id),
         ))
     })?;
+
     let reports =
         if is_rotated { Some(ClusterSessions::gather_detailed(manager).await) } else { None };
     let inquiry = HolderReports::gather(manager, &poll, questions).await;
@@ -63,6 +66,7 @@ pub(super) async fn secret_status(
             idle: holders.iter().filter_map(|holder| idle_holder(scoped, secret, holder)).collect(),
             ..Default::default()
         };
+
         for (carrier, asked, answers) in &inquiry.answers {
             let Some(carrier) = scoped.state.secrets().get(carrier) else { continue };
             // A later change of another input is not this secret's fault.

@@ -34,6 +34,7 @@ pub(super) async fn apply(
             service.labels.insert(SERVICE_FILE_LABEL.to_owned(), request.owner.clone());
         }
     }
+
     let checked = plan(manager, by, &request)
         .and_then(|plan| Ok((plan, check_fields(manager, by, &request)?)));
     let (FilePlan { changes, diffs }, field_warnings) = match checked {
@@ -45,6 +46,7 @@ pub(super) async fn apply(
     if is_done {
         return Ok(reply(diffs, field_warnings));
     }
+
     let grants: Vec<_> =
         request.services.iter().flat_map(|service| service.grants.clone()).collect();
     let write = async |grants: Vec<v1::GrantInput>| {

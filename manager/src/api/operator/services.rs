@@ -143,7 +143,7 @@ pub(super) fn service_args(request: &v1::CreateServiceRequest) -> ServiceArgs<'_
     }
 }
 
-/// `secret_add` has the grants of the request, with their fields resolved.
+/// Converts an update from protobuf. `secret_add` has its grants, with their fields resolved.
 fn update_args<'a>(
     request: &'a v1::UpdateServiceRequest,
     secret_add: &'a [v1::GrantInput],
@@ -223,8 +223,8 @@ pub(super) fn info(scoped: ScopedState<'_>, service: &Service) -> v1::ServiceInf
     }
 }
 
-/// A secret outside the caller's scope is shown without id and name. The path of its file is still
-/// shown, because that path belongs to the service.
+/// Describes a grant. A secret outside the caller's scope is shown without id and name, but with the
+/// path of its file, which belongs to the service.
 fn grant_info(scoped: ScopedState<'_>, grant: &Grant) -> v1::GrantInfo {
     let visible = scoped.secret(grant.secret);
     let template = visible.and_then(|secret| scoped.state.template(secret.id));

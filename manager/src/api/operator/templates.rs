@@ -1,5 +1,7 @@
 //! Writes the templates of `secret apply --template`.
 //!
+//! A template's *result* is the secret that holds its rendered text.
+//!
 //! Invariant: all templates of a request are rendered and checked before the first one is written.
 
 use std::collections::BTreeMap;
@@ -28,7 +30,7 @@ type AppliedItem = v1::secrets_applied::Item;
 /// The replies for templates, by their index in the request.
 type Replies = BTreeMap<usize, AppliedItem>;
 
-/// The caller has already validated the names in the request.
+/// Creates or updates the templates of a request, whose names the caller has already validated.
 pub(super) async fn apply(
     manager: &Manager,
     by: &Authorized<act::ApplySecrets>,
@@ -148,12 +150,13 @@ fn plan_template(
         None => edit_labels(&Labels::default(), &[], &request.labels),
     }
     .map_err(to_status)?;
+
     let names = inputs.iter().filter_map(|input| input.name.clone()).collect();
     let mut reply = AppliedItem { inputs: names, ..AppliedItem::default() };
     if let (Some(secret), Some(stored)) = (&existing, &stored)
         && is_unchanged(manager, by, stored, &inputs, &text)?
     {
-        // This confirms a guess of the text.
+        // "Unchanged" tells the caller that it has guessed the stored text, so audit the match.
         manager.audit.same_values(
             by.actor(),
             act::ApplySecrets::NAME,
@@ -172,6 +175,7 @@ fn plan_template(
         });
         return Ok((reply, relabel));
     }
+
     let name = match &existing {
         Some(secret) => secret.name.clone(),
         None => name.parse().map_err(invalid)?,
@@ -248,6 +252,7 @@ pub(super) fn new_template<A: OperatorAction>(
         let what = "a template with base64decode, properties or env".to_owned();
         return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
     }
+
     let key = SealingKey::current(manager, by)?;
     let pending = PendingResult { key: value_key, name: Some(name.to_string()), inputs, field };
     let (value, mut warnings) = results::run_blocking(|| {
@@ -262,6 +267,7 @@ pub(super) fn new_template<A: OperatorAction>(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#
         ));
     }
+
     let text = key.seal(
         ValueKey { version: Version::TEMPLATE, ..value_key },
         copy_to_locked_memory(text.as_slice())?,

@@ -31,6 +31,7 @@ pub(super) async fn complete(
             rows.entry(id).or_default().push(row);
         }
     }
+
     let ids: Vec<SecretId> = rows.keys().copied().collect();
     let mut inquiries = stream::iter(ids)
         .map(|id| async move { (id, holders_of(manager, by, id).await) })
@@ -56,6 +57,7 @@ pub(super) async fn complete(
             }
         }
     }
+
     let more = notes.len().saturating_sub(MAX_NOTES);
     answer.notes.extend(notes.into_values().take(MAX_NOTES));
     if more > 0 {

@@ -1,4 +1,6 @@
 //! Arranges the holders of a secret as entries for each task and file.
+//!
+//! A *carrier* is the secret in a task's file: this secret, or one rendered from it by a template.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -39,6 +41,7 @@ pub(super) fn task_rows<'a>(
         let key = RowKey { node: *node, service, task: *task, carrier: *carrier };
         holders_by_row.entry(key).or_default().push(holder);
     }
+
     let reads = inquiry.answers.iter().map(|(carrier, _, answers)| (*carrier, answers.by_task()));
     let rows = Rows { scoped, secret, inquiry, reads: reads.collect() };
     let mut all = rows.granted(&mut holders_by_row);
@@ -54,6 +57,7 @@ pub(super) fn task_rows<'a>(
             all.push(rows.without_grant(*key, holders));
         }
     }
+
     let (visible, hidden): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|row| scoped.has_service_named(&row.service));
     let hidden: BTreeSet<_> = hidden.into_iter().map(|row| (row.node, row.task)).collect();
@@ -204,6 +208,7 @@ impl<'a> Rows<'a> {
                 _ => None,
             })
             .collect();
+
         let verdict = match (reads.holders.is_empty(), &doubt) {
             (false, _) => Verdict::Yes,
             (true, Some(_)) => Verdict::Unknown,
@@ -241,7 +246,7 @@ impl<'a> Rows<'a> {
         held.map_or(0, Version::get)
     }
 
-    /// A template may no longer have the secret as an input.
+    /// Whether the row still concerns the secret, which a template may no longer have as an input.
     fn is_relevant(&self, row: &v1::TaskDelivery, carrier: &Secret) -> bool {
         self.secret_version(carrier.id, carrier.current.get()) != 0
             || row.version != 0

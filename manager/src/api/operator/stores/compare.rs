@@ -39,6 +39,7 @@ pub(super) fn compare(
         address = None;
     }
     let item = StoreItem { section: authorize_section(by, &section)?, store, address, name, stamp };
+
     let names = request.fields.iter().map(|field| field.secret.as_str());
     let known = manager
         .view(by, |state| known_fields(state, &item, names, request.seen, request.adopt))
@@ -50,6 +51,7 @@ pub(super) fn compare(
             is_edited |= known.is_edited(|stored| is_stored_as(manager, by, stored, value))?;
         }
     }
+
     let mut sync = ItemSync {
         item,
         seen: request.seen,

@@ -37,6 +37,7 @@ pub(super) async fn write_items(
         if plan.items.is_empty() {
             return Ok(plan.reply(Vec::new()));
         }
+
         let dry_run = if plan.is_dry_run {
             Some((plan.planned_versions(), manager.view(by, |state| plan.lost_fields(state))))
         } else {
@@ -53,6 +54,7 @@ pub(super) async fn write_items(
             manager.check_batch(by, vec![command])?;
             return Ok(v1::FollowStoreReply { known, ..plan.reply(versions) });
         }
+
         match manager.propose(by, command).await {
             Ok(done) => {
                 // The role `rotator` may not change labels.
@@ -213,7 +215,7 @@ impl SyncPlan {
     }
 }
 
-/// For items that reach no command. The audit event of a command lists its equal values itself.
+/// Audits the equal values of items that reach no command. A command's audit event lists its own.
 fn audit_equal_values(manager: &Manager, by: &By, items: &[ComparedItem]) {
     let equal: Vec<Value> = manager.view(by, |state| {
         let keys = items.iter().flat_map(|item| &item.sync.same);
