@@ -43,6 +43,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 const IN_FLIGHT: usize = 2;
 /// The longest text that a node may send about a task, in bytes.
 const MAX_TEXT_BYTES: usize = 4096;
+/// The cluster level from which a claim can say that its task is already running.
+const RUNNING_CLAIMS_LEVEL: u32 = 2;
+/// How much of an unknown name an error repeats.
+const MAX_ECHOED_CHARS: usize = 80;
+/// The cluster level from which the state records each node's newest certificate.
+pub(super) const NODE_CERTIFICATES_LEVEL: u32 = 2;
 
 /// The gRPC service `Dispatch`. Its clones share one manager.
 #[derive(Clone)]
@@ -226,7 +232,7 @@ async fn record_certificate(
     let is_renewed = manager.view(by, |state| {
         let Some(known) = state.nodes().get(&node) else { return false };
         let is_first = issued <= Duration::from_nanos(known.joined_at.0) + JOIN_TIMEOUT;
-        state.level() >= 2 && known.certified_since < not_before && !is_first
+        state.level() >= NODE_CERTIFICATES_LEVEL && known.certified_since < not_before && !is_first
     });
     if is_renewed {
         manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
@@ -312,7 +318,7 @@ async fn claim(
         node: by.subject().id(),
         cgroup: check_text("cgroup", request.cgroup)?,
         pod,
-        is_running: request.is_running && manager.view(by, State::level) >= 2,
+        is_running: request.is_running && manager.view(by, State::level) >= RUNNING_CLAIMS_LEVEL,
         succeeds: request
             .succeeds
             .parse()
@@ -373,7 +379,10 @@ fn find_service(
         state.find_service(text, LookupIntent::Grant).ok().map(|service| service.id)
     });
     found.ok_or_else(|| {
-        rejected(&Rejection::NotFound { kind: "service", name: text.chars().take(80).collect() })
+        rejected(&Rejection::NotFound {
+            kind: "service",
+            name: text.chars().take(MAX_ECHOED_CHARS).collect(),
+        })
     })
 }
 

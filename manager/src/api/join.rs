@@ -16,6 +16,7 @@ use keyhole_wire::token::JoinToken;
 use tokio::net::TcpStream;
 use tonic::{Request, Response, Status};
 
+use super::dispatch::NODE_CERTIFICATES_LEVEL;
 use crate::authz::{Action, Authorized, act};
 use crate::background::root_ca::wait_for_current_certificate;
 use crate::ca::{CaError, CertificateHolder, ca_number_for_authority, issue, token};
@@ -30,6 +31,8 @@ use crate::status::{internal, invalid};
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether the manager at the same address still answers the leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest `HOST:PORT` of a manager.
+const MAX_ADDRESS_BYTES: usize = 300;
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -63,7 +66,9 @@ impl v1::ca_server::Ca for CaApi {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
         let mut by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
-        if by.subject().role() == Role::Node && self.0.view(&by, State::level) >= 2 {
+        if by.subject().role() == Role::Node
+            && self.0.view(&by, State::level) >= NODE_CERTIFICATES_LEVEL
+        {
             // A lagging manager would mistake a replaced key for the current one.
             by = self.0.authorize_latest(&request).await?;
         }
@@ -206,7 +211,7 @@ fn is_host_and_port(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     !host.is_empty()
         && port.parse::<u16>().is_ok_and(|port| port != 0)
-        && address.len() <= 300
+        && address.len() <= MAX_ADDRESS_BYTES
         && !address.contains(|c: char| c.is_whitespace() || c.is_control())
 }
 

@@ -47,6 +47,8 @@ const MAX_HEADERS: u32 = 4 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// When the manager stops, it waits this long for connected operators to disconnect.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(300);
+/// The largest message from a node.
+const MAX_DISPATCH_BYTES: usize = 1 << 20;
 
 /// Why the manager cannot listen on its port.
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +127,7 @@ impl GrpcServices {
             .layer(MapRequestLayer::new(drop_unauthorized_body))
             .add_service(ca)
             .add_service(peer)
-            .add_service(dispatch.max_decoding_message_size(1 << 20))
+            .add_service(dispatch.max_decoding_message_size(MAX_DISPATCH_BYTES))
             .add_service(self.operator())
             .serve_with_incoming_shutdown(accepted, stop)
             .await

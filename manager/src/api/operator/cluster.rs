@@ -20,6 +20,9 @@ use crate::peer_reports::ClusterSessions;
 use crate::seal::{InputPurpose, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
 
+/// The cluster level from which the state records that a manager token without expiry was shown.
+const LASTING_TOKENS_LEVEL: u32 = 2;
+
 type Reply<T> = Result<T, Status>;
 
 pub(super) async fn status(
@@ -195,8 +198,9 @@ pub(super) async fn join_token(
     if request.rotate {
         rotate_token(manager, by, role).await?;
     }
-    let is_lasting =
-        role == TokenRole::Manager && expiry.is_none() && manager.view(by, State::level) >= 2;
+    let is_lasting = role == TokenRole::Manager
+        && expiry.is_none()
+        && manager.view(by, State::level) >= LASTING_TOKENS_LEVEL;
     if is_lasting || !request.rotate {
         manager.propose(by, Command::ShowToken { role, is_lasting }).await?;
     }

@@ -27,6 +27,8 @@ use crate::status::{invalid, rejected};
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has lost its manager normally finds another one in this time.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many reports may wait to be sent to the operator.
+const IN_FLIGHT: usize = 4;
 
 type Reply<T> = Result<T, Status>;
 type Progress = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
@@ -39,7 +41,7 @@ pub(super) fn watch(
 ) -> Reply<Progress> {
     let change = manager.read_scoped(&by, |scoped| awaited_change(scoped, &request))?;
     let revision = revision_in(request.revision);
-    let (sender, receiver) = mpsc::channel(4);
+    let (sender, receiver) = mpsc::channel(IN_FLIGHT);
     tokio::spawn(async move {
         tokio::select! {
             () = sender.closed() => {}

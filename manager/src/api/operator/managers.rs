@@ -28,6 +28,8 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A follower that is more than this many log entries behind is shown as catching up.
 const CATCHING_UP_ENTRIES: u64 = 1000;
+/// As the target of a leadership transfer, selects the voter with the most log entries.
+const ANY_VOTER: u64 = 0;
 
 pub(super) async fn find_managers(
     manager: &Manager,
@@ -121,7 +123,7 @@ pub(super) async fn transfer_leader(
     request: v1::TransferRequest,
 ) -> Reply<v1::ManagerInfo> {
     let to = match request.to.as_str() {
-        "" => 0,
+        "" => ANY_VOTER,
         text => find(manager, by, text)?,
     };
     let to = match manager.replica_status(by).leader {
@@ -171,7 +173,7 @@ async fn prepare_vote_removal<A: Action>(
         match voters {
             Ok(voters) => {
                 if raft.leader == Some(id) {
-                    manager.transfer_leadership(0).await?;
+                    manager.transfer_leadership(ANY_VOTER).await?;
                 }
                 return Ok(voters);
             }

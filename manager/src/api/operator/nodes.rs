@@ -20,6 +20,9 @@ use crate::manager::{LIST_PAGE_SIZE, Manager};
 use crate::peer_reports::ClusterSessions;
 use crate::status::{invalid, rejected};
 
+/// The cluster level from which the removal of a node records `--force`.
+const FORCED_REMOVAL_LEVEL: u32 = 3;
+
 type Reply<T> = Result<T, Status>;
 
 pub(super) async fn list(
@@ -120,7 +123,7 @@ pub(super) async fn remove(
     // A node reports a task's reads before its exit, so a node with tasks may have unreported reads.
     let has_tasks =
         manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
-    let is_forced = request.force && manager.view(by, State::level) >= 3;
+    let is_forced = request.force && manager.view(by, State::level) >= FORCED_REMOVAL_LEVEL;
     let is_in_kubernetes = manager
         .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
     manager.propose(by, Command::RemoveNode { id, is_forced }).await?;

@@ -24,6 +24,9 @@ use crate::authz::Authorized;
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
 
+/// The cluster level from which an unchanged result gets no new version.
+const UNCHANGED_RESULTS_LEVEL: u32 = 3;
+
 /// Why a result was not rendered.
 #[derive(Debug)]
 pub(super) enum RenderError {
@@ -210,7 +213,7 @@ fn render_all<A: OperatorAction>(
         if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
             refuse_empty_field(&pending)?;
         }
-        if current == value && manager.view(by, State::level) >= 3 {
+        if current == value && manager.view(by, State::level) >= UNCHANGED_RESULTS_LEVEL {
             results.push(RenderedResult::Unchanged(pending.key));
             continue;
         }

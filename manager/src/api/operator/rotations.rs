@@ -26,6 +26,9 @@ use crate::manager::{AppliedCommand, CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manag
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
+/// The cluster level from which a revoked credential keeps its warnings.
+const CREDENTIAL_WARNINGS_LEVEL: u32 = 2;
+
 type Reply<T> = Result<T, Status>;
 
 pub(super) async fn request_rotation(
@@ -137,7 +140,7 @@ pub(super) async fn step(
         }
         Step::Ended(Ended { version, evidence, mut warnings }) => {
             let version = parse_version(version)?;
-            if !warnings.is_empty() && manager.view(by, State::level) < 2 {
+            if !warnings.is_empty() && manager.view(by, State::level) < CREDENTIAL_WARNINGS_LEVEL {
                 // A waiting operator sees the problem until the rotator clears it.
                 let problem = std::mem::take(&mut warnings).join("; ");
                 propose_step(manager, by, &name, SourceStep::Failed { problem }).await?;

@@ -23,16 +23,18 @@ type Reply<T> = Result<T, Status>;
 const MAX_PROBLEM_CHARS: usize = 1000;
 /// The most warnings and templates that a report keeps.
 const MAX_REPORTED: usize = 5;
+/// The cluster level from which secrets can be synced from external stores.
+const EXTERNAL_STORES_LEVEL: u32 = 2;
 
 pub(super) async fn sync_step(
     manager: &Manager,
     by: &By,
     request: v1::FollowStoreRequest,
 ) -> Reply<v1::FollowStoreReply> {
-    if manager.view(by, State::level) < 2 {
+    if manager.view(by, State::level) < EXTERNAL_STORES_LEVEL {
         return Err(rejected(&Rejection::NeedsLevel {
             what: "an external store".to_owned(),
-            level: 2,
+            level: EXTERNAL_STORES_LEVEL,
         }));
     }
     let mut reply = v1::FollowStoreReply::default();

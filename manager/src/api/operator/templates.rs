@@ -25,6 +25,11 @@ use crate::manager::{CommandRefusal, MAX_PROPOSE_ATTEMPTS, Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{internal, invalid, rejected};
 
+/// The cluster level from which templates may use `base64decode`, `properties` and `env`.
+const EXTENDED_FUNCTIONS_LEVEL: u32 = 3;
+/// The log index that a command expects of a secret that does not exist yet.
+const NEW_SECRET_INDEX: u64 = 0;
+
 type Reply<T> = Result<T, Status>;
 type AppliedItem = v1::secrets_applied::Item;
 /// The replies for templates, by their index in the request.
@@ -119,7 +124,7 @@ fn should_retry(refused: &CommandRefusal, attempt: usize) -> bool {
             || matches!(rejection, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))
 }
 
-fn report_partial_failure(error: Status, done: &BTreeMap<usize, AppliedItem>) -> Status {
+fn report_partial_failure(error: Status, done: &Replies) -> Status {
     if !done.values().any(|item| item.created || item.rotated || item.labelled) {
         return error;
     }
@@ -248,9 +253,9 @@ pub(super) fn new_template<A: OperatorAction>(
     };
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
-    if template.needs_level_3() && manager.view(by, State::level) < 3 {
+    if template.needs_level_3() && manager.view(by, State::level) < EXTENDED_FUNCTIONS_LEVEL {
         let what = "a template with base64decode, properties or env".to_owned();
-        return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
+        return Err(rejected(&Rejection::NeedsLevel { what, level: EXTENDED_FUNCTIONS_LEVEL }));
     }
 
     let key = SealingKey::current(manager, by)?;
@@ -273,7 +278,7 @@ pub(super) fn new_template<A: OperatorAction>(
         copy_to_locked_memory(text.as_slice())?,
     )?;
     let inputs = pending.inputs.iter().map(|input| input.key).collect();
-    let expected = existing.map_or(0, |secret| secret.index);
+    let expected = existing.map_or(NEW_SECRET_INDEX, |secret| secret.index);
     Ok((
         NewTemplate {
             name,

@@ -18,6 +18,9 @@ use crate::manager::Manager;
 use crate::seal::{InputOpener, InputPurpose, input_aad, input_info, open_value, seal_value};
 use crate::status::{internal, invalid, rejected};
 
+/// The cluster level from which a value may be empty.
+const EMPTY_VALUES_LEVEL: u32 = 2;
+
 type Reply<T> = Result<T, Status>;
 
 /// The key with which new values are sealed for the Raft log.
@@ -60,7 +63,7 @@ pub(super) fn open_sent(
         (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
         (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
             let what = format!("the empty value of secret {name}");
-            Err(rejected(&Rejection::NeedsLevel { what, level: 2 }))
+            Err(rejected(&Rejection::NeedsLevel { what, level: EMPTY_VALUES_LEVEL }))
         }
         (Err(error), _) => Err(invalid(format!("secret {name}: {error}"))),
     }
@@ -83,7 +86,7 @@ impl EmptyValue {
     ) -> Self {
         if !allow_empty {
             Self::Refused
-        } else if manager.view(by, State::level) < 2 {
+        } else if manager.view(by, State::level) < EMPTY_VALUES_LEVEL {
             Self::NeedsLevel
         } else {
             Self::Allowed

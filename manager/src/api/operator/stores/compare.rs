@@ -17,6 +17,9 @@ use crate::manager::{Manager, entropy};
 use crate::seal::{InputOpener, InputPurpose};
 use crate::status::{invalid, rejected};
 
+/// The cluster level from which items have addresses, and a single item can be synced.
+const ITEM_ADDRESSES_LEVEL: u32 = 3;
+
 /// What has to be written for an item.
 pub(super) struct ComparedItem {
     pub(super) sync: ItemSync,
@@ -31,10 +34,10 @@ pub(super) fn compare(
 ) -> Reply<ComparedItem> {
     let v1::StoreItem { section, store, mut address, name, stamp } =
         request.item.clone().unwrap_or_default();
-    if manager.view(by, State::level) < 3 {
+    if manager.view(by, State::level) < ITEM_ADDRESSES_LEVEL {
         if name.is_empty() {
             let what = "a sync of a single item".to_owned();
-            return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
+            return Err(rejected(&Rejection::NeedsLevel { what, level: ITEM_ADDRESSES_LEVEL }));
         }
         address = None;
     }
